@@ -2,7 +2,7 @@
 
 use memmap2::{Advice, MmapMut};
 
-/// What O_DIRECT asks of addresses, offsets and lengths, on every file system that we know.
+/// The alignment that O_DIRECT requires of addresses, offsets and lengths, on every file system that we know.
 pub(crate) const ALIGNMENT: usize = 4096;
 /// A transparent huge page of x86-64.
 const HUGE_PAGE: usize = 2 << 20;
@@ -29,10 +29,11 @@ impl AlignedBuf {
         Self { backing: Backing::Heap(bytes), start, length }
     }
 
-    /// The same in huge pages, where the host has them: for one that many large requests go through.
+    /// Like `new`, but backed by huge pages if the host has them. Use it for buffers that serve many large requests.
     ///
-    /// A direct request has a segment for each stretch of physical memory: 256 for a MiB of scattered pages, and
-    /// one here (ADR 0034). The first touch clears 2 MiB, so it is not for a buffer that is used once.
+    /// A direct I/O request needs one scatter-gather segment per contiguous range of physical memory: 256 for a MiB
+    /// of scattered pages, but only one here (ADR 0034). The first access zeroes 2 MiB, so it does not pay for a
+    /// buffer that is used once.
     pub fn for_bulk(length: usize) -> Self {
         let pages = length.next_multiple_of(HUGE_PAGE);
         let Ok(mapping) = MmapMut::map_anon(pages + HUGE_PAGE) else { return Self::new(length) };
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_is_asked_for_huge_pages() {
+    fn bulk_buffer_requests_huge_pages() {
         let _buffer = AlignedBuf::for_bulk(1 << 20);
         let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let is_asked = mappings.lines().any(|it| it.starts_with("VmFlags") && it.contains(" hg"));

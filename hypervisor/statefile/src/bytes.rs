@@ -25,7 +25,7 @@ impl Encoder {
     }
 }
 
-/// Takes fields off the front of a buffer; `None` when it has run out.
+/// Reads fields from the front of a buffer. Its methods return `None` if too few bytes remain.
 pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
 }
@@ -53,7 +53,7 @@ impl<'a> Decoder<'a> {
         Some(u64::from_le_bytes(self.array()?))
     }
 
-    /// What has not been taken yet.
+    /// The unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }

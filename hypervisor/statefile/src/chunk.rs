@@ -5,47 +5,47 @@
 //! present pages in order. It is seeded with the chunk's index, which also detects misplaced data from another
 //! chunk.
 //!
-//! Why 256 KiB: a page fault of a running guest costs the read of one chunk. Measured with O_DIRECT on the build
-//! machines: 64 KiB in 0.21 ms, 256 KiB in 0.61 ms, 1 MiB in 1.5 ms. 1 MiB makes each fault 2.5 times slower, and
-//! 64 KiB makes the table four times larger and halves the throughput. Bulk transfers handle
-//! [`crate::GROUP_CHUNKS`] chunks (1 MiB) at once, and are not affected.
+//! Why 256 KiB: a page fault of a running guest costs the read of one chunk. Measured with O_DIRECT: 64 KiB in 0.21 ms,
+//! 256 KiB in 0.61 ms, 1 MiB in 1.5 ms. 1 MiB makes each fault 2.5 times slower, and 64 KiB makes the table four times
+//! larger and halves the throughput. Bulk transfers handle [`crate::GROUP_CHUNKS`] chunks (1 MiB) at once, and are not
+//! affected.
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::bytes::{Decoder, Encoder};
 use crate::cipher::Cipher;
 
-/// The page size of the format. x86-64 knows no other base page.
+/// The format's page size, which is the only base page size of x86-64.
 pub const PAGE_SIZE: u64 = 4096;
 /// The pages of a chunk, one bit each.
 pub const CHUNK_PAGES: u64 = 64;
-/// The bytes of a chunk.
+/// The size of a chunk in bytes.
 pub const CHUNK_SIZE: u64 = PAGE_SIZE * CHUNK_PAGES;
 /// The bytes of a chunk table entry: presence bitmap, checksum.
 pub(crate) const CHUNK_ENTRY_SIZE: u64 = 16;
 
-/// A page as a length in memory.
+/// The page size as a `usize`.
 const PAGE: usize = 4096;
 
-/// What the chunk table says about a chunk.
+/// An entry of the chunk table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ChunkEntry {
-    /// Bit n: page n of the chunk is in the file; else it is zero.
+    /// Bit n is set if page n of the chunk is in the file. Otherwise the page is zero.
     pub present: u64,
     /// XXH3-64 over the present pages, seeded with the index of the chunk; 0 when there are none.
     pub checksum: u64,
-    /// In a file that is encrypted the checksum is one half of the chunk's tag, and this the other.
+    /// In an encrypted file, the second half of the chunk's authentication tag. `checksum` holds the first half.
     pub tag_rest: u64,
 }
 
 impl ChunkEntry {
-    /// Describes the memory of a chunk: finds its zero pages and sums the others.
+    /// Builds the entry for a chunk's memory: finds its zero pages and checksums the others.
     pub fn of(chunk: u64, memory: &[u8]) -> Self {
         let present = present_pages(memory);
         Self { present, checksum: checksum(chunk, present, memory), tag_rest: 0 }
     }
 
-    /// Encrypts the memory of a chunk that is written at this place of the file, and describes it.
+    /// Encrypts a chunk's memory in place for the file offset `place`, and returns its entry.
     pub(crate) fn sealed(cipher: &Cipher, place: u64, memory: &mut [u8]) -> Self {
         let present = present_pages(memory);
         if present == 0 {
@@ -55,7 +55,7 @@ impl ChunkEntry {
         Self { present, checksum, tag_rest }
     }
 
-    /// Whether this is the chunk that was written; one that is encrypted is decrypted by it.
+    /// Verifies a chunk against this entry, and decrypts it in place if the file is encrypted.
     pub(crate) fn open(
         &self,
         cipher: Option<&Cipher>,
@@ -87,7 +87,7 @@ pub(crate) fn present_pages(memory: &[u8]) -> u64 {
     present
 }
 
-/// Whether all bytes are zero. It stops at the first line of a page in use.
+/// Whether all bytes are zero. It stops at the first 256-byte block that is not.
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(256).all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
@@ -110,7 +110,7 @@ pub(crate) fn checksum(chunk: u64, present: u64, memory: &[u8]) -> u64 {
     }
 }
 
-/// Does something to the present pages of a chunk as if they lay side by side.
+/// Runs `work` on a chunk's present pages as one contiguous slice, and keeps the changes that it makes.
 fn in_a_row<T>(present: u64, chunk: &mut [u8], work: impl FnOnce(&mut [u8]) -> T) -> T {
     let end = |run: (usize, usize)| (run.0 + run.1) * PAGE;
     let mut all = runs(present);
@@ -151,8 +151,8 @@ pub fn runs(mut present: u64) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
-/// The runs of present pages over several chunks in a row, as (first page, number of pages), where
-/// a gap of up to `gap_max` absent pages does not end a run: one request more costs more.
+/// The runs of present pages across consecutive chunks, as (first page, number of pages). Gaps of up to `gap_max`
+/// absent pages are included in a run, because an extra request would cost more.
 pub(crate) fn extents(presents: &[u64], gap_max: usize) -> Vec<(usize, usize)> {
     let mut extents: Vec<(usize, usize)> = Vec::new();
     for (chunk, present) in presents.iter().enumerate() {
@@ -178,7 +178,7 @@ pub(crate) fn encode_table(entries: impl Iterator<Item = ChunkEntry>) -> Vec<u8>
     encoder.into_bytes()
 }
 
-/// The other halves of the chunks' tags, for a file that is encrypted.
+/// Encodes the second halves of the chunks' tags, for an encrypted file.
 pub(crate) fn encode_rests(entries: impl Iterator<Item = ChunkEntry>) -> Vec<u8> {
     let mut encoder = Encoder::default();
     entries.for_each(|entry| {
@@ -187,7 +187,7 @@ pub(crate) fn encode_rests(entries: impl Iterator<Item = ChunkEntry>) -> Vec<u8>
     encoder.into_bytes()
 }
 
-/// The entries of a chunk table; a torn entry at the end is left out and found by its length.
+/// Decodes a chunk table. A partial entry at the end is dropped, which the caller detects from the count.
 pub(crate) fn decode_table(bytes: &[u8]) -> Vec<ChunkEntry> {
     let entry = |bytes: &[u8]| {
         let mut decoder = Decoder::new(bytes);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn one_run_sums_like_a_stream() {
+    fn single_run_checksum_equals_the_streaming_checksum() {
         let memory: Vec<u8> = (0..2 * PAGE).map(|i| (i % 251) as u8).collect();
         let mut hasher = Xxh3::with_seed(3);
         memory.chunks(1000).for_each(|piece| hasher.update(piece));

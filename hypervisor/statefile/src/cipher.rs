@@ -23,7 +23,7 @@ use crate::error::FormatError;
 use crate::header::Identity;
 use crate::keys::{self, ClusterKey, Derivation, Salted};
 
-/// The key of a cluster, from which those of its state files come. It is never on the storage.
+/// The cluster's key, from which each state file's key is derived. It is never written to the shared storage.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StateKey(Holder);
 
@@ -33,10 +33,10 @@ enum Holder {
     Jailer,
 }
 
-/// What a header says of the key that its file needs.
+/// The encryption parameters in a file's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Encryption {
-    /// Which cluster's key; it tells nothing of the key itself.
+    /// Identifies the cluster's key without revealing it.
     pub key_id: [u8; 8],
     pub salt: [u8; 16],
 }
@@ -61,7 +61,7 @@ impl StateKey {
         Self(Holder::Jailer)
     }
 
-    /// The same, if there is a jailer and it has a key.
+    /// Like `brokered`, but returns `None` if there is no jailer or it has no key.
     pub fn brokered_if_any() -> io::Result<Option<Self>> {
         match bellwether_broker::is_jailed() {
             true => Ok(keys::id_of_jailer()?.map(|_| Self::brokered())),
@@ -103,7 +103,7 @@ pub(crate) fn random() -> io::Result<[u8; 16]> {
 }
 
 impl Encryption {
-    /// For a new file.
+    /// Creates the parameters for a new file, with a random salt.
     pub(crate) fn fresh(key: &StateKey) -> io::Result<Self> {
         Ok(Self { key_id: key.id()?, salt: random()? })
     }
@@ -116,7 +116,7 @@ impl Encryption {
         self.file_key(key, identity)?.cipher()
     }
 
-    /// The key of the file, from that of the cluster.
+    /// Derives the file's key from the cluster's key.
     pub(crate) fn file_key(
         &self,
         key: Option<&StateKey>,
@@ -145,7 +145,7 @@ impl FileKey {
 }
 
 impl Cipher {
-    /// Encrypts what is written at this place of the file, once.
+    /// Encrypts `bytes` in place for the file offset `place`. The offset is the nonce, so each may be used only once.
     pub(crate) fn seal(&self, place: u64, bytes: &mut [u8]) -> TagHalves {
         let Ok(tag) = self.0.seal_in_place_separate_tag(nonce(place), Aad::empty(), bytes) else {
             unreachable!("no piece of a file is as long as 64 GiB");
@@ -154,7 +154,7 @@ impl Cipher {
         [0, 8].map(|from| half(from).fold(0, |all, byte| all << 8 | u64::from(*byte)))
     }
 
-    /// Decrypts a piece; false, and no use of the bytes, if it is not the one that was written here.
+    /// Decrypts `bytes` in place. Returns false if authentication fails, and the bytes must then not be used.
     pub(crate) fn open(&self, place: u64, tag: TagHalves, bytes: &mut [u8]) -> bool {
         let halves = tag.map(u64::to_le_bytes);
         let tag: [u8; 16] = std::array::from_fn(|at| halves[at / 8][at % 8]);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_opens_only_with_its_key_in_its_file_at_its_place() {
+    fn decryption_needs_the_same_key_file_and_offset() {
         let key = StateKey::new([1; 32]);
         let encryption = Encryption::fresh(&key).unwrap();
         let cipher = encryption.cipher(Some(&key), &identity(4)).unwrap();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn another_key_is_named_and_not_tried() {
+    fn wrong_or_missing_key_is_reported() {
         let (ours, theirs) = (StateKey::new([1; 32]), StateKey::new([2; 32]));
         let encryption = Encryption::fresh(&theirs).unwrap();
         let other = encryption.cipher(Some(&ours), &identity(1)).unwrap_err();

@@ -9,7 +9,7 @@ use crate::layout::LayoutError;
 /// A state file could not be written, opened or read.
 #[derive(Debug, thiserror::Error)]
 pub enum StateFileError {
-    /// The storage refused: no space, no permission, an I/O error.
+    /// An I/O error, such as a full storage or a missing permission.
     #[error("{operation} of state file {}: {source}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
     /// The file can be read, but it is not what was expected.
@@ -18,7 +18,7 @@ pub enum StateFileError {
 }
 
 impl StateFileError {
-    /// The format problem, if it is one.
+    /// The format error, or `None` for an I/O error.
     pub fn problem(&self) -> Option<&FormatError> {
         match self {
             Self::Invalid { problem, .. } => Some(problem),
@@ -27,7 +27,7 @@ impl StateFileError {
     }
 }
 
-/// Gives an I/O error its operation and its file.
+/// Wraps an I/O error with the operation and the file's path.
 pub(crate) fn io_error(
     operation: &'static str,
     path: &Path,
@@ -35,7 +35,7 @@ pub(crate) fn io_error(
     move |source| StateFileError::Io { operation, path: path.to_owned(), source }
 }
 
-/// Gives a format problem its file.
+/// Wraps a format error with the file's path.
 pub(crate) fn invalid(path: &Path) -> impl FnOnce(FormatError) -> StateFileError {
     move |problem| StateFileError::Invalid { path: path.to_owned(), problem }
 }

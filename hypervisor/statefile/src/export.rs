@@ -31,7 +31,7 @@ use crate::reader;
 use crate::segment::{SEGMENT_PAGES_MAX, SegmentRef};
 
 const MAGIC: &[u8; 8] = b"BWADOPT\n";
-/// Where a segment says how many of its pages have data.
+/// The offset of the "pages with data" field in a segment's header.
 const DATA_PAGES_AT: usize = 52;
 
 /// A state file, sealed or not, whose bytes are read without being decrypted or verified.
@@ -54,7 +54,7 @@ impl Export {
         &self.layout
     }
 
-    /// Whether this is the file that the path names now.
+    /// Whether `path` still names the open file.
     pub fn is_at(&self, path: &Path) -> bool {
         let open = self.file.buffered().metadata().ok().map(|open| open.ino());
         fs::stat(path).is_ok_and(|named| Some(named.inode) == open)
@@ -70,7 +70,7 @@ impl Export {
         self.header.encryption.map(of_file).transpose().map_err(invalid(self.file.path()))
     }
 
-    /// Where a segment is.
+    /// The byte range of a segment in the file.
     pub fn segment(&self, segment: &SegmentRef) -> Result<Range<u64>, StateFileError> {
         segment.check_place().map_err(invalid(self.file.path()))?;
         let mut page = AlignedBuf::new(PAGE_SIZE as usize);
@@ -81,7 +81,7 @@ impl Export {
         Ok(segment.offset..segment.offset + head + pages * PAGE_SIZE)
     }
 
-    /// Reads what is in the file now, whatever an earlier read has cached.
+    /// Reads the file's current contents, ignoring any cached data.
     pub fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), StateFileError> {
         self.file.forget_cached(offset, into.len() as u64);
         self.file.read_exact_at("reading", into, offset)
@@ -106,7 +106,7 @@ pub(crate) fn adopted(file: &DirectFile, vm: VmId, key: &StateKey) -> Option<Fil
     Some(FileKey(file_key))
 }
 
-/// Whether the file has come from another cluster. A slot that cannot be read counts as that.
+/// Whether the file was adopted from another cluster. Also true if the slot cannot be read.
 pub(crate) fn is_adopted(file: &DirectFile) -> bool {
     let mut magic = [0; MAGIC.len()];
     file.read_exact_at("reading the header", &mut magic, 0).is_err() || magic == *MAGIC

@@ -45,13 +45,13 @@ use crate::layout::{Layout, MemoryRegion, REGIONS_MAX};
 
 /// The newest format that this build reads.
 pub const FORMAT_VERSION: u32 = FORMAT_PACKED;
-/// All memory at fixed offsets. A file without later rounds is still written in it.
+/// All memory is at fixed offsets. Files that need no feature of a later format are still written in this one.
 pub const FORMAT_FIXED: u32 = 1;
 /// Memory at fixed offsets, then segments of pages that were written again (pre-copy).
 pub const FORMAT_ROUNDS: u32 = 2;
-/// As 2, and encrypted.
+/// Format 2 with encryption.
 pub const FORMAT_ENCRYPTED: u32 = 3;
-/// As 2, with memory that is compressed; encrypted or not.
+/// Format 2 with compressed memory, and optional encryption.
 pub const FORMAT_PACKED: u32 = 4;
 /// The length of a header slot.
 pub(crate) const SLOT: usize = 4096;
@@ -60,19 +60,19 @@ pub(crate) const HEADER_AREA: u64 = 2 * SLOT as u64;
 
 const MAGIC: [u8; 8] = *b"BWSTATE\n";
 const SEALED: u64 = u64::from_le_bytes(*b"SEALED!\n");
-/// Where the fields begin that may move in a later format.
+/// The offset of the first field that may move in a later format.
 const SEALED_AT: usize = 24;
 const CHECKSUM_AT: usize = SLOT - 8;
 /// The architecture of this build, as the format numbers it.
 const ARCHITECTURE: u32 = if cfg!(target_arch = "aarch64") { 2 } else { 1 };
 
-/// Whose state a file is.
+/// Identifies the VM and the save that a file belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub vm_id: VmId,
     /// The epoch of the runner that writes the file.
     pub epoch: Epoch,
-    /// Tells several saves of one epoch apart: a failed migration, then another.
+    /// Distinguishes saves within one epoch, such as a failed migration and its retry.
     pub generation: u64,
 }
 
@@ -89,7 +89,7 @@ impl fmt::Display for Identity {
     }
 }
 
-/// Where a table lies and what its bytes add up to.
+/// The location and checksum of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TableRef {
     pub offset: u64,
@@ -106,9 +106,9 @@ pub struct Header {
     pub identity: Identity,
     /// Guest memory, in ascending order.
     pub regions: Vec<MemoryRegion>,
-    /// In a file that is encrypted.
+    /// Present if the file is encrypted.
     pub encryption: Option<Encryption>,
-    /// Of two valid slots the one with the higher serial counts.
+    /// If both slots are valid, the one with the higher serial is used.
     pub serial: u64,
     /// Only a sealed file is complete and may be restored.
     pub sealed: bool,
@@ -146,7 +146,7 @@ impl Header {
         }
     }
 
-    /// The bytes of a slot. At most [`REGIONS_MAX`] regions fit; a [`Layout`] has seen to that.
+    /// Encodes the header as a slot. At most [`REGIONS_MAX`] regions fit, which [`Layout`] has already checked.
     pub fn encode(&self) -> [u8; SLOT] {
         debug_assert!(self.regions.len() <= REGIONS_MAX);
         let mut e = Encoder::default();
@@ -174,8 +174,8 @@ impl Header {
         slot
     }
 
-    /// Reads the header out of the first bytes of a file (both slots, or what there is of them),
-    /// and gives the offset of the slot that counts. It never panics, whatever the bytes are.
+    /// Decodes the header from the start of a file, which may be shorter than both slots. Also returns the offset
+    /// of the slot that was used. Never panics, on any input.
     pub fn decode(area: &[u8]) -> Result<(Self, usize), FormatError> {
         let slots = area.chunks(SLOT).take(2).enumerate();
         let valid = slots
@@ -204,7 +204,7 @@ impl Header {
         Ok((header, index * SLOT))
     }
 
-    /// Checks that the fields agree with each other. What passes is safe to compute with.
+    /// Checks that the fields are consistent, so that later arithmetic on them is safe.
     fn check(&self) -> Result<(), FormatError> {
         let inconsistent = |what| Err(FormatError::Inconsistent { what });
         let layout = Layout::new(&self.regions)?;
@@ -230,7 +230,7 @@ impl Header {
     }
 }
 
-/// The fields of a slot that keep their places for ever.
+/// The fields of a slot whose offsets are the same in every format version.
 struct Envelope<'a> {
     version: u32,
     architecture: u32,
@@ -279,7 +279,7 @@ fn decode_fields(d: &mut Decoder<'_>, envelope: &Envelope<'_>, sealed: bool) -> 
     let (chunk_table, section_table) = (table()?, table()?);
     let (data_offset, data_length, file_length) = (d.u64()?, d.u64()?, d.u64()?);
     let count = d.u32()?;
-    // The slot ends the list soon enough, whatever the count says.
+    // A bogus count is harmless: decoding fails at the end of the slot.
     let mut regions = Vec::new();
     for _ in 0..count {
         regions.push(MemoryRegion { start: d.u64()?, length: d.u64()? });
@@ -325,7 +325,7 @@ mod tests {
         [a.encode(), b.encode()].concat()
     }
 
-    /// Changes a slot and makes its checksum right again.
+    /// Patches a slot and recomputes its checksum.
     fn patched(at: usize, bytes: &[u8]) -> Vec<u8> {
         let mut slot = sample(1).encode();
         slot[at..at + bytes.len()].copy_from_slice(bytes);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn the_higher_serial_counts_and_a_torn_slot_gives_way() {
+    fn higher_serial_wins_unless_its_slot_is_torn() {
         let mut bytes = area(&sample(1), &sample(2));
         assert_eq!(Header::decode(&bytes).unwrap(), (sample(2), SLOT));
         bytes[SLOT + 60] ^= 1;
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn each_foreign_field_has_its_own_error() {
+    fn each_invalid_field_has_its_own_error() {
         let decode = |at, bytes: &[u8]| Header::decode(&patched(at, bytes)).unwrap_err();
         assert_eq!(decode(8, &9u32.to_le_bytes()), FormatError::NewerFormat { found: 9 });
         assert!(matches!(decode(12, &9u32.to_le_bytes()), FormatError::OtherArchitecture { .. }));

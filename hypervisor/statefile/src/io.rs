@@ -13,10 +13,9 @@ use rustix::io::Errno;
 use crate::buffer::ALIGNMENT;
 use crate::error::{StateFileError, io_error};
 
-/// A file opened twice: through the page cache, and with O_DIRECT if the file system takes it.
+/// A file that is opened twice: for buffered I/O, and with O_DIRECT if the file system supports it.
 ///
-/// Requests that are not aligned go through the page cache. A file system that refuses a direct
-/// request (EINVAL) is not asked again.
+/// Unaligned requests use buffered I/O. After the file system rejects a direct request with EINVAL, all requests do.
 #[derive(Debug)]
 pub(crate) struct DirectFile {
     path: PathBuf,
@@ -40,7 +39,7 @@ impl DirectFile {
         &self.path
     }
 
-    /// Whether its path still leads to it.
+    /// Whether its path still names this file.
     pub(crate) fn is_at_its_path(&self) -> bool {
         fs::open(&self.path, Open::read()).is_ok_and(|there| same_file(&there, &self.buffered))
     }
@@ -49,12 +48,12 @@ impl DirectFile {
         &self.buffered
     }
 
-    /// From now on everything goes through the page cache.
+    /// Disables direct I/O for all later requests.
     pub(crate) fn refuse_direct(&self) {
         self.refused.store(true, Ordering::Relaxed);
     }
 
-    /// Whether requests still bypass the page cache.
+    /// Whether direct I/O is still in use.
     pub(crate) fn is_direct(&self) -> bool {
         !self.refused.load(Ordering::Relaxed)
     }
@@ -108,26 +107,26 @@ impl DirectFile {
         Ok(())
     }
 
-    /// Asks the storage for a range that is read soon through the page cache, and does not wait for it.
+    /// Starts readahead for a range that will soon be read with buffered I/O, without waiting for it.
     pub(crate) fn ask_for(&self, offset: u64, length: u64) {
         let length = std::num::NonZeroU64::new(length);
-        // Whoever does not take the advice answers when it is read.
+        // If the advice is ignored, the later read fetches the data.
         let _advice =
             rustix::fs::fadvise(&self.buffered, offset, length, rustix::fs::Advice::WillNeed);
     }
 
-    /// Drops what the page cache has of a range, so that the next read asks the storage; direct
-    /// reads do in any case.
+    /// Evicts a range from the page cache, so that the next read goes to the storage. Direct I/O does not need this.
     pub(crate) fn forget_cached(&self, offset: u64, length: u64) {
         if !self.is_direct() {
             let length = std::num::NonZeroU64::new(length);
-            // Advice that is not taken costs a checksum error at worst, and a second reading.
+            // If the advice is ignored, the worst outcome is a checksum error and a second read.
             let _advice =
                 rustix::fs::fadvise(&self.buffered, offset, length, rustix::fs::Advice::DontNeed);
         }
     }
 
-    /// Makes one request, direct if it may be; repeats it when interrupted or refused.
+    /// Issues one request, with direct I/O if possible. Retries after EINTR, and falls back to buffered I/O after
+    /// EINVAL.
     fn transfer(
         &self,
         address: *const u8,

@@ -15,14 +15,14 @@ use crate::cipher::random;
 /// A key, with the salt that it was derived or masked with.
 pub type Salted = ([u8; 16], [u8; 32]);
 
-/// What is asked of a cluster's key.
+/// An operation on the cluster's key.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Derivation {
-    /// The key of a file that this cluster writes.
+    /// Derives the key of a file that this cluster writes.
     File { salt: [u8; 16], epoch: u64, generation: u64 },
-    /// Hides the key of another cluster's file under a new salt.
+    /// Masks the key of another cluster's file, under a new salt.
     Mask([u8; 32]),
-    /// Reveals it again.
+    /// Reverses `Mask`.
     Unmask(Salted),
 }
 
@@ -50,7 +50,7 @@ impl ClusterKey {
         })
     }
 
-    /// A salt is used for one key only.
+    /// XORs `key` with a pad derived from `salt`. A salt must be used for only one key.
     fn mask(&self, salt: [u8; 16], key: &[u8; 32]) -> Salted {
         let mut hasher = blake3::Hasher::new_derive_key("Bellwether 2026-12-26 adopted state file");
         let pad = hasher.update(&self.0).update(&salt).finalize();
@@ -79,7 +79,7 @@ pub enum Reply {
     Derived(Salted),
 }
 
-/// The name of the jailer's key, if it has one.
+/// The ID of the jailer's key, if it has one.
 pub(crate) fn id_of_jailer() -> io::Result<Option<[u8; 8]>> {
     static ID: OnceLock<[u8; 8]> = OnceLock::new();
     if let Some(id) = ID.get() {
@@ -91,8 +91,8 @@ pub(crate) fn id_of_jailer() -> io::Result<Option<[u8; 8]>> {
     }
 }
 
-/// Remembers the key of the last file. The destination of a migration has prefetched from that file, and so does not
-/// ask again during the downtime.
+/// Asks the jailer, and caches the last result. The destination of a migration has already prefetched from the same
+/// file, so it makes no call during the downtime.
 pub(crate) fn derive_in_jailer(vm: VmId, derivation: Derivation) -> io::Result<Salted> {
     static LAST: Mutex<Option<(VmId, Derivation, Salted)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -115,7 +115,7 @@ pub(crate) fn no_key() -> io::Error {
 pub struct KeyService(Option<ClusterKey>);
 
 impl KeyService {
-    /// Takes the 32 bytes of the cluster's key, or none.
+    /// `key` is the cluster's 32-byte key, or empty if there is none.
     pub fn new(key: &[u8]) -> io::Result<Self> {
         match key.try_into() {
             Ok(key) => Ok(Self(Some(ClusterKey(key)))),

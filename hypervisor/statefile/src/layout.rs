@@ -50,7 +50,7 @@ pub struct ChunkPlace {
 }
 
 impl ChunkPlace {
-    /// The bitmap of a chunk of which every page is there.
+    /// The presence bitmap with all of the chunk's pages set.
     pub fn full_bitmap(&self) -> u64 {
         let pages = self.length / PAGE_SIZE;
         if pages >= 64 { u64::MAX } else { (1 << pages) - 1 }
@@ -64,7 +64,7 @@ struct RegionPlace {
     file_offset: u64,
 }
 
-/// The places of all chunks of a VM. Equal regions give equal layouts.
+/// The file offsets of all chunks of a VM. Equal regions give equal layouts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     places: Vec<RegionPlace>,
@@ -95,7 +95,7 @@ impl Layout {
         self.chunk_count
     }
 
-    /// The length of the chunk table, which lies right behind the header slots.
+    /// The length of the chunk table, which directly follows the header slots.
     pub fn chunk_table_length(&self) -> u64 {
         self.chunk_count * CHUNK_ENTRY_SIZE
     }
@@ -105,12 +105,12 @@ impl Layout {
         self.data_offset
     }
 
-    /// The offset behind the last byte of memory, where the sections start.
+    /// The offset just past the last byte of memory, where the sections start.
     pub fn data_end(&self) -> u64 {
         self.data_end
     }
 
-    /// Where a chunk belongs; `None` for an index that does not exist.
+    /// The location of a chunk, or `None` if the index is out of range.
     pub fn place(&self, chunk: u64) -> Option<ChunkPlace> {
         if chunk >= self.chunk_count {
             return None;
@@ -122,7 +122,7 @@ impl Layout {
         Some(ChunkPlace { region, offset, length, file_offset: place.file_offset + offset })
     }
 
-    /// The pages of all memory. Pages are numbered through all regions, in the order of the file.
+    /// The total number of pages. Pages are numbered consecutively across regions, in file order.
     pub fn page_count(&self) -> u64 {
         (self.data_end - self.data_offset) / PAGE_SIZE
     }

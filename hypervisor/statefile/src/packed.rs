@@ -16,12 +16,13 @@ use crate::cipher::Cipher;
 
 const PAGE: usize = PAGE_SIZE as usize;
 
-/// The room that packing a chunk needs, in whole pages.
+/// The buffer size needed to compress a chunk, rounded up to whole pages.
 pub(crate) fn room() -> usize {
     get_maximum_output_size(CHUNK_SIZE as usize).next_multiple_of(PAGE)
 }
 
-/// Compresses the present pages of a chunk into a buffer with [`room`]; none if that spares no page.
+/// Compresses a chunk's present pages into `packed`, which must hold [`room`] bytes. Returns the compressed length,
+/// or `None` if compression does not save at least a page.
 pub(crate) fn pack(present: u64, memory: &[u8], packed: &mut [u8]) -> Option<usize> {
     let mut row = Vec::with_capacity(present.count_ones() as usize * PAGE);
     for (first, count) in runs(present) {
@@ -31,7 +32,7 @@ pub(crate) fn pack(present: u64, memory: &[u8], packed: &mut [u8]) -> Option<usi
     (length.next_multiple_of(PAGE) < row.len()).then_some(length)
 }
 
-/// Puts the pages of a chunk back in their places; false if these bytes are none.
+/// Decompresses a chunk's pages to their offsets in `memory`. Returns false if `packed` is invalid.
 pub(crate) fn unpack(present: u64, packed: &[u8], memory: &mut [u8]) -> bool {
     let mut row = vec![0; present.count_ones() as usize * PAGE];
     if !decompress_into(packed, &mut row).is_ok_and(|length| length == row.len()) {
@@ -46,8 +47,7 @@ pub(crate) fn unpack(present: u64, packed: &[u8], memory: &mut [u8]) -> bool {
     })
 }
 
-/// Encrypts what is written of a chunk at this place of the file, if the file is encrypted, and
-/// describes it.
+/// Builds the table entry for a compressed chunk at the file offset `place`. With a cipher, also encrypts it in place.
 pub(crate) fn close(
     cipher: Option<&Cipher>,
     present: u64,
@@ -61,7 +61,7 @@ pub(crate) fn close(
     ChunkEntry { present, checksum, tag_rest }
 }
 
-/// Whether these are the bytes that were written of a chunk; they are decrypted then.
+/// Verifies a compressed chunk, and decrypts it in place if the file is encrypted.
 pub(crate) fn open(
     cipher: Option<&Cipher>,
     entry: &ChunkEntry,
@@ -81,11 +81,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_spares_nothing_is_not_packed() {
+    fn chunk_is_compressed_only_if_that_saves_a_page() {
         let mut packed = vec![0; room()];
         let memory = vec![7; 4 * PAGE];
         assert_eq!(pack(0, &memory, &mut packed), None);
-        assert_eq!(pack(0b1, &memory, &mut packed), None, "one page stays one page");
+        assert_eq!(pack(0b1, &memory, &mut packed), None, "a single page cannot shrink");
         let length = pack(0b1101, &memory, &mut packed).unwrap();
         let mut back = vec![0; 4 * PAGE];
         assert!(unpack(0b1101, &packed[..length], &mut back));
@@ -97,7 +97,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn foreign_bytes_never_panic(
+        fn invalid_compressed_bytes_never_panic(
             present in any::<u64>(), bytes in proptest::collection::vec(any::<u8>(), 0..2000),
         ) {
             let mut memory = vec![0; 8 * PAGE];

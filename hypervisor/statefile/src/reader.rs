@@ -25,35 +25,35 @@ use crate::segment::{self, PageVersion, SegmentRef};
 use crate::tables::{ChunkTable, SegmentTable};
 use crate::writer::{GAP_PAGES_MAX, GROUP_CHUNKS};
 
-/// Which file is wanted. All of it comes from replicated state, or from [`StateFile::inspect`].
+/// Identifies the file to open. The values come from the replicated state, or from [`StateFile::inspect`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Expect {
     pub vm_id: VmId,
     /// The epoch of the runner that sealed it.
     pub epoch: Epoch,
-    /// The generation, where it is known; the hash settles it in any case.
+    /// The generation, if known. The hash identifies the file even without it.
     pub generation: Option<u64>,
     /// Blake3 of the sealed header.
     pub hash: [u8; 32],
 }
 
-/// What was read of a file before it was sealed, or told by who wrote it. It counts as far as the sealed file
-/// has the same checksums; the rest is read.
+/// Tables that were read or announced before the file was sealed. They are reused where the sealed file has the
+/// same checksums, and everything else is read from the file.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     pub chunks: Arc<ChunkTable>,
     pub rounds: Rounds,
 }
 
-/// What a header alone tells of a file.
+/// A file's header and its hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Inspection {
     pub header: Header,
-    /// Blake3 of the header slot that counts.
+    /// Blake3 of the header slot in use.
     pub hash: [u8; 32],
 }
 
-/// A chunk that could not be given out.
+/// A chunk that could not be read or verified.
 #[derive(Debug, thiserror::Error)]
 #[error("chunk {chunk}: {error}")]
 pub struct ChunkFailure {
@@ -63,7 +63,7 @@ pub struct ChunkFailure {
 }
 
 impl ChunkFailure {
-    /// Whether the storage, and not the file, is at fault: then it may be read later.
+    /// Whether the error lies with the storage rather than the file's contents, so that a retry may succeed.
     pub fn may_pass(&self) -> bool {
         self.error.problem().is_none()
     }
@@ -76,7 +76,7 @@ pub struct StateFile {
     header: Header,
     layout: Layout,
     chunks: Arc<ChunkTable>,
-    /// For each chunk its length if it is compressed, or 0; none at all in most files.
+    /// The compressed length of each chunk, or 0 if it is not compressed. Empty in an uncompressed file.
     lengths: Vec<u32>,
     rounds: Rounds,
     sections: Vec<Section>,
@@ -84,8 +84,7 @@ pub struct StateFile {
 }
 
 impl StateFile {
-    /// Reads only the header: for people and tools, and to learn what to expect of a file that one
-    /// trusts for another reason.
+    /// Reads only the header. Used by tools, and to build an `Expect` for a file that is trusted for another reason.
     pub fn inspect(path: &Path) -> Result<Inspection, StateFileError> {
         read_header(&open(path)?).map(|(inspection, _)| inspection)
     }
@@ -95,7 +94,7 @@ impl StateFile {
         Self::open_knowing(path, expect, None, Known::default())
     }
 
-    /// The same with the key for a file that is encrypted, and when some of it is known already.
+    /// Like `open`, with the key for an encrypted file and any tables that are already known.
     pub fn open_knowing(
         path: &Path,
         expect: &Expect,
@@ -135,7 +134,7 @@ impl StateFile {
         self.file.path()
     }
 
-    /// Whether it has come from another site, so that the paths and bridges in it are not this site's.
+    /// Whether the file came from another site, so that its paths and bridge names do not apply at this one.
     pub fn is_adopted(&self) -> bool {
         crate::export::is_adopted(&self.file)
     }
@@ -148,7 +147,7 @@ impl StateFile {
         &self.layout
     }
 
-    /// The device sections. They are there once; a second call finds none.
+    /// Takes the device sections. A second call returns an empty set.
     pub fn take_sections(&mut self) -> Sections {
         Sections::new(self.file.path(), std::mem::take(&mut self.sections))
     }
@@ -158,14 +157,12 @@ impl StateFile {
         self.file.refuse_direct();
     }
 
-    /// What the chunk table says of a chunk, without later rounds; `None` for an index that does not
-    /// exist.
+    /// A chunk's table entry, which ignores later rounds. `None` if the index is out of range.
     pub fn chunk(&self, chunk: u64) -> Option<ChunkEntry> {
         self.chunks.get(usize::try_from(chunk).ok()?).copied()
     }
 
-    /// Which pages of a chunk are not zero, by their newest versions; `None` for an index that does
-    /// not exist.
+    /// The bitmap of a chunk's non-zero pages, taking later rounds into account. `None` if the index is out of range.
     pub fn present(&self, chunk: u64) -> Option<u64> {
         let fixed = self.chunk(chunk)?.present;
         if self.rounds.is_empty() {
@@ -177,17 +174,17 @@ impl StateFile {
         }))
     }
 
-    /// The segments of later rounds, as the sealed table names them.
+    /// The sealed table of the later rounds' segments.
     pub fn segments(&self) -> &SegmentTable {
         self.rounds.table()
     }
 
-    /// The pages of some of them, in any order.
+    /// The page numbers in `segments`, in no particular order.
     pub fn pages_of(&self, segments: &BTreeSet<SegmentRef>) -> impl Iterator<Item = u64> {
         self.rounds.pages_of(segments)
     }
 
-    /// Whether it was opened knowing this very table, and the seal has confirmed all of it.
+    /// Whether `chunks` is the table that was passed to `open_knowing`, and matched the sealed checksums.
     pub fn has_confirmed(&self, chunks: &Arc<ChunkTable>) -> bool {
         Arc::ptr_eq(&self.chunks, chunks)
     }
@@ -197,9 +194,9 @@ impl StateFile {
         self.rounds.newest(page)
     }
 
-    /// Reads up to [`GROUP_CHUNKS`] chunks in a row of one region to the start of `buffer`, their
-    /// pages in their newest versions, and checks them. Only the pages that [`Self::present`] names
-    /// hold data afterwards; the rest of the buffer is undefined.
+    /// Reads and verifies up to [`GROUP_CHUNKS`] consecutive chunks of one region into the start of `buffer`, with
+    /// the newest version of each page. Only the pages in [`Self::present`] hold data afterwards. The rest of the
+    /// buffer is undefined.
     pub fn read_group(
         &self,
         first: u64,
@@ -231,7 +228,7 @@ impl StateFile {
         Ok(())
     }
 
-    /// The length of a chunk that is compressed.
+    /// A chunk's compressed length, or `None` if it is not compressed.
     fn packed(&self, chunk: u64) -> Option<usize> {
         let length = *self.lengths.get(usize::try_from(chunk).ok()?)?;
         (length > 0).then_some(length as usize)
@@ -258,7 +255,7 @@ impl StateFile {
         ChunkFailure { chunk, error: invalid(self.path())(problem) }
     }
 
-    /// Whether later rounds have all pages that the chunk table has, so that those need no reading.
+    /// Whether later rounds replace all of a chunk's round 0 pages, so that those need not be read.
     fn is_rewritten(&self, chunk: u64) -> bool {
         let Some(pages) = self.layout.pages(chunk).filter(|_| !self.rounds.is_empty()) else {
             return false;
@@ -267,7 +264,7 @@ impl StateFile {
         self.chunks[chunk as usize].present & !newest == 0
     }
 
-    /// Puts the pages of later rounds over those of a chunk.
+    /// Overwrites a chunk's pages with their versions from later rounds.
     fn overlay(&self, chunk: u64, bytes: &mut [u8]) -> Result<(), ChunkFailure> {
         let Some(pages) = self.layout.pages(chunk).filter(|_| !self.rounds.is_empty()) else {
             return Ok(());
@@ -287,13 +284,13 @@ impl StateFile {
         newest.map(|(_, version)| version.round).max().unwrap_or(0)
     }
 
-    /// The newest versions of these pages, as far as later rounds have them, in few requests.
+    /// Groups the newest versions of `pages` into few read requests. Pages that are in no later round are skipped.
     pub fn stretches(&self, pages: impl Iterator<Item = u64>) -> Vec<Stretch<'_>> {
         rounds::stretches(pages.filter_map(|page| self.rounds.newest(page)))
     }
 
-    /// Reads a stretch into the buffer of [`STRETCH_MAX`](crate::STRETCH_MAX) bytes, checks each of
-    /// its pages, and hands it on with its number.
+    /// Reads a stretch into `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes. Verifies each
+    /// page, and calls `place` with its number and data.
     pub fn read_stretch(
         &self,
         stretch: &Stretch<'_>,
@@ -308,8 +305,8 @@ impl StateFile {
         ChunkFailure { chunk: self.layout.chunk_of_page(page).unwrap_or(u64::MAX), error }
     }
 
-    /// Reads the newest versions of pages that later rounds have, each to the slice beside it.
-    /// Sorted by page, those of one round are read in few requests.
+    /// Reads page versions from later rounds, each into the slice paired with it. If they are sorted by page, the
+    /// pages of one round need few requests.
     pub fn read_newest<'a>(
         &'a self,
         pages: impl Iterator<Item = (&'a PageVersion, &'a mut [u8])>,
@@ -339,7 +336,7 @@ pub(crate) fn check_group(
     }
 }
 
-/// Reads the pages of chunks in a row that begin at this offset of the file.
+/// Reads the present pages of consecutive chunks that begin at the file offset `start`.
 pub(crate) fn read_fixed(
     file: &DirectFile,
     start: u64,
@@ -358,7 +355,7 @@ pub(crate) fn read_fixed(
 }
 
 pub(crate) fn open(path: &Path) -> Result<DirectFile, StateFileError> {
-    // A name that leads elsewhere, or a device or a pipe under it, is not what was sealed here.
+    // Reject symlinks, devices and pipes, which cannot be the file that was sealed.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
     let file = fs::open(path, Open::read().flags(flags)).map_err(io_error("opening", path))?;
     let metadata = file.metadata().map_err(io_error("examination", path))?;
@@ -368,8 +365,8 @@ pub(crate) fn open(path: &Path) -> Result<DirectFile, StateFileError> {
     }
 }
 
-/// Tables and the state of devices lie side by side at the end of a file: 5 KiB, and 12 KiB for each vCPU. They
-/// are asked for at once, and come while the header is read.
+/// Starts readahead for the end of the file, so that it arrives while the header is being read. The end holds the
+/// tables and the device state: 5 KiB, plus 12 KiB per vCPU.
 fn ask_for_end(file: &DirectFile) {
     const LENGTH: u64 = 64 << 10;
     if let Ok(metadata) = file.buffered().metadata() {
@@ -389,7 +386,7 @@ pub(crate) fn read_header(file: &DirectFile) -> Result<(Inspection, u64), StateF
     Ok((Inspection { header, hash }, length))
 }
 
-/// What decrypts a file; none if it is not encrypted, whether there is a key or not.
+/// The file's cipher, or `None` if the file is not encrypted, even if a key is given.
 pub(crate) fn cipher(
     header: &Header,
     key: Option<&StateKey>,
@@ -397,7 +394,7 @@ pub(crate) fn cipher(
     header.encryption.map(|encryption| encryption.cipher(key, &header.identity)).transpose()
 }
 
-/// The chunk table with the other halves of the tags; the two are read unless they are known.
+/// Returns the chunk table, including the second halves of the tags. Reads both tables unless `known` matches them.
 fn read_chunks(
     file: &DirectFile,
     table: &TableRef,
@@ -423,8 +420,8 @@ fn table_of(record: &Record) -> TableRef {
     TableRef { offset: record.offset, length: record.length, checksum: record.checksum }
 }
 
-/// The lengths of the chunks that are compressed. A right checksum does not make them right: what is
-/// compressed is shorter than its pages, which end with the chunk.
+/// Reads the compressed length of each chunk. A valid checksum does not prove that they are sane, so each must also
+/// be less than the size of the chunk's present pages.
 fn read_lengths(
     file: &DirectFile,
     record: &Record,
@@ -447,7 +444,7 @@ fn read_lengths(
     }
 }
 
-/// Whether a header is of exactly this save.
+/// Checks that a header has exactly this identity.
 pub(crate) fn check_save(header: &Header, identity: &Identity) -> Result<(), FormatError> {
     check_owner(header, identity.vm_id, identity.epoch, Some(identity.generation))
 }
@@ -475,7 +472,7 @@ fn check_owner(
     Ok(())
 }
 
-/// Compares a header with the file that is wanted, the most telling mistake first.
+/// Checks a header against the expected file. The most informative mismatch is reported first.
 fn check_identity(
     header: &Header,
     length: u64,
@@ -509,7 +506,7 @@ fn read_table(
     }
 }
 
-/// A right checksum does not make a table right: the pages must exist.
+/// Checks that the table names only pages that exist, which a valid checksum does not prove.
 fn check_chunks(layout: &Layout, chunks: &[ChunkEntry]) -> Result<(), FormatError> {
     let inconsistent = FormatError::Inconsistent { what: "chunk table" };
     if chunks.len() as u64 != layout.chunk_count() {

@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// State files leave a tenth of the storage free for disks, up to `RESERVE_BYTES_MAX`.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// Free space is checked this many times while as many bytes are written as the reserve has.
+/// Free space is checked this many times per reserve-sized amount of data written.
 const CHECKS_PER_RESERVE: u64 = 8;
 
 /// Keeps the writes to one file from using the free space that is reserved for disks.
 #[derive(Debug)]
 pub struct Room {
-    /// Bytes that are not for state files; none where the storage does not tell its size.
+    /// The size of the reserve in bytes, or 0 if the storage does not report its size.
     kept: u64,
-    /// Bytes written since the last look.
+    /// Bytes written since the last check.
     unseen: AtomicU64,
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_of_the_room_is_refused_and_less_is_not_looked_at() {
+    fn reserve_is_enforced_and_small_writes_are_checked_in_batches() {
         let file = tempfile::tempfile().unwrap();
         let room = |kept| Room { kept, unseen: AtomicU64::new(0) };
         assert!(Room::of(&file).take(&file, 4096).is_ok());

@@ -16,12 +16,12 @@ use crate::sparse::SparsePages;
 use crate::tables::{Differences, SegmentTable};
 use crate::writer::GAP_PAGES_MAX;
 
-/// Threads that read the heads of segments: a head is small, so most of the time is waiting.
+/// Number of threads that read segment headers. A header is small, so the time is mostly I/O latency.
 const READERS: usize = 4;
-/// Fewer heads than this are not worth another thread.
+/// The minimum number of headers that justifies another thread.
 const HEADS_PER_READER: usize = 8;
 
-/// A segment whose head was read and checked.
+/// A segment whose header has been read and verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Segment {
     pub at: SegmentRef,
@@ -29,27 +29,27 @@ pub struct Segment {
     pub pages: Vec<PageVersion>,
 }
 
-/// The segments of later rounds, and from each page the way to its newest version.
+/// The segments of later rounds, with an index from each page to its newest version.
 #[derive(Clone, Debug, Default)]
 pub struct Rounds {
-    /// In the order in which they came.
+    /// In insertion order.
     segments: Vec<Segment>,
     table: SegmentTable,
-    /// For each page of the memory one more than the place of its newest version.
+    /// For each page, the position of its newest version plus one (see `PLACES`), or 0 if it has none.
     newest: SparsePages,
 }
 
-/// Where a version is: the number of its segment times this, and its place in the segment.
+/// A version's position is encoded as `segment index * PLACES + index within the segment`.
 const PLACES: usize = SEGMENT_PAGES_MAX.next_power_of_two();
 
 impl Rounds {
-    /// For a memory of so many pages.
+    /// Creates an empty index for `page_count` pages.
     pub fn new(page_count: u64) -> Self {
         Self { newest: SparsePages::new(page_count), ..Self::default() }
     }
 
-    /// Takes a segment of this memory, in any order. One that has a page which another one of its round has
-    /// is refused, and nothing is changed.
+    /// Adds a segment. Segments may arrive in any order. One that shares a page with another segment of its round
+    /// is rejected, and nothing changes.
     pub fn insert(&mut self, segment: Segment) -> Result<(), FormatError> {
         let round = segment.at.round;
         let is_twice = |version: &PageVersion| self.round(version.page) == Some(round);
@@ -69,7 +69,7 @@ impl Rounds {
         Ok(())
     }
 
-    /// What is left without these segments: mostly all, and then nothing is done anew.
+    /// Removes the `foreign` segments. Usually there are none, and the index does not have to be rebuilt.
     fn without(self, foreign: &BTreeSet<SegmentRef>, page_count: u64) -> Result<Self, FormatError> {
         if foreign.is_empty() && self.newest.page_count() == page_count {
             return Ok(self);
@@ -84,7 +84,7 @@ impl Rounds {
         &self.table
     }
 
-    /// The pages of these segments. Those that came last are found first.
+    /// The page numbers in these segments. The search starts with the most recently inserted segments.
     pub(crate) fn pages_of(&self, some: &BTreeSet<SegmentRef>) -> impl Iterator<Item = u64> {
         let found = self.segments.iter().rev().filter(|segment| some.contains(&segment.at));
         found.take(some.len()).flat_map(|segment| &segment.pages).map(|version| version.page)
@@ -94,7 +94,7 @@ impl Rounds {
         self.segments.is_empty()
     }
 
-    /// The number of its segment and its place there.
+    /// The position of a page's newest version, as (segment index, index within the segment).
     fn place(&self, page: u64) -> Option<(usize, usize)> {
         let place = (self.newest.get(page) as usize).checked_sub(1)?;
         Some((place / PLACES, place % PLACES))
@@ -124,7 +124,7 @@ impl Rounds {
     }
 }
 
-/// All segments of a sealed table. Only the heads of those that are not known yet are read.
+/// Builds the index for a sealed segment table. Reads only the headers of segments that are not in `known`.
 pub(crate) fn read(
     file: &DirectFile,
     identity: &Identity,
@@ -146,7 +146,7 @@ pub(crate) fn read(
     Ok(rounds)
 }
 
-/// Reads heads, several at once, and gives them in their order.
+/// Reads segment headers in parallel, and returns them in the order of `table`.
 fn read_heads(
     table: &[SegmentRef],
     read: &(impl Fn(&SegmentRef) -> Result<Segment, StateFileError> + Sync),
@@ -180,7 +180,7 @@ fn read_head(
     Ok(Segment { at: *at, pages: pages.map_err(invalid(file.path()))? })
 }
 
-/// Versions of pages that lie so near to each other in the file that one request reads them all.
+/// Page versions that are close enough together in the file to be read with one request.
 #[derive(Debug)]
 pub struct Stretch<'a> {
     offset: u64,
@@ -188,7 +188,7 @@ pub struct Stretch<'a> {
     versions: Vec<&'a PageVersion>,
 }
 
-/// One request reads this at most.
+/// The maximum size of one read request.
 pub const STRETCH_MAX: usize = 4 << 20;
 
 impl Stretch<'_> {
@@ -197,7 +197,7 @@ impl Stretch<'_> {
     }
 }
 
-/// Puts versions together that are near to each other. Those without data are left out.
+/// Groups nearby page versions into stretches. Zero pages have no data, and are skipped.
 pub(crate) fn stretches<'a>(versions: impl Iterator<Item = &'a PageVersion>) -> Vec<Stretch<'a>> {
     let mut placed: Vec<(u64, &PageVersion)> =
         versions.filter_map(|version| Some((version.offset?, version))).collect();
@@ -223,8 +223,8 @@ pub(crate) fn stretches<'a>(versions: impl Iterator<Item = &'a PageVersion>) -> 
     stretches
 }
 
-/// Reads a stretch into the buffer, which has room for [`STRETCH_MAX`], checks each page, and hands
-/// it on with its number.
+/// Reads a stretch into `buffer`, which must hold [`STRETCH_MAX`] bytes. Verifies each page, and calls `place` with
+/// its number and data.
 pub(crate) fn read_stretch(
     file: &DirectFile,
     cipher: Option<&Cipher>,
@@ -248,8 +248,8 @@ pub(crate) fn read_stretch(
     Ok(())
 }
 
-/// Reads versions of pages, each given with the slice where it belongs, and checks them. Versions
-/// that lie in a row in the file are read at once.
+/// Reads and verifies page versions, each into the slice paired with it. Versions that are contiguous in the file
+/// are read with one request.
 pub(crate) fn read_versions<'a>(
     file: &DirectFile,
     cipher: Option<&Cipher>,

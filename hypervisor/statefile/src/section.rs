@@ -25,9 +25,9 @@ const KIND_DEVICE: u32 = 1;
 const KIND_MEMORY_FIXED: u32 = 2;
 /// The table of the segments that hold pages which were written again during pre-copy.
 const KIND_MEMORY_ROUNDS: u32 = 3;
-/// 8 bytes for each chunk.
+/// The second halves of the chunks' tags: 8 bytes per chunk.
 const KIND_MEMORY_TAGS: u32 = 4;
-/// 4 bytes for each chunk.
+/// The compressed lengths: 4 bytes per chunk.
 const KIND_MEMORY_LENGTHS: u32 = 5;
 
 /// The longest name of a section.
@@ -44,7 +44,7 @@ pub(crate) const TABLE_MAX: u64 = (SECTIONS_MAX * (NAME_LENGTH_MAX + 36)) as u64
 pub struct Section {
     /// Which device, like `virtio-blk.0`; unique in its file.
     pub kind: String,
-    /// The version of the payload, the device's own.
+    /// The version of the payload's format, which the device defines.
     pub version: u32,
     pub bytes: Vec<u8>,
 }
@@ -73,7 +73,7 @@ impl Sections {
         Some(self.left.swap_remove(index))
     }
 
-    /// Ends the reading; an error if a section was not taken.
+    /// Fails if any section has not been taken.
     pub fn finish(self) -> Result<(), StateFileError> {
         if self.left.is_empty() {
             return Ok(());
@@ -95,7 +95,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// The record of a payload at this offset; refuses what no reader would take.
+    /// Builds the record for a payload at `offset`. Fails for a name or a size that readers would reject.
     pub(crate) fn of(
         kind: &str,
         version: u32,
@@ -113,7 +113,7 @@ impl Record {
         Ok(Self { name: kind.to_owned(), version, offset, length, checksum })
     }
 
-    /// The payload, if these are the bytes that were written.
+    /// Verifies the payload, and decrypts it if the file is encrypted.
     pub(crate) fn open(
         &self,
         cipher: Option<&Cipher>,
@@ -135,13 +135,13 @@ impl Record {
     }
 }
 
-/// What a section table says.
+/// A decoded section table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Table {
     pub(crate) devices: Vec<Record>,
     /// The segment table of a file with later rounds.
     pub(crate) rounds: Option<Record>,
-    /// The rest of the chunks' tags in a file that is encrypted.
+    /// The second halves of the chunks' tags, in an encrypted file.
     pub(crate) tags: Option<Record>,
     /// The lengths of the chunks that are compressed.
     pub(crate) lengths: Option<Record>,
@@ -160,10 +160,10 @@ pub(crate) fn encode_table(
     e.into_bytes()
 }
 
-/// The length of the tag behind a payload that is encrypted.
+/// The length of the authentication tag that follows an encrypted payload.
 const TAG: usize = 16;
 
-/// A payload as it lies at this place of a file that is encrypted.
+/// Encrypts a payload for the file offset `place`, and appends its tag.
 pub(crate) fn seal(cipher: &Cipher, place: u64, payload: &[u8]) -> Vec<u8> {
     let mut bytes = payload.to_vec();
     let tag = cipher.seal(place, &mut bytes);
@@ -171,7 +171,7 @@ pub(crate) fn seal(cipher: &Cipher, place: u64, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// What follows in a file that is encrypted, and in one that is compressed.
+/// Encodes the additional records of encrypted and compressed files.
 pub(crate) fn encode_more(tags: Option<&Record>, lengths: Option<&Record>) -> Vec<u8> {
     let mut e = Encoder::default();
     tags.into_iter().for_each(|record| encode_record(&mut e, KIND_MEMORY_TAGS, record));
@@ -184,7 +184,7 @@ fn encode_record(e: &mut Encoder, kind: u32, record: &Record) {
     e.u64(record.checksum).u32(record.name.len() as u32).raw(record.name.as_bytes());
 }
 
-/// The one record that says where the memory is: what the header says as well.
+/// The record for the memory at fixed offsets. It duplicates fields of the header.
 fn memory_record(header: &Header) -> Record {
     Record {
         name: String::new(),
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_survives_its_bytes() {
+    fn section_table_round_trips() {
         let records = [record("vcpu.0"), record("serial")];
         let bytes = encode_table(&header(), None, &records);
         let table = Table { devices: records.to_vec(), ..Table::default() };
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_belong_to_format_2_exactly_once() {
+    fn segment_table_is_required_in_format_2_and_rejected_in_format_1() {
         let header = Header { version: FORMAT_ROUNDS, ..header() };
         let rounds = Record {
             name: String::new(),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_has_its_own_error() {
+    fn invalid_section_tables_are_rejected() {
         let twice = encode_table(&header(), None, &[record("a"), record("a")]);
         assert!(matches!(
             decode_table(&header(), &twice),

@@ -31,7 +31,7 @@ use crate::error::FormatError;
 use crate::header::Identity;
 use crate::tables::SegmentTable;
 
-/// The pages of a full segment: its head is 16 KiB then, and all of it 4 MiB.
+/// Number of pages in a full segment. Its header is then 16 KiB, and the whole segment 4 MiB.
 pub const SEGMENT_PAGES_MAX: usize = 1020;
 /// The bytes of a row of the segment table.
 pub(crate) const ROW_SIZE: u64 = 24;
@@ -39,27 +39,27 @@ pub(crate) const ROW_SIZE: u64 = 24;
 pub(crate) const TABLE_MAX: u64 = (1 << 20) * ROW_SIZE;
 
 const MAGIC: [u8; 8] = *b"BWROUND\n";
-/// The version of a segment, and that of one which is encrypted.
+/// The segment versions in unencrypted and encrypted files.
 const VERSION: u32 = 1;
 const VERSION_ENCRYPTED: u32 = 2;
 const PAGE: usize = PAGE_SIZE as usize;
 const FIXED: usize = 56;
-/// Of a full segment that is encrypted.
+/// The longest header, that of a full encrypted segment.
 const HEAD_MAX: usize = 6 * PAGE;
 const ZERO: u64 = 1 << 63;
-/// No file is as long as this.
+/// An upper bound for file offsets, far beyond any real file.
 const OFFSET_MAX: u64 = 1 << 60;
 
-/// Where a segment lies, and the checksum of its head: what the segment table says of it, and what
-/// a source tells of one that it has just written. They are ordered as the table has them: by round, then by place.
+/// The location and header checksum of a segment. It is a row of the segment table, and also what the source
+/// announces for a new segment. The ordering is that of the table: by round, then by offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SegmentRef {
     /// The round that wrote it, 1 or higher.
     pub round: u32,
     pub offset: u64,
-    /// The pages that it is about, those of zeros included.
+    /// Number of pages that it covers, including zero pages.
     pub pages: u32,
-    /// XXH3-64 of the head, which holds the checksum of each page.
+    /// XXH3-64 of the header, which holds the checksum of each page.
     pub checksum: u64,
 }
 
@@ -76,7 +76,7 @@ pub struct PageVersion {
 }
 
 impl PageVersion {
-    /// Whether these are the bytes that were written; those that are encrypted are decrypted by it.
+    /// Verifies the page, and decrypts it in place if the file is encrypted.
     pub(crate) fn open(
         &self,
         cipher: Option<&Cipher>,
@@ -91,12 +91,12 @@ impl PageVersion {
 }
 
 impl SegmentRef {
-    /// The bytes of the head, padding included.
+    /// The length of the header, including padding.
     pub(crate) fn head_length(&self, is_encrypted: bool) -> usize {
         head_length(self.pages as usize, is_encrypted)
     }
 
-    /// Refuses what no writer makes, so that one can compute with the rest.
+    /// Rejects values that no writer produces, so that later arithmetic on them is safe.
     pub(crate) fn check_place(&self) -> Result<(), FormatError> {
         let sized = (1..=SEGMENT_PAGES_MAX).contains(&(self.pages as usize));
         let placed = self.offset.is_multiple_of(PAGE_SIZE) && self.offset < OFFSET_MAX;
@@ -110,7 +110,7 @@ impl SegmentRef {
         e.u64(self.offset).u32(self.round).u32(self.pages).u64(self.checksum);
     }
 
-    /// Decodes a head that was read from this place. Never panics.
+    /// Decodes and verifies the header that was read from this segment's offset. Never panics.
     pub(crate) fn decode_head(
         &self,
         identity: &Identity,
@@ -153,7 +153,7 @@ impl SegmentRef {
     }
 }
 
-/// The fields before the pages.
+/// The fixed-size fields that precede the page list.
 struct Fixed {
     round: u32,
     identity: Identity,
@@ -182,8 +182,8 @@ fn decode_pages(d: &mut Decoder<'_>, fixed: &Fixed, data: u64) -> Option<Vec<Pag
     (next == u64::from(fixed.data_pages)).then_some(pages)
 }
 
-/// The rows of a segment table, checked against the file: whole, in order of rounds, each once and in the
-/// part of the file that lies between the memory and the section table.
+/// Decodes and validates a segment table. The rows must be complete, unique and ordered by round, and must point
+/// between the memory and the section table.
 pub(crate) fn decode_table(
     bytes: &[u8],
     between: std::ops::Range<u64>,
@@ -215,7 +215,7 @@ fn head_length(pages: usize, is_encrypted: bool) -> usize {
     (FIXED + row_size(is_encrypted) * pages + 8).next_multiple_of(PAGE)
 }
 
-/// What the head has for each page.
+/// The number of header bytes per page.
 fn row_size(is_encrypted: bool) -> usize {
     if is_encrypted { 24 } else { 16 }
 }
@@ -228,12 +228,12 @@ fn page_checksum(page: u64, bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, page)
 }
 
-/// A segment in the making: the writer of a round copies pages into it, in ascending order.
+/// A segment under construction. The writer of a round copies pages into it in ascending order.
 #[derive(Debug)]
 pub struct SegmentBuffer {
-    /// Room for the longest head, then for the data of each page.
+    /// Space for the longest header, followed by the pages' data.
     bytes: AlignedBuf,
-    /// Number, with the bit for zero, and checksum of each page.
+    /// The number (with the `ZERO` flag) and checksum of each page.
     pages: Vec<(u64, u64)>,
     data_pages: usize,
 }
@@ -263,10 +263,10 @@ impl SegmentBuffer {
         self.pages.is_empty()
     }
 
-    /// Adds a page, which `copy` puts into the slice that it is given. The page is summed as it was
-    /// copied, so the guest may go on writing to the original.
+    /// Adds a page, which `copy` writes into the slice that it is given. The checksum covers that copy, so the
+    /// guest may keep writing to the original.
     ///
-    /// Panics if the segment is full or the pages do not ascend: both are mistakes of the caller.
+    /// Panics if the segment is full or the pages are not in ascending order. Both are bugs in the caller.
     pub fn push(&mut self, page: u64, copy: impl FnOnce(&mut [u8])) {
         assert!(!self.is_full(), "a segment holds {SEGMENT_PAGES_MAX} pages");
         assert!(self.pages.last().is_none_or(|(last, _)| last & !ZERO < page), "pages ascend");
@@ -281,12 +281,12 @@ impl SegmentBuffer {
         }
     }
 
-    /// The bytes of the segment in the file.
+    /// The segment's length in the file.
     pub(crate) fn length(&self, is_encrypted: bool) -> u64 {
         (head_length(self.pages.len(), is_encrypted) + self.data_pages * PAGE) as u64
     }
 
-    /// Sums the pages, in a file where no tags stand for that.
+    /// Computes the page checksums of an unencrypted file. An encrypted file uses tags instead.
     fn sum_pages(&mut self) {
         let with_data = self.pages.iter_mut().filter(|(number, _)| number & ZERO == 0);
         for ((page, checksum), bytes) in
@@ -296,7 +296,7 @@ impl SegmentBuffer {
         }
     }
 
-    /// Encrypts the pages, which lie at this offset of the file; gives the rest of their tags.
+    /// Encrypts the pages in place for the file offset `data`, and returns the second halves of their tags.
     fn seal_pages(&mut self, cipher: &Cipher, data: u64) -> Vec<u64> {
         let bytes = self.bytes.as_mut_slice()[HEAD_MAX..].chunks_mut(PAGE);
         let mut places = (data..).step_by(PAGE).zip(bytes);
@@ -312,8 +312,8 @@ impl SegmentBuffer {
         self.pages.iter_mut().map(seal).collect()
     }
 
-    /// Completes the head: the bytes to write, and what the segment table says of them. With a cipher
-    /// the pages are encrypted by it, so that this can be done once.
+    /// Completes the header, and returns the bytes to write and the segment's table row. With a cipher it encrypts
+    /// the pages in place, so it must be called only once.
     pub(crate) fn finish(
         &mut self,
         identity: &Identity,
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_tells_what_it_is() {
+    fn segment_header_locates_and_verifies_its_pages() {
         let (bytes, segment) = sample();
         let pages = segment.decode_head(&identity(), 9, false, &bytes).unwrap();
         let places: Vec<_> = pages.iter().map(|version| (version.page, version.offset)).collect();
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn each_foreign_segment_has_its_own_error() {
+    fn each_mismatched_segment_has_its_own_error() {
         let (bytes, segment) = sample();
         let decode = |segment: SegmentRef, identity, bytes: &[u8]| {
             segment.decode_head(&identity, 9, false, bytes).unwrap_err()
@@ -411,12 +411,15 @@ mod tests {
             decode(segment, identity(), &newer),
             FormatError::NewerSegment { found: 9, .. }
         ));
-        assert!(segment.decode_head(&identity(), 8, false, &bytes).is_err(), "page 8 of 8 pages");
+        assert!(
+            segment.decode_head(&identity(), 8, false, &bytes).is_err(),
+            "page 8 is out of range"
+        );
         assert!(segment.decode_head(&identity(), 9, false, &bytes[..60]).is_err(), "torn");
     }
 
     #[test]
-    fn a_table_is_whole_and_in_order() {
+    fn segment_table_must_be_complete_and_ordered() {
         let row = |offset, round| SegmentRef { offset, round, pages: 1, checksum: 9 };
         let table = |rows: &[SegmentRef]| {
             let mut e = Encoder::default();
@@ -427,7 +430,7 @@ mod tests {
         assert_eq!(*decode_table(&table(&good), 4096..20000, false).unwrap(), good);
         assert!(decode_table(&table(&good)[1..], 4096..20000, false).is_err());
         let bad = |rows: &[SegmentRef]| decode_table(&table(rows), 4096..20000, false).is_err();
-        assert!(bad(&[row(8192, 2), row(4096, 1)]), "rounds go back");
+        assert!(bad(&[row(8192, 2), row(4096, 1)]), "rounds out of order");
         assert!(bad(&[row(8192, 1), row(4096, 1), row(8192, 1)]), "a row twice");
         assert!(bad(&[row(0, 1)]) && bad(&[row(16384, 1)]) && bad(&[row(4097, 1)]));
         assert!(bad(&[row(8192, 0)]) && bad(&[SegmentRef { pages: 0, ..row(8192, 1) }]));

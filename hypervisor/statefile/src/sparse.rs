@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-/// Pages whose marks are looked at together.
+/// Number of pages per summary flag in `marks`.
 const PAGES_PER_MARK: usize = 64;
 
-/// Numbers of pages, 0 for those without one. Where no page has one, only a mark is read: the numbers of a large
-/// memory would first have to be mapped.
+/// A number for each page, 0 if it has none. A lookup in an empty range reads only its mark, which avoids faulting
+/// in `numbers` when memory is large.
 #[derive(Clone, Debug, Default)]
 pub struct SparsePages {
     numbers: Vec<u32>,
@@ -23,7 +23,7 @@ impl SparsePages {
         self.numbers.len() as u64
     }
 
-    /// 0 for a page that does not exist, too.
+    /// The page's number. Also returns 0 for a page that is out of range.
     pub fn get(&self, page: u64) -> u32 {
         let page = page as usize;
         match self.marks.get(page / PAGES_PER_MARK) {
@@ -52,14 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_have_numbers_or_none() {
+    fn get_and_has_any_find_only_the_set_pages() {
         let mut pages = SparsePages::new(200);
         pages.set(70, 5);
         pages.set(199, 1);
         assert_eq!([69, 70, 199, 200, 1 << 40].map(|page| pages.get(page)), [0, 5, 1, 0, 0]);
         assert!(pages.has_any(0..71) && pages.has_any(70..71) && pages.has_any(128..200));
         assert!(!pages.has_any(0..70) && !pages.has_any(71..199) && !pages.has_any(70..70));
-        assert!(!pages.has_any(190..201), "not all of them exist");
+        assert!(!pages.has_any(190..201), "the range is out of bounds");
         assert!(!SparsePages::default().has_any(0..1));
     }
 }

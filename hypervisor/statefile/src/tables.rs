@@ -11,14 +11,14 @@ use crate::chunk::{self, ChunkEntry};
 use crate::header::TableRef;
 use crate::segment::SegmentRef;
 
-/// The entries of all chunks, and their checksums from when they are asked for until an entry changes.
+/// The entries of all chunks. Their checksums are computed on demand, and cached until an entry changes.
 #[derive(Clone, Debug, Default)]
 pub struct ChunkTable {
     entries: Vec<ChunkEntry>,
     sums: OnceLock<Sums>,
 }
 
-/// Length and checksum of the two tables that a file makes of its chunks' entries.
+/// The (length, checksum) of the encoded chunk table and of the encoded tag table.
 #[derive(Clone, Copy, Debug)]
 struct Sums {
     chunks: (u64, u64),
@@ -31,7 +31,7 @@ impl ChunkTable {
         &mut self.entries
     }
 
-    /// Goes through all entries now, so that opening the sealed file need not.
+    /// Computes the checksums now, so that opening the sealed file does not have to.
     pub fn sum_up(&self) {
         self.sums();
     }
@@ -40,12 +40,12 @@ impl ChunkTable {
         self.sums.get().is_some()
     }
 
-    /// Whether the entries make this chunk table.
+    /// Whether the encoded entries match the length and checksum in `table`.
     pub(crate) fn is(&self, table: &TableRef) -> bool {
         self.sums().chunks == (table.length, table.checksum)
     }
 
-    /// Whether the entries make this table of tags.
+    /// Whether the encoded tag halves match the length and checksum in `table`.
     pub(crate) fn has_tags(&self, table: &TableRef) -> bool {
         self.sums().tags == (table.length, table.checksum)
     }
@@ -57,7 +57,7 @@ impl ChunkTable {
         })
     }
 
-    /// A few at a time, so that it takes no fresh memory.
+    /// Encodes and hashes the entries in small batches, to avoid a large allocation.
     fn sum(&self, encode: fn(&[ChunkEntry]) -> Vec<u8>) -> (u64, u64) {
         let (mut sum, mut length) = (Xxh3::new(), 0);
         for bytes in self.entries.chunks(1024).map(encode) {
@@ -82,16 +82,16 @@ impl Deref for ChunkTable {
     }
 }
 
-/// Segments in the order of the file, each once.
+/// A sorted list of segments without duplicates.
 #[derive(Clone, Debug, Default)]
 pub struct SegmentTable(Vec<SegmentRef>);
 
-/// How the segments that somebody has differ from those of a sealed file.
+/// The differences between a reader's segments and those of a sealed file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Differences {
-    /// The file does not have these.
+    /// Segments that only the reader has.
     pub foreign: BTreeSet<SegmentRef>,
-    /// Only the file has these.
+    /// Segments that only the file has.
     pub late: BTreeSet<SegmentRef>,
 }
 
@@ -100,14 +100,14 @@ impl SegmentTable {
         self.0.binary_search(at).is_ok()
     }
 
-    /// Segments come nearly in order, so few have to make way.
+    /// Inserts in sorted order. Segments arrive nearly sorted, so few elements have to shift.
     pub fn insert(&mut self, at: SegmentRef) {
         if let Err(place) = self.0.binary_search(&at) {
             self.0.insert(place, at);
         }
     }
 
-    /// Mostly the two are the same but for their ends, and only those are looked at closely.
+    /// Compares with the sealed table. The two usually differ only at the end, so the common prefix is skipped.
     pub fn differences(&self, sealed: &Self) -> Differences {
         let same = self.iter().zip(sealed.iter()).take_while(|(one, other)| one == other).count();
         let only = |one: &Self, other: &Self| {
@@ -146,7 +146,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn differences_are_those_of_sets(told in segments(), sealed in segments()) {
+        fn differences_equal_the_set_differences(told in segments(), sealed in segments()) {
             let mut table = SegmentTable::default();
             told.iter().for_each(|at| table.insert(*at));
             let found = table.differences(&sealed.clone().into());

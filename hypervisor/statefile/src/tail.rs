@@ -28,7 +28,7 @@ pub struct TailFile {
 }
 
 impl TailFile {
-    /// Opens the file of exactly this save; the key is for one that is encrypted.
+    /// Opens the file and checks that it has this identity. `key` is needed if the file is encrypted.
     pub fn open(
         path: &Path,
         identity: &Identity,
@@ -51,9 +51,9 @@ impl TailFile {
         self.file.path()
     }
 
-    /// Whether its name is that of another file now: the writer has begun the same save anew.
+    /// Whether the path now names a different file, because the writer has restarted the same save.
     pub fn is_replaced(&self) -> bool {
-        // NFS tells nothing about a file that another host has removed.
+        // On NFS, fstat fails for a file that another host has removed.
         let open = self.file.buffered().metadata().ok().map(|open| open.ino());
         bellwether_broker::fs::stat(self.path()).is_ok_and(|named| Some(named.inode) != open)
     }
@@ -66,8 +66,8 @@ impl TailFile {
         &self.layout
     }
 
-    /// Reads chunks in a row of one region, at most [`GROUP_CHUNKS`], of which the writer told these
-    /// entries, and checks them. Only their present pages hold data afterwards.
+    /// Reads up to [`GROUP_CHUNKS`] consecutive chunks of one region, and verifies them against the announced
+    /// `entries`. Only their present pages hold data afterwards.
     pub fn read_chunks(
         &self,
         first: u64,
@@ -77,7 +77,7 @@ impl TailFile {
         let start = reader::check_group(&self.layout, self.path(), first, entries.len(), buffer)?;
         let mut presents = [0; GROUP_CHUNKS as usize];
         for ((chunk, entry), present) in (first..).zip(entries).zip(&mut presents) {
-            // What is told from outside may name pages beyond the end of a short chunk.
+            // An announced entry is untrusted, and may name pages beyond the end of a short chunk.
             let full = self.layout.place(chunk).map_or(0, |place| place.full_bitmap());
             *present = entry.present & full;
         }
@@ -97,8 +97,8 @@ impl TailFile {
         Ok(())
     }
 
-    /// Reads a segment that the writer told of, and checks its head and each page. The data of its
-    /// pages that are not zero comes in their order, in the buffer of [`STRETCH_MAX`](crate::STRETCH_MAX) bytes.
+    /// Reads an announced segment, and verifies its header and each page. Returns the data of its non-zero pages in
+    /// order, in `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes.
     pub fn read_segment<'a>(
         &self,
         at: &SegmentRef,

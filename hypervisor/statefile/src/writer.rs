@@ -40,22 +40,21 @@ use crate::section::{self, Record, SECTIONS_MAX};
 use crate::segment::{SegmentBuffer, SegmentRef};
 use crate::tables::SegmentTable;
 
-/// The chunks that one request transfers at most: 1 MiB.
+/// The maximum number of chunks per request: 1 MiB.
 pub const GROUP_CHUNKS: u64 = 4;
-/// Absent pages in a row that are written (or read) along with their neighbours, because a request
-/// more costs more: a request takes about 70 us here, a page 2 us. They stay absent in the table,
-/// and their content is never looked at.
+/// The longest run of absent pages that is written or read together with its neighbours, because an extra request
+/// costs more (about 70 us, against 2 us per page). The pages stay absent in the table, and their contents are
+/// never used.
 pub(crate) const GAP_PAGES_MAX: usize = 16;
 
-/// How a file is written. The plainest one can be restored on the most hosts.
+/// The format options of a file. With the defaults, it can be restored on the widest range of hosts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Form<'a> {
-    /// Only hosts that have this key can read the file.
+    /// Encrypts the file, so that only hosts with this key can read it.
     pub key: Option<&'a StateKey>,
-    /// It can take later rounds of memory.
+    /// Allows later pre-copy rounds.
     pub rounds: bool,
-    /// Memory is compressed: less to store, and more to do for the processors. Nobody reads along in
-    /// such a file.
+    /// Compresses the memory, which trades CPU time for space. A compressed file cannot be prefetched.
     pub packed: bool,
 }
 
@@ -70,24 +69,24 @@ impl Form<'_> {
     }
 }
 
-/// A complete, durable, restorable file: the receipt of a seal.
+/// The result of a seal: a complete, durable, restorable file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SealedFile {
     pub path: PathBuf,
     /// Blake3 of the sealed header slot, which holds the checksums of everything else.
     pub hash: [u8; 32],
-    /// What was written, without the holes.
+    /// The bytes written, excluding holes.
     pub bytes_written: u64,
     /// The length of the file, holes included.
     pub len: u64,
 }
 
-/// What writing the memory has cost so far.
+/// The I/O statistics of a writer so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteCounts {
     pub bytes: u64,
     pub requests: u64,
-    /// Whether the page cache was bypassed (as far as requests were aligned).
+    /// Whether aligned requests used direct I/O.
     pub direct: bool,
 }
 
@@ -96,14 +95,14 @@ struct EntryCell {
     present: AtomicU64,
     checksum: AtomicU64,
     tag_rest: AtomicU64,
-    /// Its length if it is compressed.
+    /// The compressed length, or 0.
     packed: AtomicU32,
 }
 
 thread_local! {
-    /// Where memory is encrypted that is to stay as it is.
+    /// Scratch space for encrypting memory that must not be modified.
     static COPY: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::for_bulk(GROUP_CHUNKS as usize * CHUNK));
-    /// Where a chunk is compressed.
+    /// Scratch space for compressing a chunk.
     static PACKED: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::new(packed::room()));
 }
 
@@ -119,11 +118,11 @@ pub struct StateFileWriter {
     entries: Vec<EntryCell>,
     records: Vec<Record>,
     segments: Mutex<SegmentTable>,
-    /// Behind everything that has a place in the file.
+    /// The end of the allocated part of the file, where the next item is appended.
     tail: AtomicU64,
     /// The checksum of the chunk table, once it is written and no chunk may change any more.
     fixed: Option<u64>,
-    /// The rest of the chunks' tags, in a file that is encrypted.
+    /// The second halves of the chunks' tags, in an encrypted file.
     tags: Option<Record>,
     /// The lengths of the chunks, in a file that is compressed.
     lengths: Option<Record>,
@@ -151,7 +150,7 @@ impl StateFileWriter {
         Self::create_as(Form::default(), directory, identity, regions)
     }
 
-    /// The same in another form.
+    /// Like `create`, with the given format options.
     pub fn create_as(
         form: Form<'_>,
         directory: &Path,
@@ -170,7 +169,7 @@ impl StateFileWriter {
         let file = file.map_err(io_error("creation", &path))?;
         let mut entries = Vec::new();
         entries.resize_with(layout.chunk_count() as usize, EntryCell::default);
-        // From here on the drop of the writer removes the file.
+        // From here on, dropping the writer removes the file.
         let writer = Self {
             header: Header { encryption, ..Header::unsealed(version, identity, regions, &layout) },
             cipher,
@@ -194,7 +193,7 @@ impl StateFileWriter {
         Ok(writer)
     }
 
-    /// Where the file is. It does not count before it is sealed.
+    /// The file's path. The file cannot be restored until it is sealed.
     pub fn path(&self) -> &Path {
         self.file.path()
     }
@@ -252,7 +251,7 @@ impl StateFileWriter {
         self.header.version == FORMAT_PACKED
     }
 
-    /// What the chunk table will say of a chunk, until [`Self::freeze_fixed`].
+    /// A chunk's table entry. It is available only until [`Self::freeze_fixed`].
     pub fn chunk_entry(&self, chunk: u64) -> Option<ChunkEntry> {
         Some(self.entries.get(usize::try_from(chunk).ok()?)?.load())
     }
@@ -277,7 +276,7 @@ impl StateFileWriter {
             self.lengths = Some(self.append_table("writing the lengths", &e.into_bytes())?);
         }
         self.fixed = Some(xxh3_64(&table));
-        // Freed with the seal, they would keep the guest standing.
+        // Free the entries now. Doing so during the seal would add to the downtime.
         self.entries = Vec::new();
         Ok(())
     }
@@ -287,7 +286,7 @@ impl StateFileWriter {
         self.sync("fdatasync of the memory")
     }
 
-    /// Makes what was written so far readable from other hosts: past the page cache it is already.
+    /// Makes the data written so far readable from other hosts. With direct I/O it already is.
     pub fn publish(&self) -> Result<(), StateFileError> {
         if self.file.is_direct() { Ok(()) } else { self.flush() }
     }
@@ -320,7 +319,7 @@ impl StateFileWriter {
         })
     }
 
-    /// The record of the segment table, in a file that has one.
+    /// Writes the segment table and returns its record, if the format has one.
     fn write_segment_table(&self) -> Result<Option<Record>, StateFileError> {
         if self.header.version < FORMAT_ROUNDS {
             return Ok(None);
@@ -341,11 +340,11 @@ impl StateFileWriter {
         Ok(Record { name: String::new(), version: 1, offset, length, checksum })
     }
 
-    /// A place behind everything else.
+    /// Allocates `length` bytes at the end of the file, and returns their offset.
     fn reserve(&self, length: u64, alignment: u64) -> u64 {
         let place = |tail: u64| tail.next_multiple_of(alignment);
         let take = |tail| Some(place(tail) + length);
-        // The closure never refuses.
+        // The closure always returns `Some`, so the update cannot fail.
         let (Ok(tail) | Err(tail)) =
             self.tail.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
         place(tail)
@@ -370,9 +369,9 @@ impl StateFileWriter {
 
 impl Drop for StateFileWriter {
     fn drop(&mut self) {
-        // Its name may be that of another attempt by now.
+        // Another attempt may have created a new file at the same path.
         if !self.sealed && self.file.is_at_its_path() {
-            // What cannot be removed is unsealed all the same: no reader accepts it.
+            // If the removal fails, the file is still unsealed, so no reader accepts it.
             let _removed = fs::remove_file(self.file.path());
         }
     }
@@ -385,11 +384,11 @@ pub struct MemoryWriter<'a> {
 }
 
 impl MemoryWriter<'_> {
-    /// Writes the memory of up to [`GROUP_CHUNKS`] chunks in a row of one region: finds the zero
-    /// pages, leaves them out, sums the others. Returns the number of pages that are in the file.
+    /// Writes up to [`GROUP_CHUNKS`] consecutive chunks of one region. Zero pages are omitted, and the others are
+    /// checksummed. Returns the number of non-zero pages.
     ///
-    /// `memory` is what the guest has there and must not change meanwhile; it ends with a chunk or
-    /// with the region. Page-aligned memory is written with O_DIRECT.
+    /// `memory` must not change during the call, and must end at a chunk boundary or at the end of the region.
+    /// Page-aligned memory is written with O_DIRECT.
     pub fn write_group(&self, first_chunk: u64, memory: &[u8]) -> Result<u64, StateFileError> {
         let place = self.check_group(first_chunk, memory.len() as u64)?;
         if !self.writer.is_packed() {
@@ -399,7 +398,7 @@ impl MemoryWriter<'_> {
         chunks.map(|((chunk, place), bytes)| self.write_packed(chunk, place, bytes)).sum()
     }
 
-    /// The same for a copy of that memory which nobody needs afterwards: it is encrypted where it lies.
+    /// Like `write_group`, for a scratch copy of the memory, which may be encrypted in place.
     pub fn write_copy(&self, first_chunk: u64, copy: &mut [u8]) -> Result<u64, StateFileError> {
         match &self.writer.cipher {
             Some(cipher) if !self.writer.is_packed() => {
@@ -410,7 +409,7 @@ impl MemoryWriter<'_> {
         }
     }
 
-    /// Writes a chunk compressed, if that spares a page.
+    /// Writes a chunk compressed if that saves at least a page, and uncompressed otherwise.
     fn write_packed(&self, chunk: u64, place: u64, memory: &[u8]) -> Result<u64, StateFileError> {
         let written = PACKED.with_borrow_mut(|buffer| {
             let (buffer, present) = (buffer.as_mut_slice(), chunk::present_pages(memory));
@@ -456,7 +455,7 @@ impl MemoryWriter<'_> {
         self.write_entries(first_chunk, place, entries, bytes)
     }
 
-    /// Notes what is in chunks that lie at this place of the file, and writes their pages.
+    /// Records the chunks' entries, and writes their present pages at the file offset `place`.
     fn write_entries(
         &self,
         first_chunk: u64,
@@ -474,12 +473,12 @@ impl MemoryWriter<'_> {
         Ok(entries.iter().map(ChunkEntry::page_count).sum())
     }
 
-    /// Notes what is written of a chunk, and its length if it is compressed.
+    /// Records a chunk's entry and its compressed length, which is 0 if it is not compressed.
     fn note(&self, chunk: u64, entry: &ChunkEntry, packed: u32) {
         let cell = &self.writer.entries[chunk as usize];
         let before = cell.present.swap(entry.present, Ordering::AcqRel);
         let is_first = before == 0 || self.writer.cipher.is_none();
-        assert!(is_first, "a chunk that is encrypted is written once: its nonce is its place");
+        assert!(is_first, "rewriting an encrypted chunk would reuse its nonce");
         cell.checksum.store(entry.checksum, Ordering::Release);
         cell.tag_rest.store(entry.tag_rest, Ordering::Release);
         cell.packed.store(packed, Ordering::Release);
@@ -492,7 +491,7 @@ impl MemoryWriter<'_> {
         buffer: &mut SegmentBuffer,
     ) -> Result<SegmentRef, StateFileError> {
         let (header, cipher) = (&self.writer.header, self.writer.cipher.as_ref());
-        assert!(header.version >= FORMAT_ROUNDS && round > 0, "the file takes no later rounds");
+        assert!(header.version >= FORMAT_ROUNDS && round > 0, "the file does not allow this round");
         let offset = self.writer.reserve(buffer.length(cipher.is_some()), PAGE_SIZE);
         let (bytes, segment) = buffer.finish(&header.identity, round, offset, cipher);
         self.writer.put("writing memory", bytes, offset)?;

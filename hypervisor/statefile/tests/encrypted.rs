@@ -20,7 +20,7 @@ fn open(sealed: &SealedFile, key: Option<&StateKey>) -> Result<StateFile, StateF
     StateFile::open_knowing(&sealed.path, &expect(sealed), key, Known::default())
 }
 
-/// Two regions with gaps, the second chunk of the first one short; the secret is everywhere.
+/// Two sparse regions, the first ending in a short chunk. Both chunks of the first contain the secret.
 fn memories() -> Vec<Vec<u8>> {
     let mut seeds = [0; 70];
     [0, 1, 2, 10, 64, 65].iter().for_each(|page: &usize| seeds[*page] = 9);
@@ -41,7 +41,7 @@ fn written(directory: &Path) -> (SealedFile, Vec<Vec<u8>>, Vec<SegmentRef>) {
     writer.memory().write_group(2, &memories[1]).unwrap();
     writer.freeze_fixed().unwrap();
     let mut buffer = SegmentBuffer::new();
-    // A page of zeros, one anew, and one in each region.
+    // The segment has new pages, a zero page and a rewritten page, and spans both regions.
     for (page, seed) in [(3u64, 4), (5, 0), (65, 6), (71, 8)] {
         let bytes = memory(&[seed]);
         buffer.push(page, |target| target.copy_from_slice(&bytes));
@@ -54,7 +54,7 @@ fn written(directory: &Path) -> (SealedFile, Vec<Vec<u8>>, Vec<SegmentRef>) {
 }
 
 #[test]
-fn what_was_written_comes_back_and_is_not_in_the_file() {
+fn encrypted_file_round_trips_and_contains_no_plaintext() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories, _) = written(directory.path());
     let mut file = open(&sealed, Some(&key())).unwrap();
@@ -67,7 +67,7 @@ fn what_was_written_comes_back_and_is_not_in_the_file() {
 }
 
 #[test]
-fn two_files_of_the_same_save_have_nothing_in_common() {
+fn two_files_of_the_same_save_have_different_ciphertext() {
     let memory_of = |sealed: &SealedFile| {
         let header = StateFile::inspect(&sealed.path).unwrap().header;
         let bytes = fs::read(&sealed.path).unwrap();
@@ -78,7 +78,7 @@ fn two_files_of_the_same_save_have_nothing_in_common() {
 }
 
 #[test]
-fn without_its_key_a_file_says_what_it_is() {
+fn missing_or_wrong_key_gives_a_specific_error() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, ..) = written(directory.path());
     let problem = |key| open(&sealed, key).unwrap_err().problem().unwrap().clone();
@@ -89,7 +89,7 @@ fn without_its_key_a_file_says_what_it_is() {
 }
 
 #[test]
-fn damage_is_noticed_wherever_it_is() {
+fn corruption_is_detected_in_chunks_and_segments() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, _, segments) = written(directory.path());
     let data = StateFile::inspect(&sealed.path).unwrap().header.data_offset;
@@ -103,7 +103,7 @@ fn damage_is_noticed_wherever_it_is() {
 }
 
 #[test]
-fn a_destination_reads_along() {
+fn encrypted_file_can_be_prefetched() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories, segments) = written(directory.path());
     let tail = TailFile::open(&sealed.path, &identity(), Some(&key())).unwrap();
@@ -122,7 +122,7 @@ fn a_destination_reads_along() {
 }
 
 #[test]
-fn a_chunk_table_that_is_known_is_not_read_unless_the_seal_says_otherwise() {
+fn known_chunk_table_is_reused_only_if_it_matches_the_seal() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories, _) = written(directory.path());
     let file = open(&sealed, Some(&key())).unwrap();
@@ -186,7 +186,7 @@ fn another_cluster_adopts_a_file_with_its_key_alone() {
     assert!(open(&sealed, Some(&StateKey::new([9; 32]))).is_err());
     assert!(!fs::read(&sealed.path).unwrap().windows(32).any(|part| part == file_key.0));
 
-    // A VM that stays saved takes the same file to the next cluster.
+    // If the VM stays saved, the same file can be exported again to a third cluster.
     let export = Export::open(&sealed.path).unwrap();
     assert_eq!(export.key(&theirs).unwrap().unwrap().0, file_key.0);
     assert!(export.key(&StateKey::new([9; 32])).is_err());

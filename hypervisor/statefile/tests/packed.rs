@@ -14,7 +14,7 @@ fn key() -> StateKey {
     StateKey::new([7; 32])
 }
 
-/// A chunk that gets much smaller, one in which no page can be spared, one of zeros, and a short one.
+/// Four chunks: one compressible, one incompressible, one all zero, and one short.
 fn memories() -> Vec<Vec<u8>> {
     let mut seeds = [9; 64 * 3 + 2];
     seeds[3] = 0;
@@ -49,7 +49,7 @@ fn open(sealed: &SealedFile, key: Option<&StateKey>) -> StateFile {
 }
 
 #[test]
-fn memory_comes_back_from_less() {
+fn compressed_file_round_trips_and_is_smaller() {
     for key in [None, Some(&key())] {
         let [plain, packed] = [false, true].map(|packed| {
             let directory = tempfile::tempdir().unwrap();
@@ -58,21 +58,21 @@ fn memory_comes_back_from_less() {
             assert!(read_all(&file).unwrap() == memories, "{key:?} {packed}");
             assert_eq!(file.take_sections().take("serial").unwrap().bytes, b"state");
             assert_eq!(file.header().version == FORMAT_PACKED, packed);
-            // Several chunks at a time, as a load reads them.
+            // Read several chunks at a time, as a restore does.
             let mut buffer = AlignedBuf::new((GROUP_CHUNKS * CHUNK_SIZE) as usize);
             file.read_group(0, 4, &mut buffer).unwrap();
             assert!(buffer.as_slice()[..3 * PAGE] == memories[0][..3 * PAGE]);
             assert!(buffer.as_slice()[64 * PAGE..128 * PAGE] == memories[0][64 * PAGE..128 * PAGE]);
             (sealed.bytes_written, fs::metadata(&sealed.path).unwrap().blocks() * 512)
         });
-        // Of the first chunk little is left.
+        // The first chunk compresses to almost nothing.
         assert!(packed.0 + 50 * PAGE_SIZE < plain.0, "{packed:?} {plain:?}");
         assert!(packed.1 < plain.1, "{packed:?} {plain:?}");
     }
 }
 
 #[test]
-fn damage_is_noticed() {
+fn corruption_is_detected_in_a_compressed_file() {
     for key in [None, Some(&key())] {
         let directory = tempfile::tempdir().unwrap();
         let (sealed, _) = written(directory.path(), key, true);

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 /// The pages of one round, by number: their seeds (0 is a page of zeros).
 type Round = BTreeMap<u64, u8>;
 
-/// A file in the making, and what its memory has to be in the end.
+/// A file being written, and the memory that it must restore to.
 struct Model {
     writer: StateFileWriter,
     memories: Vec<Vec<u8>>,
@@ -66,7 +66,7 @@ fn round(pages: &[(u64, u8)]) -> Round {
     pages.iter().copied().collect()
 }
 
-/// Two regions, the first of 70 pages; pages are rewritten twice, become zero, and come up.
+/// Two regions, the first of 70 pages. Later rounds rewrite pages, zero some, and add new ones.
 fn sample(directory: &Path) -> (SealedFile, Vec<Vec<u8>>) {
     let mut pages = vec![0u8; 70];
     for page in [0, 1, 5, 40, 63, 64, 69] {
@@ -84,7 +84,7 @@ fn open(sealed: &SealedFile) -> StateFile {
 }
 
 #[test]
-fn the_newest_version_of_each_page_comes_back() {
+fn newest_version_of_each_page_is_restored() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = sample(directory.path());
     let mut file = open(&sealed);
@@ -103,7 +103,7 @@ fn a_file_that_was_sealed_without_a_later_round_is_whole() {
 }
 
 #[test]
-fn a_chunk_that_was_rewritten_whole_is_not_read_at_its_fixed_place() {
+fn fully_rewritten_chunk_is_not_read_at_its_fixed_offset() {
     let directory = tempfile::tempdir().unwrap();
     let mut model = Model::new(directory.path(), &[memory(&[1, 0, 3])]);
     model.append(&round(&[(0, 5), (2, 6)]), 9);
@@ -115,14 +115,14 @@ fn a_chunk_that_was_rewritten_whole_is_not_read_at_its_fixed_place() {
 }
 
 #[test]
-fn segments_that_are_known_are_not_read_again_unless_the_table_says_otherwise() {
+fn known_segments_are_reused_only_if_they_match_the_sealed_table() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = sample(directory.path());
     let tail = TailFile::open(&sealed.path, &identity(), None).unwrap();
     let pages = open(&sealed).layout().page_count();
     let (mut known, mut other) = (Rounds::new(pages), Rounds::new(pages));
     let of = |rounds| Known { rounds, ..Known::default() };
-    // They come in any order, and twice.
+    // Insert the segments in reverse order, each twice.
     for (index, at) in open(&sealed).segments().iter().enumerate().rev() {
         let (mut segment, _) = tail.read_segment(at, &mut AlignedBuf::new(STRETCH_MAX)).unwrap();
         known.insert(segment.clone()).unwrap();
@@ -130,7 +130,7 @@ fn segments_that_are_known_are_not_read_again_unless_the_table_says_otherwise() 
         segment.at.checksum ^= u64::from(index == 0);
         other.insert(segment).unwrap();
     }
-    // A head that nobody reads can be damaged; one that differs from the table is read.
+    // Corruption in a known header goes unnoticed, because it is not read. One that differs from the table is read.
     let at = open(&sealed).segments()[0];
     let file = OpenOptions::new().read(true).write(true).open(&sealed.path).unwrap();
     flip(&file, at.offset + 60, 1);
@@ -142,7 +142,7 @@ fn segments_that_are_known_are_not_read_again_unless_the_table_says_otherwise() 
 }
 
 #[test]
-fn a_tail_reads_what_it_is_told_and_nothing_else() {
+fn tail_reads_only_correctly_announced_pieces() {
     let directory = tempfile::tempdir().unwrap();
     let mut model = Model::new(directory.path(), &[memory(&[1, 0, 3])]);
     let segment = model.append(&round(&[(0, 7), (1, 8), (2, 0)]), 9)[0];
@@ -172,13 +172,13 @@ fn a_tail_reads_what_it_is_told_and_nothing_else() {
 
 #[test]
 #[should_panic(expected = "pages go into segments")]
-fn a_frozen_table_takes_no_chunk() {
+fn writing_a_chunk_after_freeze_fixed_panics() {
     let directory = tempfile::tempdir().unwrap();
     let model = Model::new(directory.path(), &[memory(&[1])]);
     let _written = model.writer.memory().write_group(0, &memory(&[2]));
 }
 
-/// Whether a byte is looked at: all but padding, absent pages and superseded pages.
+/// Whether a checksum covers this byte. Padding, absent pages and superseded pages are not covered.
 fn covered(file: &StateFile, at: u64) -> bool {
     let header = file.header();
     let tables = [&header.chunk_table, &header.section_table];
@@ -203,13 +203,13 @@ fn flip_is_noticed(sealed: &SealedFile, memories: &[Vec<u8>], at: u64, bit: u32)
         .and_then(|file| read_all(&file).map_err(|error| error.to_string()));
     flip(&file, at, bit);
     if let Ok(found) = &outcome {
-        assert_eq!(found, memories, "wrong memory was given out");
+        assert_eq!(found, memories, "the reader returned wrong memory");
     }
     assert!(outcome.is_err() || !must_fail, "bit {bit} of byte {at} flipped unnoticed");
 }
 
 #[test]
-fn every_bit_of_a_head_and_of_the_tables_counts() {
+fn bit_flips_in_segment_headers_and_tables_are_detected() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = sample(directory.path());
     let file = open(&sealed);
@@ -217,7 +217,7 @@ fn every_bit_of_a_head_and_of_the_tables_counts() {
         .segments()
         .iter()
         .flat_map(|segment| segment.offset..segment.offset + 64 + 16 * u64::from(segment.pages));
-    // The segment table lies right before the section table, which the seal names.
+    // The segment table directly precedes the section table, whose offset is in the header.
     let table = file.header().section_table.offset - 24 * file.segments().len() as u64;
     for at in heads.chain(table..sealed.len).collect::<Vec<_>>() {
         flip_is_noticed(&sealed, &memories, at, (at % 8) as u32);
@@ -235,7 +235,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_rounds_give_the_memory_of_the_model(
+    fn random_rounds_restore_the_expected_memory(
         first in proptest::collection::vec(prop_oneof![Just(0u8), 1u8..], 66..=66),
         second in proptest::collection::vec(prop_oneof![Just(0u8), 1u8..], 16..=16),
         rounds in rounds(), most in 1usize..30,

@@ -42,7 +42,7 @@ fn sample(directory: &Path) -> (SealedFile, Vec<Vec<u8>>) {
 }
 
 #[test]
-fn a_state_file_gives_back_memory_and_sections() {
+fn memory_and_sections_round_trip() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = sample(directory.path());
     assert_eq!(fs::metadata(&sealed.path).unwrap().len(), sealed.len);
@@ -87,7 +87,7 @@ fn each_mistaken_identity_has_its_own_error() {
 }
 
 #[test]
-fn an_unsealed_file_is_refused_and_goes_away_with_its_writer() {
+fn unsealed_file_is_refused_and_removed_with_its_writer() {
     let directory = tempfile::tempdir().unwrap();
     let regions = [MemoryRegion { start: 0, length: PAGE_SIZE }];
     let writer = StateFileWriter::create(directory.path(), identity(), &regions).unwrap();
@@ -98,7 +98,7 @@ fn an_unsealed_file_is_refused_and_goes_away_with_its_writer() {
     let again = StateFileWriter::create(directory.path(), identity(), &regions).unwrap_err();
     assert!(matches!(again, StateFileError::Io { operation: "creation", .. }));
     assert!(path.exists(), "the loser must not remove the winner's file");
-    // Somebody else has cleared it away and begun anew; who is late must not remove that either.
+    // Another attempt removes the file and starts over. The first writer must not remove the new file.
     std::fs::remove_file(&path).unwrap();
     let next = StateFileWriter::create(directory.path(), identity(), &regions).unwrap();
     drop(writer);
@@ -130,9 +130,9 @@ fn a_grown_file_and_a_foreign_file_are_refused() {
     assert_eq!(problem(&foreign, &expect(&sealed)), FormatError::NotAStateFile);
 }
 
-/// Whoever may write to the storage must not lead a VMM to another file, or make it wait.
+/// An attacker who can write to the storage must not be able to redirect a VMM to another file, or block it.
 #[test]
-fn only_a_regular_file_under_its_own_name_is_opened() {
+fn symlinks_pipes_and_directories_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, _) = sample(directory.path());
     let (link, pipe) = (directory.path().join("link"), directory.path().join("pipe"));
@@ -160,7 +160,7 @@ fn bad_requests_of_a_writer_are_refused() {
     assert!(writer.memory().write_group(1, &chunk).is_ok());
 }
 
-/// What must be noticed when it changes: everything but the unused slot, padding, absent pages.
+/// Whether a change to this byte must be detected: all bytes except the unused slot, padding and absent pages.
 fn covered(file: &StateFile, at: u64) -> bool {
     let header = file.header();
     let tables = [&header.chunk_table, &header.section_table];
@@ -179,7 +179,7 @@ fn covered(file: &StateFile, at: u64) -> bool {
 fn verify(path: &Path, expect: &Expect, memories: &[Vec<u8>]) -> Result<(), String> {
     let mut file = StateFile::open(path, expect).map_err(|error| error.to_string())?;
     let found = read_all(&file).map_err(|error| error.to_string())?;
-    assert_eq!(found, memories, "wrong memory was given out");
+    assert_eq!(found, memories, "the reader returned wrong memory");
     let mut sections = file.take_sections();
     assert_eq!(sections.take("vcpu.0").unwrap().bytes, b"registers");
     assert_eq!(sections.take("virtio-blk.0").unwrap().bytes, b"disk");
@@ -198,7 +198,7 @@ fn flip_is_noticed(sealed: &SealedFile, memories: &[Vec<u8>], at: u64, bit: u32)
 }
 
 #[test]
-fn every_bit_of_header_tables_and_sections_counts() {
+fn bit_flips_in_header_tables_and_sections_are_detected() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = sample(directory.path());
     let header = StateFile::inspect(&sealed.path).unwrap().header;
@@ -278,9 +278,9 @@ fn the_golden_file_of_format_1_still_opens() {
     sections.finish().unwrap();
 }
 
-/// The bytes of a format never change: what is written today equals the golden file.
+/// The bytes of a format never change, so a newly written file must equal the golden file.
 #[test]
-fn the_format_writes_the_golden_file() {
+fn writer_reproduces_the_golden_file() {
     let directory = tempfile::tempdir().unwrap();
     let sections: [(&str, u32, &[u8]); 2] =
         [("vcpu.0", 1, b"registers"), ("virtio-blk.0", 3, b"disk")];

@@ -21,7 +21,7 @@ pub fn expect(sealed: &SealedFile) -> Expect {
     Expect { vm_id, epoch, generation: Some(generation), hash: sealed.hash }
 }
 
-/// The memory of a region: of each page, all zero or a pattern that starts with its seed.
+/// Builds a region's memory from one seed per page. Seed 0 gives a zero page, and any other a pattern.
 pub fn memory(pages: &[u8]) -> Vec<u8> {
     let page = |seed: &u8| {
         (0..PAGE)
