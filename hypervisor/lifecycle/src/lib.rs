@@ -18,7 +18,7 @@
 
 use std::fmt;
 
-/// Where a VMM stands.
+/// The lifecycle state of a VMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Empty,
@@ -30,7 +30,7 @@ pub enum Phase {
     Exited,
 }
 
-/// What may be asked of a VMM.
+/// A request to a VMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     Create,
@@ -71,7 +71,7 @@ pub fn next(phase: Phase, verb: Verb) -> Result<Phase, Refused> {
         (Running, V::Pause | V::Resume | V::PreCopy | V::Checkpoint) => Running,
         (Running, V::Shutdown | V::Plug | V::Resize) => Running,
         (Running, V::Save) => Sealed,
-        // Asked again, it answers again.
+        // Both requests are idempotent.
         (Sealed, V::Save | V::HandOver) => Sealed,
         (_, V::Stop) => Exited,
         _ => return Err(Refused { verb, phase }),
@@ -148,9 +148,9 @@ mod tests {
         Verb::Stop,
     ];
 
-    /// The whole table, so that a change to it is a decision and not an accident.
+    /// Spells out the whole table, so that it cannot change by accident.
     #[test]
-    fn the_table_is_the_drawing() {
+    fn each_phase_allows_exactly_the_documented_verbs() {
         let allowed = |phase| -> Vec<Verb> {
             VERBS.into_iter().filter(|&verb| next(phase, verb).is_ok()).collect()
         };
