@@ -42,19 +42,19 @@ pub const PERIOD: Duration = Duration::from_secs(1);
 /// allows no shorter lease.
 const INITIAL_LEASE: Duration = Duration::from_secs(10);
 
-/// A claim under watch. It is held until this is dropped or the process ends.
+/// A claim that is renewed periodically. It is held until this is dropped or the process exits.
 pub struct WatchedClaim(Arc<Shared>);
 
 struct Shared {
-    /// Locked while a renewal is under way, so that letting go waits for it: a write that lands
-    /// after the lock was let go could hit the record of the next runner.
+    /// Locked during a renewal, so that releasing the claim waits for it. A write that lands after the release
+    /// could overwrite the next runner's record.
     claim: Mutex<Option<Claim>>,
     is_over: Mutex<bool>,
     ended: Condvar,
-    /// None where the locks end with this host only.
+    /// `None` if the locks last as long as this host does, rather than under a server's lease.
     silence: Option<Silence>,
     promise: Option<Promise>,
-    /// The server that keeps the lock has refused a renewal under it.
+    /// Set if the last renewal failed with EIO, which means that the storage server has revoked the lock.
     is_revoked: AtomicBool,
     /// Started when the VM first has a reserved LUN, which only the holder of a claim can have.
     luns: Mutex<Option<LunWatch>>,
@@ -62,19 +62,19 @@ struct Shared {
     status_cache: Arc<StatusCache>,
 }
 
-/// What follows a renewal.
+/// When to attempt the next renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     AfterPeriod,
-    /// The answer took so long that it proves nothing any more.
+    /// Immediately: the last one took so long that it no longer proves that the lock is held.
     AtOnce,
     /// The claim is lost permanently.
     Never,
 }
 
 impl WatchedClaim {
-    /// Watches over a claim with a thread of its own, and with a second one if a server keeps its
-    /// lock under a lease. `fixed_lease` replaces the lease that the claim's mount reports.
+    /// Starts a thread that renews the claim. If a server holds the lock under a lease, a second thread detects
+    /// hung renewals. `fixed_lease` overrides the lease that the claim's mount reports.
     pub fn start(
         claim: Claim,
         fixed_lease: Option<Duration>,
@@ -101,7 +101,7 @@ impl WatchedClaim {
             gate,
             status_cache,
         };
-        // From here on an error ends the threads.
+        // From here on, an error drops `watched`, which stops the threads.
         let watched = Self(Arc::new(shared));
         let writer = Arc::clone(&watched.0);
         thread::Builder::new().name("claim".into()).spawn(move || writer.renew())?;
@@ -113,18 +113,18 @@ impl WatchedClaim {
         Ok(watched)
     }
 
-    /// Does something with the claim, when no renewal is under way.
+    /// Runs `work` on the claim, after any renewal in progress has finished.
     pub fn with<T>(&self, work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
         self.0.with(work)
     }
 
-    /// Whether the server that keeps the lock has taken it away, as far as the last renewal shows.
+    /// Whether the last renewal showed that the storage server has revoked the lock.
     pub fn is_revoked(&self) -> bool {
         self.0.is_revoked.load(Ordering::SeqCst)
     }
 
-    /// A guest is about to run: what was handed over before is of the past, and the storage has been
-    /// heard lately.
+    /// Prepares the claim for running a guest: clears any handover record, and renews the claim unless its last
+    /// write is recent.
     pub fn begin(&self) -> Result<(), ClaimError> {
         let begin = |claim: &mut Claim| {
             claim.consume_handover()?;
@@ -145,7 +145,7 @@ impl Drop for WatchedClaim {
         *lock(&self.0.is_over) = true;
         self.0.ended.notify_all();
         drop(lock(&self.0.luns).take());
-        // Here and not with the thread's own reference: whoever drops this relies on the end.
+        // Release the claim here, not when a thread drops its reference: the caller relies on it being released.
         drop(self.0.claim().take());
     }
 }
@@ -168,12 +168,12 @@ impl Shared {
         self.promise.as_ref().map_or(PERIOD, Promise::period)
     }
 
-    /// Not started, or sealed: there is no guest to hold, and locks are let go soon.
+    /// False before the start and while sealed, when there is no guest to pause and the locks may soon be released.
     fn has_guest(&self) -> bool {
         !self.gate.is_held(Hold::NotStarted)
     }
 
-    /// The thread that writes. It stops when a disk has shut this runner out, so that a successor can take the
+    /// The renewal thread. It exits when this runner has been shut out of a disk, so that a successor can take the
     /// claim too.
     fn renew(&self) {
         be_prompt();
@@ -206,8 +206,8 @@ impl Shared {
         }
     }
 
-    /// The thread that notices when the other one has no answer. It looks the lease up every time, because
-    /// the server may have been restarted with another one.
+    /// The thread that detects hung renewals. It looks up the lease on every pass, because the server may have
+    /// restarted with a different one.
     fn listen(&self, current_lease: impl Fn() -> Duration) {
         let Some(silence) = &self.silence else { return };
         be_prompt();
@@ -227,7 +227,8 @@ impl Shared {
     }
 
     fn hold_if_silent(&self, heard: Heard) {
-        // Who ends this releases the hold afterwards, so that none may come later.
+        // Check and hold under this lock. The owner releases the hold after ending the watch, so none may be set
+        // later.
         let is_over = lock(&self.is_over);
         if heard == Heard::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
             let why =
@@ -236,7 +237,7 @@ impl Shared {
         }
     }
 
-    /// Holds the guest or lets it go on. A success comes with the time at which its write began.
+    /// Pauses or resumes the guest according to a renewal's result. `Ok` carries the time at which the write began.
     fn judge(&self, renewed: Result<u64, ClaimError>) -> Next {
         let mut next = Next::AfterPeriod;
         let is_revoked = self.silence.is_some() && renewed.as_ref().is_err_and(ClaimError::is_eio);
@@ -265,22 +266,22 @@ impl Shared {
     }
 
     fn hold(&self, reason: String) {
-        // The reason comes first, so that nobody sees a hold without one.
+        // Set the reason first, so that the status never shows a hold without one.
         self.status_cache.update(|view| view.claim_fault.clone_from(&reason));
         if self.gate.hold(Hold::Claim) {
             tracing::error!(reason, "guest paused: the claim may belong to another runner");
         }
     }
 
-    /// Waits for the next look; true if there is none any more.
+    /// Sleeps for `pause`. Returns true if the watch has ended.
     fn wait(&self, pause: Duration) -> bool {
         let waited = self.ended.wait_timeout_while(lock(&self.is_over), pause, |over| !*over);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }
 
-/// A promise counts from the start of a write, so the period does too. A short pause remains, in which others can
-/// use the claim.
+/// The delay until the next renewal. A promise counts from the start of a write, so the period does too. A minimum
+/// delay lets other threads use the claim.
 fn rest_of(period: Duration, took: Duration) -> Duration {
     period.saturating_sub(took).max(period / 10)
 }
@@ -307,7 +308,7 @@ mod tests {
         Err(ClaimError::Io { operation: "writing the record", path: PathBuf::from("c"), source })
     }
 
-    /// A guest that runs, and no claim.
+    /// The shared state for a running guest, without a real claim.
     fn shared(lease: Option<Duration>) -> Shared {
         let gate = Arc::new(Gate::new());
         gate.release(Hold::NotStarted);
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_renewal_holds_at_once_and_a_good_one_releases() {
+    fn failed_renewal_pauses_and_successful_renewal_resumes() {
         let shared = shared(None);
         let (gate, status_cache) = (&shared.gate, &shared.status_cache);
         assert_eq!(shared.judge(failed()), Next::AfterPeriod);
@@ -338,13 +339,13 @@ mod tests {
         );
         gate.hold(Hold::Administrator);
         assert_eq!(shared.judge(Ok(0)), Next::AfterPeriod);
-        assert!(gate.is_held(Hold::Administrator), "that is not ours to release");
+        assert!(gate.is_held(Hold::Administrator), "a renewal must not release another hold");
         gate.release(Hold::Administrator);
         assert!(gate.is_open());
     }
 
     #[test]
-    fn nobody_is_held_for_the_silence_of_a_claim_that_was_given_up() {
+    fn silence_does_not_pause_after_the_watch_has_ended() {
         let shared = shared(Some(Duration::from_secs(3)));
         for is_over in [true, false] {
             *lock(&shared.is_over) = is_over;
@@ -354,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_paused_by_the_lease_that_the_server_has_now() {
+    fn silence_is_judged_by_the_current_server_lease() {
         let written_ns = boottime_ns() - Duration::from_secs(4).as_nanos() as u64;
         let silence = Some(Silence::new(Duration::from_secs(90), written_ns));
         let shared = Shared { silence, ..shared(None) };
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_takes_locks_away() {
+    fn eio_means_revoked_only_under_a_server_lease() {
         for (lease, is_revoked) in [(None, false), (Some(Duration::from_secs(3)), true)] {
             let shared = shared(lease);
             shared.judge(failed());
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_before_the_silence_releases_nobody() {
+    fn stale_renewal_does_not_resume_the_guest() {
         let shared = shared(Some(Duration::from_secs(3)));
         shared.hold_if_silent(Heard::TooLongAgo);
         assert!(shared.status_cache.view().claim_fault.starts_with("storage-silent: "));

@@ -13,7 +13,7 @@ pub fn boottime_ns() -> u64 {
 
 /// Nanoseconds since 1970 by the host's wall clock.
 pub fn wall_ns() -> u64 {
-    // Of the C library, as in all other programs here: tests make it jump.
+    // Read the time through libc, as all our programs do, so that tests can fake a clock jump.
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64
 }
 

@@ -11,7 +11,7 @@ use crate::devices::console::Console;
 use crate::machine::Machine;
 use crate::periodic::Periodic;
 
-/// The log is at most this far behind, which is also the most that a dying host loses.
+/// The interval between copies. The log lags by at most this, which is also the most that a host crash loses.
 const PERIOD: Duration = Duration::from_millis(250);
 
 /// Starts copying both consoles into the files of `epoch`.

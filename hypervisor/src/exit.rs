@@ -21,7 +21,7 @@ pub const CODE_WATCHDOG: u8 = 7;
 /// Even if JSON escapes every byte of the reason, the record stays within the jailer's limit.
 const JAILED_REASON_BYTES_MAX: usize = 1 << 10;
 
-/// What the file says, as JSON.
+/// The contents of the exit file, in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ExitRecord {
     pub vm_id: String,
@@ -29,7 +29,7 @@ pub struct ExitRecord {
     /// As in the API: `guest-shutdown`, `guest-reset`, `triple-fault`, `guest-panic`, `guest-watchdog`,
     /// `internal-error: ...`, `stopped`, `signal`.
     pub reason: String,
-    /// The state that it ended in.
+    /// The lifecycle state at exit.
     pub state: String,
     pub time_unix_ms: u64,
     pub boottime_ns: u64,
@@ -50,14 +50,14 @@ pub fn code_of(reason: &str) -> u8 {
 
 struct Recorder {
     path: PathBuf,
-    /// What is known while the VMM lives, for a panic to record.
+    /// The latest VM ID, epoch and state, kept so that the panic hook can record them.
     last: Mutex<ExitRecord>,
 }
 
 static RECORDER: OnceLock<Recorder> = OnceLock::new();
 
-/// Names the file, removes what an earlier VMM left there, and lets a panic of any thread record
-/// itself and end the process: a VMM with a dead thread must not hold locks.
+/// Sets the exit file's path, and removes the file of an earlier VMM. Also installs a panic hook that records the
+/// panic and aborts the process, because a VMM with a dead thread must not keep its locks.
 pub fn install(path: &Path) {
     let _nothing_there = fs::remove_file(path);
     let recorder = Recorder { path: path.to_path_buf(), last: Mutex::default() };
@@ -70,7 +70,7 @@ pub fn install(path: &Path) {
     }));
 }
 
-/// Keeps what a later record will say besides its reason.
+/// Updates the fields that a later exit record will contain in addition to its reason.
 pub fn note(vm_id: &str, epoch: u64, state: &str) {
     if let Some(recorder) = RECORDER.get() {
         let mut last = recorder.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -78,7 +78,7 @@ pub fn note(vm_id: &str, epoch: u64, state: &str) {
     }
 }
 
-/// Writes the record, atomically, as well as it can: the reason is in the log in any case.
+/// Writes the exit record atomically. This is best effort, because the reason is also in the log.
 pub fn record(reason: &str) {
     let Some(recorder) = RECORDER.get() else { return };
     // A panicking thread may hold the lock itself.

@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 
 use crate::clock;
 
-/// Why the guest does not run. The lowest bit that is set is the one to show.
+/// A reason why the guest does not run. If several are set, the one with the lowest bit is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Hold {
-    /// The guest ended its own life, or cannot continue.
+    /// The guest has shut down or reset, or cannot continue.
     Ended = 1 << 0,
     /// Not started yet, or sealed.
     NotStarted = 1 << 1,
@@ -41,7 +41,7 @@ pub enum Hold {
     Claim = 1 << 7,
     /// The locks were released.
     Unlocked = 1 << 8,
-    /// The storage refuses a request of a disk.
+    /// The storage has failed a disk request.
     DiskError = 1 << 9,
     /// Paths of a LUN are being registered, and its reservation is not yet confirmed.
     LunPaths = 1 << 10,
@@ -53,9 +53,9 @@ pub enum Hold {
     ShutOut = 1 << 13,
 }
 
-/// What must hold at each disk submission; cheap, no system call but the clock.
+/// A check that must pass before each disk submission. It must be cheap: no system call except reading the clock.
 pub type Permit = Box<dyn Fn() -> bool + Send + Sync>;
-/// Gets the vCPUs out of the guest.
+/// Forces the vCPUs to exit from the guest.
 pub type Kick = Box<dyn Fn() + Send + Sync>;
 /// Wakes the devices of a guest that resumes.
 pub type Wake = Box<dyn Fn() + Send + Sync>;
@@ -72,7 +72,7 @@ struct Inside {
     disks: u32,
     /// How often the gate has opened.
     opening: u64,
-    /// CLOCK_BOOTTIME of the first vCPU that came in after the gate opened.
+    /// CLOCK_BOOTTIME when the first vCPU entered after the gate opened.
     first_entry_ns: Option<u64>,
 }
 
@@ -83,15 +83,15 @@ pub struct Gate {
     kick: OnceLock<Kick>,
     permit: OnceLock<Permit>,
     wake: OnceLock<Wake>,
-    /// The opening for which the devices were woken.
+    /// The last value of `opening` for which the devices were woken.
     woken: Mutex<u64>,
 }
 
-/// The right to be inside; leaving is dropping it.
+/// A guard for being inside the gate. Dropping it leaves the gate.
 pub struct Pass<'a> {
     gate: &'a Gate,
     who: Who,
-    /// The number of the opening at which it came in.
+    /// The gate's `opening` count at the time of entry.
     pub opening: u64,
 }
 
@@ -115,17 +115,17 @@ impl Gate {
         }
     }
 
-    /// Sets how vCPUs are kicked; once.
+    /// Sets the callback that kicks the vCPUs. Later calls are ignored.
     pub fn set_kick(&self, kick: Kick) {
         let _set_before = self.kick.set(kick);
     }
 
-    /// Sets what is checked before each disk submission; once.
+    /// Sets the check for each disk submission. Later calls are ignored.
     pub fn set_permit(&self, permit: Permit) {
         let _set_before = self.permit.set(permit);
     }
 
-    /// Sets what wakes the devices; once.
+    /// Sets the callback that wakes the devices. Later calls are ignored.
     pub fn set_wake(&self, wake: Wake) {
         let _set_before = self.wake.set(wake);
     }
@@ -137,12 +137,12 @@ impl Gate {
             let _inside = self.lock();
             self.holds.fetch_or(reason as u32, Ordering::SeqCst)
         };
-        // After the lock: a vCPU that entered before sees the kick, one that comes later the hold.
+        // Kick after unlocking. A vCPU that has already entered sees the kick, and a later one sees the hold.
         self.kick_vcpus();
         before & reason as u32 == 0
     }
 
-    /// The same if nobody else holds the gate; true if it was open.
+    /// Like `hold`, but only if no other hold is set. Returns true if the gate was open.
     pub fn hold_if_open(&self, reason: Hold) -> bool {
         let was_open = {
             let _inside = self.lock();
@@ -156,14 +156,14 @@ impl Gate {
         was_open
     }
 
-    /// Gets the vCPUs out of the guest. They enter again if the gate is open.
+    /// Forces the vCPUs to exit from the guest. They re-enter if the gate is open.
     pub fn kick_vcpus(&self) {
         if let Some(kick) = self.kick.get() {
             kick();
         }
     }
 
-    /// Takes `reason` back; true if it was held. The gate opens if that was the last one.
+    /// Releases the hold `reason`, and opens the gate if it was the last one. Returns true if it was set.
     pub fn release(&self, reason: Hold) -> bool {
         let before = {
             let mut inside = self.lock();
@@ -191,7 +191,7 @@ impl Gate {
         self.lock().opening > 0
     }
 
-    /// Whether a disk may be written or read now. `despite` is a hold that does not count.
+    /// Whether disk I/O may be submitted now. The hold `despite` is ignored.
     pub fn may_submit(&self, despite: Option<Hold>) -> bool {
         self.is_open_but(despite) && self.permit.get().is_none_or(|permit| permit())
     }
@@ -215,15 +215,15 @@ impl Gate {
         self.holds.load(Ordering::SeqCst) & !ignored == 0
     }
 
-    /// Waits until the gate is open, then enters as a vCPU. `prepare` runs when nobody can close
-    /// the gate unseen: a kick that comes after it is not lost.
+    /// Waits until the gate is open, then enters as a vCPU. `prepare` runs under the gate's lock, so a kick from
+    /// any later `hold` comes after it and is not lost.
     pub fn enter(&self, prepare: impl FnOnce()) -> Pass<'_> {
         let mut inside = self.wait_open_locked();
         prepare();
         inside.vcpus += 1;
         let opening = inside.opening;
         drop(inside);
-        // From inside, so that a guest that stands still has no device that still speaks for it.
+        // Wake the devices from inside the gate, so that no device acts for a guest that is fully paused.
         let pass = Pass { gate: self, who: Who::Vcpu, opening };
         self.wake_devices(opening);
         self.lock().first_entry_ns.get_or_insert_with(clock::boottime_ns);
@@ -231,7 +231,7 @@ impl Gate {
         pass
     }
 
-    /// Once for each opening; who comes meanwhile waits for it.
+    /// Wakes the devices once per opening. Other vCPUs block here until that is done.
     fn wake_devices(&self, opening: u64) {
         let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
         if *woken < opening {
@@ -240,7 +240,7 @@ impl Gate {
         }
     }
 
-    /// Enters as a disk, if the gate is open. `despite` is a hold that does not count.
+    /// Enters as a disk worker, if the gate is open. The hold `despite` is ignored.
     pub fn try_enter(&self, despite: Option<Hold>) -> Option<Pass<'_>> {
         let mut inside = self.lock();
         if !self.is_open_but(despite) {
@@ -255,7 +255,7 @@ impl Gate {
         drop(self.wait_open_locked());
     }
 
-    /// The same; false after `longest`.
+    /// Like `wait_open`, but returns false after `longest`.
     pub fn wait_open_within(&self, longest: Duration) -> bool {
         self.wait_until(longest, |_| self.is_open())
     }
@@ -276,7 +276,7 @@ impl Gate {
         inside.vcpus == 0 && inside.disks == 0
     }
 
-    /// Since when the guest has been free to run, CLOCK_BOOTTIME; `None` while it is held.
+    /// The CLOCK_BOOTTIME since which the guest has been running, or `None` while it is paused.
     pub fn open_since(&self) -> Option<u64> {
         let inside = self.lock();
         inside.first_entry_ns.filter(|_| self.is_open())
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closing_gate_waits_for_those_inside() {
+    fn hold_kicks_vcpus_and_waits_until_they_leave() {
         let gate = Arc::new(Gate::new());
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&stop);
@@ -368,7 +368,7 @@ mod tests {
         let entered = gate.wait_entered(LONG);
         assert!(entered.is_some());
         assert!(!gate.release(Hold::Lease));
-        assert_eq!(gate.open_since(), entered, "a hold that was none breaks nothing off");
+        assert_eq!(gate.open_since(), entered, "releasing an unset hold changes nothing");
         assert!(!gate.wait_vcpus_out(Duration::from_millis(1)));
         gate.hold(Hold::Save);
         assert_eq!((gate.open_since(), gate.hold_if_open(Hold::Ended)), (None, false));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_devices_wake_when_the_last_hold_is_gone_whoever_released_it() {
+    fn devices_wake_when_the_last_hold_is_released() {
         let (gate, wakes) = (Gate::new(), Arc::new(AtomicU32::new(0)));
         let count = Arc::clone(&wakes);
         gate.set_wake(Box::new(move || {
@@ -388,20 +388,20 @@ mod tests {
         assert_eq!(
             gate.enter(|| {}).opening,
             first,
-            "a vCPU that was only kicked has not stood still"
+            "re-entering without a pause is the same opening"
         );
         assert_eq!(wakes.load(Ordering::SeqCst), 1);
         gate.hold(Hold::Superseded);
         gate.hold(Hold::Administrator);
         gate.release(Hold::Administrator);
-        assert_eq!(wakes.load(Ordering::SeqCst), 1, "the guest is somebody else's still");
+        assert_eq!(wakes.load(Ordering::SeqCst), 1, "the gate is still closed");
         gate.release(Hold::Superseded);
         assert!(gate.enter(|| {}).opening > first);
         assert_eq!(wakes.load(Ordering::SeqCst), 2);
     }
 
     #[test]
-    fn a_permit_that_is_gone_stops_submissions() {
+    fn failing_permit_stops_disk_submissions() {
         let gate = Gate::new();
         gate.release(Hold::NotStarted);
         let valid = Arc::new(AtomicBool::new(true));

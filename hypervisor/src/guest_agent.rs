@@ -12,7 +12,7 @@ use crate::gate::Hold;
 use crate::kvm::GuestEnd;
 use crate::machine::Machine;
 
-/// A guest that has just migrated first catches up with its own work.
+/// Delays the first poll, so that a guest that has just migrated can catch up with its own work.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(100);
 
 /// Waits for the guest to start, and serves it until its heartbeat ends the VM.

@@ -31,10 +31,10 @@ use crate::GuestMemory;
 use bellwether_types::DISKS_MAX;
 use bellwether_types::vm::MachineType;
 
-/// The hole between low and high memory begins where `bellwether-memory` says.
+/// The start of the hole between low and high memory.
 pub const HOLE_START: u64 = bellwether_memory::RAM_BELOW_4G_MAX;
 
-/// What the 64-bit boot of Linux is handed beside its command line.
+/// The data structures of Linux's 64-bit boot protocol, apart from the command line.
 pub const GDT: u64 = 0x5000;
 pub const BOOT_PARAMS: u64 = 0x9000;
 pub const PAGE_TABLES: u64 = 0xa000;
@@ -47,10 +47,10 @@ pub const CMDLINE: u64 = 0x8000;
 
 /// Conventional memory ends here; legacy devices would follow.
 pub const LOW_END: u64 = 0x9_fc00;
-/// The BIOS area, in which an RSDP is looked for as well.
+/// The BIOS area, which guests also scan for the RSDP.
 pub const ACPI_START: u64 = 0xe_0000;
 pub const ACPI_END: u64 = 0xf_0000;
-/// SMBIOS is looked for in the second half only.
+/// Guests scan only the second half of the BIOS area for SMBIOS.
 pub const SMBIOS_START: u64 = 0xf_0000;
 pub const BIOS_AREA_END: u64 = 0x10_0000;
 /// A kernel's segments start here or above.
@@ -61,8 +61,8 @@ pub const PCI_WINDOW_START: u64 = HOLE_START;
 pub const PCI_WINDOW_END: u64 = 0xfec0_0000;
 pub const PCI_SLOT_BYTES: u64 = 0x1_0000;
 
-/// The configuration spaces as memory, 4 KiB for each function of bus 0. Firmware and guests place BARs up to
-/// the IOAPIC, so this is behind it.
+/// The ECAM (MMCONFIG) window: 4 KiB for each function of bus 0. It is above the IOAPIC, because firmware and
+/// guests place BARs up to that address.
 pub const PCI_CONFIG_START: u64 = 0xff00_0000;
 pub const PCI_CONFIG_BYTES: u64 = 0x10_0000;
 
@@ -70,7 +70,7 @@ pub const PCI_CONFIG_BYTES: u64 = 0x10_0000;
 const KVM_PAGES: u64 = 0xfffb_c000;
 const KVM_PAGES_OF_PC: u64 = 0xfeff_c000;
 pub const KVM_PAGES_BYTES: u64 = 0x4000;
-/// Firmware ends with the 32-bit space, where a CPU begins.
+/// The firmware ends at 4 GiB, so that it contains the CPU's reset vector.
 pub const ROM_START: u64 = 0xfffc_0000;
 pub const ROM_BYTES: u64 = 0x4_0000;
 /// The firmware of `pc-1`. OVMF's 4 MiB build starts with its variable store.
@@ -84,7 +84,7 @@ pub const VGA_WINDOW: std::ops::Range<u64> = 0xa_0000..0xc_0000;
 pub const VIDEO_RAM: u64 = 0xfd00_0000;
 pub const VIDEO_RAM_BYTES: u64 = 0x100_0000;
 
-/// The PCI slots of the devices, fixed, so that one more of a kind moves none of the others.
+/// The devices' PCI slots are fixed, so that adding a device moves none of the others.
 pub const SLOT_NICS: usize = 18;
 pub const SLOT_PORTS: usize = 26;
 pub const SLOT_BALLOON: usize = 27;
@@ -109,10 +109,10 @@ pub const fn rng_slot(machine: MachineType) -> usize {
     }
 }
 
-/// What tells a guest that its memory was used before: nothing else is near.
+/// The VM generation ID, which tells a guest that it was restored. No other device is near this address.
 pub const GENERATION_ID: u64 = 0xfed1_0000;
 pub const GENERATION_IRQ: u32 = 5;
-/// The page that programs of the guest can look at for the same.
+/// The vmclock page, from which the guest's user-space programs can learn of a restore.
 pub const VMCLOCK: u64 = 0xfed1_1000;
 
 /// Whether this slot supports hotplug, as those of disks and NICs do.
@@ -121,13 +121,13 @@ pub fn is_pluggable(machine: MachineType, slot: usize) -> bool {
     (disks..disks + DISKS_MAX).contains(&slot) || (SLOT_NICS..SLOT_PORTS).contains(&slot)
 }
 
-/// Ports of the ACPI fixed hardware; the sleep port is where other VMMs have it as well.
+/// Ports of the ACPI fixed hardware. The sleep port is at the same address as in other VMMs.
 pub const PM1_EVENT_PORT: u16 = 0x600;
 pub const PM1_CONTROL_PORT: u16 = 0x604;
-/// Status and enable of ACPI's general events, and the one that tells of devices that come or are to go.
+/// The status and enable registers of ACPI's general-purpose events (GPEs), and the GPE for hotplug.
 pub const GENERAL_EVENT_PORT: u16 = 0x608;
 pub const PLUG_EVENT: u8 = 1;
-/// The slots that it is about.
+/// The hotplug registers, which identify the slots that an event concerns.
 pub const PLUG_PORT: u16 = 0x610;
 pub const SERIAL_PORT: u16 = 0x3f8;
 pub const SERIAL_IRQ: u32 = 4;
@@ -145,7 +145,7 @@ pub const RTC_IRQ: u32 = 8;
 /// The IRQs that ACPI offers for PCI interrupts.
 pub const PCI_IRQS: [u32; 3] = [5, 10, 11];
 
-/// The regions of guest memory of a VM with so many bytes of RAM.
+/// The guest memory regions of a VM with `bytes` of RAM.
 pub fn memory_regions(bytes: u64, hardware: &Hardware) -> Result<Vec<MemoryRegion>, RamError> {
     let mut regions = ram_regions(bytes)?;
     let (start, length) =

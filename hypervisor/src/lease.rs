@@ -28,17 +28,16 @@ use rustix::time::{
 use crate::clock;
 use crate::gate::{Gate, Hold};
 
-/// How often the page is looked at while there is no leave, for a grant that comes late.
+/// The polling interval for the lease page while the lease is not valid, to notice a late grant.
 const EXPIRED_POLL: Duration = Duration::from_millis(20);
-/// How often it is looked at for a higher epoch while no deadline is ahead, and how often locks that are
-/// not held are asked for.
+/// The interval for polling for a higher epoch when there is no deadline, and for retrying released locks.
 const EPOCH_POLL: Duration = Duration::from_millis(200);
 
-/// The leave of one VMM.
+/// Enforces the lease of one VMM.
 pub struct LeaseGuard {
     arbiter: Arbiter,
     page: Option<LeasePage>,
-    /// The epoch whose locks we hold; 0 before.
+    /// The epoch of the locks, or 0 before they are acquired.
     epoch: AtomicU64,
     /// The promised `pause_ms`, or 0.
     pause_ms: AtomicU32,
@@ -46,11 +45,11 @@ pub struct LeaseGuard {
     written_ns: AtomicU64,
     gate: Arc<Gate>,
     nudge: OwnedFd,
-    /// Taken to change what the page says of the guest, and to let it go on.
+    /// Serialises updates of the page's "held" flag with resuming the guest.
     telling: Mutex<()>,
-    /// Tells the driver that the locks are to be let go, or taken back.
+    /// Tells the driver that the locks must be released or reacquired.
     changed: Changed,
-    /// It has been told, and has not looked yet.
+    /// Set while a `changed` notification is pending, to avoid duplicates.
     is_told: AtomicBool,
 }
 
@@ -96,7 +95,7 @@ impl LeaseGuard {
         Ok(guard)
     }
 
-    /// Sets the epoch of the locks, and judges again before it returns.
+    /// Sets the epoch of the locks, and re-evaluates the lease before it returns.
     pub fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::SeqCst);
         self.enforce();
@@ -110,7 +109,7 @@ impl LeaseGuard {
         self.wake();
     }
 
-    /// A write to the claim that began at this time has succeeded.
+    /// Records a successful write to the claim that began at `begun_ns`.
     pub fn note_claim_write(&self, begun_ns: u64) {
         self.written_ns.fetch_max(begun_ns, Ordering::SeqCst);
     }
@@ -120,7 +119,7 @@ impl LeaseGuard {
         promise::lease_deadline_ns(epoch, self.view())
     }
 
-    /// The same for the epoch of the locks.
+    /// Like `deadline_ns_of`, for the epoch of the locks.
     pub fn own_deadline_ns(&self) -> u64 {
         self.deadline_ns_of(self.epoch.load(Ordering::SeqCst))
     }
@@ -138,7 +137,7 @@ impl LeaseGuard {
         self.promise_end_ns().is_some_and(|end_ns| clock::boottime_ns() >= end_ns)
     }
 
-    /// The owner of the locks looks at the lease now; what changes later is told again.
+    /// Acknowledges a `changed` notification, so that the next change sends a new one.
     pub fn heard(&self) {
         self.is_told.store(false, Ordering::SeqCst);
     }
@@ -154,12 +153,12 @@ impl LeaseGuard {
         self.view().map_or(0, |view| view.deadline_ns)
     }
 
-    /// Whether a disk may be touched now. If not, the guest is held as well.
+    /// Whether disk I/O is allowed now. If not, it also pauses the guest.
     fn permits(&self) -> bool {
         let permitted = matches!(self.judge(), Verdict::Valid { .. }) && !self.is_promise_due();
         if !permitted {
             self.enforce();
-            // The thread may have looked at the page before this hold: it must look again.
+            // Wake the lease thread, which may have read the page before this hold was set.
             self.wake();
         }
         permitted
@@ -173,7 +172,7 @@ impl LeaseGuard {
         self.page.as_ref().and_then(|page| page.read().ok())
     }
 
-    /// Sets and releases the holds that are ours.
+    /// Sets or releases the gate's lease, superseded and promise holds.
     fn enforce(&self) -> Verdict {
         let verdict = self.judge();
         for (reason, held) in [
@@ -202,7 +201,7 @@ impl LeaseGuard {
         } else {
             let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
             if !self.tell(false) {
-                // The fencer would take a running guest for a paused one.
+                // Stay paused. Otherwise the fencer would mistake a running guest for a paused one.
                 return;
             }
             self.gate.release(reason);
@@ -210,8 +209,8 @@ impl LeaseGuard {
         }
     }
 
-    /// Tells the fencer that there is nothing to kill: no vCPU is in the guest and no disk has a
-    /// request outstanding, and neither begins again before this has been taken back.
+    /// Tells the fencer that it need not kill this VMM, once no vCPU is in the guest and no disk request is
+    /// outstanding. Neither restarts until the page's flag has been cleared again.
     fn tell_if_stopped(&self) {
         let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_held(Hold::Lease) && self.gate.is_still() {
@@ -222,7 +221,7 @@ impl LeaseGuard {
         }
     }
 
-    /// Returns false if the page still says the opposite.
+    /// Sets the page's "held" flag for the fencer. Returns false if that fails.
     fn tell(&self, held: bool) -> bool {
         let Some(page) = self.page.as_ref().filter(|_| self.arbiter == Arbiter::Lease) else {
             return true;
@@ -235,7 +234,7 @@ impl LeaseGuard {
     }
 
     fn wake(&self) {
-        // A full counter has woken it already.
+        // The write fails only if the counter is full, and then a wake-up is already pending.
         let _woken = rustix::io::write(&self.nudge, &1u64.to_ne_bytes());
     }
 
@@ -267,7 +266,7 @@ impl LeaseGuard {
                 false => self.promise_end_ns().unwrap_or(u64::MAX),
             };
             if let Err(error) = self.sleep(timer, wake_at.min(promise_at)) {
-                // Without a timer nobody would end an expired lease.
+                // Without a timer, an expired lease would go unnoticed.
                 tracing::error!(%error, "lease timer failed; guest paused permanently");
                 self.gate.hold(Hold::Lease);
                 return;
@@ -328,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn without_claim_writes_only_a_lease_of_its_own_epoch_lets_a_disk_be_written() {
+    fn without_claim_writes_disk_io_needs_a_lease_for_the_own_epoch() {
         let directory = tempfile::tempdir().unwrap();
         let (page, guard) = running(&directory);
         assert!(guard.gate.may_submit(None), "without a promise the locks decide");

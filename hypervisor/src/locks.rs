@@ -17,7 +17,7 @@ use crate::machine::Machine;
 use crate::status_cache::StatusCache;
 use crate::units::DiskUnit;
 
-/// How long one attempt waits before it looks whether the VMM is to stop.
+/// How long one lock attempt waits before it checks for a stop request.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +37,7 @@ pub enum LockError {
 }
 
 impl LockError {
-    /// Somebody else holds what we need; it may become free.
+    /// Whether another process holds the lock, so that waiting may help.
     pub fn is_held(&self) -> bool {
         match self {
             Self::Claim(error) => matches!(error, ClaimError::Held { .. }),
@@ -46,7 +46,7 @@ impl LockError {
         }
     }
 
-    /// This runner will never have its locks again.
+    /// Whether this runner has lost its locks permanently.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Claim(error) => error.is_final(),
@@ -55,19 +55,19 @@ impl LockError {
     }
 }
 
-/// Who asks for the locks.
+/// The identity and settings with which this VMM takes its locks.
 #[derive(Clone, Debug)]
 pub struct Claimant {
     pub vm_id: VmId,
-    /// No claim for a VMM that works alone.
+    /// `None` for a standalone VMM, which has no claim.
     pub claim_path: Option<PathBuf>,
     /// Overrides the lease that the claim's mount reports: how long its server keeps a silent host's locks.
     pub lease: Option<Duration>,
     pub node_id: NodeId,
     pub boot_id: BootId,
-    /// Tells this process's start command from any other of the same epoch.
+    /// Distinguishes this process's start from any other with the same epoch.
     pub nonce: u64,
-    /// What it promises if the storage can shut it out; 0 for nothing.
+    /// The pause promise, which applies if the storage can shut this VMM out. 0 makes no promise.
     pub pause_ms: u32,
 }
 
@@ -88,13 +88,14 @@ impl Claimant {
         Terms { pause_ms: self.pause_ms, lease_deadline_ns }
     }
 
-    /// What devices are reserved with. Only who holds a claim may take them from somebody.
+    /// The SCSI reservation key for SAN LUNs. `None` without a claim, because only a claim's holder may preempt
+    /// another host's reservation.
     fn key(&self, epoch: u64) -> Option<ReservationKey> {
         self.claim_path.as_ref().map(|_| ReservationKey::new(self.vm_id, Epoch(epoch)))
     }
 }
 
-/// What waiting for locks and watching over them needs of the VMM.
+/// The parts of the VMM that acquiring and monitoring the locks needs.
 #[derive(Clone, Copy)]
 pub struct Host<'a> {
     /// Set when the VMM is to stop.
@@ -112,8 +113,8 @@ pub struct Locks {
     predecessor: Option<PausePromise>,
     /// None without a claim.
     fencing: Option<FencingMethod>,
-    /// Each with the disk's path. Before the claim, because fields are dropped in their order: whoever gets the
-    /// claim then finds the devices given back, and has nobody to take them from.
+    /// The lock and path of each disk. Declared before `claim`, so that it is dropped first. The next holder of the
+    /// claim then finds the LUNs released, and has no reservation to preempt.
     disks: Vec<(PathBuf, DiskLock)>,
     claim: Option<WatchedClaim>,
 }
@@ -150,8 +151,8 @@ impl Locks {
         Self::watched(claimant, epoch, claim, disks, machine, host)
     }
 
-    /// Takes back the locks of `epoch` that were released, at once or not at all: only if nobody has
-    /// claimed the VM in between.
+    /// Reacquires the released locks of `epoch`, without waiting. Fails if another runner has claimed the VM
+    /// meanwhile.
     pub fn retake(
         claimant: &Claimant,
         epoch: u64,
@@ -208,36 +209,36 @@ impl Locks {
         self.fencing
     }
 
-    /// Locks a disk that is to be added, at once or not at all.
+    /// Locks a disk that is being added, without waiting.
     pub fn add(&mut self, disk: &Disk) -> Result<(), LockError> {
         self.disks.push(self.lock_disk(disk)?);
         Ok(())
     }
 
-    /// Locks a disk without waiting, and without keeping the lock.
+    /// Locks a disk without waiting, and returns the lock instead of storing it.
     pub fn lock_disk(&self, disk: &Disk) -> Result<(PathBuf, DiskLock), LockError> {
         Ok(lock(disk, self.claimant.key(self.epoch))?)
     }
 
-    /// Keeps a lock in place of the one on the file that had this path before.
+    /// Stores a lock, and releases the one on the file that had this path before.
     pub fn replace(&mut self, (path, lock): (PathBuf, DiskLock)) {
         self.let_go(&path);
         self.disks.push((path, lock));
     }
 
-    /// Locks the disks of a machine that has got others before its guest resumes.
+    /// Replaces the disk locks after a load has changed the machine's disks, before the guest resumes.
     pub fn follow(&mut self, machine: &Machine) -> Result<(), LockError> {
         self.disks.clear();
         self.disks = lock_all(machine, self.claimant.key(self.epoch))?;
         Ok(())
     }
 
-    /// Releases a disk that nobody writes any more.
+    /// Releases a disk's lock. All writes to the disk must have finished.
     pub fn let_go(&mut self, path: &Path) {
         self.disks.retain(|(held, _)| held != path);
     }
 
-    /// Takes the claim on to a higher epoch, without letting go; the same epoch changes nothing.
+    /// Raises the epoch of the claim and the reservations without releasing them. The same epoch changes nothing.
     pub fn raise(&mut self, epoch: u64) -> Result<(), LockError> {
         if epoch < self.epoch {
             return Err(LockError::OlderEpoch { held: self.epoch, asked: epoch });
@@ -252,12 +253,12 @@ impl Locks {
         Ok(())
     }
 
-    /// Whether the storage's server has taken them away. Only locks that are taken again are good again.
+    /// Whether the storage server has revoked the locks. They stay invalid until they are reacquired.
     pub fn are_revoked(&self) -> bool {
         self.claim.as_ref().is_some_and(WatchedClaim::is_revoked)
     }
 
-    /// Records in the claim that the VM is sealed and let go.
+    /// Records in the claim that the VM is sealed and handed over.
     pub fn hand_over(&self, handover: Handover) -> Result<(), LockError> {
         let claim = self.claim.as_ref().ok_or(LockError::NoClaim)?;
         Ok(claim.with(|claim| claim.hand_over(handover)).ok_or(LockError::NoClaim)??)
@@ -268,12 +269,12 @@ impl Locks {
         Ok(self.claim.as_ref().and_then(|claim| claim.with(Claim::renew)).unwrap_or(Ok(()))?)
     }
 
-    /// A guest is about to run: what was handed over before is of the past.
+    /// Prepares the claim for running a guest, which clears any handover record.
     pub fn begin(&self) -> Result<(), LockError> {
         Ok(self.claim.as_ref().map_or(Ok(()), WatchedClaim::begin)?)
     }
 
-    /// What an earlier runner handed over with the claim.
+    /// The handover record that an earlier runner left in the claim.
     pub fn handover(&self) -> Option<Handover> {
         self.claim.as_ref().and_then(|it| it.with(|claim| claim.handover())).flatten()
     }
@@ -291,7 +292,7 @@ fn lock(disk: &Disk, key: Option<ReservationKey>) -> Result<(PathBuf, DiskLock),
     Ok((disk.path().to_owned(), lock))
 }
 
-/// A node's boot id, for a VMM that was given none.
+/// This host's boot id, for a VMM that was not given one.
 pub fn host_boot_id() -> BootId {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     text.parse().unwrap_or_else(|_| BootId::from_uuid(Uuid::nil()))

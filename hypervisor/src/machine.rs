@@ -89,13 +89,13 @@ pub enum SerialOutput {
     Stdout,
 }
 
-/// What a machine is built with besides its specification.
+/// The inputs for building a machine, besides its specification.
 pub struct Parts<'a> {
     pub serial: &'a SerialOutput,
     pub caching: Caching,
     /// The guest's CPU model. By default it follows from the specification and the host.
     pub processor: Option<Processor>,
-    /// Where the guest is reached through its socket device.
+    /// Accepts the host's connections to the guest's vsock device.
     pub vsock_listener: Option<Listener>,
 }
 
@@ -121,22 +121,22 @@ pub struct Machine {
     pub watchdog: Arc<Watchdog>,
     pub vsock: Unit<Vsock>,
     pub guest: GuestServices,
-    /// The registers of a vCPU's saved state; asked once, it does not change.
+    /// The MSRs in a vCPU's saved state. The list never changes, so it is queried once.
     pub msrs: Vec<u32>,
     /// The CPU that this host can offer. Probed once, to keep it out of a migration's downtime.
     pub host_processor: Processor,
-    /// What its state files are encrypted with, if they are.
+    /// The encryption key for state files, if any.
     pub state_key: Option<StateKey>,
-    /// The most that is read a second in the background after a restore on demand.
+    /// The rate limit of the background load after an on-demand restore.
     pub fill_bytes_per_s_max: Option<u64>,
 }
 
 impl Machine {
-    /// Builds everything; `on_end` hears when the guest ends.
+    /// Builds the machine. `on_end` is called when the guest ends.
     pub fn build(spec: VmSpec, parts: Parts<'_>, on_end: &EndSink) -> Result<Self, MachineError> {
         let Parts { serial, caching, processor, vsock_listener } = parts;
         let gate = Arc::new(Gate::new());
-        // Disks first: the cheapest to refuse.
+        // Open the disks first, so that a bad one fails before the expensive steps.
         let open = |(index, disk): (_, &DiskSpec)| Disk::open(disk.slot_at(index), disk, caching);
         let disks = spec.disks.iter().enumerate().map(open);
         let disks = disks.collect::<Result<Vec<_>, _>>()?;
@@ -256,7 +256,7 @@ impl Machine {
         [(ConsoleKind::Serial, self.serial.console()), (ConsoleKind::Virtio, virtio)]
     }
 
-    /// Has the devices woken whenever the gate opens.
+    /// Registers the callback that wakes the devices whenever the gate opens.
     pub fn wake_with_the_gate(self: &Arc<Self>) {
         let this = Arc::downgrade(self);
         self.gate.set_wake(Box::new(move || {
@@ -264,8 +264,8 @@ impl Machine {
         }));
     }
 
-    /// The guest goes on after a stop: kicks the serial port, and every queue both ways, and connects the
-    /// network cards.
+    /// Restarts the devices when the guest resumes: kicks the serial port and every virtqueue in both directions,
+    /// and connects the NICs.
     fn wake_devices(&self) {
         self.serial.kick();
         self.pc.iter().for_each(Pc::wake);
@@ -289,7 +289,8 @@ impl Machine {
     }
 }
 
-/// Writes down what follows from a device's place among the others, so that it stays when those change.
+/// Makes explicit the defaults that depend on a device's position in the list, so that they stay the same when
+/// other devices are added or removed.
 pub fn with_names(mut spec: VmSpec, vm: VmId) -> VmSpec {
     let VmSpec { disks, nics, .. } = &mut spec;
     let devices = Devices { disks: take(disks), nics: take(nics) }.named(vm);
@@ -336,14 +337,14 @@ fn build_generation(
     }))
 }
 
-/// What pulses a line of the interrupt chips.
+/// Creates an eventfd that pulses an interrupt line.
 fn line(vm: &Vm, irq: u32) -> Result<EventFd, MachineError> {
     let interrupt = EventFd::new(EFD_NONBLOCK).map_err(host("create an interrupt"))?;
     vm.irq.add_line(&interrupt, irq)?;
     Ok(interrupt)
 }
 
-/// What the guest sees of the processor, if the host has it.
+/// The CPU model that the guest sees, or an error if the host does not support it.
 fn shown_processor(
     host: &Processor,
     model: CpuModel,
@@ -359,7 +360,7 @@ fn shown_processor(
     }
 }
 
-/// The vCPUs, and the host's processor, which it takes a vCPU to know.
+/// Creates the vCPUs. Also returns the host's CPU model, because probing it needs a vCPU.
 fn build_vcpus(
     vm: &Vm,
     spec: &VmSpec,

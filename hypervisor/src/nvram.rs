@@ -165,7 +165,7 @@ impl Nvram {
                 }
             }
             this.is_probing.store(false, Ordering::SeqCst);
-            // After the flag: the repeated access may fail again at once.
+            // Resume only after clearing the flag, because the retried access may fail and need a new probe.
             if let Some(block) = (this.find)().filter(|it| this.may_repeat(it)) {
                 this.faults.mended(block.disk().index());
             }

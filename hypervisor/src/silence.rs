@@ -21,18 +21,18 @@ use std::time::Duration;
 
 use crate::clock;
 
-/// How long the vCPUs may take to come out of the guest.
+/// The time allowed for the vCPUs to exit from the guest.
 const VCPU_STOP_MARGIN: Duration = Duration::from_millis(500);
-/// By how much this host's clock may be slower than the server's: a tenth.
+/// The allowance for this host's clock running slower than the server's: 10%.
 const DRIFT_PERMILLE: u32 = 100;
 
-/// What is known of a server that keeps the locks under a lease.
+/// Tracks the time since the last successful write to a server that holds the locks under a lease.
 pub struct Silence {
     state: Mutex<State>,
 }
 
 struct State {
-    /// CLOCK_BOOTTIME at which the last write began that the storage took.
+    /// CLOCK_BOOTTIME at the start of the last successful write.
     heard_ns: u64,
     /// The silence that is tolerated after that write.
     longest: Duration,
@@ -50,10 +50,10 @@ impl State {
     }
 }
 
-/// Whether the server may have given the locks away.
+/// Whether the server's lease may have expired, so that another host could hold the locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// Not before so much time has passed.
+    /// The lease is certain to last at least this much longer.
     For(Duration),
     TooLongAgo,
 }
@@ -70,7 +70,8 @@ impl Silence {
         std::mem::replace(&mut state.lease, lease) != lease
     }
 
-    /// The storage took a write that was begun at this time. `then` runs before anybody judges again.
+    /// Records a successful write that began at `begun_ns`. `then` receives the result and runs under the lock, so
+    /// no other check can come in between.
     pub fn hear(&self, begun_ns: u64, then: impl FnOnce(Heard)) {
         let mut state = self.lock();
         if begun_ns > state.heard_ns {
@@ -79,7 +80,7 @@ impl Silence {
         then(state.judge());
     }
 
-    /// The same without news.
+    /// Like `hear`, without recording a write.
     pub fn check(&self, then: impl FnOnce(Heard)) -> Heard {
         let state = self.lock();
         let heard = state.judge();
@@ -87,7 +88,7 @@ impl Silence {
         heard
     }
 
-    /// Whether a guest may begin on what was heard last: with half of the time before it.
+    /// Whether the last write is recent enough to start a guest: at least half of the tolerated silence must remain.
     pub fn is_fresh(&self) -> bool {
         let state = self.lock();
         matches!(state.judge(), Heard::For(left) if left >= state.longest / 2)
@@ -98,8 +99,8 @@ impl Silence {
     }
 }
 
-/// By this host's clock, from the beginning of a write that succeeded: however slow that clock is, the
-/// guest has stopped when the server's lease ends.
+/// The longest tolerated silence by this host's clock, from the start of a successful write. The margins ensure
+/// that the guest has stopped when the server's lease expires, even at the maximum clock drift.
 fn longest(lease: Duration) -> Duration {
     lease.saturating_sub(VCPU_STOP_MARGIN) * 1000 / (1000 + DRIFT_PERMILLE)
 }
@@ -109,14 +110,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_guest_stands_still_before_the_lease_is_over_also_on_a_slow_clock() {
+    fn guest_pauses_before_the_lease_expires_even_with_clock_drift() {
         for seconds in [3, 10, 90, 3600] {
             let lease = Duration::from_secs(seconds);
             let by_the_server = longest(lease) * (1000 + DRIFT_PERMILLE) / 1000;
             assert!(by_the_server + VCPU_STOP_MARGIN <= lease, "{seconds}");
             assert!(
                 by_the_server + VCPU_STOP_MARGIN + Duration::from_millis(1) > lease,
-                "{seconds}: no less"
+                "{seconds}: the margin is too large"
             );
         }
     }
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_took_longer_than_that_proves_nothing() {
+    fn only_a_recently_started_write_ends_the_silence() {
         let now = clock::boottime_ns();
         let silence = Silence::new(Duration::from_secs(3), 0);
         assert!(!silence.is_fresh());
@@ -142,6 +143,7 @@ mod tests {
         silence.hear(long_ago, |heard| assert_eq!(heard, Heard::TooLongAgo));
         silence.hear(now, |heard| assert!(matches!(heard, Heard::For(_))));
         assert!(silence.is_fresh());
-        silence.hear(long_ago, |heard| assert!(matches!(heard, Heard::For(_)), "news stay news"));
+        silence
+            .hear(long_ago, |heard| assert!(matches!(heard, Heard::For(_)), "went back in time"));
     }
 }

@@ -16,7 +16,7 @@ use crate::machine::Machine;
 use crate::precopy::Watched;
 use crate::snapshot::{SaveTimes, Saved};
 
-/// A sealed file as the API names it.
+/// A sealed state file, as the API reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
     pub file: StateFileRef,
@@ -33,20 +33,20 @@ impl Sealed {
     }
 }
 
-/// The visible state.
+/// A snapshot of the VMM's status.
 pub struct View {
     pub vm_id: String,
     pub epoch: u64,
     pub phase: Phase,
     /// Why the guest ended or its memory failed; empty otherwise.
     pub reason: String,
-    /// Why the guest is held for its claim, or waits for its locks, while it is.
+    /// Why the guest is paused for its claim or its locks. Meaningful only while such a hold is set.
     pub claim_fault: String,
     /// Names a disk file that was deleted or replaced, and how to rescue it; empty if there is none.
     pub disk_warning: String,
     pub locked: bool,
     pub sealed: Option<Sealed>,
-    /// What the claim says that was handed over.
+    /// The handover record in the claim.
     pub handover: Option<Handover>,
     /// The promise that was found in the claim.
     pub predecessor: Option<PausePromise>,
@@ -54,16 +54,16 @@ pub struct View {
     pub fencing: Option<FencingMethod>,
     pub machine: Option<Arc<Machine>>,
     pub lease: Option<Arc<LeaseGuard>>,
-    /// The load of restored memory, until all of it is there.
+    /// The memory restore, until it is complete.
     pub memory: Option<Arc<LazyRestore>>,
-    /// Bytes of memory that were loaded before their file was sealed.
+    /// Bytes of memory that were prefetched.
     pub ahead_bytes: u64,
-    /// The last pre-copy, under way or ended.
+    /// The last pre-copy, which may still be running.
     pub pre_copy: Option<Arc<Watched>>,
 }
 
 impl View {
-    /// State and reason in the words of the API.
+    /// The state and reason strings that the API reports.
     pub fn shown(&self) -> (&'static str, String) {
         let phase = match self.phase {
             Phase::Empty => "empty",
@@ -105,14 +105,14 @@ impl View {
         } else if !self.disk_warning.is_empty() {
             return ("running", VmmReason::DiskFile.with(&self.disk_warning));
         } else {
-            // A save in progress is still running: it ends in sealed or as if nothing had been.
+            // A save in progress still shows as running. It either seals the VM or leaves it unchanged.
             return ("running", String::new());
         };
         ("paused", why)
     }
 }
 
-/// The view, shared, and a notification of its changes.
+/// The shared [`View`], and a notification for its changes.
 pub struct StatusCache(Mutex<View>, Notify);
 
 impl Default for StatusCache {
@@ -144,7 +144,7 @@ impl StatusCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the view, and what an exit record would say.
+    /// Changes the view, and updates the data for the exit record.
     pub fn update(&self, change: impl FnOnce(&mut View)) {
         let mut view = self.view();
         change(&mut view);

@@ -19,7 +19,7 @@ use bellwether_memory::StopSignal;
 use crate::clock;
 use crate::gate::Kick;
 
-/// Short enough that nobody who talks to the guest takes it for a pause.
+/// Short enough that the guest's network peers do not notice a pause.
 const THROTTLE_PERIOD: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -31,18 +31,18 @@ pub struct VcpuThrottle {
 }
 
 impl VcpuThrottle {
-    /// Sets how vCPUs are kicked; once.
+    /// Sets the callback that kicks the vCPUs. Later calls are ignored.
     pub fn set_kick(&self, kick: Kick) {
         let _set_before = self.kick.set(kick);
     }
 
-    /// A vCPU that is on its way into the guest waits here.
+    /// Blocks while the throttle is engaged. A vCPU calls it before it enters the guest.
     pub fn pass(&self) {
         let waited = self.changed.wait_while(self.lock(), |engaged| *engaged);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// When the vCPUs were last stopped, CLOCK_BOOTTIME; 0 for never.
+    /// CLOCK_BOOTTIME when the throttle last stopped the vCPUs, or 0 if it never has.
     pub fn engaged_at_ns(&self) -> u64 {
         self.engaged_at_ns.load(Ordering::Relaxed)
     }
@@ -50,7 +50,7 @@ impl VcpuThrottle {
     fn engage(&self) {
         self.engaged_at_ns.store(clock::boottime_ns(), Ordering::Relaxed);
         *self.lock() = true;
-        // One that has passed a moment ago and does not notice is caught in the next slice.
+        // A vCPU that has just passed may miss this kick. The next period catches it.
         if let Some(kick) = self.kick.get() {
             kick();
         }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_takes_its_part_of_the_time_and_lets_go_at_the_end() {
+    fn throttle_delays_vcpus_until_it_is_ended() {
         let throttle = Arc::new(VcpuThrottle::default());
         let kicks = Arc::new(AtomicU64::new(0));
         let seen = Arc::clone(&kicks);
@@ -125,7 +125,7 @@ mod tests {
         }));
         let given_up = Arc::new(StopSignal::default());
         let _held = ThrottleGuard::start(Arc::clone(&throttle), 50, Arc::clone(&given_up)).unwrap();
-        // Each pass that was held up has waited for half a slice at most.
+        // Each delayed `pass` waits for at most half a period.
         let (begun, mut longest) = (Instant::now(), Duration::ZERO);
         while kicks.load(Ordering::Relaxed) < 4 || longest < THROTTLE_PERIOD / 4 {
             let entering = Instant::now();
@@ -133,7 +133,7 @@ mod tests {
             longest = longest.max(entering.elapsed());
             assert!(begun.elapsed() < Duration::from_secs(30), "the throttle never engages");
         }
-        // Its holder may be held up itself.
+        // The abort signal must end the throttling even if the guard's owner is blocked.
         given_up.set();
         eventually("it goes on", || Arc::strong_count(&given_up) == 1);
         throttle.pass();

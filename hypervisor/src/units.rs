@@ -41,19 +41,19 @@ pub struct Unit<D> {
 pub type OnBus = (usize, Arc<dyn PciDevice>);
 
 impl<D> Unit<D> {
-    /// The number of its transport's section in a state file.
+    /// The instance number of the transport's section in a state file.
     pub fn instance(&self) -> usize {
         self.slot - 1
     }
 
-    /// The device as firmware leaves it, for its slot.
+    /// Maps the device's BAR as firmware would, and returns the device with its PCI slot.
     pub fn on_bus(&self) -> Result<OnBus, KvmError> {
         self.transport.map(self.slot)?;
         Ok((self.slot, Arc::clone(&self.transport) as _))
     }
 }
 
-/// What every virtio device is built on.
+/// The shared resources from which the devices are built.
 pub struct Host {
     pub vm: Arc<Vm>,
     pub ram: Arc<GuestRam>,
@@ -102,7 +102,7 @@ impl Host {
         Ok(Unit { device, transport, slot })
     }
 
-    /// A device that runs on an engine, with its transport.
+    /// Creates a device that runs on a virtio engine, with its transport.
     fn unit<D: VirtioDevice + 'static>(
         &self,
         slot: usize,
@@ -144,7 +144,7 @@ impl Host {
     }
 }
 
-/// The disks and NICs of a machine, as somebody wants them or as they are.
+/// A set of disks and NICs: either the desired ones or the attached ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Devices {
     pub disks: Vec<DiskSpec>,
@@ -152,8 +152,8 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Writes down what follows from a device's place among the others: its slot, and the name by which a
-    /// guest knows it. Both are to stay when the others change.
+    /// Makes explicit the defaults that depend on a device's position in the list: its slot, and the name by which
+    /// the guest knows it. Both must stay the same when other devices are added or removed.
     pub fn named(self, vm: VmId) -> Self {
         let disks = self.disks.into_iter().enumerate().map(|(index, disk)| disk.named_at(index));
         let nics = (0..).zip(self.nics).map(|(index, nic)| nic.named_at(vm, index));
@@ -177,7 +177,7 @@ impl Devices {
     }
 }
 
-/// The units of those devices, in the same order.
+/// The attached devices. `disks` and `nics` are in the same order as their specifications in `devices`.
 #[derive(Default)]
 struct Plugged {
     devices: Devices,
@@ -186,12 +186,11 @@ struct Plugged {
     nics: Vec<Arc<NicUnit>>,
 }
 
-/// The slots for disks and NICs, and what is in them. Only the driver changes that; whoever looks
-/// gets what is there at the moment.
+/// The slots for disks and NICs, and the devices in them. Only the driver changes them; other threads get snapshots.
 pub struct Plugs {
     host: Host,
     pci: Arc<PciBus>,
-    /// What the guest hears of it.
+    /// The hotplug registers, through which the guest is notified.
     pub ports: Arc<PlugPorts>,
     plugged: Arc<Mutex<Plugged>>,
 }
@@ -201,7 +200,7 @@ impl Plugs {
         Self { host, pci, ports: Arc::new(ports), plugged: Arc::default() }
     }
 
-    /// Plugs in what a machine is built with, as firmware leaves it.
+    /// Attaches the machine's initial disks and NICs, and maps their BARs as firmware would.
     pub fn fill(&self, disks: Vec<Disk>, spec: &VmSpec) -> Result<(), MachineError> {
         for (disk, spec) in disks.into_iter().zip(&spec.disks) {
             if let Some(unit) = &self.add_disk(disk, spec.clone())?.virtio {
@@ -233,7 +232,7 @@ impl Plugs {
         Ok((Arc::clone(unit), spec.clone()))
     }
 
-    /// A function that finds the disk on this bus, also after that was replaced.
+    /// Returns a closure that finds the current disk on this bus, even after the disk has been replaced.
     pub fn finder(
         &self,
         bus: bellwether_types::vm::DiskBus,
@@ -264,7 +263,7 @@ impl Plugs {
         self.host.caching
     }
 
-    /// Opens a disk for the slot that it names. The guest does not see it yet.
+    /// Opens a disk for the slot in its specification, without attaching it.
     pub fn open(&self, spec: &DiskSpec) -> Result<Disk, DiskError> {
         Disk::open(spec.slot_at(0), spec, self.host.caching)
     }
@@ -279,13 +278,13 @@ impl Plugs {
         }
     }
 
-    /// Takes a device off the bus. Nothing of it touches guest memory or its disk afterwards.
+    /// Removes a device from the bus. It does not access guest memory or its disk afterwards.
     pub fn detach<D: VirtioDevice>(&self, unit: &Unit<D>) -> Result<(), KvmError> {
         self.pci.set(unit.slot, None);
         unit.transport.retire()
     }
 
-    /// Forgets a device that was detached; it ends when nobody looks at it any more.
+    /// Forgets a detached device. It is destroyed when its last reference is dropped.
     pub fn remove(&self, slot: usize) {
         self.ports.clear(slot);
         let mut plugged = self.lock();
@@ -300,8 +299,8 @@ impl Plugs {
         }
     }
 
-    /// Before a guest resumes from memory in which it knows these devices: takes out what it does not know,
-    /// and adds what is missing. True if anything has changed.
+    /// Adds and removes devices to match `known`, the set that a saved guest expects, before that guest resumes.
+    /// Returns true if anything changed.
     pub fn fit(&self, known: &Devices) -> Result<bool, MachineError> {
         let mut has_changed = self.clear_out_disks(known)? | self.clear_out_nics(known)?;
         let has = self.devices();

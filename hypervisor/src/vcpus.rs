@@ -24,10 +24,10 @@ use crate::kvm::kick::{self, RunPage};
 use crate::kvm::{GuestBus, GuestEnd, KvmError, RunOutcome, Vcpu};
 use crate::throttle::VcpuThrottle;
 
-/// For the state of fewer vCPUs than this no thread is started.
+/// The minimum number of vCPUs per thread when their state is saved or restored in parallel.
 const VCPUS_PER_THREAD_MIN: usize = 4;
 
-/// Hears how the guest ended.
+/// A callback that reports how the guest ended.
 pub type EndSink = Arc<dyn Fn(GuestEnd) + Send + Sync>;
 
 struct Slot {
@@ -38,7 +38,7 @@ struct Slot {
 /// All vCPUs of one VM and their threads.
 pub struct Vcpus {
     slots: Vec<Slot>,
-    /// How many threads save or restore them, the caller among them.
+    /// Number of threads that save or restore the vCPUs, including the caller.
     crew: usize,
     throttle: Arc<VcpuThrottle>,
     exits: Arc<AtomicU64>,
@@ -74,7 +74,7 @@ impl Vcpus {
         let _first = threads.set(handles);
         gate.set_kick(kicker(&slots, Arc::clone(&threads)));
         throttle.set_kick(kicker(&slots, threads));
-        // Asking reads files, which a guest that stands is not to wait for.
+        // This reads files, so do it now rather than during a migration's downtime.
         let processors = thread::available_parallelism().map_or(1, usize::from);
         let crew = (slots.len() / VCPUS_PER_THREAD_MIN).clamp(1, processors);
         Ok(Self { slots, crew, throttle, exits })
@@ -85,18 +85,18 @@ impl Vcpus {
         &self.throttle
     }
 
-    /// How often the guest left for the VMM.
+    /// Number of VM exits that have reached the VMM.
     pub fn exits(&self) -> u64 {
         self.exits.load(Ordering::Relaxed)
     }
 
-    /// All vCPUs in the order of their ids; the gate is closed and they are out.
+    /// Locks each vCPU in order of ID. The gate must be closed, and the vCPUs must have left the guest.
     pub fn stopped(&self) -> impl Iterator<Item = MutexGuard<'_, Vcpu>> {
         self.slots.iter().map(|slot| slot.vcpu.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Does something with each stopped vCPU, side by side if there are many, and answers in the order of
-    /// their ids. What a thread that cannot be started would have done is done by the others.
+    /// Runs `work` on each stopped vCPU, in parallel if there are many, and returns the results in order of ID. If
+    /// a thread cannot be spawned, the others do its share.
     pub fn map_stopped<T: Send>(
         &self,
         work: impl Fn(&mut Vcpu) -> Result<T, KvmError> + Sync,

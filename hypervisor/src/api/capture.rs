@@ -1,4 +1,5 @@
-//! The `Capture` service. Each call is a task that ends with its stream, and with it whatever it holds of the guest.
+//! The `Capture` service. Each call is a task that ends with its stream, which also releases whatever it holds of the
+//! guest.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -12,18 +12,19 @@ use crate::devices::console::Console;
 
 /// The most output in one message.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// Messages that wait for a slow reader; then the ring absorbs, and at last drops.
+/// Number of messages queued for a slow reader. Further output waits in the console's ring, and is dropped when
+/// that overflows.
 const QUEUE: usize = 4;
-/// How long output waits for more: a guest writes to a serial port byte by byte, and each message takes the
-/// processor from somebody, if not from the guest.
+/// How long to wait for more output before sending. A guest writes to a serial port byte by byte, and each message
+/// costs CPU time that this guest or another could use.
 const OUTPUT_BATCH_DELAY: Duration = Duration::from_millis(2);
-/// How often input that the guest did not take is offered again, and how many times.
+/// The interval and the maximum number of retries for input that the guest has not accepted.
 const INPUT_RETRY: Duration = Duration::from_millis(10);
 const INPUT_RETRIES_MAX: u32 = 500;
 
 pub type Outputs = ReceiverStream<Result<ConsoleOutput, Status>>;
 
-/// Attaches to a console. `type_in` gives the guest input, and says how many bytes it took.
+/// Attaches to a console. `type_in` passes input to the guest, and returns how many bytes it accepted.
 pub fn attach(
     console: &Arc<Console>,
     type_in: impl Fn(&[u8]) -> usize + Send + Sync + 'static,
@@ -63,7 +64,7 @@ async fn send_output(console: Arc<Console>, to: mpsc::Sender<Result<ConsoleOutpu
     }
 }
 
-/// Gives input to the guest until the writer ends; a guest that takes none loses it.
+/// Passes input to the guest until the stream ends. Input that the guest does not accept in time is dropped.
 async fn take_input(type_in: impl Fn(&[u8]) -> usize, mut from: Streaming<ConsoleInput>) {
     while let Ok(Some(input)) = from.message().await {
         let mut rest = &input.data[..];
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bytes_that_come_one_by_one_go_together() {
+    async fn single_bytes_of_output_are_batched() {
         const BYTES: usize = 1000;
         let console = Arc::new(Console::new(None));
         let (to, mut output) = mpsc::channel(QUEUE);

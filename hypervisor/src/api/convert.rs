@@ -35,10 +35,11 @@ impl From<VmmError> for Status {
     }
 }
 
-/// A claim is written every second; with less than this a healthy guest would be held in between.
+/// The minimum claim lease. A claim is written every second, so a shorter lease would pause a healthy guest between
+/// writes.
 const CLAIM_LEASE_MS_MIN: u64 = 3000;
 
-/// Checks a request to create a machine, once.
+/// Validates a request to create a machine, and converts it.
 pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
     let spec =
         request.spec.ok_or_else(|| Status::invalid_argument("the field `spec` is missing"))?;
@@ -81,7 +82,7 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
     })
 }
 
-/// A field of 32 bytes that may be left out.
+/// Parses an optional field of 32 bytes.
 pub fn bytes_32(field: &str, bytes: &[u8]) -> Result<Option<[u8; 32]>, Status> {
     if bytes.is_empty() {
         return Ok(None);
@@ -109,7 +110,6 @@ fn path(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-/// The status as of now.
 pub fn to_status(view: &View) -> v1::VmmStatus {
     let (state, reason) = view.shown();
     let memory = view.memory.as_ref().map(|memory| memory.progress());
@@ -152,7 +152,7 @@ fn to_balloon(balloon: &Balloon) -> v1::BalloonStatus {
     }
 }
 
-/// Without a load all memory is in place.
+/// The loaded and total bytes of memory. Without a restore in progress, all memory counts as loaded.
 fn loaded_and_total(view: &View, progress: Option<Progress>) -> (u64, u64) {
     match (progress, &view.machine) {
         (Some(progress), _) => (progress.loaded_bytes, progress.total_bytes),

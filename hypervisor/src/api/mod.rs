@@ -32,7 +32,7 @@ pub use socket::{SocketError, bind, connect, remove};
 /// How long an open connection may delay the end of the process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A bound socket, which disappears with this.
+/// A bound socket. Its file is removed on drop.
 pub struct Listener {
     listener: tokio::net::UnixListener,
     path: SocketFile,
@@ -49,7 +49,7 @@ impl Drop for SocketFile {
 }
 
 impl Listener {
-    /// Puts the socket of a point in its place; inside a tokio runtime.
+    /// Binds the socket of a point at `path`. Must be called inside a tokio runtime.
     fn bind(path: &Path) -> Result<Self, SocketError> {
         let failed = |source| SocketError::Io { operation: "bind", path: path.into(), source };
         let socket = match bellwether_broker::is_jailed() {
@@ -59,7 +59,7 @@ impl Listener {
         Self::new(socket, path)
     }
 
-    /// Takes a socket that is bound to `path`; inside a tokio runtime.
+    /// Wraps a socket that is bound to `path`. Must be called inside a tokio runtime.
     pub fn new(socket: UnixListener, path: &Path) -> Result<Self, SocketError> {
         let listener = tokio::net::UnixListener::from_std(socket);
         let failed = |source| SocketError::Io { operation: "serve", path: path.into(), source };
@@ -67,13 +67,13 @@ impl Listener {
         Ok(Self { listener, path: SocketFile(path.to_path_buf()), for_movers: None })
     }
 
-    /// Adds the socket for data movers, if there is one; inside a tokio runtime.
+    /// Adds the socket for data movers, if there is one. Must be called inside a tokio runtime.
     pub fn with_movers(self, socket: Option<UnixListener>) -> std::io::Result<Self> {
         let for_movers = socket.map(tokio::net::UnixListener::from_std).transpose()?;
         Ok(Self { for_movers, ..self })
     }
 
-    /// Serves until `ended`, then until the last answer is out; removes the socket.
+    /// Serves until `ended` fires and the pending replies have been sent, then removes the socket.
     pub async fn serve(
         self,
         handle: Handle,

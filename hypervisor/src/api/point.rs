@@ -111,7 +111,7 @@ async fn expect_resume(call: &mut Call) -> Result<(), Status> {
     }
 }
 
-/// Returns what the freeze has achieved.
+/// Thaws the guest, and returns the consistency that the freeze achieved.
 async fn thaw(freeze: Freeze<'_>) -> Consistency {
     let achieved = consistency(&freeze);
     let Ok(frozen) = freeze else { return achieved };

@@ -17,15 +17,15 @@ use tonic::Status;
 use crate::direct::{Target, Ticket};
 use crate::precopy::{Limits, Options, Phase, Progress, Watched};
 
-/// Messages that wait for a slow reader.
+/// Number of messages queued for a slow reader.
 pub const QUEUE: usize = 4;
-/// The least time between two messages of one phase, and the same for who wants no pieces.
+/// The minimum interval between two messages of one phase, for readers that want pieces and for those that do not.
 const PIECES_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Pieces in one message: about 100 KiB.
 const PIECES_MAX: usize = 1024;
 
-/// Checks what is asked, and puts the defaults in.
+/// Validates the request and fills in the defaults.
 pub fn to_options(request: PreCopyRequest) -> Result<Options, Status> {
     if request.directory.is_empty() {
         return Err(Status::invalid_argument("the field `directory` is missing"));
@@ -76,7 +76,7 @@ pub fn to_ports(request: &ReceiveRequest) -> Result<Ports, Status> {
     ports().ok_or_else(|| Status::invalid_argument("give an IP address and a range of TCP ports"))
 }
 
-/// The numbers, without pieces.
+/// Converts the progress to a message, without pieces.
 pub fn to_progress(progress: &Progress) -> PreCopyProgress {
     let (phase, converged, reason) = match &progress.phase {
         Phase::Copying => ("copying", false, ""),
@@ -120,7 +120,7 @@ pub async fn send_progress(
         loop {
             let part = watched.pieces_from(told, (end - told).min(PIECES_MAX));
             told += part.len();
-            // Who comes late hears that it is ready when he knows how much there is to read.
+            // Report `ready` only with the last batch, so that a late reader first learns how much there is to read.
             let phase = match progress.phase {
                 Phase::Ready { .. } if told < end => Phase::Copying,
                 _ => progress.phase.clone(),
@@ -144,9 +144,9 @@ pub async fn send_progress(
     }
 }
 
-/// Waits until there is more to tell, and at least the pace, so that pieces come together: a peer
-/// refuses a flood of small messages. A new phase is told at once, and so are the few pieces of the last
-/// rounds: the guest is about to stand still for them. False if no more will come.
+/// Waits for the next change. While copying, it waits at least `pace`, to batch the pieces: the peer would reject a
+/// flood of small messages. A phase change is reported immediately, and so are the few pieces of the last rounds,
+/// which affect the downtime. Returns false if no more updates will come.
 async fn next_news(
     changes: &mut watch::Receiver<Progress>,
     told: &Progress,
@@ -154,13 +154,13 @@ async fn next_news(
 ) -> bool {
     if told.phase == Phase::Copying {
         let is_other_phase = |now: &Progress| now.phase != told.phase;
-        // Either outcome ends the pause.
+        // Both a timeout and a phase change end the wait.
         drop(tokio::time::timeout(pace, changes.wait_for(is_other_phase)).await);
     }
     changes.wait_for(|now| now != told).await.is_ok()
 }
 
-/// Checks what a destination is told.
+/// Validates and converts the pieces that are announced to a destination.
 pub fn to_pieces(pieces: Vec<MemoryPiece>) -> Result<Vec<Piece>, Status> {
     let bad = || Status::invalid_argument("a memory piece is empty or inconsistent");
     let piece = |piece: MemoryPiece| match piece.piece.ok_or_else(bad)? {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_is_told_in_the_middle_of_a_round() {
+    async fn progress_is_reported_in_the_middle_of_a_round() {
         let (watched, (to, mut heard)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
         let sending = send_progress(Arc::clone(&watched), false, to);
         tokio::join!(sending, async move {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_late_hears_of_all_pieces_before_it_is_ready() {
+    async fn late_reader_gets_all_pieces_before_ready() {
         let (watched, (to, mut heard)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
         (0..=PIECES_MAX).for_each(|_| watched.add_piece(page()));
         watched.update(|progress| progress.phase = Phase::Ready { converged: true });

@@ -31,7 +31,7 @@ use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmEr
 use crate::machine::{Machine, with_names};
 use crate::snapshot::LoadOptions;
 
-/// Nobody waits longer than this for locks; a longer wait is a mistake of units.
+/// The maximum wait for locks. A longer one is assumed to be a mistake of units.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Clone)]
@@ -74,10 +74,10 @@ impl Service {
         machine.ok_or_else(|| Status::failed_precondition("no machine has been created"))
     }
 
-    /// Whether the guest's agent has taken the order to shut down.
+    /// Asks the guest agent to shut the guest down. Returns whether it accepted the command.
     async fn agent_shuts_down(&self) -> bool {
         let Ok(machine) = self.machine() else { return false };
-        // A guest that is held answers nobody.
+        // A paused guest cannot answer.
         if !machine.gate.is_open() {
             return false;
         }

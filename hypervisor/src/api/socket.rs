@@ -19,8 +19,8 @@ pub enum SocketError {
     Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
 
-/// Binds under a name of our own, sets the mode, and renames: nobody ever sees the socket with
-/// another mode, and a stale one of a VMM that was killed is replaced.
+/// Binds under a temporary name, sets the mode, and renames. So the socket never appears with another mode, and a
+/// stale one from a killed VMM is replaced.
 pub fn bind(path: &Path) -> Result<UnixListener, SocketError> {
     let failed =
         |operation| move |source| SocketError::Io { operation, path: path.to_path_buf(), source };

@@ -63,7 +63,7 @@ fn optional_tables(platform: &Platform, base: u64) -> Vec<Vec<u8>> {
         tables.push(waet());
     }
     if platform.hardware.tpm {
-        // Only tables that firmware will place have no address yet.
+        // `base` is 0 only if firmware will place the tables.
         let is_for_seabios = base == 0 && platform.hardware.firmware == Firmware::Bios;
         tables.push(table(tpm::SIGNATURE, tpm::REVISION, &tpm::table_body(is_for_seabios)));
     }
@@ -206,14 +206,14 @@ mod tests {
         u64::from_le_bytes(raw[at..at + 8].try_into().unwrap())
     }
 
-    /// What a compiler writes of itself: checksum, its name and its version.
+    /// Clears the fields that depend on the compiler: the checksum, and its name and version.
     fn without_compiler(mut raw: Vec<u8>) -> Vec<u8> {
         raw[9] = 0;
         raw[28..36].fill(0);
         raw
     }
 
-    /// Takes a table apart and puts it together again with the reference implementation's compiler.
+    /// Disassembles and recompiles a table with `iasl`, the reference compiler.
     fn recompiled(name: &str, table: &[u8]) -> Vec<u8> {
         let directory = tempfile::tempdir().unwrap();
         let path = |kind: &str| directory.path().join(format!("{name}.{kind}"));
@@ -221,7 +221,7 @@ mod tests {
         let iasl = |options: &[&str], file: &std::path::Path| {
             let output = std::process::Command::new("iasl").args(options).arg(file).output();
             let output =
-                output.expect("iasl is there: `cargo xtask setup`, or the package acpica-tools");
+                output.expect("iasl is missing: run `cargo xtask setup`, or install acpica-tools");
             let text = [output.stdout, output.stderr].concat();
             let text = String::from_utf8_lossy(&text).into_owned();
             assert!(output.status.success(), "{name}: {text}");
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_follows_the_pointers_finds_every_table_whole() {
+    fn every_table_is_reachable_and_has_a_valid_checksum() {
         let base = layout::ACPI_START;
         let block = build(&Platform::example(8, &Hardware::default()), base);
         assert!(block.len() as u64 <= layout::ACPI_END - base);

@@ -14,7 +14,7 @@ use crate::{GuestMemory, layout};
 
 const SECTOR: u64 = 512;
 
-/// Offsets in the file. The byte at `JUMP_OFFSET` says how far the header goes behind `MAGIC`.
+/// File offsets. The byte at `JUMP_OFFSET` gives the header's length, counted from `MAGIC`.
 const SETUP_HEADER: usize = 0x1f1;
 const JUMP_OFFSET: usize = 0x201;
 const MAGIC: usize = 0x202;
@@ -33,7 +33,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Whether a file that begins with these bytes is meant to be one.
+    /// Whether a file that begins with `head` has the bzImage magic.
     pub fn is_one(head: &[u8]) -> bool {
         head.get(MAGIC..MAGIC + 4) == Some(b"HdrS")
     }
@@ -65,7 +65,8 @@ impl Image {
         Ok(Self { source, header, body_at, body_bytes })
     }
 
-    /// The kernel unpacks itself where it prefers to be. Returns where what it needs for that ends.
+    /// Checks that the kernel can decompress itself at its preferred address. Returns the end of the memory that it
+    /// needs.
     pub fn check_fits(&self, memory_end: u64) -> Result<u64, BootError> {
         let address = self.address();
         let path = self.source.path();
@@ -77,7 +78,7 @@ impl Image {
         end.ok_or(BootError::TooLarge { path, address, bytes, end: memory_end })
     }
 
-    /// The kernel reads a command line of at most so many bytes.
+    /// Checks the command line's length against the kernel's limit.
     pub fn check_cmdline(&self, bytes: usize) -> Result<(), BootError> {
         let max = self.header.cmdline_size;
         match bytes as u64 <= u64::from(max) {
@@ -90,7 +91,7 @@ impl Image {
         self.source.copy(memory, self.body_at, self.body_bytes, self.address())
     }
 
-    /// The first address behind all that an initrd may use.
+    /// The end (exclusive) of the addresses that an initrd may use.
     pub fn initrd_end(&self) -> u64 {
         u64::from(self.header.initrd_addr_max) + 1
     }
@@ -100,7 +101,7 @@ impl Image {
         self.address() + ENTRY_64
     }
 
-    /// The setup header, with zeros where the header of an older kernel has ended.
+    /// The setup header. Fields that an older kernel's header lacks are zero.
     pub fn setup_header(&self) -> setup_header {
         let mut header = self.header;
         let bytes = header.as_mut_slice();
@@ -153,12 +154,12 @@ pub mod tests {
     }
 
     #[test]
-    fn a_kernel_is_where_its_header_says() {
+    fn kernel_addresses_come_from_the_setup_header() {
         let image = image_of(&file_bytes(8000)).unwrap();
         assert_eq!(image.entry(), ADDRESS + 0x200);
         assert_eq!(image.initrd_end(), 0x8000_0000);
         assert_eq!(image.setup_header().as_slice(), &file_bytes(8000)[0x1f1..0x26c]);
-        // It needs more to unpack itself than it has.
+        // The kernel needs more memory to decompress itself than its file size.
         assert_eq!(image.check_fits(1 << 30).unwrap(), ADDRESS + 0x40_0000);
         let refused = image.check_fits(ADDRESS + 0x3f_ffff).unwrap_err().to_string();
         assert!(refused.contains("more memory"), "{refused}");
@@ -166,7 +167,7 @@ pub mod tests {
     }
 
     #[test]
-    fn what_is_not_a_whole_64_bit_kernel_is_refused() {
+    fn truncated_old_or_32_bit_kernel_is_refused() {
         let refused = |bytes: &[u8]| image_of(bytes).err().unwrap().to_string();
         let whole = file_bytes(8000);
         assert!(refused(&whole[..7000]).contains("is truncated"));
@@ -184,7 +185,7 @@ pub mod tests {
 
     proptest! {
         #[test]
-        fn any_header_is_survived(head in proptest::collection::vec(any::<u8>(), 0..0x80)) {
+        fn random_headers_never_panic(head in proptest::collection::vec(any::<u8>(), 0..0x80)) {
             let mut bytes = file_bytes(2000);
             bytes[SETUP_HEADER..SETUP_HEADER + head.len()].copy_from_slice(&head);
             if let Ok(image) = image_of(&bytes) {

@@ -138,8 +138,8 @@ fn vm_clock(status: &dyn Aml) -> Code {
     )
 }
 
-/// What tells of a restore: the VM generation ID, the VMCLOCK page, and the device whose interrupt says that
-/// both have changed.
+/// The devices that notify a guest of a restore: the VM generation ID, the VMCLOCK page, and the event device whose
+/// interrupt signals that both have changed.
 fn restores() -> Code {
     let notify = |target| Code::of(&Notify::new(&Path::new(target), &CHANGED));
     let edge = Interrupt::new(true, true, false, false, layout::GENERATION_IRQ);

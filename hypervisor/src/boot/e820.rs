@@ -18,7 +18,8 @@ pub struct Range {
     pub kind: Kind,
 }
 
-/// Early in its boot Linux knows no resources of ACPI, and believes in this window only if it is here.
+/// The ECAM window. Early in its boot, Linux has not parsed the ACPI resources, and uses the window only if the
+/// E820 map reserves it.
 const PCI_CONFIG: Range =
     Range::new(layout::PCI_CONFIG_START, layout::PCI_CONFIG_BYTES, Kind::Reserved);
 
@@ -33,7 +34,7 @@ pub fn map(memory: &GuestMemory) -> Vec<Range> {
     map_of(&ram(memory))
 }
 
-/// What firmware makes its own map of: all RAM, and what it must not use.
+/// The map from which firmware builds its own: all RAM, and the reserved ranges.
 pub fn map_for_firmware(memory: &GuestMemory) -> Vec<Range> {
     let ram = ram(memory).into_iter().map(|(start, bytes)| Range::new(start, bytes, Kind::Ram));
     let kvm_pages = Range::new(layout::kvm_pages(memory), layout::KVM_PAGES_BYTES, Kind::Reserved);

@@ -36,7 +36,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Whether a file that begins with these bytes is meant to be one.
+    /// Whether a file that begins with `head` has the ELF magic.
     pub fn is_one(head: &[u8]) -> bool {
         head.starts_with(b"\x7fELF")
     }
@@ -54,7 +54,7 @@ impl Image {
         self.entry
     }
 
-    /// Every segment lies between 1 MiB and `memory_end`. Returns where the last one ends.
+    /// Checks that every segment lies between 1 MiB and `memory_end`. Returns the end of the highest one.
     pub fn check_fits(&self, memory_end: u64) -> Result<u64, BootError> {
         let mut image_end = layout::HIGH_START;
         for segment in self.loadable() {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_is_found_behind_other_notes() {
+    fn pvh_entry_is_found_after_other_notes() {
         let mut notes = note(b"GNU\0", 3, &[1; 20]);
         notes.extend(note(b"Xen\0", 6, b"linux\0"));
         notes.extend(note(b"Xen\0", NOTE_PVH_ENTRY, &0x10_0000u32.to_le_bytes()));
@@ -195,12 +195,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_notes_are_survived(notes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn random_notes_never_panic(notes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _found = find_pvh_entry(&notes);
         }
 
         #[test]
-        fn any_file_is_survived(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), valid in 0usize..3) {
+        fn random_files_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), valid in 0usize..3) {
             if bytes.len() >= 64 && valid > 0 {
                 bytes[..6].copy_from_slice(b"\x7fELF\x02\x01");
                 bytes[16..20].copy_from_slice(&[2, 0, 62, 0]);

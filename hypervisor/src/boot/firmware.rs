@@ -16,17 +16,17 @@ use super::{BootError, acpi, bytes, e820, smbios, tpm};
 use crate::devices::fw_cfg::Items;
 use crate::{GuestMemory, layout};
 
-/// So much of its end is seen below 1 MiB as well.
+/// This much of the image's end is also copied to just below 1 MiB.
 const ALIAS_BYTES: usize = 0x2_0000;
 /// The first byte of a far jump, with which every PC's firmware begins.
 const FAR_JUMP: u8 = 0xea;
 const RESET_VECTOR_FROM_END: usize = 16;
 
-/// Numbers of items that have no name.
+/// The selectors of fw_cfg items that have no file name.
 const FW_CFG_NB_CPUS: u16 = 0x05;
 const FW_CFG_MAX_CPUS: u16 = 0x0f;
 
-/// What firmware cannot find out by itself.
+/// The machine's properties that firmware cannot discover by itself.
 #[derive(Clone, Debug)]
 pub struct Described {
     pub vm_id: VmId,
@@ -37,7 +37,7 @@ pub struct Described {
     pub oem_strings: Vec<String>,
 }
 
-/// Puts the image where the CPU begins.
+/// Loads the BIOS image at the top of the 32-bit address space, and its alias below 1 MiB.
 pub fn load(memory: &GuestMemory, given: Option<&Path>) -> Result<(), BootError> {
     let image = read(given.or_else(|| installed(&BIOS_PATHS)).ok_or(BootError::NoFirmware)?)?;
     let alias = &image[image.len().saturating_sub(ALIAS_BYTES)..];
@@ -66,10 +66,10 @@ fn read(path: &Path) -> Result<Vec<u8>, BootError> {
     Ok(image)
 }
 
-/// All that the firmware reads through fw_cfg.
+/// The items that the firmware reads through fw_cfg.
 pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
     const SERIAL_CONSOLE: u64 = layout::SERIAL_PORT as u64;
-    /// Without a disk that boots it says so and stands; it would reset the machine after a minute.
+    /// Without a bootable disk, SeaBIOS prints a message and waits. By default it would reset after a minute.
     const NO_BOOT_RETRY: u32 = u32::MAX;
     let vcpus = u16::from(machine.vcpus).to_le_bytes();
     let Described { vm_id, hardware, oem_strings, .. } = machine;
@@ -77,7 +77,7 @@ pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
     let platform = Platform { vm_id: *vm_id, vcpus: machine.vcpus, oem_strings, hardware, ram };
     let mut acpi = tables(&platform);
     let is_uefi = machine.hardware.firmware == Firmware::Uefi;
-    // It wraps the VGA BIOS's entry point, which guests that emulate that BIOS cannot follow.
+    // SeaBIOS's serial console wraps the VGA BIOS's entry point, which breaks guests that emulate that BIOS.
     let has_serial_console = machine.hardware.display == Display::None;
     let smbios = smbios::for_firmware(&platform);
     if is_uefi {
@@ -135,7 +135,7 @@ impl Tables {
     }
 }
 
-/// Addresses in the tables are offsets in their file; firmware adds where it has put it.
+/// Builds the tables for firmware. Their addresses are file offsets, to which firmware adds the load address.
 fn tables(platform: &Platform) -> Tables {
     const XSDT_IN_RSDP: usize = 24;
     const HEADER_BYTES: usize = 36;
@@ -192,7 +192,7 @@ impl Loader {
         self.command(1, &[&name(file), &align.to_le_bytes(), &[zone]]);
     }
 
-    /// Adds the address of the tables to the number at an offset.
+    /// Adds a command that relocates the pointer at `offset` by the tables' load address.
     fn add_pointer(&mut self, file: &str, offset: usize, size: u8) {
         let offset = (offset as u32).to_le_bytes();
         self.command(2, &[&name(file), &name(TABLES_FILE), &offset, &[size]]);
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_begins_like_firmware_is_taken() {
+    fn bios_image_needs_a_valid_size_and_reset_vector() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let refused = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
@@ -237,9 +237,9 @@ mod tests {
         assert_eq!(read(file.path()).unwrap(), image);
     }
 
-    /// What SeaBIOS does with the commands, at addresses of its choice.
+    /// Executes the loader commands as SeaBIOS would, at an arbitrary address.
     #[test]
-    fn the_tables_are_whole_wherever_firmware_puts_them() {
+    fn acpi_tables_are_valid_after_relocation() {
         for hardware in [Hardware::default(), crate::boot::platform::pc()] {
             place_tables(&Platform::example(4, &hardware));
         }

@@ -9,14 +9,14 @@ use crate::GuestMemory;
 
 const PAGE: u64 = 4096;
 
-/// An initrd with its place.
+/// An open initrd and its load address.
 pub struct Initrd {
     source: Source,
     pub address: u64,
 }
 
 impl Initrd {
-    /// Opens the file and finds its place in the memory that is free for it.
+    /// Opens the file and chooses its load address within `free`.
     pub fn open(path: &Path, free: Range<u64>) -> Result<Self, BootError> {
         let source = Source::open("initrd", path)?;
         let address = place(source.bytes(), &free).ok_or_else(|| BootError::InitrdTooLarge {
@@ -36,7 +36,7 @@ impl Initrd {
     }
 }
 
-/// The highest page from which `bytes` lie in `free`.
+/// The highest page-aligned address at which `bytes` fit into `free`.
 fn place(bytes: u64, free: &Range<u64>) -> Option<u64> {
     let address = free.end.checked_sub(bytes)? & !(PAGE - 1);
     (bytes > 0 && address >= free.start).then_some(address)
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_lies_at_the_end_of_what_is_free_or_nowhere() {
+    fn initrd_is_placed_at_the_highest_address_that_fits() {
         let free = 0x20_0000..0x40_0000;
         assert_eq!(place(1, &free), Some(0x3f_f000));
         assert_eq!(place(0x1001, &free), Some(0x3f_e000));

@@ -6,7 +6,7 @@ use super::source::Source;
 use super::{BootError, bzimage, elf};
 use crate::GuestMemory;
 
-/// Enough of a file to see what it is.
+/// Number of bytes needed to detect a file's format.
 const HEAD_BYTES: u64 = 0x206;
 
 pub enum Kernel {
@@ -41,7 +41,7 @@ impl Kernel {
         }
     }
 
-    /// The first address behind all that an initrd may use.
+    /// The end (exclusive) of the addresses that an initrd may use.
     pub fn initrd_end(&self, memory_end: u64) -> u64 {
         match self {
             Self::Elf(_) => memory_end,

@@ -9,7 +9,7 @@ use super::initrd::Initrd;
 use super::{BootError, e820};
 use crate::{GuestMemory, layout};
 
-/// A loader without a number of its own.
+/// The `type_of_loader` value for a boot loader without an assigned ID.
 const LOADER_UNKNOWN: u8 = 0xff;
 
 /// A null descriptor, an unused one, 64-bit code (0x10), data (0x18) and a task (0x20), as the protocol asks for.
@@ -66,7 +66,7 @@ fn boot_params(image: &Image, initrd: Option<&Initrd>, rsdp: u64, map: &[e820::R
     params.as_slice().to_vec()
 }
 
-/// Three levels one behind the other, which map the first four GiB to themselves.
+/// Builds three consecutive levels of page tables that identity-map the first 4 GiB.
 fn identity_map() -> Vec<u64> {
     let table = |index: u64| layout::PAGE_TABLES + index * 4096;
     let entry = |index| table(index) | PRESENT_WRITABLE;
@@ -87,7 +87,7 @@ mod tests {
     use super::super::bzimage::tests::{file_bytes, image_of};
     use super::*;
 
-    /// What a processor does with an address.
+    /// Walks the page tables as a CPU would.
     fn translate(words: &[u64], address: u64) -> u64 {
         let at =
             |table: u64, index: u64| words[((table - layout::PAGE_TABLES) / 8 + index) as usize];

@@ -88,7 +88,7 @@ pub enum BootError {
     Memory { what: &'static str, source: GuestMemoryError },
 }
 
-/// What a machine boots.
+/// The parameters of a direct kernel boot.
 #[derive(Clone, Copy, Debug)]
 pub struct Boot<'a> {
     pub kernel: &'a Path,
@@ -105,7 +105,7 @@ pub struct Boot<'a> {
 pub enum Entry {
     /// 32-bit protected mode without paging.
     Pvh { address: u32, start_info: u32 },
-    /// Long mode, the first four GiB mapped to themselves.
+    /// Long mode, with the first 4 GiB identity-mapped.
     Linux { address: u64, boot_params: u64 },
 }
 

@@ -45,7 +45,7 @@ pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Vec<u8> {
     let paths_of = |device: &BootDevice| paths(hardware, candidates, *device);
     let mut lines: Vec<_> = order.iter().flat_map(paths_of).collect();
     if !hardware.boot_order.is_empty() && !is_uefi {
-        // Without this SeaBIOS goes on to the other devices. With it, it sets up only the disks that are named.
+        // `HALT` stops SeaBIOS from trying other devices. It then initialises only the disks that are listed.
         lines.push("HALT".into());
         if !order.contains(&BootDevice::Disk) {
             lines.extend(paths_of(&BootDevice::Disk));
@@ -72,7 +72,7 @@ fn paths(hardware: &Hardware, candidates: &Candidates, device: BootDevice) -> Ve
     }
 }
 
-/// Whether this firmware finds something to start on a disk.
+/// Whether a disk is bootable with this firmware.
 pub fn is_bootable(disk: &Disk, firmware: Firmware) -> Result<bool, DiskError> {
     match firmware {
         Firmware::Bios => disk.has_boot_loader(),

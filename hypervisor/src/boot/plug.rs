@@ -19,7 +19,7 @@ use crate::layout::{PLUG_PORT, is_pluggable};
 const DEVICE_CHECK: u8 = 1;
 const EJECT_REQUEST: u8 = 3;
 
-/// What belongs to the PCI bus.
+/// The hotplug registers and slot devices in the scope of the PCI bus.
 pub(super) fn slots(machine: MachineType) -> Code {
     let registers = [*b"COME", *b"GOES", *b"EJCT"].map(|name| FieldEntry::Named(name, 32));
     let bytes = 4 * registers.len();
@@ -47,7 +47,7 @@ fn slot(slot: usize) -> Code {
     )
 }
 
-/// The method that is called for the general event, whose number is in its name.
+/// The handler of the hotplug GPE, whose number is part of the method's name.
 pub(super) fn event(machine: MachineType) -> Code {
     let come = notify_slots(machine, "COME", DEVICE_CHECK);
     let goes = notify_slots(machine, "GOES", EJECT_REQUEST);

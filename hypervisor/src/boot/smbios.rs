@@ -21,13 +21,13 @@ const VERSION: [u8; 2] = [2, 8];
 const MAKER: &str = "Bellwether";
 const PRODUCT: &str = "Virtual machine";
 
-/// The entry point, whose address of the structures is 0, and the structures.
+/// The entry point and the structures. The entry point's table address is left as 0.
 pub struct Smbios {
     pub entry: Vec<u8>,
     pub structures: Vec<u8>,
 }
 
-/// Writes both to where a guest looks that was not started by firmware.
+/// Writes the tables where a directly booted guest scans for them.
 pub(super) fn write(memory: &GuestMemory, platform: &Platform) -> Result<(), BootError> {
     let Smbios { mut entry, structures } =
         build(platform, platform.hardware.is_pc().then(pc::bios));
@@ -73,7 +73,7 @@ fn build(platform: &Platform, bios: Option<Vec<u8>>) -> Smbios {
     Smbios { entry, structures }
 }
 
-/// Makes both sums zero: of the second half, then of the whole.
+/// Sets the entry point's two checksums: first that of the second half, then that of the whole.
 fn seal(entry: &mut [u8]) {
     entry[21] = 0;
     entry[21] = checksum(&entry[16..]);
@@ -91,7 +91,7 @@ fn system(vm_id: VmId) -> Vec<u8> {
     structure(1, 0x100, &body, &[MAKER, PRODUCT, &id])
 }
 
-/// A structure with its header, and behind it the texts that it numbers from 1.
+/// Encodes a structure: its header, its body, and its strings, which the body refers to by number from 1.
 fn structure(kind: u8, handle: u16, body: &[u8], texts: &[&str]) -> Vec<u8> {
     let [low, high] = handle.to_le_bytes();
     let mut raw = vec![kind, body.len() as u8 + 4, low, high];
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_entry_point_is_found_and_leads_to_the_identity() {
+    fn entry_point_is_valid_and_the_tables_contain_the_vm_id() {
         let hardware = Default::default();
         let platform = Platform::example(1, &hardware);
         let Smbios { entry, structures } = for_firmware(&platform);

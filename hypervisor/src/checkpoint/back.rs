@@ -18,7 +18,7 @@ use super::{about, disk_path};
 use crate::devices::block::{Disk, DiskError, SECTOR_BYTES, data_from, is_zero};
 use crate::machine::Machine;
 
-/// What is read, compared and written at once.
+/// The amount that is read, compared and written at a time.
 const PART: usize = 1 << 20;
 
 /// A revert of a machine's disks that is in progress.
@@ -29,9 +29,9 @@ pub struct BringingBack {
 }
 
 impl BringingBack {
-    /// Brings the disks back, and then makes the checkpoint's state file known under the name `to`, where a
-    /// load finds it and a start consumes it: the checkpoint keeps its own. After an error no disk was written;
-    /// [`ErrorKind::InvalidInput`] are disks that cannot become what they were, on whatever host.
+    /// Starts to revert the disks in the background, and then to hard-link the checkpoint's state file as `to`. The
+    /// load and start consume that link, so the checkpoint keeps its own. If this returns an error, no disk was
+    /// written. [`ErrorKind::InvalidInput`] means that the disks cannot be reverted on any host.
     pub fn start(machine: &Machine, from: &Path, to: &Path) -> io::Result<Self> {
         let directory = from.parent().unwrap_or(Path::new("/"));
         let disks = machine.writable_disks();
@@ -40,7 +40,8 @@ impl BringingBack {
             let disk = unit.device.disk();
             let path = disk_path(directory, disk.index());
             let file = fs::open(&path, Open::read()).map_err(about(&path))?;
-            // Before any disk is written: one that is too small would leave the others half of then.
+            // Check the sizes before any disk is written. Otherwise a device that is too small would leave the VM
+            // half reverted.
             if disk.is_device() {
                 set_length(disk, &file)?;
             }
@@ -74,7 +75,7 @@ impl BringingBack {
     }
 }
 
-/// A disk of then that the machine does not have would miss its guest.
+/// Checks that the checkpoint has as many writable disks as the VM, so that the guest does not lose one.
 fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
     let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
     let kept = fs::read_dir(directory)?.into_iter().filter(is_disk).count();
@@ -87,7 +88,7 @@ fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
     }
 }
 
-/// Makes a disk as long as it was. Answers how long that is.
+/// Sets a disk's length to that of its copy in the checkpoint, and returns the length.
 fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
     let bytes = then.metadata()?.len();
     match disk.set_length(bytes) {
@@ -99,14 +100,14 @@ fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
 
 fn bring_back(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
     let bytes = set_length(disk, file)?;
-    // All at once, where the file system can.
+    // Clone the file (reflink) if the file system supports that.
     if fs::clone_file(file, disk.file()).is_err() {
         copy_back(disk, file, bytes, pace)?;
     }
     Ok(disk.sync_version()?)
 }
 
-/// Holes in both are the same.
+/// Copies the parts that differ. Ranges that are holes in both files are skipped.
 fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()> {
     let (mut then, mut now) = (AlignedBuf::new(PART), AlignedBuf::new(PART));
     let next = |from| [file, disk.file()].into_iter().filter_map(|it| data_from(it, from)).min();
@@ -115,7 +116,7 @@ fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()
         if !pace.take(PART as u64) {
             return Err(io::Error::other("the copy was cancelled"));
         }
-        // Past the page cache only whole sectors are read.
+        // Direct I/O needs sector-aligned offsets.
         offset = data - data % SECTOR_BYTES;
         let len = (bytes - offset).min(PART as u64) as usize;
         let (then, now) = (&mut then.as_mut_slice()[..len], &mut now.as_mut_slice()[..len]);
@@ -129,7 +130,7 @@ fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()
     Ok(())
 }
 
-/// What was a hole becomes one again, where the file system can.
+/// Writes `bytes`, or punches a hole if they are all zero and the file system supports that.
 fn write(disk: &Disk, bytes: &[u8], offset: u64) -> io::Result<()> {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     if is_zero(bytes) && fs::fallocate(disk.file(), hole, offset, bytes.len() as u64).is_ok() {
@@ -138,7 +139,7 @@ fn write(disk: &Disk, bytes: &[u8], offset: u64) -> io::Result<()> {
     disk.file().write_all_at(bytes, offset)
 }
 
-/// A second name for a file, durable. Done again, it is there already.
+/// Creates a hard link and makes it durable. An existing link is not an error.
 fn link(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(about(to)(error)),

@@ -7,16 +7,16 @@ use std::thread::{self, JoinHandle};
 
 use bellwether_memory::{RateLimit, StopSignal};
 
-/// How far a copy is.
+/// The progress of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Copied {
     pub is_done: bool,
     pub bytes: u64,
-    /// About: holes are not copied.
+    /// The estimated total. It is not exact, because holes are not copied.
     pub of_bytes: u64,
 }
 
-/// What the work and whoever looks at it share.
+/// The stop signal, rate limit and progress counter that the copy shares with its owner.
 pub struct Pace {
     stop: StopSignal,
     rate: Option<RateLimit>,
@@ -24,7 +24,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Takes leave to copy so much more; false when the work is to end.
+    /// Counts `bytes` as copied and waits for the rate limit. Returns false if the copy must stop.
     pub fn take(&self, bytes: u64) -> bool {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         match &self.rate {
@@ -36,7 +36,7 @@ impl Pace {
 
 type Outcome<T> = OnceLock<io::Result<T>>;
 
-/// A thread with its work. Dropping this ends the work, and waits for that.
+/// A background copy. Dropping it cancels the copy and waits for its thread.
 pub struct Beside<T> {
     pace: Arc<Pace>,
     outcome: Arc<Outcome<T>>,
@@ -65,7 +65,7 @@ impl<T: Send + Sync + 'static> Beside<T> {
         Ok(Self { pace, outcome, thread, of_bytes })
     }
 
-    /// What the work came to, if it has ended.
+    /// The copy's result, or `None` while it is running.
     pub fn outcome(&self) -> io::Result<Option<&T>> {
         match self.outcome.get() {
             Some(Err(error)) => Err(io::Error::new(error.kind(), error.to_string())),

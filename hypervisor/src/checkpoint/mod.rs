@@ -24,12 +24,12 @@ pub use take::{Copies, Taking, check_room};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Names the file that an error is about.
+/// Adds the path to an I/O error's message.
 fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Where the disk of this slot is kept.
+/// The path of the checkpoint's copy of the disk in `slot`.
 fn disk_path(directory: &Path, slot: usize) -> PathBuf {
     directory.join(format!("disk-{slot}.raw"))
 }

@@ -15,22 +15,21 @@ use crate::machine::Machine;
 use crate::status_cache::Sealed;
 use crate::units::DiskUnit;
 
-/// What a disk takes of its storage now. A device does not say what of it is in use.
+/// The space allocated to a disk. For a block device, whose usage is unknown, it is the full size.
 fn allocated(disk: &Disk) -> u64 {
     let file = disk.file().metadata().ok().filter(|file| file.is_file());
     file.map_or(disk.sectors() * SECTOR_BYTES, |file| file.blocks() * 512)
 }
 
-/// Refuses a checkpoint that would take what the storage keeps for the disks of VMs, before anything is
-/// written.
+/// Fails, before anything is written, if the checkpoint would use the free space that is reserved for VM disks.
 pub fn check_room(machine: &Machine, directory: &Path) -> io::Result<()> {
     let disks: u64 =
         machine.writable_disks().iter().map(|unit| allocated(unit.device.disk())).sum();
     Room::check(directory, disks + machine.ram.size()).map_err(about(directory))
 }
 
-/// The files for a machine's disks. Unless they are complete, dropping this removes them, and with them
-/// what was saved of the machine.
+/// The checkpoint's copies of a machine's disks. If they are incomplete when this is dropped, they are removed
+/// together with the state file.
 pub struct Copies {
     directory: PathBuf,
     disks: Vec<(Arc<DiskUnit>, Arc<OldContent>)>,
@@ -39,7 +38,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Empty files, made while the guest still runs.
+    /// Creates the empty files while the guest still runs.
     pub fn create(machine: &Machine, directory: &Path) -> io::Result<Self> {
         let directory = directory.to_owned();
         let mut this = Self { directory, disks: vec![], state_file: None, is_complete: false };
@@ -49,7 +48,7 @@ impl Copies {
                 let path = disk.path().to_owned();
                 return Err(io::Error::other(DiskError::Restoring { path }));
             }
-            // A late repetition of an order must not begin again where a checkpoint is complete.
+            // Create exclusively, so that a delayed retry of the command cannot overwrite a complete checkpoint.
             let path = disk_path(&this.directory, disk.index());
             let file = open(&path, Open::read_write().create_new(0o666)).map_err(about(&path))?;
             let old = OldContent::new(file, disk.sectors() * SECTOR_BYTES)?;
@@ -58,7 +57,7 @@ impl Copies {
         Ok(this)
     }
 
-    /// This is the instant: the guest is paused, and no request is under way.
+    /// Marks the checkpoint's instant. The guest must be paused, with no disk request in flight.
     pub fn begin(&self) {
         for (unit, old) in &self.disks {
             let disk = unit.device.disk();
@@ -68,7 +67,7 @@ impl Copies {
         }
     }
 
-    /// Answers what the files take.
+    /// Finishes the copies, and returns the space that they use.
     fn complete(mut self, pace: &Pace) -> io::Result<u64> {
         let mut bytes = 0;
         for (unit, old) in &self.disks {
@@ -93,17 +92,17 @@ impl Drop for Copies {
         let disks = self.disks.iter();
         let disks = disks.map(|(unit, _)| disk_path(&self.directory, unit.device.disk().index()));
         for path in disks.chain(self.state_file.take()) {
-            // What stays is removed by whoever gave the directory.
+            // The directory's owner removes anything that is left.
             let _removed = remove_file(path);
         }
         let _removed = remove_dir(&self.directory);
     }
 }
 
-/// A checkpoint whose guest has gone on.
+/// A checkpoint whose guest has resumed, and whose disks are copied in the background.
 pub struct Taking {
     pub generation: u64,
-    /// Memory and devices, with how long the guest stood still for them.
+    /// The sealed memory and device state, with the timings of the guest's pause.
     pub saved: Sealed,
     copy: Beside<u64>,
 }
@@ -121,12 +120,12 @@ impl Taking {
         Ok(Self { generation: saved.generation, saved, copy })
     }
 
-    /// How far the disks are.
+    /// The progress of the disk copy.
     pub fn copied(&self) -> io::Result<Copied> {
         self.copy.copied()
     }
 
-    /// What all files take, once they are complete.
+    /// The total size of the checkpoint's files, or 0 until they are complete.
     pub fn bytes(&self) -> u64 {
         let disks = self.copy.outcome().ok().flatten();
         disks.map_or(0, |disks| disks + self.saved.bytes_written)

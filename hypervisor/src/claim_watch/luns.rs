@@ -23,14 +23,14 @@ use crate::devices::block::DiskFaults;
 use crate::gate::{Gate, Hold};
 use crate::status_cache::StatusCache;
 
-/// How often paths are looked at. multipathd checks a failed path every 5 s by default, so most paths are
+/// The polling interval for new paths. multipathd checks a failed path every 5 s by default, so most paths are
 /// registered before they get I/O.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
-/// While a disk error lasts, which may have any other cause, paths are registered on every so many polls.
+/// During a disk error, which may have an unrelated cause, the paths are re-registered once per this many polls.
 const POLLS_PER_RETRY: u32 = 20;
 /// How long requests in flight are waited for.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Where an unconfirmed reservation is listed among the faults of the disks: after all of them.
+/// The pseudo disk slot under which an unconfirmed reservation is reported. It sorts after all real disks.
 const FAULT_SLOT: usize = usize::MAX;
 
 /// The thread that watches the reserved LUNs, until this is dropped.
@@ -70,11 +70,11 @@ impl Drop for LunWatch {
 /// The LUNs of a VM.
 trait Luns {
     fn has_new_path(&self) -> bool;
-    /// False if somebody else has reserved one of them.
+    /// Registers all paths. Returns false if another host has reserved one of the LUNs.
     fn register_paths(&self) -> io::Result<bool>;
 }
 
-/// Those that this process has reserved.
+/// The LUNs that this process has reserved.
 struct Reserved;
 
 impl Luns for Reserved {
@@ -149,7 +149,7 @@ mod tests {
     struct FakeLun {
         gate: Arc<Gate>,
         has_new_path: Cell<bool>,
-        /// None: it does not answer.
+        /// `None` simulates a LUN that does not respond.
         is_ours: Cell<Option<bool>>,
         registrations: Cell<u32>,
     }

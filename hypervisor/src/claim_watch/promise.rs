@@ -16,7 +16,7 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Starts enforcing what a claim that was just taken has recorded, if anything.
+    /// Starts to enforce the promise that a newly acquired claim has recorded, if there is one.
     pub fn enforce(claim: &Claim, guard: Arc<LeaseGuard>) -> Option<Self> {
         let pause_ms = claim.promised_pause_ms();
         guard.set_promise(pause_ms, claim.written_ns());

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use super::args::{ClientCommand, IfStuck, PlugArgs, PreCopyArgs, SaveArgs};
 use crate::api;
 
-/// How soon the guest is looked at again that is to let go of a device.
+/// The polling interval while waiting for the guest to release a device.
 const UNPLUG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn call(command: ClientCommand) -> Result<()> {
@@ -83,7 +83,7 @@ pub async fn client(socket: &Path) -> Result<VmmClient<Channel>> {
     Ok(VmmClient::new(channel))
 }
 
-/// The VMM's own words; the status code is for programs.
+/// Converts a gRPC status to an error with only the VMM's message. The status code is of no use to a user.
 pub fn explain(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message())
 }
@@ -140,7 +140,7 @@ async fn save(args: SaveArgs) -> Result<()> {
     if args.stop { stop(client).await } else { Ok(()) }
 }
 
-/// Asks again while the guest has not let go of what it was asked for.
+/// Repeats the request until the guest has released the removed devices, or the timeout expires.
 async fn plug(args: PlugArgs) -> Result<()> {
     let wanted = Devices {
         disks: args.disks.iter().map(|disk| (&disk.0).into()).collect(),
@@ -168,7 +168,7 @@ async fn plug(args: PlugArgs) -> Result<()> {
     }
 }
 
-/// A number that no earlier save of this VM has.
+/// A generation number that no earlier save of this VM has used.
 pub fn fresh_generation() -> Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64)
 }

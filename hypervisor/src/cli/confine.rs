@@ -6,7 +6,7 @@ use bellwether_jail::Profile;
 
 use crate::devices::block::reserve_rings;
 
-/// The process must have one thread. Without a jailer, this only warns of what is lacking.
+/// Enters the jail. The process must be single-threaded. Without a jailer, it only logs a warning.
 pub fn enter(confinement: Option<Confinement>) -> Result<()> {
     let Some(confinement) = confinement else {
         tracing::warn!(
@@ -15,7 +15,7 @@ pub fn enter(confinement: Option<Confinement>) -> Result<()> {
         );
         return Ok(());
     };
-    // Create reports this error, with its remedy.
+    // Ignore an error here. The Create call reports it, with its remedy.
     let _opened = crate::kvm::device();
     if let Err(error) = bellwether_memory::prepare_for_jail() {
         tracing::warn!(%error, "userfaultfd is unavailable; a restore will load all memory first");

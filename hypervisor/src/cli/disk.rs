@@ -23,7 +23,7 @@ impl FromStr for DiskArg {
     }
 }
 
-/// A path that does not depend on where the process is later.
+/// Makes a path absolute, so that it does not depend on the working directory.
 pub fn absolute(text: &str) -> Result<PathBuf, String> {
     std::path::absolute(text).map_err(|error| format!("path `{text}`: {error}"))
 }

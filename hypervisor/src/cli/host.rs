@@ -65,7 +65,7 @@ pub fn serve(args: ServeArgs) -> Result<ExitCode> {
     host(&Some(args.api_socket), args.exit_file, |_| async { Ok(()) })
 }
 
-/// The specification of a VM that works alone.
+/// The specification of a standalone VM.
 pub fn to_spec(
     args: &MachineArgs,
     kernel: Option<PathBuf>,
@@ -116,7 +116,7 @@ pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<Create
     })
 }
 
-/// With a claim a block device is reserved, and that affects its whole LUN.
+/// Checks that a block device is suitable for a reservation, which a claim implies and which affects the whole LUN.
 fn check_lun(path: &Path) -> Result<()> {
     if !path.metadata().is_ok_and(|found| found.file_type().is_block_device()) {
         return Ok(());
@@ -125,7 +125,7 @@ fn check_lun(path: &Path) -> Result<()> {
     DiskLock::check_lun(&File::open(path).with_context(disk)?).with_context(disk)
 }
 
-/// Runs a VMM: `script` first, then whatever comes over the API, until it ends.
+/// Runs a VMM until it ends: first `script`, then any API calls.
 pub fn host<F, Fut>(
     socket: &Option<PathBuf>,
     exit_file: Option<PathBuf>,
@@ -135,7 +135,7 @@ where
     F: FnOnce(Handle) -> Fut,
     Fut: Future<Output = Result<()>>,
 {
-    // First, because a jailer has yet to put this process into its cgroup.
+    // Connect first, because the jailer still has to put this process into its cgroup.
     let confinement = bellwether_broker::connect_from_env().context("connect to the jailer")?;
     let socket = socket.as_deref().map(std::path::absolute).transpose().context("--api-socket")?;
     if let Some(path) = exit_path(socket.as_deref(), exit_file)? {
@@ -155,13 +155,14 @@ where
         .build()
         .context("start the asynchronous runtime")?;
     let reason = runtime.block_on(supervise(api, for_movers, vsock_listener, script))?;
-    // The end of a process gives all its memory back, and other guests go before that.
+    // Exiting frees all guest memory. Lower the priority, so that this does not delay other guests.
     be_ordinary();
-    // Threads that wait for storage or memory that never comes must not keep the process.
+    // Exit explicitly, so that threads blocked on storage or missing memory cannot keep the process alive.
     std::process::exit(i32::from(exit::code_of(&reason)));
 }
 
-/// Once a process has several threads, each growth of the table waits for an RCU grace period.
+/// Grows the file descriptor table in advance. Once a process has several threads, each growth waits for an RCU
+/// grace period.
 fn grow_descriptor_table() {
     const LAST: i32 = 511;
     let _grows_later = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stderr(), LAST);
@@ -218,7 +219,7 @@ where
     outcome.map(|()| reason)
 }
 
-/// The socket beside the API's through which clients reach the guest. A VM runs without it, too.
+/// Binds the socket for vsock connections to the guest, next to the API socket. A failure is only logged.
 fn bind_vsock(api_socket: &Path) -> Option<VsockListener> {
     let path = api_socket.with_file_name("vsock.sock");
     match api::bind(&path) {
@@ -241,7 +242,7 @@ async fn serve_api(
     }
 }
 
-/// SIGTERM and SIGINT are an ordered stop.
+/// Turns SIGTERM and SIGINT into an orderly stop.
 fn forward_signals(handle: Handle) -> Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate()).context("handle SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("handle SIGINT")?;

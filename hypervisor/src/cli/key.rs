@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bellwether_statefile::StateKey;
 use bellwether_types::hex;
 
-/// Reads a key from a file: 64 hexadecimal digits. One that others can read is no secret, and refused.
+/// Reads a key of 64 hexadecimal digits from a file. The file must not be accessible to other users.
 pub fn read(path: &Path) -> Result<StateKey> {
     let text = || format!("--state-key {}", path.display());
     let mode = std::fs::metadata(path).with_context(text)?.permissions().mode();
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_from_a_file_of_its_owner_alone() {
+    fn key_file_must_be_private_and_well_formed() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, format!("{}\n", "0aFf".repeat(16))).unwrap();
         let key = std::array::from_fn(|at| if at % 2 == 0 { 0x0a } else { 0xff });

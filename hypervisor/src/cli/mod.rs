@@ -39,13 +39,13 @@ pub fn main() -> ExitCode {
         Command::Client(client) => client::call(client).map(|()| ExitCode::SUCCESS),
     };
     outcome.unwrap_or_else(|error| {
-        // A terminal that is gone gets no message.
+        // Ignore a failed write, because the terminal may be gone.
         let _told = writeln!(std::io::stderr(), "error: {}", Escaped(format_args!("{error:#}")));
         ExitCode::from(crate::exit::CODE_ERROR)
     })
 }
 
-/// An agent reads this, and tells the cluster.
+/// Prints the VMM's capabilities, which the agent reports to the cluster.
 fn print_capabilities() -> anyhow::Result<ExitCode> {
     let mut capabilities = capability::OF_VMM.to_vec();
     capabilities.extend(bellwether_broker::firmware::capabilities());

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deleted_file_takes_the_place_of_the_one_at_its_path() {
+    fn rescued_file_replaces_the_one_at_its_path() {
         let directory = tempfile::tempdir().unwrap();
         let to = directory.path().join("disk.raw");
         let content = [vec![0; CHUNK_BYTES], vec![7; 512]].concat();

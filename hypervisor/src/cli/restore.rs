@@ -34,7 +34,7 @@ pub fn restore(args: RestoreArgs) -> Result<ExitCode> {
 }
 
 fn sealed(args: RestoreArgs, path: &Path) -> Result<ExitCode> {
-    // The administrator vouches for this file, so what it says of itself is what is expected.
+    // The administrator has chosen this file, so take the expected identity and hash from the file itself.
     let inspection = StateFile::inspect(path)?;
     let header = &inspection.header;
     let file = StateFileRef {
@@ -72,7 +72,7 @@ async fn load(args: &RestoreArgs, handle: &Handle, file: StateFileRef) -> Result
     Ok(())
 }
 
-/// Lets the guest go on, unless it is to wait for `resume`.
+/// Resumes the guest, unless `--paused` is given.
 async fn start(args: &RestoreArgs, handle: &Handle, saved: Epoch) -> Result<()> {
     host::feed_stdin(&args.machine, handle);
     if args.paused {
@@ -89,8 +89,7 @@ async fn start(args: &RestoreArgs, handle: &Handle, saved: Epoch) -> Result<()> 
     Ok(())
 }
 
-/// Saves the guest of another VMM with pre-copy, loads its memory along with that, and goes on with it
-/// here.
+/// Saves another VMM's guest with pre-copy, prefetches its memory meanwhile, and resumes it in this process.
 fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
     let socket = socket.to_path_buf();
     let directory = args.directory.clone().context("--tail needs --directory")?;
@@ -107,14 +106,15 @@ fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
         let file =
             StateFileRef::try_from(reply.file.context("the source VMM returned no state file")?)?;
         let epoch = file.epoch;
-        // The source keeps its VM, stopped, until this one has all of it.
+        // The source keeps its paused VM until the load here has succeeded.
         load(&args, &handle, file).await?;
         source.stop(StopRequest {}).await.map_err(client::explain)?;
         start(&args, &handle, epoch).await
     })
 }
 
-/// Loads what the source tells of, has it save when it is ready, and goes on to the last piece.
+/// Prefetches the pieces that the source announces, requests the save once the pre-copy is ready, and keeps
+/// prefetching until the save has finished.
 async fn load_along(
     args: &RestoreArgs,
     handle: &Handle,
@@ -126,7 +126,7 @@ async fn load_along(
     let mut read = AcknowledgeRequest { generation: save.generation, pieces: 0 };
     while let Some(progress) = stream.message().await.map_err(client::explain)? {
         client::show_progress(&progress)?;
-        // The guest stands: what is not here yet is read from the sealed file, not piece by piece.
+        // The guest is paused, so read the rest from the sealed file rather than piece by piece.
         if saving.as_ref().is_some_and(JoinHandle::is_finished) {
             break;
         }
@@ -143,7 +143,7 @@ async fn load_along(
         read.pieces += progress.pieces.len() as u64;
         load_pieces(handle, progress).await?;
         if saving.is_none() {
-            // A source that is gone ends its stream, and one of an earlier build does not wait.
+            // Ignore errors: a source that has exited ends its stream, and an older one does not wait for this.
             let _unheard = source.clone().acknowledge(read).await;
         }
         if is_ready && saving.is_none() {

@@ -25,7 +25,7 @@ pub struct Chipset {
     clock: VmClock,
 }
 
-/// Its part of a state file, decoded.
+/// The chipset's decoded sections of a state file.
 pub struct ChipsetState {
     pub bridge: HostBridgeV1,
     pub cmos: CmosV1,
@@ -48,7 +48,7 @@ impl Chipset {
         }
     }
 
-    /// Before a guest resumes from memory that was saved: tells it so.
+    /// Notifies the guest that it was restored. Call it before the guest resumes.
     pub fn tell_of_restore(&self) {
         self.clock.disrupt();
         self.generation.renew();

@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-/// What a reader that attaches late still sees.
+/// The size of the ring buffer, which is the history that a late reader sees.
 const RING_BYTES: usize = 64 * 1024;
 /// A line longer than this goes to the file in parts.
 const LINE_BYTES_MAX: usize = 1024;
 
-/// Where the output also goes, besides the ring.
+/// A file that receives the output in addition to the ring.
 pub struct OutputFile {
     pub file: File,
-    /// Write each byte at once: a terminal, where prompts matter.
+    /// Write each byte immediately, so that prompts appear on a terminal.
     pub unbuffered: bool,
 }
 
@@ -26,7 +26,7 @@ struct Ring {
     end: u64,
     file: Option<OutputFile>,
     line: Vec<u8>,
-    /// The last write to the file failed, and the log has it: a guest decides how many there are.
+    /// Set after a failed write has been logged, so that the guest cannot flood the log.
     is_failing: bool,
     is_closed: bool,
 }
@@ -37,12 +37,12 @@ pub struct Console {
     changed: watch::Sender<u64>,
 }
 
-/// What a reader gets: bytes, and how many before them were already gone.
+/// The result of a read: the bytes, and how many bytes before them had already been dropped.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Chunk {
     pub bytes: Vec<u8>,
     pub dropped: u64,
-    /// Where to read on.
+    /// The position for the next read.
     pub next: u64,
 }
 
@@ -63,17 +63,17 @@ impl Console {
         Chunk { dropped, next: from + bytes.len() as u64, bytes }
     }
 
-    /// Follows the number of bytes ever written.
+    /// Subscribes to the total number of bytes written.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Brings the file up to date, although the last line is unfinished.
+    /// Writes the unfinished last line to the file.
     pub fn flush(&self) {
         self.lock().flush_line();
     }
 
-    /// The guest has ended: flushes the file, and tells the readers that nothing more will come.
+    /// Flushes the file, and tells the readers that the output has ended.
     pub fn close(&self) {
         self.flush();
         self.lock().is_closed = true;
@@ -110,7 +110,7 @@ impl Ring {
         self.end
     }
 
-    /// A file that cannot be written costs its output, never the guest's life.
+    /// Writes the buffered line to the file. A failure loses the line, but never affects the guest.
     fn flush_line(&mut self) {
         let outcome = self.file.as_mut().map_or(Ok(()), |to| to.file.write_all(&self.line));
         if let Err(error) = &outcome
@@ -123,7 +123,7 @@ impl Ring {
     }
 }
 
-/// The writer that the chip gets.
+/// The writer that the UART sends its output to.
 pub struct Output(pub(super) Arc<Console>);
 
 impl Write for Output {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_is_told_of_once() {
+    fn write_errors_are_logged_once() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber =
             tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap())).finish();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn one_push_larger_than_the_ring_is_survived() {
+    fn push_of_a_full_ring_drops_the_older_output() {
         let console = Console::new(None);
         console.push(b"old");
         console.push(&vec![b'x'; RING_BYTES]);

@@ -7,7 +7,7 @@ use tracing::Level;
 use super::PortDevice;
 use crate::kvm::GuestEnd;
 
-/// Who reads this knows that somebody listens; otherwise firmware writes nothing, which is faster.
+/// The value that reads return, to show that the port exists. Firmware skips its debug output otherwise.
 const PRESENT_MAGIC: u8 = 0xe9;
 const LINE_BYTES_MAX: usize = 256;
 

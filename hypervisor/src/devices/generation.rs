@@ -20,13 +20,13 @@ impl GenerationId {
         Self { id: Mutex::new(Uuid::new_v4().to_bytes_le()), notify: Box::new(notify) }
     }
 
-    /// Another number, and the guest is told to look.
+    /// Generates a new ID and notifies the guest.
     pub fn renew(&self) {
         *self.id.lock().unwrap_or_else(PoisonError::into_inner) = Uuid::new_v4().to_bytes_le();
         (self.notify)();
     }
 
-    /// Serves a read of the number; false if the address is another one.
+    /// Serves a read of the ID. Returns false if `address` is outside it.
     pub fn read(&self, address: u64, data: &mut [u8]) -> bool {
         let id = *self.id.lock().unwrap_or_else(PoisonError::into_inner);
         let offset = address.checked_sub(layout::GENERATION_ID).filter(|at| *at < id.len() as u64);
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_is_read_in_parts_and_is_another_one_after_a_restore() {
+    fn id_can_be_read_in_parts_and_changes_on_restore() {
         let (sender, interrupts) = std::sync::mpsc::channel();
         let generation = GenerationId::new(move || sender.send(()).unwrap());
         let read = || {

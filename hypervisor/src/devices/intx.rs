@@ -30,7 +30,7 @@ impl IntxFunction {
         self.config().has_interrupt_status()
     }
 
-    /// The pin follows, unless the guest has disabled it.
+    /// Sets the interrupt status, and drives the pin accordingly unless the guest has disabled INTx.
     pub fn set_pending(&self, is_pending: bool) {
         let mut config = self.config();
         config.set_interrupt_status(is_pending);
@@ -41,7 +41,7 @@ impl IntxFunction {
         self.config().save()
     }
 
-    /// The pin gets the level that the saved interrupt controllers have seen.
+    /// Restores the configuration space, and drives the pin to the level that the saved interrupt controllers expect.
     pub fn restore(&self, saved: &[u8]) -> Result<(), String> {
         let mut config = self.config();
         config.restore(saved)?;

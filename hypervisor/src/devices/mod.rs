@@ -53,7 +53,7 @@ pub trait PortDevice: Send + Sync {
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd>;
 }
 
-/// A device behind I/O ports whose place the guest chooses.
+/// A device whose I/O port range the guest chooses.
 pub trait MovablePortDevice: PortDevice {
     /// The offset of `port` in the device's ports, if it is one of them now.
     fn offset_of(&self, port: u16) -> Option<u16>;
@@ -81,7 +81,7 @@ impl Bus {
         Self { ports: Vec::new(), movable: Vec::new(), memory: Vec::new(), pci, generation }
     }
 
-    /// Attaches a device; ranges are the VMM's own and do not overlap.
+    /// Attaches a device to a range of ports. The VMM chooses the ranges, and they must not overlap.
     pub fn attach(&mut self, ports: Range<u16>, device: Arc<dyn PortDevice>) {
         debug_assert!(
             self.ports

@@ -11,7 +11,7 @@ pub struct PanicPort {
 }
 
 const PANICKED: u8 = 1;
-/// Another kernel takes over, writes down what happened, and starts the machine anew.
+/// The guest has loaded a crash kernel, which will record the panic and reboot.
 const CRASH_LOADED: u8 = 1 << 1;
 
 impl PanicPort {
@@ -19,7 +19,7 @@ impl PanicPort {
 }
 
 impl PortDevice for PanicPort {
-    /// What a guest can tell.
+    /// Returns the events that the device supports.
     fn read(&self, _offset: u16, data: &mut [u8]) {
         data.fill(PANICKED | CRASH_LOADED);
     }

@@ -8,7 +8,7 @@ pub trait SavedForm: Serialize + DeserializeOwned {
     const KIND: &'static str;
     const VERSION: u32;
 
-    /// Takes the form out of one that an earlier build wrote; none if it knows no such version.
+    /// Decodes an older version of the form and converts it. Returns `None` for an unknown version.
     fn take_earlier(_version: u32, _bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
         None
     }
@@ -18,10 +18,10 @@ pub trait SavedForm: Serialize + DeserializeOwned {
 pub trait SavedDevice {
     type Form: SavedForm;
 
-    /// Its state; nothing moves.
+    /// Returns the device's state. The guest must be paused, and the device idle.
     fn save(&self) -> Self::Form;
 
-    /// Takes the state over, or says why it is not one of this device.
+    /// Restores the state, or explains why it does not fit this device.
     fn restore(&self, state: &Self::Form) -> Result<(), String>;
 }
 
@@ -38,7 +38,7 @@ pub enum SavedError {
     Mismatch { kind: String, why: String },
 }
 
-/// What is wrong with the state of a device of which there is one.
+/// Builds the mismatch error for a single-instance device.
 pub fn mismatch<T: SavedForm>(why: String) -> SavedError {
     SavedError::Mismatch { kind: T::KIND.into(), why }
 }

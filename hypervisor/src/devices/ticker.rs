@@ -10,12 +10,12 @@ use crate::gate::Gate;
 
 /// A device with a timer.
 pub trait Timed: Send + Sync + 'static {
-    /// Brings the device up to the present. Returns the time until it may have to interrupt, if it may.
+    /// Advances the device to the current time. Returns the delay until its next possible interrupt, if any.
     fn tick(&self) -> Option<Duration>;
     fn ticker(&self) -> &Ticker;
 }
 
-/// The device's handle of the thread, which ends when the device is dropped.
+/// The device's handle to the thread, which ends when the device is dropped.
 #[derive(Default)]
 pub struct Ticker(OnceLock<SyncSender<()>>);
 
@@ -34,7 +34,7 @@ impl Ticker {
         thread::Builder::new().name(name.into()).spawn(run).map(drop)
     }
 
-    /// Has the thread ask the device for its deadline again.
+    /// Wakes the thread, so that it asks the device for a new deadline.
     pub fn reschedule(&self) {
         if let Some(sender) = self.0.get() {
             let _asked_already = sender.try_send(());
@@ -42,7 +42,7 @@ impl Ticker {
     }
 }
 
-/// False when the device is gone.
+/// Waits for a reschedule or the timeout. Returns false if the device has been dropped.
 fn wait(changes: &Receiver<()>, longest: Option<Duration>) -> bool {
     match longest {
         Some(longest) => changes.recv_timeout(longest) != Err(RecvTimeoutError::Disconnected),

@@ -20,7 +20,7 @@ pub const REGION: MemoryRegion = MemoryRegion { start: layout::VMCLOCK, length: 
 const MAGIC: &[u8; 4] = b"VCLK";
 const VERSION: u16 = 1;
 const COUNTER_NONE: u8 = 0xff;
-/// It has a number of its own for restores, and the guest is told of each change.
+/// The flags for "the VM generation counter is present" and "the guest is notified of changes".
 const FLAGS: u64 = 1 << 8 | 1 << 9;
 
 const BYTES: usize = 112;
@@ -47,7 +47,7 @@ impl VmClock {
     }
 }
 
-/// The page's beginning; the rest of it is zero, and so is what is not known.
+/// The start of the page. Unknown fields, and the rest of the page, are zero.
 fn image(marker: u64, generation: u64) -> [u8; BYTES] {
     let mut image = [0; BYTES];
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);
@@ -55,7 +55,7 @@ fn image(marker: u64, generation: u64) -> [u8; BYTES] {
     put(4, &(REGION.length as u32).to_le_bytes());
     put(8, &VERSION.to_le_bytes());
     put(10, &[COUNTER_NONE]);
-    // Odd while the rest changes, which is never while a guest looks.
+    // The sequence count. An odd value would mean an update in progress, but the guest never runs during one.
     put(12, &(marker as u32 & !1).to_le_bytes());
     put(16, &marker.to_le_bytes());
     put(24, &FLAGS.to_le_bytes());
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_laid_out_as_linux_reads_it_and_changes_as_a_whole() {
+    fn page_matches_the_linux_abi_and_changes_on_disruption() {
         let clock = VmClock::new(Arc::new(GuestRam::with_regions(&[REGION]).unwrap()));
         let read = || {
             let mut page = [0; BYTES];

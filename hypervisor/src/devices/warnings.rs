@@ -2,14 +2,14 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// How many warnings a device has given.
+/// The number of warnings that a device has logged.
 #[derive(Default)]
 pub struct Warnings(AtomicU32);
 
 impl Warnings {
     const MAX: u32 = 20;
 
-    /// Whether another one may be written. Counts it.
+    /// Returns whether another warning may be logged, and counts it if so.
     pub fn may_warn(&self) -> bool {
         let more = |given| (given < Self::MAX).then_some(given + 1);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
@@ -21,7 +21,7 @@ mod tests {
     use super::Warnings;
 
     #[test]
-    fn a_device_warns_a_few_times() {
+    fn warnings_are_limited_to_twenty() {
         let warnings = Warnings::default();
         let given = (0..1000).filter(|_| warnings.may_warn()).count();
         assert_eq!(given, 20);

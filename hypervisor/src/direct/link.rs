@@ -42,12 +42,12 @@ pub(super) enum Message {
 }
 
 pub(super) enum Frame {
-    /// Its bytes are next in the link.
+    /// A batch of pages, which the caller must read from the link next.
     Batch,
     Message(Message),
 }
 
-/// When a socket gives up.
+/// When a blocked socket operation fails.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timeout {
     Never,

@@ -19,7 +19,7 @@ use super::link::{Frame, Link, Message, POLL_INTERVAL, Timeout};
 use super::sender::PAUSED_STALL_MAX;
 use super::{DirectError, Ticket};
 
-/// How long a connection may take to prove its key. Others wait meanwhile.
+/// The time limit for a connection's TLS handshake. Other connections wait meanwhile.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of a VM whose memory has all arrived.
@@ -39,7 +39,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Listens for the source of this VM, whose memory here must be fresh.
+    /// Listens for the source of this VM. `ram` must be empty.
     pub fn listen(ports: Ports, vm_id: VmId, ram: &Arc<GuestRam>) -> Result<Self, DirectError> {
         let failed = |source| DirectError::Listen { ports, source };
         let (ticket, config) = Ticket::issue().map_err(failed)?;
@@ -87,7 +87,7 @@ impl Incoming {
         ))
     }
 
-    /// Stops receiving, and makes the memory fresh again.
+    /// Stops receiving, and frees the received memory.
     pub fn discard(mut self) -> Result<(), DirectError> {
         self.stop.set();
         let batches = self.thread.take().and_then(|thread| thread.join().ok());
@@ -107,7 +107,7 @@ pub(super) fn regions(ram: &GuestRam) -> Vec<(u64, u64)> {
     ram.regions().iter().map(|region| (region.start, region.length)).collect()
 }
 
-/// The first connection that proves the ticket's key. The port is free again afterwards.
+/// Returns the first connection that authenticates with the ticket's key, and closes the listener.
 fn accept(
     listener: TcpListener,
     config: &Arc<ServerConfig>,
@@ -156,7 +156,7 @@ impl Session {
         loop {
             match link.next()? {
                 Frame::Batch => {
-                    // At least one, so that pages of zeros count as progress.
+                    // Count at least one byte, so that a batch of zero pages also counts as progress.
                     self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
                 }
                 Frame::Message(Message::Mark) => link.send(&Message::Done)?,

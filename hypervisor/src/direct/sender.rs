@@ -16,7 +16,7 @@ use rustls::ClientConnection;
 use super::link::{Frame, Link, Message, Timeout};
 use super::{DirectError, Target};
 
-/// How long the destination may take nothing while the guest runs, and while it is paused.
+/// How long the destination may accept no data: while the guest runs, and while it is paused.
 const STALL_MAX: Duration = Duration::from_secs(15);
 pub(super) const PAUSED_STALL_MAX: Duration = Duration::from_secs(3);
 
@@ -38,7 +38,7 @@ impl Outgoing {
         Ok(Self { address, batches: BatchSender::new(link) })
     }
 
-    /// Returns when the destination has proved its key and accepted this VM.
+    /// Waits until the destination has authenticated itself and accepted this VM.
     pub fn greet(&mut self, vm_id: VmId, ram: &GuestRam) -> Result<(), DirectError> {
         let address = self.address;
         self.batches.sink.handshake().map_err(|source| DirectError::Connect { address, source })?;
@@ -62,18 +62,19 @@ impl Outgoing {
         self.ask(&Message::Mark)
     }
 
-    /// The guest is paused from now on, so a stalled destination is given up sooner.
+    /// Shortens the stall timeout, because the guest is paused from now on.
     pub fn hurry(&mut self) {
         self.batches.sink.set_timeout(Timeout::Stall(PAUSED_STALL_MAX));
     }
 
-    /// Completes the state. Whether it has arrived shows when the destination loads it.
+    /// Sends the final message with the device state. There is no acknowledgement: the destination's load shows
+    /// whether it arrived.
     pub fn end(&mut self, token: [u8; 32], sections: Vec<Section>) -> Result<(), DirectError> {
         let sections = sections.into_iter().map(|it| (it.kind, it.version, it.bytes)).collect();
         self.batches.sink.send(&Message::End { token, sections }).map_err(self.failed())
     }
 
-    /// Tells the destination why the state will not be completed, if it can be told at once.
+    /// Tells the destination why the transfer has failed, if that is possible without a long wait.
     pub fn fail(&mut self, reason: String) {
         self.batches.sink.set_timeout(Timeout::Stall(super::link::POLL_INTERVAL));
         let _its_load_fails_anyway = self.batches.sink.send(&Message::Failed(reason));

@@ -20,10 +20,10 @@ use rustls::{
 };
 use serde::{Deserialize, Serialize};
 
-/// It carries the version of the protocol.
+/// The ALPN name, which includes the protocol version.
 const ALPN: &[u8] = b"bellwether-migrate/1";
 
-/// What a source needs to connect. It is secret, and reaches the source through the agents and the leader.
+/// The keys that a source needs to connect. They are secret, and reach the source through the agents and the leader.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticket {
     source_private_key: Vec<u8>,

@@ -274,8 +274,8 @@ impl Driver {
         Ok(Activated { lock_us, resume_us, running_at_ns })
     }
 
-    /// Records in the claim that the guest is about to run. Call it before the guest's first instruction, and after
-    /// everything else that can fail.
+    /// Clears any handover record in the claim. Call it before the guest's first instruction, and after everything
+    /// else that can fail.
     fn consume_handover(&self) -> Result<(), VmmError> {
         if let Some(locks) = &self.locks {
             locks.begin()?;

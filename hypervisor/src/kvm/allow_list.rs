@@ -106,7 +106,7 @@ pub(super) fn is_set(name: &str, cpuid: &[kvm_cpuid_entry2]) -> bool {
     leaf.is_some_and(|leaf| [leaf.eax, leaf.ebx, leaf.ecx, leaf.edx][register] & 1 << bit != 0)
 }
 
-/// Those of the available features that are allowed, and whose prerequisites are too.
+/// The available features that are allowed, and whose prerequisites are too.
 pub(super) fn features(available: &Features) -> Features {
     let available = WORDS.map(|(word, _)| available.word(word));
     let mut allowed = Masks::default();
@@ -148,7 +148,7 @@ pub(super) fn leaves(entries: &mut Vec<kvm_cpuid_entry2>, cpu: &Processor) {
     });
 }
 
-/// Which bits of EAX, EBX, ECX and EDX a guest sees. A leaf without an answer reads as zeros.
+/// The masks of the EAX, EBX, ECX and EDX bits that a guest sees. `None` hides the leaf, which then reads as zeros.
 fn register_masks(function: u32, index: u32) -> Option<[u32; 4]> {
     const ALL: u32 = u32::MAX;
     Some(match (function, index) {

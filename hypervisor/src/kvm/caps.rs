@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::KvmError;
 use super::ioctl::CAP_SREGS2;
 
-/// The optional abilities of one KVM, recorded in the state file.
+/// The optional capabilities of a host's KVM, which are recorded in the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     pub nested_state_bytes: u32,
@@ -19,7 +19,7 @@ pub struct Capabilities {
     pub tsc_deadline_timer: bool,
 }
 
-/// Without these no machine of ours can be built.
+/// The capabilities that every machine needs.
 const REQUIRED: [(Cap, &str); 8] = [
     (Cap::UserMemory, "KVM_CAP_USER_MEMORY"),
     (Cap::Irqchip, "KVM_CAP_IRQCHIP"),
@@ -32,7 +32,7 @@ const REQUIRED: [(Cap, &str); 8] = [
 ];
 
 impl Capabilities {
-    /// Refuses a KVM that lacks what is needed, and records what is optional.
+    /// Fails if KVM lacks a required capability, and records the optional ones.
     pub fn probe(kvm: &Kvm) -> Result<Self, KvmError> {
         let version = kvm.get_api_version();
         if version != 12 {

@@ -36,13 +36,13 @@ const LEAF7_EBX_SGX: u32 = 1 << 2;
 const LEAF7_ECX_OSPKE: u32 = 1 << 4;
 
 impl Vm {
-    /// The most that this host can show to vCPU `id` out of `count`; see [`for_boot`].
+    /// All CPUID features that this host can expose to vCPU `id` of `count`; see [`for_boot`].
     pub fn guest_cpuid(&self, id: u8, count: u8) -> Result<Vec<kvm_cpuid_entry2>, KvmError> {
         offered(self.kvm, &self.caps, id, count)
     }
 }
 
-/// The same for whoever has no VM.
+/// Like `Vm::guest_cpuid`, for callers without a VM.
 pub(super) fn offered(
     kvm: &Kvm,
     caps: &Capabilities,
@@ -75,7 +75,7 @@ pub(super) fn adapt(
     entries
 }
 
-/// What a guest that boots sees: the host's table, limited to the VM's CPU model and to the allow-list.
+/// The CPUID of a booting guest: the host's table, limited to the VM's CPU model and to the allow-list.
 pub fn for_boot(mut entries: Vec<kvm_cpuid_entry2>, model: &Processor) -> Vec<kvm_cpuid_entry2> {
     limit(&mut entries, model);
     let limited = processor::shown(&entries, 0);
@@ -85,7 +85,7 @@ pub fn for_boot(mut entries: Vec<kvm_cpuid_entry2>, model: &Processor) -> Vec<kv
     entries
 }
 
-/// Takes out of a host's CPUID what a guest is not to see.
+/// Masks a host's CPUID to the features in `shown`.
 pub fn limit(entries: &mut Vec<kvm_cpuid_entry2>, shown: &Processor) {
     let words = WORDS.iter().zip(&shown.features.0);
     for ((word, place), allowed) in words {
@@ -102,8 +102,7 @@ pub fn limit(entries: &mut Vec<kvm_cpuid_entry2>, shown: &Processor) {
     limit_xsave(entries, shown.features.word(Word::Xcr0), shown.features.word(Word::Xss));
 }
 
-/// The area in which registers are kept has no more parts than the guest sees, and is no larger
-/// (Intel SDM 1, 13.2).
+/// Limits the XSAVE area's components and size to the features that the guest sees (Intel SDM 1, 13.2).
 fn limit_xsave(entries: &mut Vec<kvm_cpuid_entry2>, user: u32, supervisor: u32) {
     /// The legacy region and the header.
     const LEAST: u32 = 576;
@@ -122,7 +121,8 @@ fn limit_xsave(entries: &mut Vec<kvm_cpuid_entry2>, user: u32, supervisor: u32) 
     }
 }
 
-/// Leaves that describe the host's package (we give our own topology) and performance counters stay with the host.
+/// Whether a leaf is passed on. Those that describe the host's package or its performance counters are hidden; the
+/// guest gets a topology of its own.
 fn is_offered(function: u32) -> bool {
     !matches!(
         function,
@@ -139,8 +139,8 @@ fn filter(entry: &mut kvm_cpuid_entry2, id: u8, count: u8, tsc_deadline: bool) {
             entry.ecx &= !LEAF7_ECX_OSPKE;
         }
         (0x8000_0001, _) => entry.ecx &= !EXT_ECX_SVM,
-        // No invariant TSC: a guest would then prefer the TSC to kvm-clock, and neither does the TSC
-        // count the time of a move (ADR 0011), nor need the next host's run at the same rate.
+        // Hide the invariant TSC, because a guest would then prefer the TSC to kvm-clock. The TSC does not count a
+        // migration's downtime (ADR 0011), and may run at another rate on the next host.
         (0x8000_0007, _) => entry.edx &= !POWER_EDX_INVARIANT_TSC,
         // One thread a core, and as many cores as vCPUs.
         (0x8000_0008, _) => {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_sees_no_more_than_it_is_shown() {
+    fn guest_cpuid_is_limited_to_the_cpu_model() {
         let part = |index, eax, ebx| kvm_cpuid_entry2 { index, eax, ebx, ..leaf(0xd, 0) };
         let mut host = vec![
             kvm_cpuid_entry2 { edx: LEAF1_EDX_HTT | 1, ..leaf(1, 1 << 28 | 1 << 25) },

@@ -19,26 +19,27 @@ use super::slots::Slots;
 use super::vm::Vm;
 use super::{KvmError, call};
 
-/// Who clears the log.
+/// How the log is cleared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protection {
-    /// The copier, page by page.
+    /// Explicitly by the copier, page by page.
     Manual,
-    /// KVM, whenever the log is read.
+    /// By KVM, whenever the log is read.
     OnRead,
 }
 
-/// The log, on until this is dropped. There is one: what somebody clears or switches off, nobody else finds.
+/// The VM's dirty log, enabled until this is dropped. Only one can exist, because a second user would miss the
+/// pages that the first has cleared.
 pub struct KvmDirtyLog {
     slots: Arc<Slots>,
     protection: Protection,
-    /// Where KVM puts the log of a slot.
+    /// The buffer into which KVM copies a slot's log.
     copy: Mutex<Vec<u64>>,
     is_on: Arc<AtomicBool>,
 }
 
 impl Vm {
-    /// Switches the log on, as the host can.
+    /// Enables the dirty log, with manual protection if the host supports that.
     pub fn start_dirty_log(&self) -> Result<KvmDirtyLog, KvmError> {
         let offered = self.kvm.check_extension_raw(KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2.into());
         let offered = u32::try_from(offered).unwrap_or(0);
@@ -47,7 +48,7 @@ impl Vm {
         self.start_dirty_log_with(if manual { offered & wanted } else { 0 })
     }
 
-    /// Switches the log on as on a host that has no manual protection.
+    /// Enables the dirty log as on a host without manual protection.
     pub fn start_dirty_log_on_read(&self) -> Result<KvmDirtyLog, KvmError> {
         self.start_dirty_log_with(0)
     }
@@ -56,7 +57,7 @@ impl Vm {
         if self.is_logged.swap(true, Ordering::SeqCst) {
             return Err(KvmError::LogInUse);
         }
-        // From here on the drop of the log switches it off, also if only some slots are logged.
+        // From here on, dropping `log` disables logging, even if it was enabled for only some slots.
         let mut log = KvmDirtyLog {
             slots: Arc::clone(&self.slots),
             protection: Protection::OnRead,
@@ -69,7 +70,7 @@ impl Vm {
             ..Default::default()
         };
         let set = self.fd.enable_cap(&cap).map_err(call("set the protection of the dirty log"));
-        // A host that does not know the capability protects on read.
+        // Without the capability the call may fail, and KVM protects on read.
         if manual != 0 {
             set?;
             log.protection = Protection::Manual;

@@ -16,17 +16,17 @@ const MISC_ENABLE_AT_RESET: u64 = 1 | 1 << 11 | 1 << 12;
 
 const TYPE_CODE: u8 = 0xb;
 const TYPE_DATA: u8 = 0x3;
-/// A busy 32- or 64-bit task.
+/// The segment type of a busy 32- or 64-bit TSS.
 const TYPE_TASK: u8 = 0xb;
 
-/// A start in long mode, with everything that the guest finds in its memory for it.
+/// A long-mode entry point, and the addresses of the boot structures in guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LongMode {
     pub address: u64,
-    /// What RSI holds: the boot parameters.
+    /// The value of RSI: the address of the boot parameters.
     pub argument: u64,
     pub page_tables: u64,
-    /// Code has the selector 0x10, data 0x18, the task 0x20.
+    /// The GDT's address. Its selectors are 0x10 for code, 0x18 for data and 0x20 for the TSS.
     pub gdt: u64,
     pub gdt_limit: u16,
 }
@@ -70,8 +70,8 @@ impl Vcpu {
         self.begin(&sregs, kvm_regs { rip, rsi, ..Default::default() })
     }
 
-    /// Makes all memory cacheable, as firmware would on every CPU; a kernel that finds the
-    /// memory type registers switched off does without its page attributes as well.
+    /// Enables the MTRRs with write-back as the default type, as firmware would on every CPU. A kernel that finds
+    /// them disabled also disables PAT.
     pub fn set_memory_types(&self) -> Result<(), KvmError> {
         const ENABLED: u64 = 1 << 11;
         const WRITE_BACK: u64 = 6;

@@ -113,7 +113,7 @@ pub fn is_shown(cpuid: &[kvm_cpuid_entry2]) -> bool {
 /// The Hyper-V MSRs as one vCPU sees them. Saved as kind `hyperv`, version 1.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HypervV1 {
-    /// This and the next three are the same for all vCPUs. It is in units of 100 ns.
+    /// The reference time in units of 100 ns. This field and the next three are the same for all vCPUs.
     pub reference_time: u64,
     pub guest_os_id: u64,
     pub hypercall_page: u64,
@@ -153,7 +153,7 @@ impl HypervV1 {
         pages.into_iter().filter(|msr| msr & ENABLED != 0).map(|msr| msr & !0xfff)
     }
 
-    /// The least value for KVM's clock. The TSC page is rounded, so it can be slightly ahead of that clock.
+    /// The minimum value for KVM's clock. The TSC page is rounded, so it can be slightly ahead of that clock.
     pub fn clock_ns(&self) -> u64 {
         self.reference_time.saturating_mul(REFERENCE_TICK_NS)
     }

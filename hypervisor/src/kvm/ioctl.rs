@@ -50,8 +50,8 @@ pub fn set_sregs2(vcpu: &VcpuFd, sregs: &kvm_sregs2) -> io::Result<()> {
     }
 }
 
-/// Reads the dirty log of a slot of this VM into `room`, which grows as needed. kvm-ioctls takes fresh memory each
-/// time, and mapping that takes longer than the reading.
+/// Reads a slot's dirty log into `room`, which grows as needed. kvm-ioctls allocates a new buffer each time, and
+/// faulting that in takes longer than the read.
 pub(super) fn get_dirty_log<'a>(
     vm: &VmFd,
     slot: &Slot,
@@ -69,8 +69,8 @@ pub(super) fn get_dirty_log<'a>(
     }
 }
 
-/// Clears the pages of these words, the first of which is the word `first` of a slot of `slot_pages`
-/// pages, in its dirty log.
+/// Clears the pages in `words` from the dirty log of a slot of `slot_pages` pages. `words` starts at the slot's
+/// word `first`.
 pub fn clear_dirty_log(
     vm: &VmFd,
     slot: u32,

@@ -15,7 +15,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::{KvmError, call};
 
-/// The first GSI that no interrupt chip has.
+/// The first GSI above those of the interrupt controllers.
 const MSI_GSI_FIRST: u32 = 24;
 
 /// Where a message-signalled interrupt goes.
@@ -29,12 +29,12 @@ pub struct MsiMessage {
 struct Table {
     /// The message of each MSI GSI, from `MSI_GSI_FIRST` on.
     messages: Vec<Option<MsiMessage>>,
-    /// GSIs whose device has gone.
+    /// GSIs of removed devices, available for reuse.
     free: Vec<u32>,
     changed: bool,
 }
 
-/// Hands out GSIs and keeps the kernel's routing table.
+/// Allocates GSIs and maintains the kernel's routing table.
 pub struct IrqRouter {
     fd: Arc<VmFd>,
     table: Mutex<Table>,
@@ -45,7 +45,7 @@ impl IrqRouter {
         Self { fd, table: Mutex::default() }
     }
 
-    /// A GSI for one MSI vector, with `event` injecting it. It has no route yet.
+    /// Allocates a GSI for one MSI vector, which `event` injects. It has no route yet.
     pub fn add_msi(&self, event: &EventFd) -> Result<u32, KvmError> {
         let gsi = {
             let mut table = self.lock();
@@ -68,7 +68,7 @@ impl IrqRouter {
         self.lock().free.push(gsi);
     }
 
-    /// Lets `event` inject an edge on the GSI of an interrupt chip.
+    /// Registers `event` as an irqfd that injects an edge on `gsi`.
     pub fn add_line(&self, event: &EventFd, gsi: u32) -> Result<(), KvmError> {
         self.fd.register_irqfd(event, gsi).map_err(call("add an irqfd"))
     }
@@ -78,7 +78,7 @@ impl IrqRouter {
         self.fd.set_irq_line(gsi, active).map_err(call("set an interrupt line"))
     }
 
-    /// Notes the route of an MSI GSI; it is in force after [`Self::commit`].
+    /// Stages the route of an MSI GSI. It takes effect with [`Self::commit`].
     pub fn stage(&self, gsi: u32, message: Option<MsiMessage>) {
         let mut table = self.lock();
         let slot = gsi.checked_sub(MSI_GSI_FIRST).map(|index| index as usize);
@@ -90,7 +90,7 @@ impl IrqRouter {
         }
     }
 
-    /// Puts all staged routes in force, in one call, or in none when nothing changed.
+    /// Applies all staged routes with one ioctl. Does nothing if none has changed.
     pub fn commit(&self) -> Result<(), KvmError> {
         let mut table = self.lock();
         if !table.changed {
@@ -115,7 +115,7 @@ impl IrqRouter {
     }
 }
 
-/// The routes that KVM sets by itself, which the first table of ours would otherwise remove.
+/// KVM's default routes, which our table must repeat because setting it replaces them.
 fn chip_routes() -> Vec<kvm_irq_routing_entry> {
     let pic = |gsi: u32| match gsi {
         0..8 => Some((KVM_IRQCHIP_PIC_MASTER, gsi)),

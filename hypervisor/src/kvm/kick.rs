@@ -18,9 +18,9 @@ use vmm_sys_util::signal::{Killable, SIGRTMIN, register_signal_handler};
 
 const PAGE_BYTES: usize = 4096;
 
-/// A mapping of our own of one vCPU's `kvm_run` page, shared between threads.
+/// A separate mapping of one vCPU's `kvm_run` page, shared between threads.
 ///
-/// It lives independently of the descriptor, so that a kick can never meet an unmapped page.
+/// Its lifetime is independent of the vCPU's descriptor, so a kick never accesses an unmapped page.
 pub struct RunPage {
     page: NonNull<kvm_run>,
 }
@@ -36,7 +36,7 @@ impl RunPage {
         // SAFETY: the descriptor is open for as long as `vcpu` is borrowed.
         let fd = unsafe { BorrowedFd::borrow_raw(vcpu.as_raw_fd()) };
         let prot = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: the kernel chooses a free address, and nobody else knows it.
+        // SAFETY: without MAP_FIXED, the kernel chooses an unused address.
         let page = unsafe {
             rustix::mm::mmap(ptr::null_mut(), PAGE_BYTES, prot, MapFlags::SHARED, fd, 0)
         }?;
@@ -51,7 +51,7 @@ impl RunPage {
         flag.store(u8::from(exit), Ordering::SeqCst);
     }
 
-    /// The size of one element of the port access that the last exit was about.
+    /// The element size of the port access that caused the last exit.
     pub(super) fn io_element_size(&self) -> usize {
         // SAFETY: the page is mapped; the kernel writes it only inside KVM_RUN on this thread.
         let size =
@@ -67,7 +67,7 @@ impl RunPage {
         }
     }
 
-    /// What was fetched of the instruction that could not be emulated, if the kernel tells it.
+    /// The bytes of the instruction that could not be emulated, if the kernel reports them.
     pub(super) fn failed_instruction(&self) -> Vec<u8> {
         const HAS_BYTES: u64 = 1;
         // SAFETY: as in `io_element_size`; the words hold any bit pattern.
@@ -89,7 +89,7 @@ impl Drop for RunPage {
     }
 }
 
-/// The descriptor of an eventfd, for waiting for it together with others.
+/// Borrows an eventfd's descriptor, for use with `poll`.
 pub fn borrow_event(event: &EventFd) -> BorrowedFd<'_> {
     // SAFETY: the descriptor is open for as long as `event` is borrowed.
     unsafe { BorrowedFd::borrow_raw(event.as_raw_fd()) }
@@ -97,14 +97,14 @@ pub fn borrow_event(event: &EventFd) -> BorrowedFd<'_> {
 
 extern "C" fn ignore(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {}
 
-/// Installs the empty handler; once for a process. A write beyond the limit of a file's size must
-/// fail, not kill: it gets the empty handler, too.
+/// Installs the empty handler for the kick signal, once per process. SIGXFSZ gets it too, so that a write beyond
+/// the file size limit fails instead of killing the process.
 pub fn install_handler() -> io::Result<()> {
     register_signal_handler(libc::SIGXFSZ, ignore)?;
     register_signal_handler(SIGRTMIN(), ignore).map_err(io::Error::from)
 }
 
-/// Interrupts `thread`. An error means that it has ended, which is as good.
+/// Interrupts `thread`. An error is ignored, because it means that the thread has already exited.
 pub fn signal<T>(thread: &JoinHandle<T>) {
     let _ended = thread.kill(SIGRTMIN());
 }

@@ -36,7 +36,7 @@ use std::sync::LazyLock;
 
 use kvm_ioctls::Kvm;
 
-/// A KVM operation that failed, and on what.
+/// A failed KVM operation.
 #[derive(Debug, thiserror::Error)]
 pub enum KvmError {
     #[error(

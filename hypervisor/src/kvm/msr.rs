@@ -17,8 +17,8 @@ pub const MSR_IA32_MISC_ENABLE: u32 = 0x1a0;
 pub const MSR_IA32_TSC_DEADLINE: u32 = 0x6e0;
 pub const MSR_MTRR_DEF_TYPE: u32 = 0x2ff;
 
-/// Registers that KVM keeps and does not list: memory types (MTRR: variable, fixed, default) and the
-/// machine check banks, as many as any host has. What a host lacks is left out when it is read.
+/// MSRs that KVM emulates but does not list: the MTRRs (variable, fixed and default), and as many machine check
+/// banks as any host has. Those that a host lacks are skipped when they are read.
 const UNLISTED: [RangeInclusive<u32>; 6] = [
     0x200..=0x20f,
     0x250..=0x250,
@@ -28,8 +28,8 @@ const UNLISTED: [RangeInclusive<u32>; 6] = [
     0x400..=0x47f,
 ];
 
-/// Registers whose value is the address of a page that host and guest share: wall clock, system time,
-/// asynchronous page faults, stolen time, end of interrupts (Linux, Documentation/virt/kvm/x86/msr.rst).
+/// MSRs that hold the address of a page shared between host and guest: wall clock, system time, asynchronous page
+/// faults, steal time and PV EOI (Linux, Documentation/virt/kvm/x86/msr.rst).
 const SHARED: [RangeInclusive<u32>; 2] = [0x11..=0x12, 0x4b56_4d00..=0x4b56_4d04];
 
 /// The guest addresses that KVM itself may touch when these registers are written.
@@ -43,7 +43,7 @@ pub fn shared_pages(msrs: &[kvm_msr_entry]) -> impl Iterator<Item = u64> {
 const CHUNK: usize = 256;
 
 impl Vm {
-    /// The registers that a complete vCPU state has, the TSC deadline last: it needs the TSC.
+    /// The MSRs of a complete vCPU state. The TSC deadline is last, because restoring it depends on the TSC.
     pub fn msrs_to_save(&self) -> Result<Vec<u32>, KvmError> {
         let list = self.kvm.get_msr_index_list().map_err(call("read the list of MSRs"))?;
         let mut indices = list.as_slice().to_vec();
@@ -55,8 +55,8 @@ impl Vm {
     }
 }
 
-/// Whether a register is there for a guest with this CPUID. KVM keeps some for every guest, with values of
-/// the host that another one need not take.
+/// Whether an MSR exists for a guest with this CPUID. KVM keeps some MSRs for every guest, with host-specific
+/// values that another host may reject.
 pub fn is_shown(index: u32, cpuid: &[kvm_cpuid_entry2]) -> bool {
     let leaf = |function| cpuid.iter().find(|leaf| leaf.function == function);
     let has = |name| allow_list::is_set(name, cpuid);
@@ -76,7 +76,7 @@ pub fn is_shown(index: u32, cpuid: &[kvm_cpuid_entry2]) -> bool {
         | 0x38d..=0x390
         | 0x3f1..=0x3f2
         | 0x600 => leaf(PERFORMANCE).is_some(),
-        // A guest that uses them has them in a section of its own.
+        // For a guest with Hyper-V enlightenments, these are saved in a separate section.
         _ if hyperv::MSRS.contains(&index) => !hyperv::is_shown(cpuid),
         // TSC_RATIO and VM_HSAVE_PA.
         0xc000_0104 | 0xc001_0117 => has("svm"),
@@ -93,7 +93,7 @@ fn table(entries: &[kvm_msr_entry]) -> Result<Msrs, KvmError> {
         .map_err(|_| KvmError::TooMany { what: "MSRs", count: entries.len() })
 }
 
-/// Reads what can be read of `indices`; a register that this vCPU does not have is left out.
+/// Reads the MSRs in `indices`, skipping those that this vCPU does not have.
 pub fn read(fd: &VcpuFd, vcpu: u8, indices: &[u32]) -> Result<Vec<kvm_msr_entry>, KvmError> {
     let wanted: Vec<_> =
         indices.iter().map(|&index| kvm_msr_entry { index, ..Default::default() }).collect();
@@ -116,8 +116,8 @@ pub fn read(fd: &VcpuFd, vcpu: u8, indices: &[u32]) -> Result<Vec<kvm_msr_entry>
     Ok(values)
 }
 
-/// Writes all of `values`. A register that cannot be written must hold its value already, and one that this
-/// host does not know must have been unused: which ones there are depends on kernel and CPU.
+/// Writes all of `values`. The set of MSRs depends on the kernel and CPU, so a rejected write is tolerated if the
+/// MSR already has that value, or if this host does not know it and the guest did not use it.
 pub fn write(fd: &VcpuFd, vcpu: u8, values: &[kvm_msr_entry]) -> Result<(), KvmError> {
     let mut rest = values;
     while !rest.is_empty() {
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_that_a_guest_is_not_shown_stay_with_the_host() {
+    fn msrs_of_hidden_features_are_not_saved() {
         let leaf =
             |function, ecx, edx| kvm_cpuid_entry2 { function, ecx, edx, ..Default::default() };
         let all = [leaf(0x1, LEAF1_ECX_VMX, 0), leaf(0x7, 0, 1 << 29), leaf(0xa, 0, 0)];

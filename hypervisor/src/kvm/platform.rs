@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{KvmError, Vm, call};
 use crate::clock::wall_ns;
 
-/// What belongs to the VM rather than to a vCPU. Saved as kind `platform`, version 1.
+/// The KVM state that belongs to the VM rather than to a vCPU. Saved as kind `platform`, version 1.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PlatformStateV1 {
     /// PIC master, PIC slave, IOAPIC.
@@ -38,7 +38,7 @@ impl Vm {
         })
     }
 
-    /// Sets the chips; after the vCPUs' local APICs.
+    /// Restores the interrupt controllers and the PIT. Call it after the vCPUs' local APICs are restored.
     pub fn restore_platform(&self, state: &PlatformStateV1) -> Result<(), KvmError> {
         for chip in &state.chips {
             self.fd.set_irqchip(chip).map_err(call("set an interrupt controller"))?;
@@ -46,10 +46,9 @@ impl Vm {
         self.fd.set_pit2(&state.pit).map_err(call("set the PIT"))
     }
 
-    /// Sets the guest's clock (`KVM_SET_CLOCK`); right before the first `KVM_RUN`, because it runs
-    /// from now on. The time that the VM was stopped has passed for the guest, too: its wall clock
-    /// is right after a move and after a day on the storage. It never goes back, even if the host's
-    /// wall clock did.
+    /// Sets the guest's clock (`KVM_SET_CLOCK`). Call it just before the first `KVM_RUN`, because the clock runs
+    /// from now on. It is advanced by the time for which the VM was stopped, so the guest's wall clock is correct
+    /// after a migration or a long save. It never goes backwards, even if the host's wall clock did.
     pub fn restore_clock(&self, state: &PlatformStateV1) -> Result<(), KvmError> {
         let stopped_ns = wall_ns().saturating_sub(state.wall_ns);
         let clock = kvm_clock_data {

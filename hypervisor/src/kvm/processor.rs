@@ -12,10 +12,10 @@ use super::msr::MSR_ARCH_CAPABILITIES;
 use super::vm::create_vm;
 use super::{Capabilities, KvmError, Vcpu, Vm, call};
 
-/// An address has so many bits where CPUID does not say.
+/// The physical address width to assume if CPUID does not report one.
 const ADDRESS_BITS: u32 = 36;
 
-/// Asks KVM, for whoever has no VM.
+/// Probes the host's CPU through a temporary VM, for callers without one.
 pub fn probe() -> Result<Processor, KvmError> {
     let kvm = super::device()?;
     let caps = Capabilities::probe(kvm)?;
@@ -24,7 +24,7 @@ pub fn probe() -> Result<Processor, KvmError> {
     of_host(kvm, &caps, &vcpu)
 }
 
-/// Only a vCPU tells the pace of the counter.
+/// Describes the host's CPU. It needs a vCPU, because only that reports the TSC frequency.
 fn of_host(kvm: &Kvm, caps: &Capabilities, vcpu: &VcpuFd) -> Result<Processor, KvmError> {
     let tsc_khz = if caps.get_tsc_khz { vcpu.get_tsc_khz().unwrap_or(0) } else { 0 };
     // Not filtered by the allow-list: a running guest may have been shown more than a new one gets.
@@ -32,7 +32,8 @@ fn of_host(kvm: &Kvm, caps: &Capabilities, vcpu: &VcpuFd) -> Result<Processor, K
     Ok(Processor { tsc_khz, scales_tsc: caps.tsc_control, ..shown })
 }
 
-/// What the processor promises to be safe from; nothing if KVM does not say.
+/// The host's IA32_ARCH_CAPABILITIES, which lists the vulnerabilities that the CPU is immune to. 0 if KVM does not
+/// report it.
 fn promises(kvm: &Kvm) -> u64 {
     let wanted = kvm_msr_entry { index: MSR_ARCH_CAPABILITIES, ..Default::default() };
     let Ok(mut msrs) = Msrs::from_entries(&[wanted]) else { return 0 };
@@ -43,13 +44,13 @@ fn promises(kvm: &Kvm) -> u64 {
 }
 
 impl Vm {
-    /// The same for a VM's own use, by a vCPU into which nothing was restored.
+    /// Like `probe`, using a vCPU of this VM into which nothing has been restored.
     pub fn processor(&self, fresh: &Vcpu) -> Result<Processor, KvmError> {
         of_host(self.kvm, &self.caps, &fresh.fd)
     }
 }
 
-/// What a guest with this CPUID, and with these promises, has been shown.
+/// Describes the CPU that a guest sees, from its CPUID and its IA32_ARCH_CAPABILITIES (`promises`).
 pub fn shown(cpuid: &[kvm_cpuid_entry2], promises: u64) -> Processor {
     let leaf = |function, index| {
         let found = cpuid.iter().find(|it| it.function == function && it.index == index);
@@ -58,9 +59,9 @@ pub fn shown(cpuid: &[kvm_cpuid_entry2], promises: u64) -> Processor {
     let word = |(word, place): (Word, Option<Source>)| match (word, place) {
         (Word::ArchCapabilitiesLow, _) => promises as u32,
         (Word::ArchCapabilitiesHigh, _) => (promises >> 32) as u32,
-        // That leaf is Hyper-V's then.
+        // With Hyper-V enlightenments, KVM's feature leaf is replaced by Hyper-V's.
         (Word::KvmEax, _) if super::hyperv::is_shown(cpuid) => 0,
-        // It only says that there are several vCPUs.
+        // Ignore HTT, which only indicates that there are several vCPUs.
         (Word::Leaf1Edx, Some((function, index, register))) => {
             leaf(function, index)[register] & !LEAF1_EDX_HTT
         }
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_processor_is_read_from_its_leaves() {
+    fn cpu_description_is_read_from_cpuid_leaves() {
         let leaf = |function, eax, ebx, ecx, edx| kvm_cpuid_entry2 {
             function,
             eax,

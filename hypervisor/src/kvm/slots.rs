@@ -38,13 +38,13 @@ pub(super) struct Slot {
     host: usize,
     /// Its address in `GuestMemory`.
     nominal: u64,
-    /// Where the guest sees it, if it does.
+    /// Its current guest-physical address, or `None` while it is hidden.
     address: Option<u64>,
     is_read_only: bool,
 }
 
 impl Slot {
-    /// Whether the guest can write to it.
+    /// Whether it needs a dirty log, because the guest can write to it.
     fn has_log(&self) -> bool {
         self.address.is_some() && !self.is_read_only
     }
@@ -123,7 +123,7 @@ impl Slots {
         }
     }
 
-    /// Switches the dirty log on or off. It goes on to the other slots after a failure.
+    /// Enables or disables dirty logging. After a failure it still continues with the other slots.
     pub(super) fn set_logged(&self, is_logged: bool) -> Result<(), KvmError> {
         let mut table = self.write();
         table.is_logged = is_logged;
@@ -132,7 +132,7 @@ impl Slots {
         outcomes.into_iter().collect()
     }
 
-    /// The dirty log of a region. `room` is where KVM puts the log of each slot.
+    /// Reads the dirty log of a region. `room` is the buffer for each slot's log.
     pub(super) fn collect(&self, region: usize, room: &mut Vec<u64>) -> io::Result<DirtyWords> {
         let mut dirty = DirtyWords::new();
         for slot in self.read().slots.iter().filter(|it| it.region == region && it.has_log()) {
@@ -142,7 +142,7 @@ impl Slots {
         Ok(dirty)
     }
 
-    /// Clears pages in the dirty log of a region. `words` are those from the word `first` on.
+    /// Clears pages in the dirty log of a region. `words` starts at the region's word `first`.
     pub(super) fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
         for slot in self.read().slots.iter().filter(|it| it.region == region && it.has_log()) {
             let own = slot.words();

@@ -8,7 +8,7 @@ use kvm_ioctls::{VcpuExit, VcpuFd};
 use super::KvmError;
 use super::kick::RunPage;
 
-/// Where a guest's port and memory accesses go.
+/// Handles a guest's port I/O and MMIO accesses.
 pub trait GuestBus: Send + Sync {
     fn port_read(&self, port: u16, data: &mut [u8]);
     /// Some writes end the VM.
@@ -17,27 +17,27 @@ pub trait GuestBus: Send + Sync {
     fn memory_write(&self, address: u64, data: &[u8]);
 }
 
-/// How a guest ended its own life.
+/// Why a guest has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GuestEnd {
     Shutdown,
     Reset,
     TripleFault,
-    /// Its kernel says that it has panicked.
+    /// Its kernel reported a panic.
     Panic,
-    /// It has not reloaded its watchdog in time.
+    /// Its watchdog expired.
     Watchdog,
     /// KVM cannot continue with this vCPU; the text names the suberror and the instruction.
     Internal(String),
 }
 
-/// What one `KVM_RUN` came back with.
+/// The result of one `KVM_RUN`.
 #[derive(Debug)]
 pub enum RunOutcome {
     /// An access was served; run again.
     Continue,
-    /// A signal or `immediate_exit`. The kernel completes a port or memory access before it looks at
-    /// either, so that none is pending and the state is whole.
+    /// Interrupted by a signal or `immediate_exit`. The kernel completes any pending port or MMIO access first, so
+    /// the vCPU's state is consistent.
     Interrupted,
     Ended(GuestEnd),
 }
@@ -46,9 +46,9 @@ pub enum RunOutcome {
 pub struct Vcpu {
     pub id: u8,
     pub(super) fd: VcpuFd,
-    /// What the guest was told of its CPU.
+    /// The CPUID that the guest sees.
     pub(super) cpuid: Vec<kvm_cpuid_entry2>,
-    /// The pace of the counter that a restored guest has booted with, which this host may only come near.
+    /// The TSC frequency that a restored guest booted with. This host may only approximate it.
     pub(super) tsc_khz: Option<u32>,
     run_page: Arc<RunPage>,
     xsave_words: usize,
@@ -65,12 +65,12 @@ impl Vcpu {
         Ok(Self { id, fd, cpuid: vec![], tsc_khz: None, run_page: Arc::new(run_page), xsave_words })
     }
 
-    /// What the guest was told of its CPU.
+    /// The CPUID that the guest sees.
     pub fn cpuid(&self) -> &[kvm_cpuid_entry2] {
         &self.cpuid
     }
 
-    /// What a kicker needs.
+    /// The shared page through which another thread kicks this vCPU.
     pub fn run_page(&self) -> Arc<RunPage> {
         Arc::clone(&self.run_page)
     }
@@ -79,7 +79,7 @@ impl Vcpu {
         self.xsave_words
     }
 
-    /// Tells a kvm-clock guest that it was stopped on purpose. Guests without it answer EINVAL.
+    /// Tells a kvm-clock guest that it was paused on purpose. The call fails with EINVAL for guests without kvm-clock.
     pub fn note_paused(&self) {
         if let Err(error) = self.fd.kvmclock_ctrl() {
             tracing::debug!(vcpu = self.id, %error, "cannot notify kvm-clock of the pause");

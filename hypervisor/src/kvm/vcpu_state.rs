@@ -40,7 +40,7 @@ pub struct VcpuStateV1 {
 }
 
 impl VcpuStateV1 {
-    /// What its guest has seen.
+    /// The CPU that the saved guest has seen.
     pub fn processor(&self) -> Processor {
         let promises = self.msr(msr::MSR_ARCH_CAPABILITIES).unwrap_or(0);
         Processor { tsc_khz: self.tsc_khz.unwrap_or(0), ..processor::shown(&self.cpuid, promises) }
@@ -57,9 +57,9 @@ impl VcpuStateV1 {
         msr::shared_pages(&self.msrs).chain(has_pointers.then_some(cr3 & 0xffff_f000))
     }
 
-    /// Whether the APIC timer is in TSC-deadline mode with neither a deadline nor an interrupt under
-    /// way. Earlier builds read the APIC before the MSRs, and could miss a timer that expired in
-    /// between. The guest would wait for it indefinitely, whereas an extra interrupt is harmless.
+    /// Whether the APIC timer is in TSC-deadline mode with neither a deadline nor a pending interrupt. Older builds
+    /// read the APIC before the MSRs, so their files can lack a timer that expired in between. The guest would wait
+    /// for it indefinitely, whereas an extra interrupt is harmless.
     fn may_have_lost_its_timer(&self) -> bool {
         // Offsets of APIC registers, and the mask and mode bits of the timer (Intel SDM 3, 12.5).
         const ISR: usize = 0x100;
@@ -82,10 +82,11 @@ impl VcpuStateV1 {
     }
 }
 
-/// Gives time stamp counters that were read one after the other the latest of their values.
+/// Sets the vCPUs' TSCs, which were read at slightly different times, to the latest of their values.
 ///
-/// KVM takes values within a second for one counter, and keeps that of the vCPU which is restored first;
-/// so none goes back, whichever that is. One that the guest has set further apart stays.
+/// KVM treats values within one second of each other as the same counter, and uses that of the vCPU restored first.
+/// Aligning them ensures that no TSC goes backwards, in any order. One that the guest has offset by more is
+/// unchanged.
 pub fn align_counters(states: &mut [VcpuStateV1]) {
     let latest = states.iter().filter_map(|state| state.msr(msr::MSR_IA32_TSC)).max().unwrap_or(0);
     for state in states {
@@ -109,7 +110,7 @@ impl Vcpu {
         move |source| KvmError::Vcpu { vcpu, operation, source }
     }
 
-    /// For registers whose values decide whether a host takes them.
+    /// Builds an error that names the register values, for registers that a host may reject depending on their value.
     fn refused<'a>(
         &self,
         registers: impl Fn() -> String + 'a,
@@ -157,7 +158,7 @@ impl Vcpu {
         fd.set_mp_state(state.mp_state).map_err(|error| refused(error.into()))?;
         self.write_sregs(state, caps)?;
         fd.set_regs(&state.regs).map_err(self.named("set REGS"))?;
-        // A host without XSAVE has none, and refuses even to set none.
+        // A host without XSAVE has no XCRs, and rejects even an empty set.
         if state.xcrs.nr_xcrs > 0 {
             let refused = self.refused(|| name_xcrs(&state.xcrs));
             fd.set_xcrs(&state.xcrs).map_err(|error| refused(error.into()))?;
@@ -165,7 +166,7 @@ impl Vcpu {
         self.write_xsave(&state.xsave)?;
         fd.set_debug_regs(&state.debug).map_err(self.named("set DEBUGREGS"))?;
         fd.set_lapic(&state.lapic).map_err(self.named("set LAPIC"))?;
-        // Earlier builds saved all.
+        // Filter again, because state files of older builds contain all MSRs.
         let shown = state.msrs.iter().filter(|msr| msr::is_shown(msr.index, &state.cpuid));
         let mut msrs: Vec<_> = shown.copied().collect();
         if state.may_have_lost_its_timer() {
@@ -177,10 +178,10 @@ impl Vcpu {
         fd.set_vcpu_events(&state.events).map_err(self.named("set VCPU_EVENTS"))
     }
 
-    /// Gives the vCPU its CPU identity; before any MSR.
+    /// Sets the vCPU's CPUID. Call it before setting any MSR.
     ///
-    /// What was set is kept for the saved state. KVM_GET_CPUID2 would add what follows from other
-    /// registers, and on some hosts whatever the guest sees without asking KVM.
+    /// The entries are kept for the saved state. KVM_GET_CPUID2 would add bits derived from other registers and, on
+    /// some hosts, features that the guest sees without going through KVM.
     pub fn set_cpuid(&mut self, entries: Vec<kvm_cpuid_entry2>) -> Result<(), KvmError> {
         self.fd.set_cpuid2(&cpuid::to_table(&entries)?).map_err(self.named("set CPUID"))?;
         self.cpuid = entries;
@@ -197,7 +198,7 @@ impl Vcpu {
     }
 
     /// A host without KVM_SET_SREGS2 (before Linux 5.14) reads the page-directory pointers from the guest's memory,
-    /// as the processor does whenever CR3 is loaded.
+    /// as the CPU does whenever CR3 is loaded.
     fn write_sregs(&self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         let refused = self.refused(|| name_sregs(&state.sregs));
         let sregs = sregs_to_restore(state);
@@ -247,7 +248,8 @@ impl Vcpu {
         unsafe { self.fd.set_xsave2(&xsave) }.map_err(|error| refused(error.into()))
     }
 
-    /// A host that can scale does. The others have to be near, and the guest's kvm-clock learns their pace.
+    /// Sets the saved TSC frequency if the host supports scaling. Otherwise the host's frequency must be close to
+    /// it, and the guest's kvm-clock adapts to the difference.
     fn set_tsc_khz(&mut self, saved: Option<u32>, caps: &Capabilities) -> Result<(), KvmError> {
         self.tsc_khz = saved.filter(|&khz| khz != 0);
         let Some(guest_khz) = self.tsc_khz else { return Ok(()) };

@@ -21,7 +21,7 @@ pub struct Vm {
     // Dropped last: the guest's memory must outlive the VM that maps it.
     pub(super) slots: Arc<Slots>,
     _shared: Option<Slots>,
-    /// Somebody has the log of dirty pages.
+    /// Whether the dirty log is in use.
     pub(super) is_logged: Arc<AtomicBool>,
 }
 
@@ -31,7 +31,8 @@ impl Vm {
         Self::with_shared(ram, None)
     }
 
-    /// The same, and shows the guest memory of the VMM's own beside its RAM. No state file has that, and no dirty log.
+    /// Like `new`, and also maps `shared`, memory of the VMM's own, into the guest. That memory is neither saved
+    /// nor dirty-logged.
     pub fn with_shared(
         ram: &Arc<GuestRam>,
         shared: Option<&Arc<GuestRam>>,
@@ -76,7 +77,7 @@ impl Vm {
         Vcpu::new(id, fd, self.caps.xsave_bytes)
     }
 
-    /// Lets a guest write to `address`, of any width and value, signal `event`.
+    /// Registers `event` as an ioeventfd for guest writes to `address`, of any width and value.
     pub fn add_ioevent(&self, event: &EventFd, address: u64) -> Result<(), KvmError> {
         let address = IoEventAddress::Mmio(address);
         self.fd.register_ioevent(event, &address, NoDatamatch).map_err(call("add an ioeventfd"))
@@ -101,8 +102,8 @@ fn disable_pit_reinjection(fd: Arc<VmFd>) {
     std::thread::Builder::new().name("pit".into()).spawn(disable).map_or_else(warn, drop);
 }
 
-/// A VM of KVM's. Making one ends early when the kernel wants to tell the thread something, such as that a
-/// disk request of another thread is done; the next try finds that told.
+/// Creates a KVM VM, retrying on EINTR. The call is interrupted when the kernel has pending work for this thread,
+/// such as the completion of another thread's disk request.
 pub(super) fn create_vm(kvm: &Kvm) -> Result<VmFd, KvmError> {
     loop {
         match kvm.create_vm() {

@@ -12,8 +12,7 @@ use crate::layout;
 use crate::units::DiskUnit;
 
 impl Machine {
-    /// Loads the kernel and sets the boot CPU on its entry, or the firmware, on which a CPU
-    /// begins by itself.
+    /// Loads the kernel and points the boot CPU at its entry, or loads the firmware, which runs from the reset vector.
     pub fn prepare_boot(&self, vm_id: VmId, firmware: Option<&Path>) -> Result<(), MachineError> {
         self.plugs.disks().iter().try_for_each(|unit| unit.device.disk().check_format())?;
         self.pc.iter().flat_map(|pc| &pc.tpm).try_for_each(|tpm| tpm.power_on())?;
@@ -79,8 +78,8 @@ impl Machine {
         Ok(has_only_defaults || !self.spec.options.hardware.boot_order.is_empty())
     }
 
-    /// Whether the guest's system is on this disk, as far as that can be told from outside: firmware has
-    /// booted from it, or the kernel was told of a root, which is mostly on the first disk.
+    /// Guesses whether this is the guest's boot disk. With firmware, that is the first bootable disk. With a kernel
+    /// whose command line has `root=`, it is the first disk.
     pub fn boots_from(&self, unit: &DiskUnit) -> Result<bool, MachineError> {
         let mut disks = self.plugs.disks();
         disks.retain(|disk| matches!(disk.bus(), DiskBus::Virtio | DiskBus::Sata));
@@ -97,7 +96,7 @@ impl Machine {
     }
 }
 
-/// The other processors wait for the boot processor to wake them.
+/// Sets the boot CPU's entry point. The other CPUs wait until it starts them.
 fn set_entry(vcpu: &Vcpu, entry: Entry) -> Result<(), KvmError> {
     match entry {
         Entry::Pvh { address, start_info } => vcpu.set_pvh_entry(address, start_info),

@@ -62,13 +62,13 @@ impl Board<'_> {
         self.interrupts.isa(irq)
     }
 
-    /// Has a device saved and restored as one section. Its `restore` must set its [`Line`] again. Devices are
-    /// restored in the order in which they were added, before guest memory is loaded.
+    /// Registers a device to be saved and restored as one section. Its `restore` must set its [`Line`] again.
+    /// Devices are restored in the order in which they were added, before guest memory is loaded.
     pub fn add<D: SavedDevice + Send + Sync + 'static>(&mut self, device: Arc<D>) {
         self.added.saved.push(device);
     }
 
-    /// Has `wake` called whenever the gate opens.
+    /// Registers `wake` to be called whenever the gate opens.
     pub fn on_wake(&mut self, wake: impl Fn() + Send + Sync + 'static) {
         self.added.wakes.push(Box::new(wake));
     }

@@ -45,7 +45,7 @@ impl Budget {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// The first failure stays.
+    /// Fails the point. Only the first error is kept.
     pub fn fail(&self, error: PointError) {
         if self.failure.set(error).is_ok() {
             self.failed.notify_one();

@@ -33,13 +33,13 @@ use crate::machine::Machine;
 use crate::nonce::fresh_nonce;
 use crate::units::DiskUnit;
 
-/// A guest whose storage needs longer for its outstanding requests is resumed without a point.
+/// If the outstanding disk requests take longer than this, the guest is resumed without a point.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 const SCRATCH_BYTES_MIN: u64 = 1 << 30;
-/// What is read from a disk at once.
+/// The size of one disk read.
 const READ_BYTES: u64 = 2 << 20;
 
-/// What a point is asked for; see `CutPoint` in `capture.proto`.
+/// The parameters of a point; see `CutPoint` in `capture.proto`.
 #[derive(Clone, Debug)]
 pub struct PointOptions {
     pub consumer: String,
@@ -56,7 +56,7 @@ pub struct Point {
     pub disks: Vec<PointDisk>,
     pub budget: Arc<Budget>,
     gate: Arc<Gate>,
-    /// Also lets only one reader in at a time.
+    /// The read buffer. Its lock also serialises the readers.
     buffer: Mutex<AlignedBuf>,
 }
 
@@ -102,7 +102,7 @@ impl Point {
         let gate = Arc::clone(&machine.gate);
         let pause = Pause { gate: Arc::clone(&gate), begun_ns: clock::boottime_ns() };
         gate.hold(Hold::Point);
-        // The vCPUs need not have stopped: no request that they make is taken.
+        // There is no need to wait for the vCPUs, because the closed gate keeps their new requests from being served.
         if !gate.wait_disks_idle(DRAIN_MAX) {
             return Err(PointError::Aborted("a disk request was outstanding for too long"));
         }
@@ -136,7 +136,7 @@ impl Point {
         Ok(wanted)
     }
 
-    /// Reads a range as it was, and stops preserving it. The range lies within the disk.
+    /// Reads a range as of the point, and stops preserving it. The range must lie within the disk.
     fn read(&self, disk: &PointDisk, offset: u64, into: &mut [u8]) -> Result<(), PointError> {
         let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
         let (end, mut at) = (offset + into.len() as u64, offset);
@@ -166,7 +166,7 @@ impl Point {
     }
 }
 
-/// Does the I/O that a cut needs while the guest still runs.
+/// Does the I/O that a cut needs in advance, while the guest still runs.
 fn prepare(
     disk: &Disk,
     vm: VmId,
@@ -186,7 +186,7 @@ fn prepare(
     })
 }
 
-/// A file that has a name only for a moment. A jailed VMM may create names that begin with its VM's ID.
+/// Creates a file and unlinks it immediately. Its name begins with the VM's ID, as a jailed VMM's files must.
 fn scratch_file(directory: &Path, vm: VmId) -> io::Result<File> {
     let path = directory.join(format!("{vm}.scratch.{:016x}", fresh_nonce()));
     let file = fs::open(&path, Open::read_write().create_new(0o600))?;

@@ -15,7 +15,7 @@ use super::{Point, PointDisk};
 /// One for each disk, and a few more.
 const CONNECTIONS_MAX: usize = 20;
 
-/// A connection does not keep the point.
+/// A weak reference, so that an open connection does not keep the point alive.
 struct Served(Weak<Point>);
 
 /// Accepts connections until it is dropped or fails.

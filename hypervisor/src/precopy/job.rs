@@ -26,24 +26,24 @@ use crate::machine::Machine;
 use crate::snapshot::SaveError;
 use crate::throttle::ThrottleGuard;
 
-/// More threads than cores, as for a save: while some wait for the storage, others sum.
+/// Number of copy threads. As in a save, some compute checksums while others wait for the storage.
 const THREADS: usize = 4;
-/// How often a pre-copy that is ready looks at what became dirty.
+/// How often a ready pre-copy collects the dirty pages.
 const READY_INTERVAL: Duration = Duration::from_millis(5);
-/// How often one that waits for restored memory or for its destination looks whether it is to end.
+/// How often a pre-copy that waits for a restore or for its destination checks for an abort.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
-/// One that has waited for so long, for the save or for a word of its destination, is forgotten.
+/// A pre-copy fails after waiting this long for the save, or for progress of its destination.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Round 0 goes on without a destination that has read nothing for so long.
+/// Round 0 stops waiting for a destination that has read nothing for this long.
 const DESTINATION_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a pre-copy is asked for.
+/// The parameters of a pre-copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub directory: PathBuf,
     pub generation: u64,
     pub limits: Limits,
-    /// Be ready all the same when it cannot converge; otherwise it gives up.
+    /// Become ready even if the rounds cannot converge, instead of failing.
     pub finish_anyway: bool,
     pub rate_bytes_per_s: Option<u64>,
     /// Whether memory is compressed in the file.
@@ -57,8 +57,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether a request for `other` joins this pre-copy. A destination accepts only one connection, so a transfer over
-    /// the network keeps its limits rather than begin again.
+    /// Whether a request with the options `other` joins this pre-copy. A destination accepts only one connection,
+    /// so a transfer over the network keeps its original limits instead of restarting.
     pub fn serves(&self, other: &Self) -> bool {
         match self.destination {
             Some(_) => {
@@ -98,14 +98,14 @@ pub enum JobError {
     NotRead,
     #[error("pre-copy: aborted")]
     Aborted,
-    /// Asked again for a file that never came to be.
+    /// The pre-copy had already ended without a file, for this reason.
     #[error("{0}")]
     Ended(String),
     #[error("pre-copy: its state file was used by a save that failed")]
     Used,
 }
 
-/// How much of its time a pre-copy has waited for its destination; worth a word if that is much.
+/// The share of its time that a pre-copy has waited for its destination. It is displayed only from 25% up.
 #[derive(Debug)]
 pub struct HeldBack {
     percent: u64,
@@ -125,29 +125,28 @@ impl fmt::Display for HeldBack {
 /// A state file that lacks only the remaining dirty memory, and what is needed to write that.
 pub struct Warm {
     pub output: Output,
-    /// The memory that all rounds so far have copied.
+    /// The bytes of memory copied in all rounds so far.
     pub sent_bytes: u64,
-    /// Pages that were found dirty and are not written yet.
+    /// Dirty pages that have not been written yet.
     pub rest: PageSet,
     /// The number of the final round.
     pub round: u32,
     /// A throttled guest stays throttled until it is paused.
     pub throttle_guard: Option<ThrottleGuard>,
-    /// A guest that was asked for its free pages gets them back when it is paused.
+    /// The guest gets its hinted free pages back when this is dropped, once it is paused.
     pub hinting: Option<Hinting>,
     pub spent: Spent,
 }
 
-/// What is of no use once the file is sealed, and takes a while to give back: first somebody who waits has
-/// his answer.
+/// Resources that are no longer needed after the seal. Freeing them is slow, so it happens after the reply.
 pub struct Spent {
     pub buffers: Buffers,
     pub outgoing: Option<Box<Outgoing>>,
-    // Dropped last: without it the next pre-copy begins.
+    // Dropped last, because the next pre-copy can start as soon as the log is released.
     pub log: KvmDirtyLog,
 }
 
-/// A pre-copy under way.
+/// A running pre-copy.
 pub struct Job {
     pub identity: Identity,
     pub options: Options,
@@ -158,9 +157,9 @@ pub struct Job {
 
 #[derive(Default)]
 struct Signals {
-    /// Ends everything.
+    /// Aborts the pre-copy.
     abort: Arc<StopSignal>,
-    /// Ends the rounds, once round 0 is written.
+    /// Ends the rounds, but not before round 0 is complete.
     finish: StopSignal,
 }
 
@@ -174,7 +173,7 @@ impl Signals {
 }
 
 impl Job {
-    /// Starts to copy, as soon as memory that is still `loading` after a restore is all there.
+    /// Starts the pre-copy's thread. If a restore is still `loading` memory, copying begins when that is complete.
     pub fn start(
         machine: &Arc<Machine>,
         identity: Identity,
@@ -215,7 +214,7 @@ impl Job {
         let (told, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);
         let work = move || {
-            // The destination waits only briefly for a connection to prove its key.
+            // Greet first, because the destination allows only a short time for the TLS handshake.
             let outcome = run.greet(identity).and_then(|()| run.await_memory(loading));
             let outcome = outcome.and_then(|()| run.run());
             if let Err(error) = &outcome {
@@ -229,13 +228,13 @@ impl Job {
         Ok(Self { identity, options, watched, signals, result })
     }
 
-    /// Whether it has ended, or has given its file away.
+    /// Whether it has ended, or a save has taken over its file.
     pub fn is_over(&self) -> bool {
         self.watched.now().phase.is_last()
     }
 
-    /// Takes the file over. The guest runs until this returns; if round 0 was not written yet, that
-    /// is the time for the rest of it. `is_cancelled` is asked meanwhile, every `slice`.
+    /// Ends the rounds and takes over the file. The guest keeps running meanwhile. If round 0 is incomplete, this
+    /// waits for the rest of it. `is_cancelled` is polled every `slice`.
     pub fn finish(
         &self,
         slice: Duration,
@@ -256,7 +255,7 @@ impl Job {
         }
     }
 
-    /// Why there is no file any more, for whoever asks after the first one was told.
+    /// The error for later callers, after the first one has consumed the result.
     fn ended(&self) -> JobError {
         match self.watched.now().phase {
             Phase::Ended(why) => JobError::Ended(why),
@@ -264,12 +263,12 @@ impl Job {
         }
     }
 
-    /// Ends it and waits, at most this long, until its file is removed and the log is off.
+    /// Aborts the pre-copy, and waits up to `longest` until its file is removed and dirty logging is off.
     pub fn abort(self, longest: Duration) {
         self.signals.abort.set();
         self.signals.finish.set();
         match self.result.recv_timeout(longest) {
-            // A file that came at the last moment goes with the drop.
+            // If the job has just finished, dropping its result removes the file.
             Ok(Ok(_)) | Ok(Err(_)) | Err(RecvTimeoutError::Disconnected) => {}
             Err(RecvTimeoutError::Timeout) => {
                 tracing::warn!(
@@ -286,7 +285,7 @@ impl Job {
     }
 }
 
-/// What the thread works with.
+/// The state of the pre-copy's thread.
 struct Run {
     machine: Arc<Machine>,
     options: Options,
@@ -304,7 +303,8 @@ struct Run {
 }
 
 impl Run {
-    /// Watchers hear of it for as long as the load gets on. One that has failed round 0 refuses.
+    /// Waits for a restore to complete, and updates the watchers while it makes progress. If the restore has
+    /// failed, round 0 reports that.
     fn await_memory(&self, loading: Option<Arc<LazyRestore>>) -> Result<(), JobError> {
         let Some(memory) = loading else { return Ok(()) };
         memory.hurry();
@@ -340,7 +340,7 @@ impl Run {
             self.decide(verdict)?;
             self.wait_ready(rate.as_ref())?;
             self.last_rounds(verdict == Verdict::Converged)?;
-            // The guest may have become busier since.
+            // The dirty rate may have risen since the decision.
             if self.convergence.exceeds_budget(self.residue()) {
                 self.accept_longer_outage()?;
             }
@@ -367,7 +367,7 @@ impl Run {
         Ok(verdict)
     }
 
-    /// Writes what is dirty; `stop` ends it early.
+    /// Writes the dirty pages as a new round. `stop` ends it early.
     fn next_round(
         &mut self,
         rate: Option<&RateLimit>,
@@ -385,7 +385,7 @@ impl Run {
         Ok(verdict)
     }
 
-    /// As far as the rounds ask for it, which they do only if that is allowed.
+    /// Throttles the guest as much as the convergence logic requests. That is 0 unless throttling is allowed.
     fn slow_down(&mut self) -> Result<(), JobError> {
         match (self.convergence.brake(), &self.throttle_guard) {
             (0, _) => {}
@@ -431,12 +431,12 @@ impl Run {
         self.output.round(&copier, self.round, &mut self.rest)
     }
 
-    /// Makes the round durable, so that the seal has less to wait for, and looks at what is dirty.
+    /// Syncs the round, so that the seal has less to wait for, and collects the dirty pages.
     fn measure(&mut self, begun: Instant, stats: &RoundStats) -> Result<Round, JobError> {
         let syncing = Instant::now();
         self.output.flush()?;
         let sync = syncing.elapsed();
-        // So the slower of the two hosts decides whether the rounds converge.
+        // Wait for the destination, so that the slower of the two hosts decides whether the rounds converge.
         let flow = FlowControl::new(&self.watched, &self.signals);
         let window = if self.options.is_distant { 0 } else { self.convergence.window() };
         flow.await_destination(window, WAIT_MAX)?;
@@ -445,13 +445,13 @@ impl Run {
         Ok(Round { bytes, took: begun.elapsed(), busy, residue, sync })
     }
 
-    /// Adds what became dirty, and gives the residue.
+    /// Collects the newly dirty pages, and returns the remaining dirty memory in bytes.
     fn collect(&mut self) -> Result<u64, JobError> {
         collect_dirty(&self.machine.ram, &self.spent.log, &mut self.rest).map_err(JobError::Log)?;
         Ok(self.residue())
     }
 
-    /// What is to be written, in bytes.
+    /// The remaining dirty memory in bytes.
     fn residue(&self) -> u64 {
         self.rest.count() * PAGE_SIZE
     }
@@ -469,7 +469,7 @@ impl Run {
         });
     }
 
-    /// What the measurements mean for whoever asked.
+    /// Reports the pre-copy as ready, or fails if it has not converged and may not finish anyway.
     fn decide(&self, verdict: Verdict) -> Result<(), JobError> {
         let converged = verdict == Verdict::Converged;
         if !converged {
@@ -479,7 +479,7 @@ impl Run {
         Ok(())
     }
 
-    /// Gives up, unless it was asked to finish all the same.
+    /// Fails with `CannotConverge`, unless `finish_anyway` is set.
     fn accept_longer_outage(&self) -> Result<(), JobError> {
         if self.options.finish_anyway {
             return Ok(());
@@ -493,11 +493,12 @@ impl Run {
         })
     }
 
-    /// Keeps the residue small until somebody saves.
+    /// Keeps the remaining dirty memory small until a save is requested.
     fn wait_ready(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
         let signals = Arc::clone(&self.signals);
         let ready = Instant::now();
-        // One that did not converge is not written again and again for nothing.
+        // Start a round only if dirty memory has grown, so that a guest that did not converge is not copied
+        // repeatedly for no gain.
         let usual = self.residue() * 5 / 4;
         while !signals.finish.wait(READY_INTERVAL) {
             if ready.elapsed() >= WAIT_MAX {
@@ -512,14 +513,14 @@ impl Run {
         Ok(())
     }
 
-    /// The save is asked for: what the guest has changed since the last round is written while it still
-    /// runs, as long as that leaves clearly less to write while it stands. No rate holds that back, as none
-    /// would in the save.
+    /// Runs the last rounds after a save has been requested. The guest keeps running as long as another round
+    /// clearly reduces what must be written during the downtime. Like the save itself, these rounds have no rate
+    /// limit.
     fn last_rounds(&mut self, converged: bool) -> Result<(), JobError> {
         let signals = Arc::clone(&self.signals);
         let mut last = LastRounds::default();
         if self.output.is_network() {
-            // A destination that has failed since the last round must not cost the guest a pause.
+            // Check the connection first, so that the guest is not paused for a destination that has already failed.
             self.output.flush()?;
         }
         let mut residue = self.collect()?;
@@ -533,12 +534,13 @@ impl Run {
     }
 }
 
-/// How the destination holds the source back (ADR 0013).
+/// Back-pressure from the destination on the source (ADR 0013).
 struct FlowControl<'a> {
     watched: &'a Watched,
     signals: &'a Signals,
     begun: Instant,
-    /// What the destination had read when it fell silent. One thread waits with this lock, the others for it.
+    /// The bytes that the destination had read when it stalled. The lock is held while waiting, so the other copy
+    /// threads wait too.
     silent_at: Mutex<Option<u64>>,
 }
 
@@ -547,8 +549,9 @@ impl<'a> FlowControl<'a> {
         Self { watched, signals, begun: Instant::now(), silent_at: Mutex::default() }
     }
 
-    /// Within round 0: to run far ahead takes processors and storage from guests, and the move ends no sooner.
-    /// No move fails for it: a destination that is silent is left behind until it is heard again.
+    /// Keeps round 0 from running far ahead of the destination, which would take CPU time and storage bandwidth
+    /// from guests without shortening the migration. This never fails: a stalled destination is ignored until it
+    /// makes progress again.
     fn keep_close(&self) {
         let mut silent_at = self.silent_at.lock().unwrap_or_else(PoisonError::into_inner);
         let read = self.watched.bytes_read();
@@ -560,8 +563,8 @@ impl<'a> FlowControl<'a> {
         }
     }
 
-    /// Waits until no more than `window` bytes are unread, and fails if none are read for the time of its
-    /// `timeout`. A save that is asked for waits for nobody.
+    /// Waits until at most `window` bytes are unread. Fails if the destination reads nothing for `timeout`. Returns
+    /// early once a save has been requested.
     fn await_destination(&self, window: u64, timeout: Duration) -> Result<(), JobError> {
         let mut heard_at = Instant::now();
         loop {

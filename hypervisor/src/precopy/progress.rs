@@ -7,7 +7,7 @@ use std::time::Duration;
 use bellwether_memory::Piece;
 use tokio::sync::watch;
 
-/// Where a pre-copy stands.
+/// The phase of a pre-copy.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Phase {
     #[default]
@@ -21,13 +21,13 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Whether nothing follows.
+    /// Whether this is a final phase.
     pub fn is_last(&self) -> bool {
         matches!(self, Self::Saving | Self::Ended(_))
     }
 }
 
-/// The numbers of a pre-copy.
+/// The statistics of a pre-copy.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Progress {
     pub phase: Phase,
@@ -35,11 +35,11 @@ pub struct Progress {
     pub path: PathBuf,
     pub epoch: u64,
     pub generation: u64,
-    /// The round that is being written, or was last.
+    /// The current or last round.
     pub round: u32,
-    /// What was written so far, in all rounds.
+    /// The bytes written in all rounds so far.
     pub bytes_written: u64,
-    /// What was dirty at the end of the last round.
+    /// The dirty memory at the end of the last round.
     pub residue_bytes: u64,
     pub dirty_bytes_per_s: u64,
     pub bandwidth_bytes_per_s: u64,
@@ -55,7 +55,7 @@ pub struct Progress {
     pub pieces: usize,
 }
 
-/// A progress that one thread writes and others watch.
+/// The progress of a pre-copy, written by its threads and watched by others.
 #[derive(Debug, Default)]
 pub struct Watched {
     sender: watch::Sender<Progress>,
@@ -65,11 +65,11 @@ pub struct Watched {
 
 #[derive(Debug, Default)]
 struct Pieces {
-    /// In the order in which they became complete, for readers that come late.
+    /// All pieces in order of completion, kept for readers that join late.
     all: Vec<Piece>,
-    /// How many of them the destination has read; none while nobody has said that there is one.
+    /// Number of pieces that the destination has read. `None` until a destination first acknowledges.
     read: Option<usize>,
-    /// The memory in those, and in the others.
+    /// The guest memory in the pieces that have been read, and in the unread ones.
     read_bytes: u64,
     unread_bytes: u64,
     acknowledged_at: Option<std::time::Instant>,
@@ -108,13 +108,14 @@ impl Watched {
         self.sender.subscribe()
     }
 
-    /// Pieces from this one on, at most so many.
+    /// Returns up to `most` pieces, starting at index `from`.
     pub fn pieces_from(&self, from: usize, most: usize) -> Vec<Piece> {
         let pieces = self.pieces();
         pieces.all.iter().skip(from).take(most).cloned().collect()
     }
 
-    /// The destination has read the first `count` pieces. A leader that takes over counts from 0 again.
+    /// Records that the destination has read the first `count` pieces. A lower count than before is ignored,
+    /// because a new leader counts from 0 again.
     pub fn acknowledge(&self, count: usize) {
         let mut pieces = self.pieces();
         let before = pieces.read.unwrap_or(0);
@@ -141,7 +142,7 @@ impl Watched {
         self.pieces().backlog()
     }
 
-    /// Waits until the destination has less than `backlog` to read, at most so long; false if it has not.
+    /// Waits up to `longest` until the backlog is below `backlog`. Returns false on timeout.
     pub fn wait_backlog_below(&self, backlog: u64, longest: Duration) -> bool {
         let is_behind = |pieces: &mut Pieces| pieces.backlog() >= backlog;
         let waited = self.acknowledged.wait_timeout_while(self.pieces(), longest, is_behind);
@@ -160,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_acknowledgement_counts_and_none_for_what_is_not_written() {
+    fn acknowledgements_never_decrease_or_exceed_the_written_pieces() {
         let watched = Watched::default();
         let add = |pages| {
             watched.add_piece(Piece::Segment(SegmentRef {

@@ -26,7 +26,7 @@ use crate::vcpus::EndSink;
 
 /// Each wait takes milliseconds on a working host.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The second of two interrupts began after the wait for them did.
+/// Wait for two timer interrupts, because only the second is certain to begin after the wait does.
 const TICKS: usize = 2;
 
 pub fn check() -> Finding {

@@ -17,7 +17,7 @@ use serde::Serialize;
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Ok,
-    /// VMs run, but slower or with less.
+    /// VMs run, but more slowly or with fewer features.
     Warning,
     /// VMs cannot run or migrate on this host.
     Failed,

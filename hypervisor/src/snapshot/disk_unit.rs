@@ -19,7 +19,7 @@ impl DiskUnit {
         Some(self.device.disk().index())
     }
 
-    /// Its state; nothing moves.
+    /// The disk's state. The guest must be paused, and the disk drained.
     pub fn state(&self) -> DiskState {
         match &self.virtio {
             Some(unit) => DiskState::Virtio((unit.transport.save(), unit.device.save())),

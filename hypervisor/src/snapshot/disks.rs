@@ -58,8 +58,8 @@ impl ExamineError {
     }
 }
 
-/// Gives the `saved` disks of a checkpoint the paths to which they were moved since. The revert has written the disk in
-/// the same slot, and has accepted its version for the state file.
+/// Updates a checkpoint's `saved` disks to the paths that they have been moved to since. A moved disk is recognised
+/// by its slot, and by the revert having accepted its version for the state file.
 pub(super) fn follow_moves(saved: &mut [DiskSpec], machine: &Machine, state_file: &Path) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();

@@ -28,7 +28,7 @@ impl HardwareV1 {
         Self { machine, firmware, display, tpm, hyperv }
     }
 
-    /// The settings in which the two differ, in words: this one's and the other's.
+    /// Describes the settings that differ, as (this one's, the other's). `None` if all match.
     pub(super) fn difference(&self, other: &Self) -> Option<(String, String)> {
         let pairs = self.settings().into_iter().zip(other.settings());
         let (ours, theirs): (Vec<_>, Vec<_>) = pairs.filter(|(a, b)| a != b).unzip();

@@ -59,7 +59,7 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    /// Whether the machine was already being changed, so that it is of no use any more.
+    /// Whether the error occurred after the load had begun to change the machine, which is then unusable.
     pub fn is_after_changes(&self) -> bool {
         matches!(
             self,
@@ -72,23 +72,23 @@ impl LoadError {
     }
 }
 
-/// What may differ between a file and the machine that loads it.
+/// The differences between a file and the loading machine that are tolerated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadOptions {
-    /// The machine gets the disks and NICs that the guest knows, where it was built with others.
+    /// Replace the machine's disks and NICs with those that the guest was saved with, if they differ.
     pub fit: bool,
-    /// The guest's time stamp counter takes the pace of this host, however far off that is.
+    /// Run the guest's TSC at this host's frequency, however much that differs.
     pub host_tsc: bool,
     /// The guest resumes even if a disk was written or replaced since the save.
     pub accept_disks: bool,
 }
 
-/// A machine with all state but, perhaps, memory.
+/// The result of a load. All state is restored, except that memory may still be loading.
 pub struct Loaded {
     /// None if all memory is in place.
     pub memory: Option<Arc<LazyRestore>>,
     pub platform: PlatformStateV1,
-    /// What the disks must still be when the guest resumes.
+    /// The versions that the disk files must still have when the guest resumes.
     pub disk_files: DiskFilesV1,
 }
 
@@ -116,8 +116,8 @@ struct State {
 }
 
 impl Machine {
-    /// Loads a sealed file into this machine, which has not run. `on_event` hears of its memory. What
-    /// was prefetched from the same file is used, once nothing can be refused any more.
+    /// Loads a sealed file into this machine, which must not have run. `on_event` receives the memory restore's
+    /// events. Memory prefetched from the same file is taken only after all checks have passed.
     pub fn load(
         &self,
         vm: VmId,
@@ -145,7 +145,8 @@ impl Machine {
         };
         let memory = Arc::new(self.load_memory(file, ahead.take(), options)?);
         let memory_us = begun.elapsed().as_micros() - checked_us;
-        // KVM maps some pages when registers name them, and its wait for a damaged one would never end.
+        // KVM maps some pages when the registers that point to them are set, and would block forever on a corrupt
+        // one. So wait for them here first.
         let hyperv_pages = state.hyperv.iter().flat_map(HypervV1::touched_pages);
         for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages).chain(hyperv_pages) {
             memory.wait_page(address)?;
@@ -156,7 +157,8 @@ impl Machine {
         Ok(Loaded { memory: Some(memory), platform, disk_files })
     }
 
-    /// Loads the state that has come over the network with all of this machine's memory. `name` is for errors.
+    /// Loads device state that was received over the network. All memory must already have arrived. `name` is used
+    /// in errors.
     pub fn load_received(
         &self,
         sections: Vec<Section>,
@@ -208,8 +210,8 @@ impl Machine {
         Ok(state.platform)
     }
 
-    /// Whether a sealed file is this VM's and fits the machine, without changing that. Not looked at are the
-    /// memory's content and the host's CPU.
+    /// Checks that a sealed file belongs to this VM and fits the machine, without changing the machine. The
+    /// memory's contents and the host's CPU are not checked.
     pub fn check_file(
         &self,
         vm_id: VmId,
@@ -328,7 +330,7 @@ impl Machine {
         Ok(state)
     }
 
-    /// What the guest has seen, if this host has all of it.
+    /// Checks that this host supports all CPU features that the guest has seen.
     fn check_processor(&self, state: &State, path: &str) -> Result<(), LoadError> {
         let Some(first) = state.vcpus.first() else { return Ok(()) };
         let Some(refusal) = self.host_processor.refusal(&first.processor()) else { return Ok(()) };

@@ -44,7 +44,7 @@ use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::VcpuStateV1;
 use crate::units::Devices;
 
-/// What must be alike on both sides, and what helps to explain a refusal.
+/// The counts that must match on restore, and the source's KVM capabilities, which help to explain a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineV1 {
     pub vcpus: u32,
@@ -57,8 +57,8 @@ impl SavedForm for MachineV1 {
     const VERSION: u32 = 1;
 }
 
-/// What may have changed since the machine was built. A file without it is of an earlier build, where nothing
-/// could.
+/// The devices and hotplug state, which may have changed since the machine was built. Files from builds without
+/// hotplug lack this section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevicesV1 {
     pub plugged: Devices,

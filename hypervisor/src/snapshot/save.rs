@@ -32,9 +32,9 @@ use crate::kvm::KvmError;
 use crate::machine::Machine;
 use crate::precopy::{Output, Spent, Warm};
 
-/// A vCPU leaves the guest within microseconds; this only bounds the absurd.
+/// A vCPU exits from the guest within microseconds, so this limit should never be reached.
 const VCPU_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Storage that needs longer than this is not one to save to.
+/// The save fails if the outstanding disk requests take longer than this.
 const DISK_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -65,19 +65,19 @@ pub enum SaveError {
     Token,
 }
 
-/// How long the parts took.
+/// The duration of each step of a save.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct SaveTimes {
     pub stop_us: u64,
     pub save_us: u64,
     pub seal_us: u64,
-    /// Of a checkpoint: from the seal until its disks are cloned, or watched for writes.
+    /// Checkpoints only: the time from the seal until the disks are cloned or copy-before-write has started.
     pub keep_us: u64,
-    /// CLOCK_BOOTTIME when the last vCPU was out.
+    /// CLOCK_BOOTTIME when the last vCPU exited from the guest.
     pub stopped_at_ns: u64,
 }
 
-/// A sealed file and what it took.
+/// A sealed file and the timings of its save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Saved {
     pub file: SealedFile,
@@ -85,7 +85,8 @@ pub struct Saved {
 }
 
 impl Machine {
-    /// Creates the file, with this machine's key, while the guest still runs: this syncs the directory.
+    /// Creates the state file with this machine's key. Call it while the guest still runs, because it syncs the
+    /// directory.
     pub fn create_state_file(
         &self,
         directory: &Path,
@@ -116,8 +117,8 @@ impl Machine {
         Ok(Saved { file, times })
     }
 
-    /// Completes the file of a pre-copy; the caller has closed the gate. The log stays on until the
-    /// caller drops what is spent, which it need not do while somebody waits.
+    /// Completes and seals the file of a pre-copy. The caller must have closed the gate. Dirty logging stays on
+    /// until the returned `Spent` is dropped, which the caller can defer until after the downtime.
     pub fn save_residue(&self, warm: Warm) -> Result<(Saved, Spent), SaveError> {
         let Warm { output, mut rest, round, throttle_guard, hinting, spent, .. } = warm;
         let Output::File(mut writer) = output else { return Err(SaveError::NoFile) };
@@ -147,14 +148,14 @@ impl Machine {
         Ok((Saved { file, times }, spent))
     }
 
-    /// Waits until nothing moves, and makes the disks durable. Returns when the vCPUs were out.
+    /// Waits until the vCPUs and disks are idle, and syncs the disks. Returns the time at which the vCPUs had stopped.
     pub fn quiesce(&self) -> Result<u64, SaveError> {
         let stopped_at_ns = self.stand_still()?;
         self.sync_disks()?;
         Ok(stopped_at_ns)
     }
 
-    /// The same without the disks' sync.
+    /// Like `quiesce`, without syncing the disks.
     fn stand_still(&self) -> Result<u64, SaveError> {
         self.wait_vcpus_out()?;
         let stopped_at_ns = clock::boottime_ns();
@@ -165,8 +166,8 @@ impl Machine {
         Ok(stopped_at_ns)
     }
 
-    /// Waits until nothing moves. A vCPU that waits for memory that never comes is not waited for:
-    /// it executes nothing.
+    /// Waits until the vCPUs and disks are idle. After a failed restore it does not wait for the vCPUs: one that is
+    /// blocked on a missing page executes nothing.
     pub fn wait_still(&self) -> Result<(), SaveError> {
         if !self.gate.is_held(Hold::IoError) {
             self.wait_vcpus_out()?;
@@ -174,7 +175,7 @@ impl Machine {
         self.wait_disks_idle()
     }
 
-    /// The same at the end of a VM, and makes the disks durable.
+    /// Like `wait_still`, and also syncs the disks. Used when the VM stops.
     pub fn settle(&self) -> Result<(), SaveError> {
         self.wait_still()?;
         self.sync_disks()
@@ -207,7 +208,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The state of everything but memory: devices, then vCPUs, then the chips.
+    /// The state of everything but memory: devices, then vCPUs, then the interrupt controllers and timer.
     pub(super) fn sections(&self) -> Result<Vec<Section>, SaveError> {
         let devices = DevicesV1 {
             plugged: self.plugs.devices(),
@@ -258,8 +259,8 @@ impl Machine {
     }
 }
 
-/// Removes what an attempt of the same name left behind when its process died. A sealed file stays,
-/// and the creation then fails on it.
+/// Removes an unsealed file that a crashed attempt left at this path. A sealed file is kept, so that creating the
+/// new one fails.
 fn remove_unsealed(path: &Path) {
     let sealed = StateFile::inspect(path).map_or(true, |inspection| inspection.header.sealed);
     if !sealed && bellwether_broker::fs::remove_file(path).is_ok() {

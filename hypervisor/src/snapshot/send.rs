@@ -10,7 +10,7 @@ use crate::machine::Machine;
 use crate::precopy::{Output, Spent, Warm};
 
 impl Machine {
-    /// Waits until nothing moves, and makes the disks durable. The caller has closed the gate.
+    /// Waits until the vCPUs and disks are idle, and syncs the disks. The caller must have closed the gate.
     pub fn pause_for_network(&self, warm: &mut Warm) -> Result<SaveTimes, SaveError> {
         let begun = clock::boottime_ns();
         let stopped_at_ns = self.quiesce()?;
@@ -19,7 +19,7 @@ impl Machine {
         Ok(SaveTimes { stop_us: clock::us_since(begun), stopped_at_ns, ..Default::default() })
     }
 
-    /// Sends the remaining dirty memory and the state of the devices, or the reason why it cannot.
+    /// Sends the remaining dirty memory and the device state. On failure, sends the reason instead.
     pub fn send_residue(&self, warm: Warm, token: [u8; 32]) -> Spent {
         let Warm { output, mut rest, mut spent, .. } = warm;
         if let Output::Network(mut outgoing) = output {

@@ -25,7 +25,7 @@ impl<D: SavedDevice> Unit<D> {
         Ok((take(sections, Some(self.instance()))?, take(sections, instance)?))
     }
 
-    /// The same of a device that earlier builds did not have.
+    /// Like `take`, for a device that state files of older builds lack.
     pub fn take_if_present(
         &self,
         sections: &mut Sections,
@@ -34,7 +34,8 @@ impl<D: SavedDevice> Unit<D> {
         transport.map(|it| Ok((it, take(sections, None)?))).transpose()
     }
 
-    /// A guest that does not know the device may have others at its place.
+    /// Like `make_way`, but unmaps the device if the saved VM lacked it. Such a guest may use its addresses for
+    /// other devices.
     pub fn make_way_if_present(&self, state: Option<&UnitState<D>>) -> Result<(), KvmError> {
         match state {
             Some((transport, _)) => self.transport.make_way(transport),
@@ -64,7 +65,7 @@ pub fn take<T: SavedForm>(
     Ok(decode(&sections.take(&section_name::<T>(instance))?)?)
 }
 
-/// The same of one that earlier builds did not write.
+/// Like `take`, for a section that older builds did not write.
 pub fn take_if_present<T: SavedForm>(
     sections: &mut Sections,
     instance: Option<usize>,

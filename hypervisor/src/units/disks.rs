@@ -43,7 +43,7 @@ impl Host {
 }
 
 impl Plugs {
-    /// Gives a controller the disks of a bus: those that are there, and all later changes.
+    /// Attaches a bus's current disks to `controller`, and registers it for all later changes.
     pub fn connect(&self, bus: DiskBus, controller: Arc<dyn DiskController>) {
         for unit in self.disks().iter().filter(|unit| unit.bus() == bus) {
             controller.attach(&unit.device);
@@ -57,7 +57,7 @@ impl Plugs {
         controllers.map(|(_, controller)| Arc::clone(controller)).collect()
     }
 
-    /// Puts a disk onto its bus, as it is after power-on.
+    /// Attaches a disk to its bus, in its power-on state.
     pub fn add_disk(&self, disk: Disk, spec: DiskSpec) -> Result<Arc<DiskUnit>, MachineError> {
         self.check_free(self.host.first_disk_slot(), disk.index(), DISKS_MAX)?;
         let unit = self.insert_disk(Backend::new(disk, spec.options.cache), spec)?;
@@ -76,7 +76,7 @@ impl Plugs {
         Ok(unit)
     }
 
-    /// Puts a disk in the place of another while nothing moves. The order of the disks stays.
+    /// Replaces a disk, keeping the order of the disks. The guest must be paused, and the disk drained.
     pub fn replace_disk(
         &self,
         old: &DiskUnit,
@@ -98,7 +98,7 @@ impl Plugs {
         Ok(unit)
     }
 
-    /// Takes a disk off its bus. Nothing of it touches guest memory or its file afterwards.
+    /// Removes a disk from its bus. It does not access guest memory or its file afterwards.
     pub fn detach_disk(&self, unit: &DiskUnit) -> Result<(), KvmError> {
         self.controllers_of(unit).iter().for_each(|controller| controller.detach(&unit.device));
         let Some(virtio) = &unit.virtio else { return Ok(()) };
@@ -106,7 +106,7 @@ impl Plugs {
         virtio.transport.retire()
     }
 
-    /// Takes out the disks that a guest does not know in their slot and on their bus. True if there were any.
+    /// Removes the disks that `known` does not list with the same slot and bus. Returns true if there were any.
     pub(super) fn clear_out_disks(&self, known: &Devices) -> Result<bool, KvmError> {
         let mut has_changed = false;
         for unit in self.disks() {

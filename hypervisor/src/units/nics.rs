@@ -123,7 +123,7 @@ impl Plugs {
         }
     }
 
-    /// Removes the NICs that the guest does not know with this model and in this slot. True if there were any.
+    /// Removes the NICs that `known` does not list with the same slot and model. Returns true if there were any.
     pub(super) fn clear_out_nics(&self, known: &Devices) -> Result<bool, KvmError> {
         let mut strangers = self.nics();
         strangers.retain(|unit| {

@@ -10,10 +10,10 @@ use tonic::Status;
 use crate::gate::{Gate, Hold};
 use crate::pc::Input;
 
-/// How long a key waits for the guest, and how often it looks.
+/// How long a key press waits for the guest, and the polling interval of that wait.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// More than a keyboard has.
+/// The limit on keys held down at once, which is more than a keyboard has.
 const HELD_KEYS_MAX: usize = 256;
 
 /// The guest's keyboard and pointer.
@@ -108,18 +108,18 @@ impl<'a> Controls<'a> {
         }
     }
 
-    /// `size` is that of the screen.
+    /// Moves the pointer. `size` is the screen's size.
     pub fn pointer(&mut self, event: PointerEvent, size: (u32, u32)) {
         self.pointer = Some((event, size));
         self.devices.pointer(event, size);
     }
 
-    /// How the stream ends after the viewer has ended its own.
+    /// The stream's final status after the viewer has closed its side.
     pub fn finished(&self) -> Result<(), Status> {
         self.loss.clone().map_or(Ok(()), Err)
     }
 
-    /// How the stream ends when the VM leaves this VMM.
+    /// The stream's final status when the VM leaves this VMM.
     pub fn interrupted(&self) -> Result<(), Status> {
         match self.is_behind {
             true => Err(Status::unavailable(
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// Has room for two events. The buttons of the pointer are recorded as a key.
+    /// A fake device with space for two events. The pointer's buttons are recorded as a key.
     #[derive(Default)]
     struct Queue(Mutex<Vec<(u32, bool)>>);
 
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_viewer_holds_is_released_when_it_leaves() {
+    async fn held_keys_and_buttons_are_released_when_the_viewer_leaves() {
         let (queue, gate) = (Queue::default(), open_gate());
         let mut controls = Controls::new(&queue, &gate);
         controls.key(KeyEvent { code: 7, down: true }).await;

@@ -12,9 +12,9 @@ use tonic::Status;
 use super::FrameSender;
 use crate::devices::vga::Vga;
 
-/// The least time between two renderings.
+/// The minimum interval between two renderings.
 const FRAME_INTERVAL: Duration = Duration::from_millis(40);
-/// After so many renderings without a change or input, the screen is rendered less often.
+/// After this many renderings without a change or input, the screen is rendered less often.
 const IDLE_AFTER_FRAMES: u32 = 25;
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -32,7 +32,7 @@ const STREAMS_MAX: usize = 8;
 pub type Frames = ReceiverStream<Result<ScreenFrame, Status>>;
 type FrameSender = mpsc::Sender<Result<ScreenFrame, Status>>;
 
-/// What the streams of one VMM share.
+/// The state shared by all screen streams of one VMM.
 pub struct Screens {
     streams: Arc<Semaphore>,
     renderer: Renderer,

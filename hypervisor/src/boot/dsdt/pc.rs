@@ -175,7 +175,8 @@ fn any_pci_irq() -> Code {
     )
 }
 
-/// `Processor (Cnnn, id, 0, 0) {}`, which the library lacks. Old systems do not know its successor.
+/// `Processor (Cnnn, id, 0, 0) {}`, which the library lacks. Old systems do not know the ACPI0007 device that
+/// replaces it.
 fn processor(id: u8) -> Code {
     const LENGTH: u8 = 11;
     Code([&[0x5b, 0x83, LENGTH], format!("C{id:03X}").as_bytes(), &[id, 0, 0, 0, 0, 0]].concat())

@@ -133,7 +133,7 @@ impl DriveV1 {
             INQUIRY => reply(mmc::inquiry(packet), field(3, 2)),
             GET_CONFIGURATION => reply(mmc::configuration(packet, blocks), field(7, 2)),
             GET_EVENT_STATUS => reply(self.event_status(packet, blocks.is_some()), field(7, 2)),
-            // Only the commands above pass a unit attention.
+            // Only the commands above work while a unit attention is pending.
             _ if std::mem::take(&mut self.has_attention) => Err(MEDIUM_CHANGED.into()),
             MODE_SENSE_10 => reply(mmc::mode_pages(packet, self.is_tray_locked), field(7, 2)),
             MECHANISM_STATUS => reply(

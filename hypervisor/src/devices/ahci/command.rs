@@ -1,4 +1,4 @@
-//! A command, copied out of guest memory (AHCI 1.3, 4.2), and what a device makes of it.
+//! A command, copied out of guest memory (AHCI 1.3, 4.2), and the action with which a device responds to it.
 
 use vm_memory::{Bytes, GuestAddress};
 
@@ -19,13 +19,13 @@ const PRD_BYTES: u64 = 16;
 const PRD_COUNT_MASK: u32 = (1 << 22) - 1;
 const FIS_HOST_TO_DEVICE: u8 = 0x27;
 
-/// What a command takes.
+/// How a command is executed.
 pub enum Action {
-    /// Nothing more. This is the result in the count register.
+    /// It is already complete, with this value in the count register.
     Done(u8),
-    /// These bytes go to the guest, as far as its buffer has room.
+    /// These bytes are copied to the guest's buffer, as far as they fit.
     Reply(Vec<u8>),
-    /// The disk does these, in any order.
+    /// These requests are submitted to the disk, and may complete in any order.
     Submit(Vec<Request>),
 }
 
@@ -127,7 +127,7 @@ impl<'a> Command<'a> {
         Ok((room == bytes).then_some(pieces))
     }
 
-    /// Copies bytes into its buffer, and returns how many had room.
+    /// Copies bytes into its buffer, and returns how many fitted.
     pub fn scatter(&self, bytes: &[u8]) -> Result<u32, Failure> {
         let mut done = 0;
         for Piece { address, len } in self.pieces(bytes.len() as u64)? {

@@ -206,7 +206,8 @@ impl Port {
     fn succeed(&mut self, memory: &GuestMemory, slot: u8, running: Running) {
         (self.registers.status, self.registers.error) = (READY, 0);
         self.retire(slot);
-        // The header was read when the command started. If the list has moved since, that is the driver's loss.
+        // The header was read when the command started. A driver that has moved the list since gets the count at
+        // the wrong address.
         let transferred = GuestAddress(header_of(self.registers.command_list, slot) + 4);
         let _written = memory.write_obj(running.bytes, transferred);
         if running.is_queued {

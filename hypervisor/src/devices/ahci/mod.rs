@@ -93,7 +93,7 @@ impl Ahci {
         self.line.is_set()
     }
 
-    /// Lets some ports go on, and updates the interrupt line. The caller is inside the gate.
+    /// Starts the waiting commands of `ports`, and updates the interrupt line. The caller is inside the gate.
     fn run(&self, state: &mut State, ports: impl std::ops::RangeBounds<u8>) {
         if self.config().is_bus_master() {
             state.ports.range_mut(ports).for_each(|(_, port)| port.run(&self.memory));
@@ -127,7 +127,7 @@ impl Ahci {
         state
     }
 
-    /// Changes a port, and waits for the requests that it had.
+    /// Changes a port, and waits until its abandoned requests have ended.
     fn change_port(&self, disk: &Block, change: impl FnOnce(&mut Port)) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let abandoned = state.ports.get_mut(&port_of(disk)).and_then(|port| {
@@ -209,7 +209,7 @@ impl DiskController for Ahci {
         let port =
             state.ports.entry(number).or_insert_with(|| Port::disk(number, Arc::clone(disk)));
         port.disk = Some(Arc::clone(disk));
-        // Before a driver has set the port up, the CD is simply there.
+        // Report no media change until a driver has set the port up.
         if let DeviceV1::Cd(drive) = &mut port.device
             && port.registers.command_list != 0
         {

@@ -22,7 +22,7 @@ const SACT: u64 = 0x34;
 const CI: u64 = 0x38;
 
 pub const START: u32 = 1;
-/// SUD and POD: there is no staggered spin-up and no power switch.
+/// SUD and POD are always set, because there is no staggered spin-up and no power control.
 const POWERED: u32 = 0b110;
 const OVERRIDE_BUSY: u32 = 1 << 3;
 pub const RECEIVE: u32 = 1 << 4;
@@ -182,7 +182,7 @@ impl Port {
         self.abandon()
     }
 
-    /// Forgets what the worker has. Commands that are still issued or queued will be restarted.
+    /// Abandons the requests that the worker is running. Commands that are still issued or queued will be restarted.
     pub fn abandon(&mut self) -> Option<Abandoned> {
         let is_needed = !self.running.is_empty() || self.draining > 0;
         self.running.clear();
@@ -191,8 +191,8 @@ impl Port {
         Some(Abandoned { port: self.number, disk })
     }
 
-    /// Bus mastering was disabled. A kernel that boots another may do nothing else, and the memory of its commands
-    /// is then reused, so they are never restarted.
+    /// Handles the disabling of bus mastering. That may be all that a kernel does before a kexec, which reuses the
+    /// commands' memory, so they are never restarted.
     pub fn cut_off(&mut self) -> Option<Abandoned> {
         self.registers.is_halted |= self.registers.issued | self.registers.queued != 0;
         self.abandon()
@@ -209,7 +209,7 @@ impl Port {
         self.abandon()
     }
 
-    /// A disk keeps its settings, as SATA's software settings preservation has it.
+    /// Resets the device. A disk keeps its settings, as SATA's software settings preservation requires.
     pub fn reset_device(&mut self) {
         self.registers.status = match &mut self.device {
             DeviceV1::Disk(settings) => {
@@ -226,7 +226,7 @@ impl Port {
 }
 
 impl RegistersV1 {
-    /// Whether a driver could have left a port like this.
+    /// Whether a driver could have produced this register state.
     pub(super) fn is_valid(&self) -> bool {
         self.command_list.is_multiple_of(LIST_ALIGNMENT)
             && self.received_fis.is_multiple_of(FIS_ALIGNMENT)

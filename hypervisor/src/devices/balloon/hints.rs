@@ -20,19 +20,19 @@ const STOP: u32 = 0;
 const DONE: u32 = 1;
 const FIRST_COMMAND: u32 = 2;
 
-/// What a driver is told, and says.
+/// The state of the hinting protocol.
 #[derive(Default)]
 pub struct Hints(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// What the driver reads.
+    /// The command ID that the driver reads from the configuration space.
     command: u32,
-    /// The last command that was one; none is given twice.
+    /// The last command ID that requested hints. IDs are not reused.
     last: u32,
-    /// For which command the driver speaks.
+    /// The command ID that the driver's current hints belong to.
     heard: u32,
-    /// Where free pages are noted for the command.
+    /// The bitmap that records the hints of the current command.
     pages: Option<Arc<FreePages>>,
 }
 
@@ -45,12 +45,12 @@ impl Hints {
         self.state().command
     }
 
-    /// The last command, as it is saved.
+    /// The last command ID, for the saved state.
     pub fn last(&self) -> u32 {
         self.state().last
     }
 
-    /// Goes on behind the last command of a guest that was saved: it gets its free pages back.
+    /// Restores the last command ID, and ends any hinting, so that the guest gets its free pages back.
     pub fn restore(&self, last: u32) {
         let command = if last == 0 { STOP } else { DONE };
         *self.state() = State { command, last, ..State::default() };
@@ -67,12 +67,12 @@ impl Hints {
         (state.command, state.pages) = (command, None);
     }
 
-    /// The driver says for which command its next pages are.
+    /// Records the command ID that the driver's following hints belong to.
     pub fn hear(&self, command: u32) {
         self.state().heard = command;
     }
 
-    /// The driver calls these pages free.
+    /// Records a free page hint, if it belongs to the current command.
     pub fn note(&self, ram: &GuestRam, piece: &Piece) {
         let state = self.state();
         let Some(pages) = state.pages.as_ref().filter(|_| state.heard == state.command) else {
@@ -84,7 +84,7 @@ impl Hints {
     }
 }
 
-/// The guest gives hints for one pre-copy. When this is dropped it gets its free pages back.
+/// The hinting for one pre-copy. Dropping it lets the guest reuse its free pages.
 pub struct Hinting {
     hints: Arc<Hints>,
     link: Arc<Link>,
@@ -103,7 +103,7 @@ impl Hinting {
         &self.pages
     }
 
-    /// Hints are of no use any more.
+    /// Tells the driver to stop sending hints.
     pub fn stop(&self) {
         self.hints.end(STOP);
         self.link.notify_config();

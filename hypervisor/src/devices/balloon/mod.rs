@@ -42,7 +42,7 @@ const STATS: usize = 2;
 const HINTS: usize = 3;
 const REPORTING: usize = 4;
 pub const QUEUES: usize = 5;
-/// What a balloon had when it took no hints; the last one was for reports.
+/// The queue count in builds without free page hinting. The last queue was then the reporting queue.
 const QUEUES_WITHOUT_HINTS: usize = 4;
 const QUEUE_SIZES: [u16; QUEUES] = [128; QUEUES];
 const DEVICE_TYPE: u16 = 5;
@@ -54,19 +54,19 @@ const FEATURE_DEFLATE_ON_OOM: u64 = 1 << 2;
 const FEATURE_HINTS: u64 = 1 << 3;
 const FEATURE_REPORTING: u64 = 1 << 5;
 
-/// The balloon counts in these, whatever the guest's pages are.
+/// The balloon's page size, regardless of the guest's.
 const PAGE_BYTES: u64 = 4096;
-/// Page numbers in one buffer: four times what Linux gives.
+/// The maximum number of page numbers per buffer: four times what Linux sends.
 const NUMBERS_MAX: usize = 1024;
 const STATS_BYTES_MAX: usize = 512;
-/// Buffers that are taken in one go.
+/// The maximum number of buffers per batch.
 const BURST: usize = 64;
-/// A guest is asked for statistics this often at most: it has to wake up for them.
+/// The minimum interval between requests for statistics, each of which wakes the guest.
 const STATS_NS: u64 = 10_000_000_000;
 
-/// What the device and its thread share.
+/// The state that the device and its thread share.
 struct Shared {
-    /// How many pages the guest is to give, and has given, as it says.
+    /// The requested size of the balloon in pages, and the actual size that the guest reports.
     target: AtomicU32,
     actual: AtomicU32,
     has_driver: AtomicBool,
@@ -83,7 +83,7 @@ pub struct Balloon {
     shared: Arc<Shared>,
     asked_ns: AtomicU64,
     ram: Arc<GuestRam>,
-    /// How many queues the driver finds.
+    /// Number of queues offered to the driver.
     queues: AtomicUsize,
 }
 
@@ -106,7 +106,7 @@ impl Balloon {
         Ok(Self { engine, link, shared, asked_ns, ram, queues })
     }
 
-    /// Has the guest say what of its memory is free, for as long as the answer lives; none if it cannot.
+    /// Requests free page hints for as long as the result lives. Returns `None` if the driver does not support them.
     pub fn ask_for_hints(&self, log: &dyn DirtyLog) -> io::Result<Option<Hinting>> {
         if !self.shared.gives_hints.load(Ordering::SeqCst) {
             return Ok(None);
@@ -116,14 +116,14 @@ impl Balloon {
         Ok(Some(Hinting::begin(hints, link, pages)))
     }
 
-    /// Has the driver read again what it was told before a stop.
+    /// Notifies the driver to re-read the configuration, in case it missed a change while the guest was paused.
     pub fn remind(&self) {
         if self.has_driver() {
             self.link.notify_config();
         }
     }
 
-    /// Asks the guest for so many bytes of its memory.
+    /// Asks the guest to give up `bytes` of its memory.
     pub fn set_target(&self, bytes: u64) {
         let pages = u32::try_from(bytes / PAGE_BYTES).unwrap_or(u32::MAX);
         if self.shared.target.swap(pages, Ordering::SeqCst) != pages {
@@ -135,20 +135,20 @@ impl Balloon {
         self.shared.has_driver.load(Ordering::SeqCst)
     }
 
-    /// How many bytes the guest is to give, and has given.
+    /// The requested and the actual size of the balloon, in bytes.
     pub fn target_and_actual(&self) -> (u64, u64) {
         let bytes = |pages: &AtomicU32| u64::from(pages.load(Ordering::SeqCst)) * PAGE_BYTES;
         (bytes(&self.shared.target), bytes(&self.shared.actual))
     }
 
-    /// What the guest said last of its memory; it is asked again if that is long ago.
+    /// The guest's last memory statistics. Also requests new ones if the last request was long ago.
     pub fn stats(&self) -> Option<Stats> {
         let now = clock::boottime_ns();
         let asked = self.asked_ns.load(Ordering::SeqCst);
         if asked == 0 || now - asked > STATS_NS {
             self.asked_ns.store(now, Ordering::SeqCst);
             self.shared.wants_stats.store(true, Ordering::SeqCst);
-            // A full counter has woken the thread already.
+            // The write fails only if the counter is full, and then a wake-up is already pending.
             let _woken = self.shared.ask.write(1);
         }
         *self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner)
@@ -181,7 +181,7 @@ impl SavedDevice for Balloon {
 }
 
 impl Shared {
-    /// A driver has begun with these features, or is gone.
+    /// Records the features of a newly activated driver, or with `None` that there is no driver.
     fn note_driver(&self, features: Option<u64>) {
         self.has_driver.store(features.is_some(), Ordering::SeqCst);
         let gives_hints = features.is_some_and(|features| features & FEATURE_HINTS != 0);
@@ -189,7 +189,7 @@ impl Shared {
     }
 }
 
-/// The thread's part.
+/// The backend that the device's thread runs.
 struct Taker {
     ram: Arc<GuestRam>,
     shared: Arc<Shared>,
@@ -201,11 +201,11 @@ impl Backend for Taker {
     }
 
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
-        // What wakes later finds the thread waiting again.
+        // Reset the eventfd first, so that any later signal wakes the thread again.
         let _woken = self.shared.ask.read();
         let inflated = self.inflate(queues)?;
         let deflated = deflate(queues)?;
-        // Where there are no hints, drivers have counted on without their queue.
+        // Without the hinting feature, drivers skip that queue's index and use it for reporting.
         let hinted = match queues.features & FEATURE_HINTS != 0 {
             true => self.hear_hints(queues)?,
             false => self.take_free(queues, HINTS)?,
@@ -245,7 +245,8 @@ impl Taker {
         Ok(BURST)
     }
 
-    /// A buffer to read says for which command the pages are that follow, as buffers to write.
+    /// Processes the hinting queue. A readable buffer gives the command ID, and the writable buffers that follow
+    /// are the free pages.
     fn hear_hints(&self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         for count in 0..BURST {
             let Some(chain) = queues.pop(HINTS)? else { return Ok(count) };
@@ -259,15 +260,14 @@ impl Taker {
         Ok(BURST)
     }
 
-    /// Memory that cannot be taken stays where it is: the guest does not need it, and the host goes
-    /// without it.
+    /// Frees a range of guest memory. A failure is harmless: the memory just stays allocated.
     fn take(&self, address: u64, length: u64) {
         if let Err(error) = self.ram.give_back(address, length) {
             tracing::debug!(%error, address, length, "cannot release balloon pages");
         }
     }
 
-    /// The buffer stays in the queue until the guest is to write a new one.
+    /// Reads the statistics. The buffer stays in the queue until we want the guest to send new ones.
     fn hear_stats(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         let Some(chain) = queues.pop(STATS)? else { return Ok(()) };
         let mut bytes = [0; STATS_BYTES_MAX];
@@ -284,7 +284,8 @@ impl Taker {
     }
 }
 
-/// The guest uses its pages again: the kernel gives it new ones when it touches them.
+/// Acknowledges deflate requests. Nothing else is needed, because the kernel allocates the pages when the guest
+/// touches them.
 fn deflate(queues: &mut Queues<'_>) -> Result<usize, Broken> {
     for count in 0..BURST {
         let Some(chain) = queues.pop(DEFLATE)? else { return Ok(count) };
@@ -317,14 +318,14 @@ impl VirtioDevice for Balloon {
         &QUEUE_SIZES[..self.queues.load(Ordering::SeqCst)]
     }
 
-    /// A driver of an earlier build's balloon knows no queue for hints.
+    /// A guest saved by an older build does not know the hinting queue.
     fn limit_queues(&self, queues: usize) {
         if queues == QUEUES_WITHOUT_HINTS {
             self.queues.store(queues, Ordering::SeqCst);
         }
     }
 
-    /// The pages to give (4), those given (4), which the guest writes, and the command to give hints (4).
+    /// The configuration space: num_pages (4 bytes), actual (4, written by the guest) and free_page_hint_cmd_id (4).
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let Shared { target, actual, hints, .. } = self.shared.as_ref();
         let pages = [target, actual].map(|pages| pages.load(Ordering::SeqCst));
@@ -350,7 +351,7 @@ impl VirtioDevice for Balloon {
     fn reset(&self) {
         self.engine.reset();
         self.shared.note_driver(None);
-        // A driver that begins has given nothing.
+        // A new driver starts with an empty balloon.
         self.shared.actual.store(0, Ordering::SeqCst);
     }
 }

@@ -10,11 +10,11 @@ pub struct BalloonV2 {
     pub engine: EngineV1,
     pub target_pages: u32,
     pub actual_pages: u32,
-    /// The last command to give hints; 0 if there was none.
+    /// The last free page hint command ID, or 0 if there was none.
     pub hint_command: u32,
 }
 
-/// Without a queue for hints.
+/// Version 1, which has no hinting queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalloonV1 {
     pub engine: EngineV1,
@@ -46,7 +46,7 @@ mod tests {
     use crate::devices::saved::decode;
 
     #[test]
-    fn a_balloon_that_an_earlier_build_saved_is_read() {
+    fn balloon_state_of_version_1_decodes() {
         let engine = EngineV1 { features: 7, is_broken: false, queues: Some(vec![None, None]) };
         let earlier = BalloonV1 { engine: engine.clone(), target_pages: 7, actual_pages: 5 };
         let bytes = postcard::to_stdvec(&earlier).unwrap();

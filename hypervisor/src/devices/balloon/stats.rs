@@ -1,17 +1,17 @@
 //! Parses the guest's memory statistics (virtio 1.2, 5.5.6.3). No I/O.
 
-/// A tag and a number, unaligned.
+/// The size of an entry: a 16-bit tag and a 64-bit value, without padding.
 const ENTRY_BYTES: usize = 10;
 const FREE: u16 = 4;
 const TOTAL: u16 = 5;
 const AVAILABLE: u16 = 6;
 
-/// In bytes, as the guest counts them; it may say anything.
+/// Memory statistics in bytes. They come from the guest, and are not trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub free: u64,
     pub total: u64,
-    /// What programs could get without swapping.
+    /// The memory that programs could allocate without swapping.
     pub available: u64,
 }
 

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use bellwether_statefile::AlignedBuf;
 
-/// Of requests in flight: enough for the largest ones to keep storage busy.
+/// The limit for the buffers of requests in flight. It is enough to keep the storage busy with the largest requests.
 const BYTES_MAX: usize = 4 << 20;
 const BYTES_MIN: usize = 4096;
 /// The arena is lent in units of this size, one for each bit of a word.
 const UNIT_BYTES: usize = BYTES_MAX / u64::BITS as usize;
 
-/// Memory that begins at a page, which is all that storage asks of an address.
+/// A page-aligned buffer, as direct I/O requires.
 pub enum Buffer {
     Own(AlignedBuf),
     Slice(Slice),
@@ -87,7 +87,7 @@ impl Buffers {
         self.lent_bytes < BYTES_MAX
     }
 
-    /// A buffer of at least this length, with anything in it.
+    /// Lends a buffer of at least `len` bytes, with arbitrary contents.
     pub fn lend(&mut self, len: usize) -> Buffer {
         let size = len.next_power_of_two().max(BYTES_MIN);
         self.lent_bytes += size;
@@ -103,7 +103,7 @@ impl Buffers {
         })
     }
 
-    /// The first free units of this size, so that a light load touches only one huge page.
+    /// Takes the lowest free units of this size, so that a light load touches only one huge page.
     fn slice(&mut self, size: usize) -> Option<Slice> {
         let count = Some(size / UNIT_BYTES).filter(|count| (1..64).contains(count))?;
         let mut places = (0..64).step_by(count).map(|first| ((1u64 << count) - 1) << first);
@@ -118,7 +118,7 @@ impl Buffers {
         match buffer {
             Buffer::Slice(slice) => {
                 let is_ours = self.arena.as_ref().is_some_and(|it| Arc::ptr_eq(it, &slice.arena));
-                assert!(is_ours, "a buffer goes back to the disk that lent it");
+                assert!(is_ours, "the buffer belongs to another disk");
                 self.lent_units &= !slice.units;
             }
             Buffer::Own(buffer) if self.lent_bytes + self.free_bytes + size <= BYTES_MAX => {

@@ -138,7 +138,7 @@ impl<'a> Copier<'a> {
         self.advance(0)
     }
 
-    /// `is_fresh` means that the target still has a hole there.
+    /// Copies a range. `is_fresh` means that the target still has a hole there.
     fn copy(&mut self, range: Range<u64>, is_fresh: bool) -> io::Result<()> {
         let bytes = range.end.min(self.source.bytes()).saturating_sub(range.start);
         if let Some(limit) = &self.limit {
@@ -169,7 +169,7 @@ impl<'a> Copier<'a> {
         self.advance(bytes)
     }
 
-    /// A target that filled up would pause the other VMs on its storage.
+    /// Checks the target's free space, because filling its storage would pause the other VMs on it.
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         self.room.take(self.target.file(), bytes).map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => io::Error::other(
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_converges_under_a_writer_that_never_rests_and_keeps_holes() {
+    fn copy_converges_under_continuous_writes_and_keeps_holes() {
         let directory = tempfile::tempdir().unwrap();
         let source = disk(&directory.path().join("source"), BYTES);
         let target = disk(&directory.path().join("target"), 512);

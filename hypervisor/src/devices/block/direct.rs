@@ -20,13 +20,14 @@ pub enum Access<'a> {
 
 /// Why an access was not completed. It can be repeated.
 pub enum Refusal {
-    /// The gate has closed, or the disk is being moved, restored or cannot be tracked.
+    /// Retry after this delay: the gate has closed, the disk is being moved or restored, or the change cannot be
+    /// tracked yet.
     Wait(Duration),
     Storage(Fault),
 }
 
 impl Block {
-    /// Executes one access. The caller is inside the gate; `despite` is a hold that does not count.
+    /// Executes one access. The caller must be inside the gate. The hold `despite` is ignored.
     pub fn access(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
         // `drain` waits for this lock.
         let _in_flight = self.shared.active();

@@ -27,7 +27,7 @@ use super::preserved::Preserved;
 
 pub const SECTOR_BYTES: u64 = 512;
 const ID_BYTES: usize = 20;
-/// Where the first volume descriptor of a CD or DVD is, and the identifiers that it can have: ISO 9660, and UDF alone.
+/// The offset of the first volume descriptor of a CD or DVD, and its valid identifiers: ISO 9660, and pure UDF.
 const VOLUME_DESCRIPTOR: u64 = 16 * 2048;
 const VOLUME_IDENTIFIERS: [&[u8]; 2] = [b"CD001", b"BEA01"];
 
@@ -69,7 +69,7 @@ pub enum DiskError {
     Image { path: PathBuf, source: ImageError },
 }
 
-/// Writes are not durable.
+/// A sync has failed, so the writes are not durable.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
     #[error("{0}")]
@@ -90,7 +90,7 @@ impl From<SyncError> for io::Error {
 /// `NFS_SUPER_MAGIC` of statfs(2).
 const NFS_MAGIC: u64 = 0x6969;
 
-/// Whether the host may hold back what the guest wrote until the guest flushes.
+/// Whether the host may cache the guest's writes until the guest flushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caching {
     UntilFlush,
@@ -103,23 +103,23 @@ pub struct Disk {
     bus: DiskBus,
     path: PathBuf,
     file: File,
-    /// The same file, opened anew, for syncs that no guest has asked for. The kernel tells each open file only
-    /// once that a write was lost, and a guest's flush has to hear it.
+    /// A second open of the same file, for syncs that the guest did not request. The kernel reports a write-back
+    /// error only once per open file, and the guest's flush must still see it.
     for_syncs: File,
     may_be_cephfs: bool,
-    /// Where its bytes are in the file, unless it is raw.
+    /// The qcow2 mapping, or `None` for a raw disk.
     image: Option<Qcow2>,
-    /// It can grow.
+    /// The current size, which a resize can change.
     sectors: AtomicU64,
     read_only: bool,
     serial: String,
     discard: Discard,
     caching: Caching,
-    /// A sync has failed: what was cached may be lost, and a later sync would not say so.
+    /// Set after a failed sync. Cached writes may be lost, and a later sync would not report that.
     has_lost: AtomicBool,
-    /// Where that goes which is about to be changed, while a checkpoint needs it.
+    /// The checkpoint copy that receives old data before it is overwritten, while one is in progress.
     old: RwLock<Option<Arc<OldContent>>>,
-    /// The same for the points of backups and replicas.
+    /// The points of backups and replicas, which also receive old data before it is overwritten.
     preserved: RwLock<Vec<Weak<Preserved>>>,
     /// Set while the disk is being moved.
     mirror: RwLock<Option<Arc<Mirror>>>,
@@ -131,10 +131,9 @@ pub struct Disk {
 impl Disk {
     /// Opens the disk without locking it. `index` is its slot among the disks.
     ///
-    /// Under [`Caching::None`] each write is on the storage before it completes. A lease needs that:
-    /// dirty pages that the host writes back after the deadline would be writes without leave.
-    /// NFS and CephFS get it, too: there a full storage shows only when pages are written back, too late to
-    /// repeat the write.
+    /// Under [`Caching::None`] each write reaches the storage before it completes. The lease arbiter needs that,
+    /// because the host could otherwise write back dirty pages after the lease has expired. NFS and CephFS always
+    /// use it: they report a full storage only at write-back, which is too late to retry the write.
     pub fn open(index: usize, spec: &DiskSpec, caching: Caching) -> Result<Self, DiskError> {
         let path = spec.path.clone();
         let access = if spec.read_only { "reading" } else { "reading and writing" };
@@ -143,8 +142,9 @@ impl Disk {
         let is_nfs = fstatfs(&for_syncs).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
         let may_be_cephfs = bellwether_claim::may_be_cephfs(&for_syncs);
         if may_be_cephfs && !spec.read_only {
-            // A disk that was just made on this host would shrink if the host failed. The first sync may report what
-            // an earlier eviction of this host has lost.
+            // Sync the metadata, because a disk that was just created on this host would shrink if the host
+            // crashed. Retry once, because the first sync may report an error from an earlier eviction of this
+            // host.
             for_syncs.sync_all().or_else(|_| for_syncs.sync_all()).map_err(failed)?;
         }
         let caching = if is_nfs || may_be_cephfs { Caching::None } else { caching };
@@ -196,7 +196,7 @@ impl Disk {
         })
     }
 
-    /// Switches to direct I/O, unless the storage refuses single sectors, which guests ask for.
+    /// Switches to direct I/O, unless the storage rejects the 512-byte requests that guests make.
     ///
     /// The disk is not locked yet, so this cannot probe with a write. Where the checks here miss
     /// the limit, the ring falls back at the first refused request.
@@ -214,8 +214,8 @@ impl Disk {
         })
     }
 
-    /// Refuses what is no raw image, or no ISO image for a CD, before a guest boots from it. (One that runs may
-    /// write to its first sector what it likes.)
+    /// Checks before a boot that a raw disk has no header of another image format, and that a CD is an ISO image.
+    /// (A running guest may write anything to its first sector.)
     pub fn check_format(&self) -> Result<(), DiskError> {
         if self.bus == DiskBus::Cdrom {
             return self.check_iso();
@@ -235,8 +235,8 @@ impl Disk {
         }
     }
 
-    /// Whether firmware finds something to start in the first sector: a partition table alone is marked
-    /// in the same way, and has no code.
+    /// Whether the first sector has boot code. The boot signature alone is not enough, because a plain partition
+    /// table has it too.
     pub fn has_boot_loader(&self) -> Result<bool, DiskError> {
         let start = self.sector_at(0).map_err(|source| self.unreadable(source))?;
         Ok(start.as_slice().ends_with(&[0x55, 0xaa]) && start.as_slice()[0] != 0)
@@ -257,7 +257,7 @@ impl Disk {
         Ok(start)
     }
 
-    /// Reads through the host's page cache; less than was asked for is no error.
+    /// Reads through the host's page cache. A short read is not an error.
     pub fn read_at(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         match &self.image {
             None => self.file.read_at(into, offset),
@@ -282,12 +282,12 @@ impl Disk {
         &self.path
     }
 
-    /// The open file, whose lock makes the disk ours: all I/O goes through this same one.
+    /// The open file that holds the disk's lock. All I/O goes through it.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// Whether a byte of the disk is at the same place in its file.
+    /// Whether disk offsets equal file offsets.
     pub fn is_raw(&self) -> bool {
         self.image.is_none()
     }
@@ -308,7 +308,7 @@ impl Disk {
         &self.filling
     }
 
-    /// Looks how large the image is now: whoever had it until now may have made it larger.
+    /// Re-reads the disk's size, because the previous runner may have grown it.
     pub fn measure(&self) -> Result<(), DiskError> {
         if self.is_raw() {
             let bytes = size_of(&self.file, &self.path, "measuring")?;
@@ -317,7 +317,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes the image larger: a file grows, and a device has grown before.
+    /// Grows the disk. A file is extended; a block device must already have been enlarged.
     pub fn resize(&self, bytes: u64) -> Result<(), DiskError> {
         let path = || self.path.clone();
         let now = self.sectors() * SECTOR_BYTES;
@@ -330,27 +330,27 @@ impl Disk {
         self.set_length(bytes)
     }
 
-    /// Takes the length that a guest knows, if the disk has it. A device may have grown since: the guest resumes
-    /// with the first part, and gets the rest when it is told of it or boots.
+    /// Adopts the size that a saved guest knows, and returns false if the disk does not match. A block device may
+    /// have grown since. The guest then resumes with the old size, and gets the rest at a resize or its next boot.
     pub fn keep_length(&self, sectors: u64) -> bool {
         let is_first_part = || self.is_raw() && self.is_device() && sectors < self.sectors();
         sectors == self.sectors()
             || is_first_part() && self.set_length(sectors * SECTOR_BYTES).is_ok()
     }
 
-    /// Whether it is a block device, whose length is given.
+    /// Whether it is a block device, whose length the VMM cannot change.
     pub fn is_device(&self) -> bool {
         self.file.metadata().is_ok_and(|it| it.file_type().is_block_device())
     }
 
-    /// Makes the image so long, also shorter, for whoever has all of its content. Of a device it takes the first
-    /// part.
+    /// Sets the disk's length. It can also shrink the disk, so it is for callers that supply the whole contents. Of
+    /// a block device, only the first `bytes` are used.
     pub fn set_length(&self, bytes: u64) -> Result<(), DiskError> {
         let path = || self.path.clone();
         let failed = |source| DiskError::Open { path: path(), access: "growing", source };
         if !self.is_device() {
             bellwether_broker::fs::set_len(&self.file, bytes).map_err(failed)?;
-            // It may be the one sync that hears of a write that was lost.
+            // This sync may be the only one to see a write-back error, so record its result.
             self.synced(self.for_syncs.sync_all())
                 .map_err(|error| failed(io::Error::other(error)))?;
         }
@@ -362,20 +362,19 @@ impl Disk {
         Ok(())
     }
 
-    /// Has its content of this moment copied before it changes, or ends that. No request may be under way
-    /// when it begins.
+    /// Starts copy-before-write for a checkpoint, or ends it with `None`. No request may be in flight when it starts.
     pub fn keep_old(&self, old: Option<Arc<OldContent>>) {
         *self.old.write().unwrap_or_else(PoisonError::into_inner) = old;
     }
 
-    /// The same for a point, for as long as it exists.
+    /// Starts copy-before-write for a point, until the point is dropped.
     pub fn preserve(&self, preserved: &Arc<Preserved>) {
         let mut points = self.preserved.write().unwrap_or_else(PoisonError::into_inner);
         points.retain(|it| it.strong_count() > 0);
         points.push(Arc::downgrade(preserved));
     }
 
-    /// Reports the writes that end from now on to a mirror, or to none.
+    /// Sets or clears the mirror to which completed writes are reported.
     pub fn set_mirror(&self, mirror: Option<Arc<Mirror>>) {
         *self.mirror.write().unwrap_or_else(PoisonError::into_inner) = mirror;
     }
@@ -384,7 +383,7 @@ impl Disk {
         self.mirror.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// About how much the guest has written in this VMM.
+    /// The approximate number of bytes that the guest has written in this VMM.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
@@ -394,7 +393,7 @@ impl Disk {
         self.tracker.note(&self.file, self.bytes(), range)
     }
 
-    /// To be told before each change of the disk.
+    /// Preserves the old data of `range` for checkpoints and points. Call it before every change to the disk.
     pub fn is_to_change(&self, range: &Range<u64>) {
         // Only a discard is larger than this, and it has no data.
         self.written_bytes.fetch_add((range.end - range.start).min(4 << 20), Ordering::Relaxed);
@@ -411,7 +410,7 @@ impl Disk {
         self.read_only
     }
 
-    /// What GET_ID answers, padded with zeros.
+    /// The reply to GET_ID: the serial number, padded with zeros.
     pub fn id(&self) -> [u8; ID_BYTES] {
         let mut id = [0; ID_BYTES];
         let length = self.serial.len().min(ID_BYTES);
@@ -419,12 +418,12 @@ impl Disk {
         id
     }
 
-    /// Whether space that the guest does not need is given back.
+    /// Whether discarded ranges are deallocated.
     pub fn unmaps(&self) -> bool {
         self.discard == Discard::Unmap && !self.read_only
     }
 
-    /// How a range is made to read as zeroes without writing them, where the file system can.
+    /// The `fallocate` mode that zeroes a range without writing to it.
     pub fn clearing(&self, may_unmap: bool) -> FallocateFlags {
         let hole = may_unmap && self.unmaps();
         let how = if hole { FallocateFlags::PUNCH_HOLE } else { FallocateFlags::ZERO_RANGE };
@@ -436,12 +435,12 @@ impl Disk {
         self.caching == Caching::None
     }
 
-    /// Whether a failed flush has lost writes that the guest may count on.
+    /// Whether a failed flush may have lost writes that the guest relies on.
     pub fn has_lost(&self) -> bool {
         self.has_lost.load(Ordering::SeqCst)
     }
 
-    /// Makes all writes durable that have completed.
+    /// Makes all completed writes durable.
     pub fn sync(&self) -> Result<(), SyncError> {
         self.synced(self.for_syncs.sync_data())
     }
@@ -452,9 +451,9 @@ impl Disk {
         if self.may_be_cephfs { self.synced(self.for_syncs.sync_all()) } else { self.sync() }
     }
 
-    /// What a sync is worth that has ended so. After a failure they fail for ever: the kernel forgets the
-    /// pages that it could not write, and nothing may be acknowledged as durable on top of them. Without a
-    /// cache there are none, and it can be tried again.
+    /// Interprets the result of a sync. After one failure, all later syncs fail too: the kernel drops the pages
+    /// that it could not write, so nothing may be acknowledged as durable afterwards. A write-through disk has no
+    /// such pages, and its sync can be retried.
     pub fn synced(&self, outcome: io::Result<()>) -> Result<(), SyncError> {
         if self.has_lost() {
             return Err(SyncError::Lost);
@@ -467,7 +466,7 @@ impl Disk {
     }
 }
 
-/// The same file, and not what its path may name by now.
+/// Opens the same file again, even if its path now names another one. In the jail, a replaced file is an error.
 fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
     if !is_jailed() {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -484,7 +483,7 @@ fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
     }
 }
 
-/// All I/O of an image goes through the disk's own open file, which has the lock.
+/// Opens a qcow2 image on a duplicate of the disk's descriptor, so that all its I/O uses the open file with the lock.
 fn open_image(file: &File, path: &Path) -> Result<Qcow2, DiskError> {
     let image = file.try_clone().map_err(ImageError::Io).and_then(Qcow2::open);
     image.map_err(|source| DiskError::Image { path: path.to_path_buf(), source })

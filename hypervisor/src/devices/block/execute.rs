@@ -32,19 +32,19 @@ pub const STATUS_OK: u8 = 0;
 pub const STATUS_IO_ERROR: u8 = 1;
 const STATUS_UNSUPPORTED: u8 = 2;
 
-/// The most that one submission moves. Data passes through a buffer: copying costs little, it asks
-/// nothing of the addresses that a guest gives, and it lets page faults on guest memory that is still
-/// being restored happen in user mode, where they are always served.
+/// The maximum size of one submission. Data passes through a bounce buffer. Copying is cheap, puts no alignment
+/// requirements on the guest's addresses, and makes page faults on memory that is still being restored happen in
+/// user mode, where they are always served.
 const PART_BYTES: u64 = 1 << 20;
 
-/// A request under way.
+/// A request in progress.
 pub struct Job {
     pub origin: Origin,
     pub request: Request,
-    /// The bytes of the disk that it is about, and how many of them are behind it.
+    /// The request's byte range on the disk, and how many of those bytes are done.
     range: Range<u64>,
     done: u64,
-    /// Whether its change is made durable before it is answered.
+    /// Whether its change must be synced before it completes.
     is_durable: bool,
     step: Step,
 }
@@ -60,9 +60,9 @@ enum Step {
 /// What a request needs next.
 pub enum Next {
     Submit(Io),
-    /// That all writes which have completed are durable.
+    /// A sync of all completed writes.
     Sync,
-    /// Nothing: its status, and the number of data bytes in guest memory.
+    /// The request is complete, with this status and this many data bytes written to guest memory.
     Answer(u8, u32),
 }
 
@@ -77,7 +77,7 @@ impl<'a> Executor<'a> {
         Self { shared, buffers: Buffers::default(), warnings: Warnings::default() }
     }
 
-    /// Without a flush from the driver each change is made durable at once.
+    /// Starts a request. If the driver has not negotiated flushes (`has_flush`), every change is synced.
     pub fn begin(&mut self, origin: Origin, request: Request, has_flush: bool) -> Job {
         let (disk, range, mut done) = (&self.shared.disk, request.range(), 0);
         if request.kind.is_change() {
@@ -88,7 +88,7 @@ impl<'a> Executor<'a> {
                 self.invalid("write to a read-only disk")
             }
             RequestKind::Read { .. } | RequestKind::Write { .. } => Step::Transfer,
-            // A discard is advice.
+            // A discard is only a hint, so it may be ignored.
             RequestKind::Discard { .. } if !disk.unmaps() => Step::Answer(STATUS_OK),
             RequestKind::Discard { .. } | RequestKind::WriteZeroes { .. } if range.is_empty() => {
                 Step::Answer(STATUS_OK)
@@ -105,7 +105,7 @@ impl<'a> Executor<'a> {
             RequestKind::Unsupported => Step::Answer(STATUS_UNSUPPORTED),
             RequestKind::Invalid(why) => self.invalid(why),
         };
-        // O_DSYNC does not speak of allocating.
+        // O_DSYNC does not cover `fallocate`, so that needs an explicit sync.
         let is_allocated = matches!(step, Step::Allocate(_)) && disk.writes_through();
         let is_durable =
             request.kind.is_change() && (request.is_durable || !has_flush || is_allocated);
@@ -130,7 +130,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// The next part of a transfer; none if its data is not in guest memory.
+    /// Prepares the next part of a transfer. Returns `None` if its data is outside guest memory.
     fn part(&mut self, job: &Job) -> Option<Io> {
         let offset = job.range.start + job.done;
         let len = (job.range.end - offset).min(PART_BYTES) as usize;
@@ -154,7 +154,7 @@ impl<'a> Executor<'a> {
         Some(Io::Write(part))
     }
 
-    /// Takes in what has become of a submission.
+    /// Processes the result of a submission.
     pub fn done(&mut self, job: &mut Job, io: Io, outcome: io::Result<usize>) -> Result<(), Fault> {
         match (&io, self.shared.disk.mirror()) {
             (Io::Write(part), Some(it)) => it.mark(&(part.offset..part.offset + part.len as u64)),
@@ -162,13 +162,13 @@ impl<'a> Executor<'a> {
             _ => {}
         }
         let outcome = match outcome.and_then(|moved| self.take_in(job, &io, moved)) {
-            // The storage cannot make holes or zeroes, or not there: zeroes are written, and advice is not taken.
+            // `fallocate` is unsupported, at least for this range. Fall back to writing zeroes, or ignore a discard.
             Err(error) if job.is_allocating() && cannot_allocate(&error) => {
                 let is_advice = matches!(job.request.kind, RequestKind::Discard { .. });
                 (job.done, job.step) = (if is_advice { job.len() } else { 0 }, Step::Transfer);
                 Ok(())
             }
-            // The same step is taken again.
+            // Retry the same step.
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(()),
             Err(error) => Err(self.refused(&job.describe(&io), &error)),
             Ok(()) => Ok(()),
@@ -177,7 +177,7 @@ impl<'a> Executor<'a> {
         outcome
     }
 
-    /// Takes back what a submission was given.
+    /// Returns a submission's buffer to the pool.
     pub fn give_up(&mut self, io: Io) {
         if let Io::Read(part) | Io::Write(part) = io {
             self.buffers.take_back(part.buffer);
@@ -185,7 +185,7 @@ impl<'a> Executor<'a> {
     }
 
     fn take_in(&mut self, job: &mut Job, io: &Io, moved: usize) -> io::Result<()> {
-        // Less than was asked for is no error; the rest comes in the next part, from a whole sector on.
+        // A short transfer is not an error. The next part continues at the last sector boundary.
         let moved = moved - moved % SECTOR_BYTES as usize;
         match io {
             Io::Read(_) if moved == 0 => {
@@ -208,13 +208,13 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// The same for a sync.
+    /// Processes the result of a sync.
     pub fn synced(&mut self, job: &mut Job, outcome: &Result<(), SyncError>) -> Result<(), Fault> {
         job.step = match outcome {
             Ok(()) => Step::Answer(STATUS_OK),
-            // No storage that is mended brings back what was lost: the guest has to know.
+            // Repairing the storage cannot recover lost writes, so the guest must see the error.
             Err(error @ SyncError::Lost) => self.invalid(&format!("flush: {error}")),
-            // Of a cache that lost something the next flush tells the guest: a person has to want that.
+            // If cached writes were lost, a retry would report that to the guest, so only an operator may trigger it.
             Err(SyncError::Failed(error)) => {
                 let may_repeat = !self.shared.disk.has_lost();
                 return Err(Fault { may_repeat, ..self.refused("a flush", error) });
@@ -276,7 +276,7 @@ impl Job {
         matches!(self.step, Step::Allocate(_))
     }
 
-    /// The data bytes in guest memory.
+    /// Number of data bytes written to guest memory.
     fn written(&self) -> u32 {
         match self.request.kind {
             RequestKind::Read { .. } | RequestKind::GetId => self.done as u32,
@@ -284,7 +284,7 @@ impl Job {
         }
     }
 
-    /// For whoever mends the storage.
+    /// Describes the failed operation for an error message.
     fn describe(&self, io: &Io) -> String {
         let what = match self.request.kind {
             RequestKind::Read { .. } => "a read",
@@ -300,13 +300,14 @@ impl Job {
     }
 }
 
-/// A device with larger sectors than the guest's calls a range invalid that is not made of whole ones.
+/// Whether `fallocate` is unsupported. EINVAL counts, because a device with larger sectors than the guest's returns
+/// it for unaligned ranges.
 fn cannot_allocate(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::InvalidInput)
 }
 
-/// Goes through `len` bytes of the data in these pieces, from the byte `from` on. `copy` gets a stretch of
-/// them, counted from 0, and its address. Returns how many there were before one could not be copied.
+/// Iterates over `len` bytes of the scatter list `pieces`, starting at byte `from`. `copy` receives each contiguous
+/// range, relative to `from`, and its guest address. Returns the number of bytes copied before the first failure.
 fn each_piece(
     pieces: &[Piece],
     from: u64,
@@ -334,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_is_found_from_any_byte_on() {
+    fn each_piece_starts_at_any_offset() {
         let piece = |address, len| Piece { address: GuestAddress(address), len };
         let pieces = [piece(100, 10), piece(50, 0), piece(u64::MAX - 1, 1), piece(200, 10)];
         for (from, len, expected) in [

@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::gate::{Gate, Hold};
 
-/// What the storage refuses.
+/// A storage error that has paused the guest.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
     pub why: String,
-    /// Whether the request may be tried again before anybody says so.
+    /// Whether the request may be retried automatically, without an operator's resume.
     pub may_repeat: bool,
 }
 
@@ -41,7 +41,7 @@ impl DiskFaults {
         &self.gate
     }
 
-    /// Holds the guest, until [`Self::retry`] or [`Self::mended`].
+    /// Pauses the guest, until [`Self::retry`] or [`Self::mended`].
     pub fn hold(&self, disk: usize, fault: Fault) {
         let mut faults = self.lock();
         if faults.get(&disk) != Some(&fault) {
@@ -49,11 +49,11 @@ impl DiskFaults {
             tracing::error!(disk, why, "guest paused: disk request failed");
         }
         faults.insert(disk, fault);
-        // Under the lock, so that nobody sees a hold without its reason.
+        // Hold under the lock, so that the status never shows a hold without its reason.
         self.gate.hold(Hold::DiskError);
     }
 
-    /// Holds the guest for a reason that belongs to no request, until [`Self::retry`] or [`Self::mended`].
+    /// Pauses the guest for a fault that no request caused, until [`Self::retry`] or [`Self::mended`].
     pub fn hold_without_request(&self, slot: usize, why: String) {
         self.hold(slot, Fault { why, may_repeat: false });
     }
@@ -70,19 +70,19 @@ impl DiskFaults {
         self.shut_out.get().map(String::as_str)
     }
 
-    /// Lets the guest go on, as far as its disks are concerned; each repeats what was refused.
+    /// Clears all faults and releases their hold. Each disk then retries its failed requests.
     pub fn retry(&self) {
         let mut faults = self.lock();
         faults.clear();
         self.gate.release(Hold::DiskError);
     }
 
-    /// Whether a disk holds the guest with a request that may be tried again by itself.
+    /// Whether this disk has a fault that may be retried automatically.
     pub fn may_repeat(&self, disk: usize) -> bool {
         self.lock().get(&disk).is_some_and(|fault| fault.may_repeat)
     }
 
-    /// The storage has taken what it refused. The guest resumes, unless another disk holds it.
+    /// Clears a disk's fault. The hold is released unless another disk also has one.
     pub fn mended(&self, disk: usize) {
         let mut faults = self.lock();
         if faults.remove(&disk).is_some() {
@@ -93,7 +93,7 @@ impl DiskFaults {
         }
     }
 
-    /// Why the guest is held, of the first disk that holds it.
+    /// The cause of the fault in the lowest disk slot, or an empty string.
     pub fn reason(&self) -> String {
         self.lock().values().next().map(|fault| fault.why.clone()).unwrap_or_default()
     }

@@ -23,13 +23,15 @@ const BATCH_BLOCKS: usize = 32;
 /// While the guest keeps waiting for blocks, batches are small, so that it does not wait behind a large one.
 const URGENT_BATCH_BLOCKS: usize = 4;
 const URGENT_FOR: Duration = Duration::from_millis(100);
-/// A disk error ends only when all waiting requests are done, and one of them may need a block.
+/// Filling continues during a disk error. That error clears only when the waiting requests complete, and one of
+/// them may need a block.
 const DESPITE: Option<Hold> = Some(Hold::DiskError);
 
 #[derive(Default)]
 pub struct Filling {
     state: Mutex<Option<State>>,
-    /// Keeps two feeders from writing one block. It has the map's file once this runner has taken that over.
+    /// Serialises `store`, so that two callers cannot write the same block. Holds the map's file once this runner
+    /// has taken it over.
     storing: Mutex<Option<File>>,
 }
 
@@ -78,7 +80,7 @@ impl Filling {
         self.state().as_ref().is_some_and(waits)
     }
 
-    /// How much is missing, and how much was at first.
+    /// The bytes still missing, and the bytes that were missing at the start.
     pub fn progress(&self) -> (u64, u64) {
         self.state().as_ref().map_or((0, 0), |it| (it.map.missing.bytes(), it.map.total_bytes))
     }

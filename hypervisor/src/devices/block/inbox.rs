@@ -11,12 +11,12 @@ use super::{Block, Origin, Request, Source};
 
 /// The owner of the disks of a bus other than virtio.
 pub trait DiskController: Send + Sync {
-    /// A disk is new on the bus.
+    /// Called when a disk is added to the bus.
     fn attach(&self, disk: &Arc<Block>);
-    /// A disk takes the place of the one in its slot, as after a disk move. The gate is closed and nothing is in
+    /// Called when a disk replaces the one in its slot, as after a disk move. The gate is closed and nothing is in
     /// flight. The guest must not notice.
     fn replace(&self, disk: &Arc<Block>);
-    /// A disk leaves. When this returns, none of its requests is in flight or waits.
+    /// Called when a disk is removed. When this returns, none of its requests may be queued or in flight.
     fn detach(&self, disk: &Block);
 }
 
@@ -47,7 +47,7 @@ impl Inbox {
 
 /// These do nothing on a virtio disk.
 impl Block {
-    /// Names the controller that is told of completed requests.
+    /// Sets the controller that is notified of completed requests.
     pub fn set_client(&self, client: Weak<dyn Client>) {
         if let Source::Inbox(inbox) = &self.shared.source {
             *lock(&inbox.client) = Some(client);

@@ -7,7 +7,7 @@ use bellwether_types::{DiskLimits, disk::BURST_MS};
 
 use super::request::Request;
 
-/// How much a disk does in a second, in bytes and in requests.
+/// Token buckets for a disk's bytes and requests per second.
 #[derive(Debug)]
 pub struct Limits {
     bytes: Bucket,
@@ -30,7 +30,7 @@ impl Limits {
         self.bytes.wait(now).max(self.requests.wait(now))
     }
 
-    /// Counts a request that has been done.
+    /// Charges a request to both buckets.
     pub fn pay(&mut self, now_ns: u64, request: &Request) {
         let bytes = request.data.iter().map(|piece| u64::from(piece.len)).sum();
         let now = Duration::from_nanos(now_ns);

@@ -21,7 +21,7 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
 /// After this long without progress, the copy has failed.
 const STALL_MAX: Duration = Duration::from_secs(120);
-/// Requests are held or throttled only while somebody has asked for the copy this recently.
+/// Requests are held or throttled only if the copy's progress has been polled this recently.
 const ASKED_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,10 +37,10 @@ pub struct Mirror(Mutex<State>);
 
 struct State {
     stage: Stage,
-    /// Written since they were last read.
+    /// The blocks written since the copier last read them.
     dirty: Bitmap,
     dirty_bytes: u64,
-    /// What the first pass has not reached yet.
+    /// The bytes that the first pass has not reached yet.
     unread_bytes: u64,
     /// Writes wait while this much is dirty. It falls by half of what is copied, so the copy converges.
     ceiling_bytes: Option<u64>,
@@ -64,7 +64,8 @@ impl Mirror {
         }))
     }
 
-    /// Call this after a write has ended, however it has. An earlier mark could be cleared before the data is there.
+    /// Marks a range as dirty. Call it after a write has ended, even with an error. An earlier mark could be
+    /// cleared before the data has been written.
     pub(super) fn mark(&self, range: &Range<u64>) {
         let mut state = self.state();
         let new = blocks(range).filter(|block| state.dirty.set(block)).count();
@@ -89,7 +90,7 @@ impl Mirror {
         self.state().stage.clone()
     }
 
-    /// Notes that somebody waits for the copy, and returns how much is left.
+    /// Records that the copy's progress was polled, and returns the bytes left to copy.
     pub fn ask(&self) -> u64 {
         let mut state = self.state();
         state.asked_at = Instant::now();
@@ -116,7 +117,7 @@ impl Mirror {
         }
     }
 
-    /// Goes from one stage to the next, and returns whether it is in the latter.
+    /// Changes the stage to `to` if it is `from`. Returns whether the stage is now `to`.
     pub(super) fn pass(&self, from: &Stage, to: Stage) -> bool {
         let mut state = self.state();
         if state.stage == *from {
@@ -152,7 +153,7 @@ impl Mirror {
         Some(run)
     }
 
-    /// Call this before the range is read.
+    /// Marks a range as clean. Call it before the range is read.
     pub(super) fn unmark(&self, range: &Range<u64>) {
         let mut state = self.state();
         let marked = blocks(range).filter(|block| state.dirty.any(block)).count();
@@ -164,17 +165,18 @@ impl Mirror {
         self.state().unread_bytes = bytes;
     }
 
-    /// Notes progress, in which this much was copied.
+    /// Records that `bytes` more have been copied.
     pub(super) fn advance(&self, bytes: u64) {
         let mut state = self.state();
-        // What the guest wrote during a stall must not make it wait until all of that is copied.
+        // After a stall, raise the ceiling, so that the guest need not wait until all its writes from the stall are
+        // copied.
         let has_stalled = state.advanced_at.elapsed() >= THROTTLE_STALL_MAX;
         let floor = if has_stalled { state.dirty_bytes } else { 0 };
         state.ceiling_bytes = state.ceiling_bytes.map(|it| it.max(floor).saturating_sub(bytes / 2));
         state.advanced_at = Instant::now();
     }
 
-    /// Whoever looks first ends a hold that has expired, so it cannot be promised afterwards.
+    /// Locks the state, and first ends an expired hold, so that such a hold can never be promised.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(state.stage, Stage::Holding | Stage::Synced)
@@ -197,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_throttled_guest_gets_half_of_what_is_copied_and_nothing_waits_for_a_stalled_copy() {
+    fn throttle_admits_half_the_copy_rate_and_lifts_on_a_stall() {
         let mirror = Mirror::new(0);
         mirror.mark(&(512..4 * BLOCK_BYTES));
         mirror.throttle(true);

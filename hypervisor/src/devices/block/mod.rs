@@ -66,14 +66,14 @@ use inbox::Inbox;
 use limits::Limits;
 use submit::Way;
 
-/// The CPUs of a large guest share them: one thread serves all.
+/// The maximum number of queues. A guest with more vCPUs shares them, and one thread serves them all.
 pub const QUEUES_MAX: usize = 4;
 const QUEUE_SIZES: [u16; QUEUES_MAX] = [256; QUEUES_MAX];
 const DEVICE_TYPE: u16 = 2;
 /// Mass storage, SCSI: what drivers expect of virtio-blk.
 const PCI_CLASS: u32 = 0x01_0000;
 
-/// File systems give space back in blocks of 4 KiB.
+/// The discard alignment. File systems free space in blocks of 4 KiB.
 const DISCARD_SECTORS: u32 = 8;
 
 const FEATURE_SEG_MAX: u64 = 1 << 2;
@@ -84,7 +84,7 @@ const FEATURE_MQ: u64 = 1 << 12;
 const FEATURE_DISCARD: u64 = 1 << 13;
 const FEATURE_WRITE_ZEROES: u64 = 1 << 14;
 
-/// Where a request has come from, and its answer goes.
+/// The source of a request, to which its completion is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A virtqueue, the head of a chain in it, and the chain's status byte.
@@ -108,26 +108,26 @@ enum Source {
 #[derive(Default)]
 struct Active {
     queues: Vec<Option<Queue>>,
-    /// The queue whose turn it is.
+    /// The next queue in the round-robin order.
     turn: usize,
-    /// Requests that were taken and are to be begun again.
+    /// Requests that were taken from a queue and must be restarted.
     again: VecDeque<(Origin, Request)>,
-    /// Without it each write is made durable before it is acknowledged.
+    /// Whether the driver negotiated flushes. If not, each write is made durable before it is acknowledged.
     has_flush: bool,
     /// The driver broke the queue; it must reset the device.
     is_broken: bool,
 }
 
 impl Active {
-    /// None if the driver uses no queue.
+    /// Returns `None` if the driver uses no queue.
     fn new(queues: Vec<Option<Queue>>, has_flush: bool, is_broken: bool) -> Option<Self> {
         let is_used = queues.iter().any(Option::is_some);
         is_used.then(|| Self { queues, turn: 0, again: VecDeque::new(), has_flush, is_broken })
     }
 
-    /// The queues as if nothing had been taken that is to be begun again: those heads go back into the
-    /// available ring, before the ones that are still in it. Their places there are free, because their
-    /// chains are not given back, and no driver reads them; the guest stands still.
+    /// Returns the queue states as if the requests in `again` had never been taken. Their heads are written back to
+    /// the available ring, ahead of the pending ones. That is safe: those slots are free because the chains have
+    /// not been returned, drivers do not read them, and the guest is paused.
     fn untaken(&self, memory: &GuestMemory) -> Vec<Option<QueueV1>> {
         let mut queues: Vec<_> =
             self.queues.iter().map(|queue| queue.as_ref().map(QueueV1::of)).collect();
@@ -136,14 +136,14 @@ impl Active {
             let Some(queue) = &mut queues[*queue] else { continue };
             queue.next_avail = queue.next_avail.wrapping_sub(1);
             let place = 4 + 2 * u64::from(queue.next_avail % queue.size);
-            // A queue that is in use lies in guest memory.
+            // This cannot fail, because an active queue lies in guest memory.
             let _written = memory.write_obj(*head, GuestAddress(queue.driver + place));
         }
         queues
     }
 }
 
-/// A disk, and the way to submit its requests. Creating it reads the disk.
+/// A disk and its I/O backend. Creating it reads from the disk.
 pub struct Backend {
     disk: Disk,
     way: Way,
@@ -155,7 +155,8 @@ impl Backend {
         Self { way: Way::choose(&disk, cache), disk, is_measured: false }
     }
 
-    /// For a file of known length that replaces a running guest's disk. The exchange does no I/O on it.
+    /// Creates the backend for a file of known length that replaces a running guest's disk. The replacement itself
+    /// then needs no I/O on the file.
     pub fn replacement(disk: Disk, cache: DiskCache) -> Self {
         Self { is_measured: true, ..Self::new(disk, cache) }
     }
@@ -165,7 +166,7 @@ impl Backend {
     }
 }
 
-/// What the worker and the device share.
+/// The state that the worker and the device share.
 struct Shared {
     disk: Disk,
     /// No other runner can have resized the disk since it was opened.
@@ -177,23 +178,23 @@ struct Shared {
     source: Source,
     doorbell: EventFd,
     active: Mutex<Option<Active>>,
-    /// Somebody waits for the queue, to take it away.
+    /// Tells the worker to stop taking requests, because a reset is waiting for the queues.
     is_resetting: AtomicBool,
-    /// The device is gone.
+    /// Tells the worker to exit, because the device was dropped.
     is_over: AtomicBool,
 }
 
 /// One disk with its worker. Without an inbox it is a virtio block device.
 pub struct Block {
     shared: Arc<Shared>,
-    /// One for each queue, and all of them the same.
+    /// One per queue, all duplicates of the same eventfd.
     doorbells: Vec<EventFd>,
-    /// How many queues the driver finds.
+    /// Number of queues offered to the driver.
     queues: AtomicUsize,
 }
 
 impl Block {
-    /// A device on `disk` with the queues of the link, and with its worker waiting for the driver.
+    /// Creates a virtio device for `disk` with the link's queues, and starts its worker.
     pub fn new(
         disk: Disk,
         options: &DiskOptions,
@@ -204,7 +205,7 @@ impl Block {
         Self::on(Backend::new(disk, options.cache), options, memory, faults, link)
     }
 
-    /// The same without I/O on the disk.
+    /// Like `new`, for an existing backend. It does no I/O on the disk.
     pub fn on(
         backend: Backend,
         options: &DiskOptions,
@@ -232,7 +233,7 @@ impl Block {
         faults: Arc<DiskFaults>,
         source: Source,
     ) -> io::Result<Self> {
-        // Blocking: its reader is the worker, which has nothing else to do.
+        // The eventfd is blocking, because the worker that reads it has nothing else to do.
         let doorbell = EventFd::new(0)?;
         let (queues, active) = match &source {
             Source::Virtio(link) => (link.queues().min(QUEUES_MAX), None),
@@ -278,7 +279,7 @@ impl Block {
         Ok(())
     }
 
-    /// What a guest knows of the disk on any bus.
+    /// The saved state that a disk has on every bus.
     pub fn save_disk(&self) -> DiskV1 {
         DiskV1 { sectors: self.disk().sectors(), read_only: self.disk().is_read_only() }
     }
@@ -304,7 +305,7 @@ impl Block {
 }
 
 impl Drop for Block {
-    /// The image is closed when its worker has ended.
+    /// Tells the worker to exit. The disk is closed when it has done so.
     fn drop(&mut self) {
         self.shared.is_over.store(true, Ordering::SeqCst);
         let _rung = self.shared.doorbell.write(1);
@@ -314,7 +315,7 @@ impl Drop for Block {
 impl SavedDevice for Block {
     type Form = BlockV2;
 
-    /// The state; the worker is outside the gate, so that no request is half done.
+    /// The worker must be outside the gate, so that no request is half done.
     fn save(&self) -> BlockV2 {
         let active = self.shared.active();
         let untaken = |active: &Active| active.untaken(&self.shared.memory);
@@ -327,7 +328,7 @@ impl SavedDevice for Block {
         }
     }
 
-    /// Takes the state over; the disk must be the one that it was saved with.
+    /// The disk must match the one that the state was saved with.
     fn restore(&self, state: &BlockV2) -> Result<(), String> {
         self.restore_disk(DiskV1 { sectors: state.sectors, read_only: state.read_only })?;
         if state.queues.len() != self.queues() {
@@ -364,8 +365,8 @@ impl Shared {
     }
 }
 
-/// The configuration (virtio 1.2, 5.2.4), as far as its fields are offered: capacity, seg_max,
-/// blk_size, num_queues, and for discards and zeroes how many sectors in how many ranges a request may name.
+/// The configuration space (virtio 1.2, 5.2.4), with the fields that are offered: capacity, seg_max, blk_size,
+/// num_queues, and the sector and segment limits of discard and write-zeroes.
 fn config_of(disk: &Disk, queues: usize) -> [u8; 60] {
     let mut image = [0; 60];
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);
@@ -434,7 +435,7 @@ impl VirtioDevice for Block {
     }
 
     fn reset(&self) {
-        // The lock is free only between passes, so nothing is outstanding after it.
+        // The worker holds the lock for a whole pass, so no request is outstanding once we have it.
         self.shared.is_resetting.store(true, Ordering::SeqCst);
         *self.shared.active() = None;
         self.shared.is_resetting.store(false, Ordering::SeqCst);

@@ -20,30 +20,30 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use bellwether_broker::fs::{clone_file, seek_data};
 use bellwether_statefile::{AlignedBuf, Room};
 
-/// What is copied at once: a first write to a block waits for it.
+/// The unit of copying. The guest's first write to a block waits for its copy.
 const BLOCK: u64 = 128 << 10;
-/// What is copied is made durable in such parts, so that nobody waits long for the last of it.
+/// The copy is synced after this many bytes, so that the final sync is short.
 const SYNC_BYTES: u64 = 64 << 20;
-/// So many blocks can be copied at the same time.
+/// Number of blocks that can be copied concurrently.
 const TURNS: usize = 16;
 
 /// The copy of one disk.
 pub struct OldContent {
     to: File,
-    /// The disk's length at that instant.
+    /// The disk's length at the checkpoint's instant.
     bytes: u64,
     room: Room,
     /// A bit for each block.
     copied: Vec<AtomicU64>,
-    /// The file system has done it all at once.
+    /// Set if the file system cloned the whole disk (reflink).
     is_cloned: AtomicBool,
-    /// By the block's number; each with what the copy goes through.
+    /// Locks striped by block number, each with a copy buffer.
     turns: [Mutex<AlignedBuf>; TURNS],
     failure: OnceLock<io::Error>,
 }
 
 impl OldContent {
-    /// Of a disk with so many bytes, into an empty file. Nothing is copied yet.
+    /// Prepares to copy a disk of `bytes` into the empty file `to`. Nothing is copied yet.
     pub fn new(to: File, bytes: u64) -> io::Result<Self> {
         bellwether_broker::fs::set_len(&to, bytes)?;
         let words = bytes.div_ceil(BLOCK).div_ceil(64);
@@ -58,15 +58,15 @@ impl OldContent {
         })
     }
 
-    /// This is the instant. If the file system can clone the disk, all of it is there now, and nobody has to
-    /// ask before a change.
+    /// Tries to clone the disk at the checkpoint's instant. If that succeeds, the copy is complete and no
+    /// copy-before-write is needed.
     pub fn try_clone_now(&self, disk: &File) -> bool {
         let is_cloned = clone_file(disk, &self.to).is_ok();
         self.is_cloned.store(is_cloned, Ordering::SeqCst);
         is_cloned
     }
 
-    /// Copies what this range of the disk still has from that instant, before it is changed.
+    /// Copies the blocks of `range` that have not been copied yet. Call it before the range is changed.
     pub fn save(&self, disk: &File, range: &Range<u64>) {
         let end = range.end.min(self.bytes).div_ceil(BLOCK);
         for block in range.start / BLOCK..end {
@@ -80,8 +80,8 @@ impl OldContent {
         }
     }
 
-    /// Copies all that the guest does not change before, and makes the file durable. `may_go_on` is asked
-    /// before each block, with its length. Answers what the file takes of its storage.
+    /// Copies all remaining blocks and syncs the file. `may_go_on` is called with each block's length, and can
+    /// cancel the copy. Returns the space that the file uses.
     pub fn complete(&self, disk: &File, may_go_on: impl Fn(u64) -> bool) -> io::Result<u64> {
         let mut next = if self.is_cloned.load(Ordering::SeqCst) { None } else { Some(0) };
         let mut unsynced = 0;
@@ -103,7 +103,7 @@ impl OldContent {
         Ok(self.to.metadata()?.blocks() * 512)
     }
 
-    /// Fails if a block was changed that could not be copied before.
+    /// Fails if the guest has changed a block whose old data could not be copied.
     fn check(&self) -> io::Result<()> {
         match self.failure.get() {
             Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
@@ -111,7 +111,8 @@ impl OldContent {
         }
     }
 
-    /// The next block that is no hole now. What has become a hole since that instant was copied before.
+    /// The next block that is not a hole. A block that was discarded after the checkpoint's instant has already
+    /// been copied.
     fn next_data(&self, disk: &File, block: u64) -> Option<u64> {
         let data = data_from(disk, block * BLOCK).filter(|data| *data < self.bytes)?;
         Some(data / BLOCK)
@@ -142,17 +143,17 @@ impl OldContent {
     }
 }
 
-/// Where the next byte of a file is that does not lie in a hole; none if there is none.
+/// The offset of the first byte at or after `offset` that is not in a hole, if any.
 pub fn data_from(file: &File, offset: u64) -> Option<u64> {
     match seek_data(file, offset) {
         Ok(data) => Some(data),
         Err(error) if error.raw_os_error() == Some(libc::ENXIO) => None,
-        // A device, or a file system that does not tell.
+        // A block device, or a file system without SEEK_DATA: assume that there is data.
         Err(_) => Some(offset),
     }
 }
 
-/// Whether a file that keeps its holes need not have these bytes.
+/// Whether all bytes are zero, so that a sparse file can omit them.
 pub fn is_zero(bytes: &[u8]) -> bool {
     const PAGE: [u8; 4096] = [0; 4096];
     bytes.chunks(PAGE.len()).all(|chunk| chunk == &PAGE[..chunk.len()])
@@ -188,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_has_what_was_there_whatever_is_written_meanwhile() {
+    fn copy_keeps_the_old_content_despite_concurrent_writes() {
         let disk = disk();
         for (block, byte) in [(0, 1), (2, 2), (5, 3)] {
             disk.write_all_at(&[byte; 512], block * BLOCK).unwrap();
         }
         let before = content(&disk);
         let (copy, old) = copy_of(LENGTH);
-        // Across two blocks, into a hole, at the very end, and behind it where the disk has grown.
+        // Write across two blocks, into a hole, and past the end as if the disk had grown.
         change(&disk, &old, BLOCK - 100, &[9; 200]);
         change(&disk, &old, 3 * BLOCK, &[9; 512]);
         change(&disk, &old, LENGTH - 512, &[9; 1024]);
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_fails_is_over_and_lets_the_guest_write() {
+    fn failed_copy_does_not_block_guest_writes() {
         let disk = disk();
         disk.write_all_at(&[1; 512], 0).unwrap();
         let path = tempfile::NamedTempFile::new().unwrap();

@@ -19,14 +19,14 @@ use rustix::fs::FallocateFlags;
 use super::is_zero;
 use crate::point::Budget;
 
-/// The least that is copied: a page, but more on a disk so large that its bitmaps would have more bits than this.
+/// The unit of copying is a page, but larger on a disk whose bitmaps would otherwise exceed `BITS_MAX` bits.
 const PAGE_BYTES: u64 = 4096;
 const BITS_MAX: u64 = 1 << 24;
 
 pub struct Preserved {
     /// The disk's size at that instant.
     bytes: u64,
-    /// Has each copy at its offset in the disk.
+    /// Holds each copy at the same offset as in the disk.
     scratch: File,
     room: Room,
     budget: Arc<Budget>,
@@ -34,11 +34,11 @@ pub struct Preserved {
 }
 
 struct Blocks {
-    /// `None` for all.
+    /// The blocks that the reader still needs. `None` means all of them.
     needed: Option<Bitmap>,
     /// Written since the instant.
     changed: Bitmap,
-    /// Those of them whose old contents are in the scratch file.
+    /// The changed blocks whose old contents are in the scratch file.
     copied: Bitmap,
     buffer: AlignedBuf,
 }
@@ -60,7 +60,7 @@ impl Preserved {
         self.bytes
     }
 
-    /// Call this before the range changes.
+    /// Preserves the old data of `range`. Call it before the range changes.
     pub fn save(&self, disk: &File, range: &Range<u64>) {
         let mut blocks = self.blocks();
         for block in self.blocks_in(range) {
@@ -97,7 +97,7 @@ impl Preserved {
         self.blocks().changed.clone()
     }
 
-    /// Stops preserving all other blocks.
+    /// Stops preserving the blocks that are not in `wanted`.
     pub fn need_only(&self, wanted: &Bitmap) {
         let needed = wanted.in_blocks_of(BLOCK_BYTES);
         self.blocks().needed = Some(needed);
@@ -127,7 +127,7 @@ impl Preserved {
         Ok(())
     }
 
-    /// Stops preserving the blocks that lie wholly in the range. It must not run beside a read.
+    /// Stops preserving the blocks that lie wholly in the range. It must not run concurrently with a read.
     pub fn release(&self, range: &Range<u64>) {
         let is_whole = |block: &Range<u64>| range.start <= block.start && block.end <= range.end;
         for block in self.blocks_in(range).filter(is_whole) {
@@ -157,7 +157,7 @@ impl Preserved {
     }
 }
 
-/// The longest parts of an aligned range that are in the set, or that are not.
+/// The maximal runs of an aligned range that are in `set` or, if `is_in` is false, not in it.
 fn runs(set: &Bitmap, range: &Range<u64>, is_in: bool) -> Vec<Range<u64>> {
     let (unit, mut runs) = (set.block_bytes(), Vec::<Range<u64>>::new());
     for start in range.clone().step_by(unit as usize) {

@@ -14,7 +14,7 @@ use crate::devices::counters::{DISK_READS, DISK_WRITES};
 use crate::devices::virtio::{Chain, ChainError, Piece};
 
 const HEADER_BYTES: usize = 16;
-/// One request moves at most this much: more than any driver asks for.
+/// The maximum data size of a request, which is more than any driver uses.
 pub const DATA_BYTES_MAX: u64 = 64 << 20;
 
 const TYPE_IN: u32 = 0;
@@ -24,18 +24,18 @@ const TYPE_GET_ID: u32 = 8;
 const TYPE_DISCARD: u32 = 11;
 const TYPE_WRITE_ZEROES: u32 = 13;
 
-/// One request discards or zeroes one range of at most this length: a save waits for it.
+/// The maximum length of a discard or write-zeroes range. It is bounded because a save waits for the request.
 pub const RANGE_BYTES_MAX: u64 = 64 << 20;
-/// The space of a range of zeroes may be given back.
+/// The write-zeroes flag that allows the range to be deallocated.
 const FLAG_UNMAP: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// From this byte of the disk into the pieces.
+    /// Reads from this byte offset of the disk into the data buffers.
     Read {
         offset: u64,
     },
-    /// From the pieces to this byte of the disk.
+    /// Writes the data buffers at this byte offset of the disk.
     Write {
         offset: u64,
     },
@@ -53,7 +53,7 @@ pub enum RequestKind {
     GetId,
     /// A type that this device does not know.
     Unsupported,
-    /// It can be answered, but not done.
+    /// An invalid request that can still be completed with an error status.
     Invalid(&'static str),
 }
 
@@ -64,7 +64,7 @@ impl RequestKind {
     }
 }
 
-/// What a disk is asked to do.
+/// A parsed disk request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub kind: RequestKind,
@@ -74,7 +74,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// The bytes of the disk that it is about.
+    /// The request's byte range on the disk.
     pub fn range(&self) -> Range<u64> {
         let data = || self.data.iter().map(|piece| u64::from(piece.len)).sum::<u64>();
         match self.kind {
@@ -98,14 +98,14 @@ impl Request {
     }
 }
 
-/// What a chain turned out to be, with the head under which it is returned.
+/// The result of parsing a chain, with the head index for the used ring.
 pub struct Parsed {
     pub head: u16,
-    /// With the address of its status byte.
+    /// The request and the address of its status byte.
     pub request: Result<(Request, GuestAddress), RequestError>,
 }
 
-/// The chain cannot even be answered.
+/// The chain is so malformed that it cannot be completed, even with an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     #[error(transparent)]
@@ -114,7 +114,7 @@ pub enum RequestError {
     NoStatus,
 }
 
-/// Reads the chain once and decides what it asks for on a disk of `sectors`.
+/// Reads the chain once and parses it into a request for a disk of `sectors`.
 pub fn parse<M>(chain: DescriptorChain<M>, memory: &GuestMemory, sectors: u64) -> Parsed
 where
     M: Deref<Target = GuestMemory>,
@@ -194,13 +194,13 @@ fn transfer(pieces: &[Piece], sector: u64, sectors: u64, is_write: bool) -> Requ
     if is_write { RequestKind::Write { offset } } else { RequestKind::Read { offset } }
 }
 
-/// The type and the sector.
+/// Reads the request's type and start sector from its header.
 fn read_header(pieces: &mut Vec<Piece>, memory: &GuestMemory) -> Option<(u32, u64)> {
     let [t0, t1, t2, t3, _, _, _, _, sector @ ..] = take_front::<HEADER_BYTES>(pieces, memory)?;
     Some((u32::from_le_bytes([t0, t1, t2, t3]), u64::from_le_bytes(sector)))
 }
 
-/// Takes bytes from the front of the readable pieces, however they are cut.
+/// Consumes `N` bytes from the front of the readable buffers, regardless of how they are split.
 fn take_front<const N: usize>(pieces: &mut Vec<Piece>, memory: &GuestMemory) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     let mut filled = 0;

@@ -20,16 +20,16 @@ use super::rings::{self, SLOTS};
 use super::submit::{Done, Io, Submission, allocate};
 use crate::kvm::kick::borrow_event;
 
-/// What the kernel has no memory for is offered again after this.
+/// The delay before retrying a submission for which the kernel had no memory.
 const SUBMIT_RETRY_DELAY: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// One disk's ring.
 pub struct Ring {
     ring: ManuallyDrop<IoUring>,
-    /// The disk's open file. It is not registered with the ring: the kernel lets go of registered files
-    /// some time after their process has ended, and with them of the disk's lock.
+    /// The disk's open file. It is not registered with the ring, because the kernel releases registered files, and
+    /// with them the disk's lock, only some time after the process has exited.
     file: File,
-    /// What the kernel works on, by the number that it gives back.
+    /// The submissions in flight, indexed by their `user_data`.
     slots: Vec<Option<Submission>>,
     free: Vec<usize>,
     /// For each slot, whether its request was submitted while the file used direct I/O.
@@ -38,7 +38,7 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// A ring for an open file, or why the kernel gives none.
+    /// Creates a ring for an open file.
     pub fn new(file: &File) -> io::Result<Self> {
         let slots = (0..SLOTS).map(|_| None).collect();
         let (file, free) = (file.try_clone()?, (0..SLOTS).collect());
@@ -58,15 +58,15 @@ impl Ring {
         self.was_direct[slot] = self.is_direct;
         let submission = self.slots[slot].insert(submission);
         let entry = entry(&self.file, submission).user_data(slot as u64);
-        // SAFETY: the entry names a file that `self` keeps open, and bytes of a buffer that lies in the
-        // slot. Nobody touches or frees that buffer before the kernel has given the slot's number back
-        // (`take_done`), also not when `self` goes (`drop`).
+        // SAFETY: the entry refers to a file that `self` keeps open, and to a buffer that the slot owns. The buffer
+        // is neither accessed nor freed until the kernel completes the entry (`take_done`); `drop` also waits for
+        // that.
         let pushed = unsafe { self.ring.submission().push(&entry) };
         pushed.expect("the ring has an entry for each slot");
     }
 
-    /// Gives the kernel what it has not taken yet. If it has no memory for it now, it is asked again:
-    /// until then the disk stands still, like one whose storage does not answer.
+    /// Submits the queued entries, and returns whether the kernel took them all. If it is out of memory, `wait`
+    /// retries later. Until then the disk stalls, as if its storage were not responding.
     fn enter(&mut self) -> bool {
         if self.ring.submission().is_empty() {
             return true;
@@ -95,7 +95,8 @@ impl Ring {
                 refused.push(submission);
                 continue;
             }
-            // NFS checks the credentials of the process for this one, and not those of the open file.
+            // For `fallocate`, NFS checks the process's credentials rather than the open file's. Retry outside the
+            // ring.
             if result == -libc::EACCES
                 && let Submission::One(_, Io::Allocate { how, range }) = &submission
             {
@@ -128,14 +129,14 @@ impl Ring {
         }
     }
 
-    /// Waits until something is done, or until the doorbell rings if there is one.
+    /// Waits for a completion or, if `doorbell` is given, a queue notification.
     pub fn wait(&mut self, doorbell: Option<&EventFd>) {
         let again = if self.enter() { None } else { Some(&SUBMIT_RETRY_DELAY) };
         // SAFETY: the ring's descriptor is open for as long as `self` is borrowed.
         let ring = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
         let fds = [ring, doorbell.map_or(ring, borrow_event)];
         let mut fds = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
-        // Cut short by a signal, the caller finds nothing done and waits again.
+        // If a signal interrupts the wait, the caller finds no completion and waits again.
         let _woken = poll(&mut fds[..1 + usize::from(doorbell.is_some())], again);
         if let Some(doorbell) = doorbell.filter(|_| !fds[1].revents().is_empty()) {
             let _rung = doorbell.read();
@@ -144,8 +145,8 @@ impl Ring {
 }
 
 impl Drop for Ring {
-    /// The kernel may still write to the buffers, and the guest's writes are to end before its disk is
-    /// let go.
+    /// Waits for all requests. The kernel may still write to their buffers, and the guest's writes must end before
+    /// the disk's lock is released.
     fn drop(&mut self) {
         let mut done = Vec::new();
         while self.free.len() < SLOTS {
@@ -190,10 +191,10 @@ mod tests {
     use super::super::submit::Part;
     use super::*;
 
-    /// Ordinary storage refuses 100 bytes for the same reason for which 4Kn storage refuses 512.
+    /// Ordinary storage rejects 100 bytes for the same reason that 4Kn storage rejects 512.
     #[test]
     fn writes_that_are_refused_as_unaligned_go_through_the_page_cache() {
-        // The build directory: a temporary one may be in memory, without direct I/O.
+        // Use the build directory, because the temporary one may be a tmpfs without direct I/O.
         let file =
             tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         fcntl_setfl(&file, OFlags::DIRECT).unwrap();

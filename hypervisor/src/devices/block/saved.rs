@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::devices::saved::SavedForm;
 use crate::devices::virtio::QueueV1;
 
-/// Beside the transport's own section: the disk's shape and its queues, those that a driver uses.
+/// The disk's size and mode, and the queues that its driver uses. The transport has a separate section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockV2 {
     pub sectors: u64,
@@ -27,7 +27,7 @@ impl SavedForm for DiskV1 {
     const VERSION: u32 = 1;
 }
 
-/// When a disk had one queue.
+/// Version 1, which has a single queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockV1 {
     pub sectors: u64,
@@ -61,9 +61,9 @@ mod tests {
     use super::*;
     use crate::devices::saved::decode;
 
-    /// The bytes are those of a build before there were several queues.
+    /// These bytes were written by a build without multiqueue support.
     #[test]
-    fn a_disk_that_had_one_queue_is_read() {
+    fn single_queue_state_of_version_1_decodes() {
         let kind = "virtio-blk.0".to_owned();
         let bytes = [&[0x80, 0x10, 0, 1, 0, 1][..], &[0x80, 2, 0x80, 1, 7, 6, 0x80, 0x20, 1, 2]];
         let state: BlockV2 = decode(&Section { kind, version: 1, bytes: bytes.concat() }).unwrap();

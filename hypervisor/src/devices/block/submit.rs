@@ -22,14 +22,14 @@ use super::disk::Disk;
 use super::execute::Job;
 use super::ring::Ring;
 
-/// So many requests keep any storage busy; the others wait in their queue.
+/// The maximum number of requests in flight, enough to keep any storage busy. The others wait in their queue.
 pub const REQUESTS_MAX: usize = 64;
 
-/// A stretch of the disk, and its bytes in memory of ours.
+/// A range of the disk, and the bounce buffer for its data.
 pub struct Part {
     pub offset: u64,
     pub len: usize,
-    /// At least as long.
+    /// At least `len` bytes long.
     pub buffer: Buffer,
 }
 
@@ -43,37 +43,37 @@ impl Part {
     }
 }
 
-/// One thing that a disk does for a request.
+/// One I/O operation of a request.
 pub enum Io {
     Read(Part),
     Write(Part),
-    /// Makes a hole, or zeroes.
+    /// Punches a hole or zeroes a range, with `fallocate`.
     Allocate {
         how: FallocateFlags,
         range: Range<u64>,
     },
 }
 
-/// What is asked, with those who wait for it. It keeps the bytes until the disk is done with them.
+/// An operation and the requests that wait for it. It owns the buffer until the operation completes.
 pub enum Submission {
     One(Job, Io),
-    /// Makes all writes durable that have completed before.
+    /// Makes all previously completed writes durable.
     Sync(Vec<Job>),
 }
 
-/// What has become of it: the bytes that were moved, or an error.
+/// A completed submission, with the number of bytes transferred or an error.
 pub type Done = (Submission, io::Result<usize>);
 
-/// How a disk is asked.
+/// The I/O backend of a disk.
 pub enum Way {
     Ring(Box<Ring>),
-    /// By system calls, which have returned before anybody can wait for them.
+    /// Synchronous system calls. Holds their results until they are collected.
     Calls(Vec<Done>),
 }
 
 impl Way {
-    /// Direct I/O, unless it is disabled or unavailable. One call after the other would
-    /// then wait for the storage each time, so it takes both or none.
+    /// Chooses io_uring with direct I/O, or buffered system calls if either is disabled or unavailable. Direct I/O
+    /// without io_uring is not used, because every call would wait for the storage.
     pub fn choose(disk: &Disk, cache: DiskCache) -> Self {
         let path = disk.path().display();
         let ring = match cache {
@@ -99,7 +99,6 @@ impl Way {
         }
     }
 
-    /// Asks for all of it.
     pub fn submit(&mut self, disk: &Disk, submissions: impl Iterator<Item = Submission>) {
         match self {
             Self::Ring(ring) => ring.submit(submissions),
@@ -118,7 +117,7 @@ impl Way {
         }
     }
 
-    /// Moves what is done.
+    /// Moves the completed submissions to `into`.
     pub fn take_done(&mut self, into: &mut Vec<Done>) {
         match self {
             Self::Ring(ring) => ring.take_done(into),
@@ -126,7 +125,7 @@ impl Way {
         }
     }
 
-    /// Waits until something is done, or until the doorbell rings if there is one.
+    /// Waits for a completion or, if `doorbell` is given, a queue notification.
     pub fn wait(&mut self, doorbell: Option<&EventFd>) {
         if let Self::Ring(ring) = self {
             ring.wait(doorbell);
@@ -147,7 +146,7 @@ fn call(disk: &Disk, submission: &mut Submission) -> io::Result<usize> {
     }
 }
 
-/// Moves no bytes, and so returns 0.
+/// Calls `fallocate`. Returns 0, because no bytes are transferred.
 pub fn allocate(file: &File, how: FallocateFlags, range: &Range<u64>) -> io::Result<usize> {
     fallocate(file, how, range.start, range.end - range.start).map(|()| 0)
 }

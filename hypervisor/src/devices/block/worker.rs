@@ -32,25 +32,25 @@ use crate::clock;
 use crate::devices::virtio::suppression::{Suppressed, has_available, wants_interrupt};
 use crate::gate::Hold;
 
-/// Between two tries of a request that the storage refuses.
+/// The interval between retries of a request that failed with a storage error.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Between two checks whether a request still has to wait for a restore or a move.
+/// The polling interval for a request that waits for a disk restore or move.
 pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How a pass through the gate ended. Nothing is under way after it.
+/// How a pass through the gate ended. No request is in flight afterwards.
 enum Pass {
     Idle,
     Closed,
-    /// The requests that had closed the gate are done.
+    /// The failed requests that paused the guest have now completed.
     Mended,
-    /// Its limits, or a request that has to wait, let nothing through for so long.
+    /// The disk's rate limits, or a delayed request, block further requests for this long.
     Throttled(Duration),
 }
 
 pub(super) fn run(shared: &Shared, way: Way) {
     let mut worker = Worker::new(shared, way);
-    // The last ring of a device that goes may come while others are served.
+    // Check on every iteration: a dropped device's last notification may be consumed while requests are being served.
     while !shared.is_over.load(Ordering::SeqCst) {
         match shared.doorbell.read() {
             Ok(_) => {}
@@ -60,7 +60,7 @@ pub(super) fn run(shared: &Shared, way: Way) {
                 return;
             }
         }
-        // What is not served stays in the queue.
+        // Requests that are not served stay in their queue.
         loop {
             match worker.serve() {
                 Pass::Idle if worker.despite.is_none() => break,
@@ -72,15 +72,15 @@ pub(super) fn run(shared: &Shared, way: Way) {
     }
 }
 
-/// Outside the gate, so that a save waits for nobody's limits.
+/// Sleeps. Call it outside the gate, so that a save does not wait for a disk's rate limits.
 pub(crate) fn wait(rest: Duration) {
     let Ok(rest) = Timespec::try_from(rest) else { return };
-    // Cut short by a signal, the next look finds what is left.
+    // If a signal interrupts the sleep, the next pass computes the remaining delay.
     let _timed_out = poll(&mut [], Some(&rest));
 }
 
 impl Active {
-    /// The next chain, and its queue. Queues take turns, so that none waits for a busy one.
+    /// The next chain, and its queue. Queues are served round-robin, so that a busy one cannot starve the others.
     fn next_chain<'a>(
         &mut self,
         memory: &'a GuestMemory,
@@ -105,23 +105,23 @@ struct Worker<'a> {
     shared: &'a Shared,
     executor: Executor<'a>,
     way: Way,
-    /// How many requests were taken and are not answered.
+    /// Number of requests taken but not yet completed.
     under_way: usize,
-    /// What the disk is to be asked next.
+    /// Operations that are ready to be submitted.
     ready: Vec<Submission>,
-    /// Who waits for a sync that has not begun.
+    /// Requests that wait for the next sync.
     unsynced: Vec<Job>,
     is_syncing: bool,
-    /// The storage has refused a request in this pass.
+    /// Set if a request has failed with a storage error in this pass.
     is_refused: bool,
-    /// The driver is to hear of answers in these queues.
+    /// The queues with completions of which the driver has not been notified.
     has_answered: [bool; QUEUES_MAX],
-    /// A hold of the guest that does not count: what the storage refused is tried again.
+    /// The gate hold to ignore while failed requests are being retried.
     despite: Option<Hold>,
     suppressed: Suppressed,
-    /// While requests are in flight.
+    /// Polling state for waits with requests in flight.
     storage_polling: Polling,
-    /// While none is.
+    /// Polling state for waits without requests in flight.
     driver_polling: Polling,
 }
 
@@ -144,7 +144,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Until the gate is open, or a request that closed it is to be tried again.
+    /// Waits until the gate opens, or until it is time to retry the request that closed it.
     fn wait_for_the_gate(&mut self) {
         let (faults, disk) = (&self.shared.faults, self.shared.disk.index());
         self.despite = None;
@@ -155,7 +155,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Nothing of this disk holds the guest any more.
+    /// Clears this disk's fault, so that it no longer pauses the guest.
     fn mended(&mut self) {
         self.despite = None;
         self.shared.faults.mended(self.shared.disk.index());
@@ -163,8 +163,7 @@ impl<'a> Worker<'a> {
 
     /// Serves requests until none is left, the gate closes or the limits are reached.
     fn serve(&mut self) -> Pass {
-        // The pass is given back last: whoever waits for it finds the used ring complete and the
-        // interrupt sent.
+        // The pass is dropped last, so a thread that waits for it finds the used ring complete and the interrupt sent.
         let Some(_pass) = self.shared.faults.gate().try_enter(self.despite) else {
             return Pass::Closed;
         };
@@ -201,7 +200,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Spins until a request completes or, if it `takes` any, a new one comes. Returns false if neither did.
+    /// Spins until a request completes or, if `takes` is set, a new one arrives. Returns false if neither happens.
     fn poll(&mut self, active: &Active, takes: bool) -> bool {
         let memory = &self.shared.memory;
         let polling = match self.under_way {
@@ -214,7 +213,7 @@ impl<'a> Worker<'a> {
         polling.spin(|| self.way.has_done() || takes && active.has_available(memory))
     }
 
-    /// Has the driver ring the doorbell again. Returns whether a request came without it.
+    /// Re-enables queue notifications. Returns whether a request arrived while they were suppressed.
     fn unsuppress(&mut self, active: &mut Active) -> bool {
         let memory = &self.shared.memory;
         self.suppressed.clear(&mut active.queues, memory) && active.has_available(memory)
@@ -230,7 +229,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Takes requests while there is room for them. If no more may be taken, it says how the pass ends.
+    /// Takes requests while there is capacity. If no more may be taken in this pass, returns how the pass ends.
     fn take(&mut self, active: &mut Active) -> Option<Pass> {
         while self.has_room() {
             if self.is_refused || !self.may_submit() {
@@ -268,7 +267,7 @@ impl<'a> Worker<'a> {
         (request.kind.is_change() && !disk.track(&range)).then_some(RETRY_INTERVAL)
     }
 
-    /// What the storage has refused is tried one by one.
+    /// Whether another request can be taken. Failed requests are retried one at a time.
     fn has_room(&self) -> bool {
         let most = if self.despite.is_some() { 1 } else { self.way.requests_max() };
         self.under_way < most && self.executor.buffers.has_room()
@@ -309,7 +308,7 @@ impl<'a> Worker<'a> {
         self.advance(active, job);
     }
 
-    /// Takes a request to its next step.
+    /// Advances a request to its next step.
     fn advance(&mut self, active: &mut Active, mut job: Job) {
         match self.executor.next(&mut job) {
             Next::Submit(io) => self.ready.push(Submission::One(job, io)),
@@ -318,9 +317,9 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Asks the disk for what is ready, if it may be touched now: gathering the data may have taken long.
+    /// Submits the ready operations. It checks the gate again first, because gathering their data may have taken long.
     fn submit(&mut self, active: &mut Active) {
-        // One sync at a time: of two, the kernel tells only one that a write was lost.
+        // Run one sync at a time. The kernel would report a lost write to only one of two concurrent syncs.
         if !self.is_syncing && !self.unsynced.is_empty() {
             self.is_syncing = true;
             self.ready.push(Submission::Sync(std::mem::take(&mut self.unsynced)));
@@ -345,7 +344,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Takes in what has become of a submission.
+    /// Processes the result of a submission.
     fn settle(&mut self, active: &mut Active, (submission, outcome): Done) {
         match submission {
             Submission::One(mut job, io) => {
@@ -363,7 +362,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Goes on with a request, unless the storage has refused its last step.
+    /// Advances a request, or applies the disk's error policy if its last step has failed.
     fn go_on(&mut self, active: &mut Active, job: Job, outcome: Result<(), Fault>) {
         match (outcome, self.shared.on_error) {
             (Ok(()), _) => self.advance(active, job),
@@ -372,7 +371,8 @@ impl<'a> Worker<'a> {
                 self.answer(active, &job, STATUS_IO_ERROR, 0);
             }
             (Err(fault), DiskErrorPolicy::Stop) => {
-                // One reason will do, but none that is repeated may hide one that waits for a person.
+                // Record only the first fault, unless a later one needs an operator: a retryable fault must not
+                // hide that.
                 if !self.is_refused || !fault.may_repeat {
                     self.shared.faults.hold(self.shared.disk.index(), fault);
                 }
@@ -382,7 +382,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// To be begun again from the start. What is tried one by one stays the first, with its reason.
+    /// Queues a request to be restarted from the beginning. During retries it stays first, so that the reported
+    /// fault still describes it.
     fn put_aside(&mut self, active: &mut Active, job: Job) {
         self.under_way -= 1;
         let request = (job.origin, job.request);

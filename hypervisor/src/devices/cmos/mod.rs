@@ -34,7 +34,7 @@ const UPDATE_IN_PROGRESS: u8 = 0x80;
 const BINARY: u8 = 4;
 const HOURS_24: u8 = 2;
 const VALID: u8 = 0x80;
-/// The time does not change for this long after the flag was seen off.
+/// After the update flag reads as clear, the time does not change for at least this long.
 const UPDATE_NS: u64 = 1_000_000;
 
 pub struct Cmos(Mutex<CmosV1>);
@@ -53,7 +53,7 @@ impl Default for Cmos {
 impl Cmos {
     pub const PORTS: std::ops::Range<u16> = 0x70..0x72;
 
-    /// Notes what the machine has: bytes of memory below the hole and from 4 GiB on.
+    /// Stores the vCPU count, and the bytes of memory below the hole (`low`) and from 4 GiB on (`high`).
     pub fn describe(&self, low: u64, high: u64, vcpus: u8) {
         const BELOW: u64 = 16 << 20;
         let registers = &mut self.lock().registers;
@@ -63,7 +63,7 @@ impl Cmos {
         registers[PROCESSORS] = vcpus.saturating_sub(1);
     }
 
-    /// A byte of the memory, for a clock that has its own ports.
+    /// Reads a byte of the CMOS memory, for the RTC of `pc-1`, which has its own ports.
     pub fn byte(&self, index: u8) -> u8 {
         self.lock().registers[usize::from(index & INDEX_MASK)]
     }
@@ -102,7 +102,7 @@ impl CmosV1 {
         }
     }
 
-    /// The time is the host's, and the last two registers only say how the chip is.
+    /// Writes the selected register. Registers C and D are read-only, and the time always comes from the host.
     fn write(&mut self, value: u8) {
         let index = self.index & INDEX_MASK;
         if !matches!(index, CONTROL_C | CONTROL_D) {
@@ -111,7 +111,8 @@ impl CmosV1 {
     }
 }
 
-/// Set shortly before a second ends, so that whoever sees it off can read a whole time.
+/// The update-in-progress flag. It is set shortly before each second ends, so a guest that sees it clear can read a
+/// consistent time.
 fn update_flag(now_ns: u64) -> u8 {
     let is_near = now_ns % 1_000_000_000 >= 1_000_000_000 - UPDATE_NS;
     if is_near { UPDATE_IN_PROGRESS } else { 0 }
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_the_calendars() {
+    fn date_registers_match_the_calendar() {
         let cmos = Cmos::default();
         let all = |seconds| [CENTURY, 9, 8, 7, 6, 4, 2, 0].map(|index| at(&cmos, seconds, index));
         assert_eq!(all(0), [0x19, 0x70, 1, 1, 5, 0, 0, 0]);
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_and_processors_are_there_for_firmware() {
+    fn memory_sizes_and_cpu_count_are_stored_for_firmware() {
         let cmos = Cmos::default();
         cmos.describe(3 << 30, 5 << 30, 4);
         let word = |index| u16::from(at(&cmos, 0, index)) | u16::from(at(&cmos, 0, index + 1)) << 8;
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_writes_what_is_not_time_or_state() {
+    fn guest_writes_change_only_the_memory_registers() {
         let cmos = Cmos::default();
         for index in 0..=0xff {
             cmos.write(0, &[index]);

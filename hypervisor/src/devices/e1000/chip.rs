@@ -163,7 +163,7 @@ impl Chip {
         self.has(RCTL, RCTL_EN) || self.has(TCTL, TCTL_EN)
     }
 
-    /// Stops all DMA after a fault.
+    /// Passes `outcome` through, and stops all DMA if it is a fault.
     pub(super) fn note<T>(&mut self, outcome: Result<T, Fault>) -> Result<T, Fault> {
         self.is_broken |= outcome.is_err();
         outcome

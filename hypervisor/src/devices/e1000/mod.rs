@@ -130,7 +130,7 @@ impl E1000 {
         self.shared.is_bus_master(&state) && state.chip.is_enabled()
     }
 
-    /// Stops it for good. It neither accesses guest memory nor interrupts afterwards.
+    /// Stops the NIC permanently. It neither accesses guest memory nor interrupts afterwards.
     pub fn retire(&self) {
         self.access(|state| state.is_retired = true);
         self.shared.ring();

@@ -1,4 +1,4 @@
-//! The two descriptor rings, and DMA. The chip owns the descriptors from the head up to, but without, the tail.
+//! The two descriptor rings, and DMA. The chip owns the descriptors from the head up to, but excluding, the tail.
 
 use vm_memory::{Bytes, GuestAddress};
 

@@ -77,7 +77,7 @@ impl Flash {
         self.content(0, VARIABLES_BYTES).map(Some)
     }
 
-    /// Before the guest continues: completes what a closed gate or a storage error has interrupted.
+    /// Completes a write that a closed gate or a storage error has interrupted. It runs before the guest resumes.
     pub fn wake(&self) {
         self.settle(&mut self.lock());
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::devices::saved::SavedForm;
 
-/// What the next access means.
+/// The command mode, which determines how the next access is interpreted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
     /// Reads return the content, and a write is a command.
@@ -18,7 +18,7 @@ pub enum Mode {
     Erase,
 }
 
-/// What is known about the NVRAM disk.
+/// The known state of the NVRAM disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stored {
     /// It has not been read yet, and the flash holds the template.

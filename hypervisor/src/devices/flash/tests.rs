@@ -84,7 +84,7 @@ impl Rig {
     }
 }
 
-/// What a VM finds that boots after a power cut at this moment.
+/// The variable store that a VM would load if it booted after a power cut at this moment.
 fn after_power_cut(file: &NamedTempFile) -> Vec<u8> {
     Rig::new(file).flash.load().unwrap().unwrap()
 }
@@ -139,7 +139,7 @@ fn nothing_is_written_without_a_permit() {
     let file = blank_disk();
     let rig = Rig::running(&file);
     let faults = Arc::downgrade(&rig.faults);
-    // As the lease's thread does, a moment after the deadline.
+    // Close the gate as the lease thread would, just after the deadline.
     rig.gate().set_permit(Box::new(move || {
         faults.upgrade().unwrap().gate().hold(Hold::Lease);
         false
@@ -215,7 +215,7 @@ fn golden_disk(name: &str) -> NamedTempFile {
 }
 
 #[test]
-fn the_disk_that_release_0_2_has_formatted_is_read_whole() {
+fn nvram_disk_of_release_0_2_is_read_completely() {
     let file = golden_disk("../tests/golden/8eba4d6d/nvram.zst");
     let (disk, store) = (std::fs::read(&file).unwrap(), after_power_cut(&file));
     assert!(store.len() == 0x84000 && disk[4096..].starts_with(&store));

@@ -8,7 +8,7 @@ const DIRECTORY: u16 = 0x19;
 const FIRST_FILE: u16 = 0x20;
 const NAME_BYTES: usize = 56;
 
-/// It has items, and transfers through guest memory.
+/// The feature bits for the traditional interface and for DMA.
 const FEATURES_ALL: u32 = 0b11;
 
 pub struct Items {
@@ -29,13 +29,13 @@ impl Default for Items {
 }
 
 impl Items {
-    /// An item with a number of its own.
+    /// Adds an item with a fixed selector.
     pub fn item(mut self, number: u16, bytes: &[u8]) -> Self {
         self.items.insert(number, bytes.to_vec());
         self
     }
 
-    /// An item that is found by its name, of less than 56 bytes.
+    /// Adds a named file. The name must be shorter than 56 bytes.
     pub fn file(mut self, name: &'static str, bytes: Vec<u8>) -> Self {
         debug_assert!(name.len() < NAME_BYTES);
         self.directory.extend((bytes.len() as u32).to_be_bytes());
@@ -48,7 +48,7 @@ impl Items {
         self
     }
 
-    /// The same, if there is such a file.
+    /// Like `file`, but does nothing for `None`.
     pub fn optional(self, name: &'static str, bytes: Option<Vec<u8>>) -> Self {
         match bytes {
             Some(bytes) => self.file(name, bytes),

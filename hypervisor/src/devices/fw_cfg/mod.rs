@@ -31,8 +31,7 @@ const CONTROL_SELECT: u32 = 1 << 3;
 const CONTROL_WRITE: u32 = 1 << 4;
 
 const SIGNATURE: [u8; 8] = *b"QEMU CFG";
-/// One transfer moves at most this much: more than all items have, and little enough that a vCPU is
-/// never long in the VMM.
+/// The maximum size of a DMA transfer. It exceeds all items, and keeps the time that a vCPU spends in the VMM short.
 const TRANSFER_BYTES_MAX: usize = 1 << 20;
 
 pub struct FwCfg {
@@ -40,7 +39,7 @@ pub struct FwCfg {
     state: Mutex<FwCfgV1>,
 }
 
-/// A transfer that a guest described, copied once.
+/// A DMA descriptor, copied once from guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Transfer {
     control: u32,
@@ -55,7 +54,7 @@ impl FwCfg {
         Self { memory, state: Mutex::default() }
     }
 
-    /// Gives the firmware that is about to start its items.
+    /// Sets the items for the firmware that is about to start.
     pub fn fill(&self, items: Items) {
         *self.lock() = FwCfgV1 { items: items.finish(), ..Default::default() };
     }
@@ -72,7 +71,7 @@ impl FwCfg {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does the transfer that is described at `at`, and answers there.
+    /// Executes the DMA descriptor at `at`, and writes the result to its control field.
     fn transfer(&self, state: &mut FwCfgV1, at: GuestAddress) {
         let mut raw = [0; 16];
         if self.memory.read_slice(&mut raw, at).is_err() {
@@ -86,7 +85,7 @@ impl FwCfg {
                 CONTROL_ERROR
             }
         };
-        // It was there a moment ago.
+        // This cannot fail, because the descriptor was just read from there.
         let _answered = self.memory.write_obj(u32::to_be(answer), at);
     }
 
@@ -114,7 +113,7 @@ impl FwCfg {
 
 impl Transfer {
     fn of(raw: &[u8; 16]) -> Self {
-        // In the order of bytes of the wire, so that a number is the reverse of ours.
+        // The fields are big-endian.
         let number = |range: std::ops::Range<usize>| {
             raw[range].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
         };
@@ -131,7 +130,7 @@ impl FwCfgV1 {
         (self.selected, self.offset) = (item, 0);
     }
 
-    /// The next bytes of the selected item; behind its end there are zeros.
+    /// Reads the next bytes of the selected item. Bytes past its end read as zero.
     fn take(&mut self, length: usize) -> Vec<u8> {
         let item = self.items.get(&self.selected).map_or(&[][..], Vec::as_slice);
         let rest = item.get(self.offset as usize..).unwrap_or_default();

@@ -12,7 +12,7 @@ pub struct FwCfgV1 {
     pub selected: u16,
     /// The next byte of the selected item.
     pub offset: u32,
-    /// The first half of an address whose second is awaited.
+    /// The high half of a DMA address whose low half has not been written yet.
     pub address_high: u32,
     pub items: BTreeMap<u16, Vec<u8>>,
 }

@@ -17,7 +17,7 @@ fn describe(memory: &GuestMemory, at: u64, control: u32, length: u32, address: u
     memory.write_slice(&raw, GuestAddress(at)).unwrap();
 }
 
-/// Begins the transfer that is described there; returns its answer.
+/// Starts the transfer whose descriptor is at `at`, and returns its result.
 fn begin(device: &FwCfg, memory: &GuestMemory, at: u64) -> u32 {
     device.write(4, &((at >> 32) as u32).to_be_bytes());
     device.write(8, &(at as u32).to_be_bytes());
@@ -45,7 +45,7 @@ fn firmware_finds_a_file_through_the_directory() {
 }
 
 #[test]
-fn what_cannot_be_is_answered_with_an_error() {
+fn invalid_transfers_return_an_error() {
     let (device, memory) = device();
     let read = 0x20 << 16 | CONTROL_SELECT | CONTROL_READ;
     for (control, length, address) in [
@@ -57,20 +57,20 @@ fn what_cannot_be_is_answered_with_an_error() {
         describe(&memory, 0x1000, control, length, address);
         assert_eq!(begin(&device, &memory, 0x1000), CONTROL_ERROR, "{control:#x} {length}");
     }
-    // A description that is not in memory has no place for an answer.
+    // A descriptor outside guest memory cannot receive a result.
     for at in [RAM - 8, RAM, u64::MAX - 7] {
         device.write(4, &((at >> 32) as u32).to_be_bytes());
         device.write(8, &(at as u32).to_be_bytes());
     }
-    // One that its own transfer overwrites.
+    // A transfer may overwrite its own descriptor.
     describe(&memory, 0x1000, read, 20, 0x1000);
     assert_eq!(begin(&device, &memory, 0x1000), 0);
 }
 
 proptest! {
-    /// Any accesses in any order leave a device that answers.
+    /// The device must still work after any sequence of accesses.
     #[test]
-    fn a_hostile_guest_harms_only_itself(
+    fn random_accesses_leave_the_device_working(
         steps in prop::collection::vec((0u16..12, 1usize..5, any::<u32>(), 0u32..64, any::<u16>()), 1..60),
     ) {
         let (device, memory) = device();

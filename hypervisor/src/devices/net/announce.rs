@@ -13,17 +13,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Default)]
 pub struct Announce {
     is_due: AtomicBool,
-    /// What the driver reads in the card's status.
+    /// The ANNOUNCE bit of the NIC's status.
     is_asked: AtomicBool,
 }
 
 impl Announce {
-    /// The guest may be elsewhere.
+    /// Schedules an announcement, because the guest may be on another host now.
     pub fn set_due(&self) {
         self.is_due.store(true, Ordering::SeqCst);
     }
 
-    /// Asks the driver if that is due; whether it is to be told.
+    /// Sets the ANNOUNCE bit if an announcement is due. Returns whether the driver must be notified.
     pub fn ask(&self) -> bool {
         let is_due = self.is_due.swap(false, Ordering::SeqCst);
         if is_due {
@@ -40,7 +40,7 @@ impl Announce {
         self.is_asked.store(is_asked, Ordering::SeqCst);
     }
 
-    /// A driver that begins has told the network by itself.
+    /// Cancels the announcement, because a driver that initialises announces itself.
     pub fn reset(&self) {
         self.is_due.store(false, Ordering::SeqCst);
         self.set_asked(false);

@@ -6,31 +6,31 @@ use std::time::Duration;
 
 use bellwether_types::rate::Bucket;
 
-/// Unused leave of so long is saved up.
+/// The capacity of each token bucket, as a duration at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The limits of a NIC, as one of its pairs of queues sees them.
+/// One queue pair's handle to the NIC's rate limits.
 pub(crate) struct Limits {
-    /// Of all pairs together, by the queue that they are for.
+    /// The receive and transmit buckets, shared by all pairs.
     rates: Arc<[Option<Mutex<Bucket>>; 2]>,
-    /// What this pair has put off. Nobody rings for that.
+    /// The queues of this pair that the limit has deferred. No notification will arrive for them.
     put_off: Cell<[bool; 2]>,
 }
 
 impl Limits {
-    /// `mbit_s` counts in each direction; 0 is no limit.
+    /// `mbit_s` applies to each direction. 0 means no limit.
     pub fn new(mbit_s: u32) -> Self {
         let bytes_per_s = u64::from(mbit_s) * 1_000_000 / 8;
         let rate = || (mbit_s > 0).then(|| Mutex::new(Bucket::full(bytes_per_s, BURST)));
         Self { rates: Arc::new([rate(), rate()]), put_off: Cell::default() }
     }
 
-    /// The same limits for another pair.
+    /// Creates a handle to the same buckets for another pair.
     pub fn share(&self) -> Self {
         Self { rates: Arc::clone(&self.rates), put_off: Cell::default() }
     }
 
-    /// Without limits, nobody needs to read the clock for each packet.
+    /// Whether there is a limit. Without one, the caller need not read the clock for each packet.
     pub fn is_set(&self) -> bool {
         self.rates[0].is_some()
     }
@@ -44,21 +44,21 @@ impl Limits {
         waits
     }
 
-    /// Counts a packet of so many bytes.
+    /// Charges a packet of `bytes` to a queue's bucket.
     pub fn pay(&self, queue: usize, now_ns: u64, bytes: usize) {
         if let Some(rate) = &self.rates[queue] {
             lock(rate).charge(Duration::from_nanos(now_ns), bytes as u64);
         }
     }
 
-    /// When to look again; zero if what was put off can go on by now.
+    /// The time until a deferred queue can continue, which may be zero. `None` if no queue is deferred.
     pub fn rest(&self, now_ns: u64) -> Option<Duration> {
         let put_off = self.put_off.get();
         let queues = (0..put_off.len()).filter(|queue| put_off[*queue]);
         queues.filter_map(|queue| self.rest_of(queue, now_ns)).min()
     }
 
-    /// Everything is looked at again.
+    /// Starts a new pass over all queues, in which none is deferred yet.
     pub fn begin(&self) {
         self.put_off.set([false; 2]);
     }
@@ -78,9 +78,9 @@ mod tests {
 
     const SECOND_NS: u64 = 1_000_000_000;
 
-    /// Otherwise a card stood still for ever if its time came between two looks at the clock.
+    /// Otherwise a NIC would stall forever if its delay expired between two reads of the clock.
     #[test]
-    fn what_was_put_off_is_looked_at_again_although_its_time_has_come() {
+    fn deferred_queue_is_retried_even_if_its_delay_has_expired() {
         let limits = Limits::new(8);
         assert_eq!((limits.put_off(1, 0), limits.rest(0)), (false, None));
         limits.pay(1, 0, 1_000_000);
@@ -88,7 +88,7 @@ mod tests {
         assert!(limits.put_off(1, 0));
         assert_eq!(limits.rest(0), Some(Duration::from_millis(900)));
         assert_eq!(limits.rest(SECOND_NS), Some(Duration::ZERO));
-        assert_eq!(other.rest(SECOND_NS), None, "it has put nothing off");
+        assert_eq!(other.rest(SECOND_NS), None, "the other pair has deferred nothing");
         limits.begin();
         assert_eq!((limits.put_off(1, SECOND_NS), limits.rest(SECOND_NS)), (false, None));
     }

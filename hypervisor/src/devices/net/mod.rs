@@ -45,8 +45,8 @@ use vectored::{Body, HEAD_BYTES, LONG_BYTES};
 /// A packet without segmentation offload at the usual MTU, with its header and a VLAN tag.
 const SHORT_BYTES: usize = HEADER_BYTES + 1518;
 
-/// The queues of the first pair, and that for control of a card that has no other pair, or whose driver knows
-/// of several.
+/// The queue indices within the first pair's engine. `CONTROL` is the control queue if the NIC has only one pair,
+/// or if the driver has negotiated multiqueue.
 pub(super) const RECEIVE: usize = 0;
 pub(super) const TRANSMIT: usize = 1;
 const CONTROL: usize = 2;
@@ -71,10 +71,10 @@ const COMMAND_PAIRS: [u8; 2] = [4, 0];
 const COMMAND_ANNOUNCED: [u8; 2] = [3, 0];
 const STATUS_LINK_UP: u16 = 1;
 const STATUS_ANNOUNCE: u16 = 2;
-/// What a card of one pair had when it could not be given commands.
+/// The queue count of a single-pair NIC from builds without a control queue.
 const QUEUES_WITHOUT_CONTROL: usize = 2;
 
-/// Packets that are moved in one go in one direction, so that neither starves the other.
+/// The maximum number of packets per batch in one direction, so that neither direction starves the other.
 pub(super) const BURST: usize = 64;
 
 /// One NIC.
@@ -82,7 +82,7 @@ pub struct Net {
     /// One for each pair.
     engines: Engines,
     doorbells: Vec<EventFd>,
-    /// How many queues the driver finds.
+    /// Number of queues offered to the driver.
     queues: AtomicUsize,
     ends: Arc<Ends>,
     announce: Arc<Announce>,
@@ -90,7 +90,7 @@ pub struct Net {
 }
 
 impl Net {
-    /// A NIC with a pair of queues for each of these ends of one tap.
+    /// Creates a NIC with one queue pair for each element of `taps`, which are the queues of one tap device.
     pub fn new(
         taps: Vec<Tap>,
         mac: Mac,
@@ -158,12 +158,12 @@ impl Net {
     }
 }
 
-/// They end with the card.
+/// The engines of the queue pairs. Their threads end when the NIC is dropped.
 #[derive(Default)]
 struct Engines(Vec<Arc<Engine>>);
 
 impl Drop for Engines {
-    /// The tap goes with the threads.
+    /// Ends the threads, which also closes the tap.
     fn drop(&mut self) {
         self.0.iter().for_each(|engine| engine.end());
     }
@@ -209,7 +209,7 @@ impl SavedDevice for Net {
     }
 }
 
-/// What the tap may leave undone for a guest that accepted these features.
+/// The tap's offload flags for a guest that negotiated these features.
 fn offloads(features: u64) -> u32 {
     let pairs = [
         (FEATURE_GUEST_CSUM, TUN_F_CSUM),
@@ -219,12 +219,12 @@ fn offloads(features: u64) -> u32 {
     pairs.into_iter().filter(|(needs, _)| features & needs == *needs).map(|(_, bit)| bit).sum()
 }
 
-/// The part of a pair's thread.
+/// The backend that one queue pair's thread runs.
 struct Cable {
     ends: Arc<Ends>,
     pair: usize,
     packet: Box<[u8]>,
-    /// The driver has given no buffer for what the host has.
+    /// Set while the driver has provided no receive buffer.
     is_starved: bool,
     /// The last packet for the guest was long, so the next is received without a copy.
     expects_long: bool,
@@ -274,13 +274,13 @@ impl Cable {
         }
     }
 
-    /// Whether the driver takes packets by this pair.
+    /// Whether the driver has enabled this pair.
     fn is_in_use(&self) -> bool {
         self.pair < self.ends.in_use()
     }
 
-    /// The queue by which the driver gives commands, if it is one of this pair's. A driver that knows of one pair
-    /// finds it behind that.
+    /// The index of the control queue, if this pair's thread serves it. For a driver without multiqueue, the
+    /// control queue directly follows the first pair.
     fn control(&self, features: u64) -> Option<usize> {
         let has_pairs = features & FEATURE_MQ != 0;
         match self.pair {
@@ -290,7 +290,7 @@ impl Cable {
         }
     }
 
-    /// Does what the driver says by the control queue. Once it has said all, it can be asked for something.
+    /// Executes the commands in the control queue. Once it is empty, requests an announcement if one is due.
     fn obey(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         let Some(queue) = self.control(queues.features) else { return Ok(0) };
         for count in 0..BURST {
@@ -309,7 +309,7 @@ impl Cable {
         Ok(BURST)
     }
 
-    /// Whether it is a command that the driver may give, and is done.
+    /// Executes a control command. Returns false if it is unknown, not negotiated, or fails.
     fn carry_out(&self, command: &[u8], features: u64) -> bool {
         match command.split_first_chunk::<2>() {
             Some((&COMMAND_PAIRS, &[low, high])) if features & FEATURE_MQ != 0 => {
@@ -382,7 +382,7 @@ impl Cable {
                     queues.unpop(RECEIVE);
                     return Ok(count);
                 }
-                // The driver has just given the pair up.
+                // The driver has just disabled this pair.
                 Err(_) if !self.is_in_use() => {
                     queues.unpop(RECEIVE);
                     return Ok(count);
@@ -449,7 +449,7 @@ impl VirtioDevice for Net {
         &QUEUE_SIZES[..self.queues()]
     }
 
-    /// A driver of an earlier build's card knows all pairs, or one without a queue for control.
+    /// A guest saved by an older build knows either all pairs, or one pair without a control queue.
     fn limit_queues(&self, queues: usize) {
         if queues == QUEUES_WITHOUT_CONTROL {
             self.queues.store(queues, Ordering::SeqCst);
@@ -490,7 +490,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segmentation_is_left_to_the_guest_only_with_checksums() {
+    fn tso_offload_requires_checksum_offload() {
         assert_eq!(offloads(0), 0);
         assert_eq!(offloads(FEATURE_GUEST_TSO4), 0);
         assert_eq!(offloads(FEATURE_GUEST_CSUM), TUN_F_CSUM);

@@ -18,10 +18,10 @@ use vmm_sys_util::eventfd::EventFd;
 use super::Uplink;
 use crate::devices::virtio::engine::{Engine, EngineV1};
 
-/// The CPUs of a large guest share them.
+/// The maximum number of queue pairs. A guest with more vCPUs shares them.
 pub const PAIRS_MAX: usize = bellwether_tap::ENDS_MAX;
 
-/// How many queues a NIC with so many pairs has.
+/// The number of queues of a NIC with `pairs` queue pairs, including the control queue.
 pub const fn queues_of(pairs: usize) -> usize {
     2 * pairs + 1
 }
@@ -32,11 +32,11 @@ pub fn numbers_of(pair: usize, pairs: usize) -> Vec<usize> {
     [2 * pair, 2 * pair + 1].into_iter().chain(control).collect()
 }
 
-/// The ends of a NIC's tap, and how many of them get packets.
+/// The queues of a NIC's tap device, and how many of them are active.
 pub struct Ends {
     pub uplink: Uplink,
     in_use: AtomicUsize,
-    /// Who waits for packets; they are there when the NIC is.
+    /// The engines that wait for packets. Set when the NIC is created.
     pub engines: OnceLock<Vec<Arc<Engine>>>,
 }
 
@@ -49,13 +49,13 @@ impl Ends {
         self.in_use.load(Ordering::SeqCst)
     }
 
-    /// Spreads packets over the first `pairs` ends; false if there are not as many, or the kernel refuses.
+    /// Activates the first `pairs` tap queues. Returns false if the count is out of range, or the kernel refuses.
     pub fn set_in_use(&self, pairs: usize) -> bool {
         if !(1..=self.uplink.taps.len()).contains(&pairs) {
             return false;
         }
         let before = self.in_use();
-        // Nobody reads from an end that is not in use: it is taken out before it goes, and in after it came.
+        // An inactive tap queue must not be read. So lower the count before detaching, and raise it after attaching.
         self.in_use.fetch_min(pairs, Ordering::SeqCst);
         let (low, high) = (before.min(pairs), before.max(pairs));
         let switched =
@@ -70,12 +70,12 @@ impl Ends {
     }
 }
 
-/// Takes those of an engine out of all queues of the device.
+/// Takes one engine's queues out of the list of all the device's queues.
 pub fn share<T>(engine: &Engine, all: &mut [Option<T>]) -> Vec<Option<T>> {
     engine.numbers().iter().map(|number| all.get_mut(*number).and_then(Option::take)).collect()
 }
 
-/// The queues of all engines as those of one, `queues` in number.
+/// Merges the saved states of all engines into one with `queues` queues.
 pub fn save(engines: &[Arc<Engine>], queues: usize) -> EngineV1 {
     let mut all = EngineV1 { features: 0, is_broken: false, queues: None };
     for engine in engines {

@@ -13,11 +13,11 @@ pub struct NetV3 {
     pub engine: EngineV1,
     /// How many pairs the driver uses.
     pub pairs: u16,
-    /// The driver is asked to tell the network where it is, and has not said yet that it did.
+    /// The driver has been asked to announce itself, and has not acknowledged that yet.
     pub is_asked_to_announce: bool,
 }
 
-/// When a NIC of one pair had no queue for control.
+/// Version 2, in which a NIC with one pair has no control queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetV2 {
     pub mac: Mac,
@@ -25,7 +25,7 @@ pub struct NetV2 {
     pub pairs: u16,
 }
 
-/// When a NIC had one pair of queues.
+/// Version 1, which has a single queue pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetV1 {
     pub mac: Mac,
@@ -72,7 +72,7 @@ mod tests {
     use crate::devices::saved::decode;
 
     #[test]
-    fn a_card_that_an_earlier_build_saved_is_read() {
+    fn nic_state_of_version_2_decodes() {
         let engine = EngineV1 { features: 7, is_broken: false, queues: Some(vec![None, None]) };
         let earlier = NetV2 { mac: Mac([2; 6]), engine: engine.clone(), pairs: 2 };
         let bytes = postcard::to_stdvec(&earlier).unwrap();

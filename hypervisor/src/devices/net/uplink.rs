@@ -14,7 +14,7 @@ use crate::gate::Gate;
 
 /// The shortest Ethernet frame, without its checksum.
 pub const FRAME_BYTES_MIN: usize = 60;
-/// The largest packet that segmentation leaves whole, with its header.
+/// The largest packet with segmentation offload, including its header.
 pub const PACKET_BYTES_MAX: usize = HEADER_BYTES + 65_550;
 /// How often a bridge port that does not forward yet is checked.
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -96,7 +96,7 @@ impl Uplink {
         }
     }
 
-    /// Sets the work that the host may leave undone in packets for the guest.
+    /// Sets the offloads (checksum, segmentation) that the guest accepts in received packets.
     pub fn set_offloads(&self, offloads: u32) {
         if let Err(error) = self.taps[0].set_offloads(offloads) {
             tracing::warn!(%error, "cannot set the NIC's offloads");
@@ -108,7 +108,7 @@ impl Uplink {
         self.send_by(queue, packet, packet.len(), |tap| tap.send(packet));
     }
 
-    /// The same for a packet of `len` bytes that `send` writes. It must begin with `head`.
+    /// Like `send`, for a packet of `len` bytes that the closure writes. The packet must begin with `head`.
     pub fn send_by(
         &self,
         queue: usize,
@@ -132,8 +132,8 @@ impl Uplink {
     }
 }
 
-/// A broadcast from the guest's address, so that bridges and switches learn where it is now: a RARP request
-/// (RFC 903) for its own address, which nobody needs to answer.
+/// A broadcast from the guest's address, so that bridges and switches learn where it is now: a RARP request (RFC
+/// 903) for its own address, which needs no reply.
 fn announcement(mac: Mac) -> Vec<u8> {
     const RARP: [u8; 2] = [0x80, 0x35];
     /// Ethernet, IPv4, their lengths, a reverse request.

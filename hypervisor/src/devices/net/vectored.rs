@@ -23,9 +23,9 @@ pub const HEAD_BYTES: usize = 64;
 pub struct Body<'a> {
     memory: &'a GuestMemory,
     pieces: &'a [Piece],
-    /// The first one is for the head.
+    /// The first vector is reserved for the head.
     vectors: Vec<libc::iovec>,
-    /// With the head.
+    /// The total length, including the head.
     pub len: usize,
 }
 
@@ -78,7 +78,7 @@ impl<'a> Body<'a> {
         outcome.map(Some)
     }
 
-    /// The kernel's writes are in no dirty log.
+    /// Marks the first `len` bytes as dirty, because no dirty log records the kernel's writes.
     fn mark_dirty(&self, mut len: usize) {
         for piece in self.pieces {
             let here = len.min(piece.len as usize);

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_function_gets_its_bars_and_irq_and_is_reached_in_every_way() {
+    fn second_function_gets_bars_and_an_irq_and_is_reachable() {
         let mut config = ConfigSpace::new(0x1234, 0x5678, 0);
         config.add_memory_bar(0, 0x1000, false);
         config.add_memory_bar(2, 0x100_0000, true);

@@ -43,7 +43,7 @@ impl ConfigSpace {
         config.set(2, &device.to_le_bytes());
         config.set(8, &(class << 8 | 1).to_le_bytes());
         config.allow(COMMAND, &COMMAND_WRITABLE.to_le_bytes());
-        // Interrupt line: for software's own notes.
+        // The interrupt line register is only scratch space for software.
         config.allow(INTERRUPT_LINE, &[0xff]);
         config
     }
@@ -114,13 +114,13 @@ impl ConfigSpace {
         self.set(COMMAND, &COMMAND_MEMORY.to_le_bytes());
     }
 
-    /// BAR 0 as it is after power-on: nowhere, and not enabled.
+    /// Returns BAR 0 to its power-on state: unassigned and disabled.
     pub fn clear_bar0(&mut self) {
         self.set(BAR0, &[0; 4]);
         self.set(COMMAND, &[0; 2]);
     }
 
-    /// Appends a capability (its bytes without id and link); returns where it begins.
+    /// Appends a capability, whose `body` excludes the ID and next pointer. Returns its offset.
     pub fn add_capability(&mut self, id: u8, body: &[u8]) -> u8 {
         let at = self.next_capability;
         let link = self.last_capability.map_or(CAPABILITIES, |last| last + 1);
@@ -178,18 +178,18 @@ impl ConfigSpace {
         self.commands(COMMAND_MASTER)
     }
 
-    /// Whether BAR 0 is where a saved space has it.
+    /// Whether BAR 0 and the command register match those in `saved`.
     pub fn has_bar0_of(&self, saved: &[u8]) -> bool {
         let registers = [COMMAND, BAR0].map(usize::from);
         registers.into_iter().all(|at| saved.get(at..at + 4) == Some(&self.bytes[at..at + 4]))
     }
 
-    /// What a guest has written.
+    /// The contents of all registers.
     pub fn save(&self) -> Vec<u8> {
         self.bytes.to_vec()
     }
 
-    /// Takes over what a guest had written; the rest must be what this VMM offers.
+    /// Restores the guest-writable bits. All other bits must match what this VMM offers.
     pub fn restore(&mut self, saved: &[u8]) -> Result<(), String> {
         if saved.len() != SIZE {
             return Err(format!("a configuration space has {SIZE} bytes, not {}", saved.len()));

@@ -116,7 +116,7 @@ impl PciBus {
         }
     }
 
-    /// Reads a register of what is mapped at `address`; false if there is nothing.
+    /// Reads from the ECAM window or the BAR at `address`. Returns false if nothing is mapped there.
     pub fn memory_read(&self, address: u64, data: &mut [u8]) -> bool {
         self.window_read(address, data)
             || self.at(address).map(|(offset, device)| device.bar_read(offset, data)).is_some()
@@ -170,7 +170,7 @@ impl ConfigPorts {
         self.address.store(state.address, Ordering::SeqCst);
     }
 
-    /// The device and register that the data port stands for at `offset`.
+    /// The device and register that an access at `offset` of the data port selects.
     fn select(&self, offset: u16) -> Option<(Arc<dyn PciDevice>, u8)> {
         const ENABLE: u32 = 1 << 31;
         let address = self.address.load(Ordering::SeqCst);

@@ -34,7 +34,7 @@ impl PlugPorts {
         Self { slots: Mutex::default(), acpi_pm }
     }
 
-    /// Whether the guest has ever said that it wants to hear of devices.
+    /// Whether the guest has ever enabled the hotplug event.
     pub fn has_listener(&self) -> bool {
         self.acpi_pm.has_listener(PLUG_EVENT)
     }
@@ -45,7 +45,7 @@ impl PlugPorts {
         self.acpi_pm.raise(PLUG_EVENT);
     }
 
-    /// Asks the guest to let a device go, once.
+    /// Asks the guest to release a device. Repeated calls have no effect.
     pub fn ask(&self, slot: usize) {
         let bit = 1 << slot;
         {
@@ -60,7 +60,7 @@ impl PlugPorts {
         self.acpi_pm.raise(PLUG_EVENT);
     }
 
-    /// Takes back what the guest was asked and has not done. It may be doing it.
+    /// Cancels all pending removal requests. The guest may already be acting on one.
     pub fn withdraw(&self) {
         let mut slots = self.lock();
         (slots.asked, slots.leaving) = (0, 0);
@@ -70,7 +70,7 @@ impl PlugPorts {
         self.lock().let_go & 1 << slot != 0
     }
 
-    /// The slot is empty, whatever was said of it.
+    /// Clears all hotplug state of a slot that is now empty.
     pub fn clear(&self, slot: usize) {
         let mut slots = self.lock();
         let PlugPortsV1 { come, leaving, asked, let_go } = &mut *slots;

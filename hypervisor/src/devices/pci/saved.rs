@@ -18,13 +18,13 @@ impl SavedForm for PciHostV1 {
 /// The hotplug registers, one bit per slot. Part of the section `devices`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlugPortsV1 {
-    /// Has a device that the guest has not been told of.
+    /// Slots with a new device that the guest has not read yet.
     pub come: u32,
-    /// The guest has not read yet that it is to let the device go.
+    /// Slots with a removal request that the guest has not read yet.
     pub leaving: u32,
-    /// It was asked to, and nobody has taken that back.
+    /// Slots with a removal request that has not been cancelled.
     pub asked: u32,
-    /// It has.
+    /// Slots whose device the guest has ejected.
     pub let_go: u32,
 }
 

@@ -11,7 +11,7 @@
 use super::PciBus;
 use crate::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 
-/// What an address in the window stands for.
+/// The function and register that an address in the window selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
     slot: usize,
@@ -29,7 +29,7 @@ impl Place {
         })
     }
 
-    /// The register among the first 256 bytes, and how many of `length` bytes are there.
+    /// The register, if it is within the first 256 bytes, and how many of `length` bytes lie within them.
     fn known(self, length: usize) -> Option<(u8, usize)> {
         let register = u8::try_from(self.register).ok()?;
         Some((register, length.min(0x100 - usize::from(register))))
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_shows_what_the_ports_show() {
+    fn ecam_and_the_io_ports_show_the_same_registers() {
         let bus = Arc::new(PciBus::new(vec![]));
         let ports = ConfigPorts::new(Arc::clone(&bus));
         bus.memory_write(SHADOW, &[0xff; 4]);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_256_bytes_of_a_function_are_there() {
+    fn extended_config_space_reads_as_zero_and_ignores_writes() {
         let bus = PciBus::new(vec![]);
         let written = read::<8>(&bus, BRIDGE + 0xfc);
         assert_eq!(written, [0; 8]);
@@ -109,11 +109,11 @@ mod tests {
             bus.memory_write(address, &[0xff; 4]);
             assert_eq!(read(&bus, address), [0; 4], "{address:#x}");
         }
-        assert_eq!(read(&bus, SHADOW), [0; 4], "a write beyond reaches no register");
+        assert_eq!(read(&bus, SHADOW), [0; 4], "the write must not wrap around");
     }
 
     #[test]
-    fn functions_that_are_absent_read_as_ones_to_their_end() {
+    fn absent_functions_read_as_all_ones() {
         let bus = PciBus::new(vec![]);
         let (second_function, second_slot) = (BRIDGE + (1 << 12), BRIDGE + (1 << 15));
         let last = PCI_CONFIG_START + PCI_CONFIG_BYTES - 4;

@@ -11,7 +11,8 @@ pub use saved::{IsaBridgeV1, PowerManagementV1};
 
 use super::pci::ConfigSpace;
 
-/// A function of the chipset, with the subsystem IDs from which firmware knows a virtual machine.
+/// The configuration space of a chipset function, with the subsystem IDs by which firmware recognises a virtual
+/// machine.
 fn function(device: u16, class: u32, revision: u8) -> ConfigSpace {
     const VENDOR_INTEL: u16 = 0x8086;
     let mut config = ConfigSpace::new(VENDOR_INTEL, device, class);

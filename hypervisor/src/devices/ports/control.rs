@@ -16,9 +16,9 @@ pub const CONSOLE_PORT: usize = 0;
 /// Where the guest's agent listens.
 pub const AGENT_PORT: usize = 1;
 pub const PORTS: usize = 2;
-/// By this name agents look for it.
+/// The port name under which guest agents look for it.
 const AGENT_NAME: &[u8] = b"org.qemu.guest_agent.0";
-/// Port, event, value.
+/// The size of a control message: port, event and value.
 pub const MESSAGE_BYTES: usize = 8;
 
 const DEVICE_READY: u16 = 0;
@@ -28,21 +28,21 @@ const PORT_IS_CONSOLE: u16 = 4;
 const PORT_OPEN: u16 = 6;
 const PORT_NAME: u16 = 7;
 
-/// Where the talk about a port stands.
+/// The control protocol's state for one port. The `owes_` fields are messages that the device has yet to send.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlV1 {
     pub owes_add: bool,
-    /// What it is.
+    /// The message that gives the port's name, or marks it as a console.
     pub owes_name: bool,
     pub owes_open: bool,
     /// A process in the guest has it open.
     pub is_open: bool,
 }
 
-/// Where it stands for all of them, by their numbers.
+/// The states of all ports, indexed by port number.
 pub type Controls = [ControlV1; PORTS];
 
-/// Takes a message of the driver; what makes no sense changes nothing.
+/// Processes a control message from the driver. Invalid messages are ignored.
 pub fn hear(controls: &mut Controls, message: [u8; MESSAGE_BYTES]) {
     let [p0, p1, p2, p3, e0, e1, v0, v1] = message;
     let port = u32::from_le_bytes([p0, p1, p2, p3]) as usize;
@@ -55,7 +55,7 @@ pub fn hear(controls: &mut Controls, message: [u8; MESSAGE_BYTES]) {
     }
 }
 
-/// The next message for the driver, and that it has been told.
+/// Takes the next pending message for the driver.
 pub fn say(controls: &mut Controls) -> Option<Vec<u8>> {
     controls.iter_mut().enumerate().find_map(|(port, control)| control.say(port))
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_added_described_and_opened_however_often_they_are_asked_for() {
+    fn repeated_requests_get_one_reply_each() {
         let mut controls = Controls::default();
         for _ in 0..1000 {
             hear(&mut controls, [9, 9, 9, 9, 0, 0, 1, 0]);

@@ -41,19 +41,19 @@ const DEVICE_TYPE: u16 = 3;
 /// A communication controller that fits no other class.
 const PCI_CLASS: u32 = 0x07_8000;
 const FEATURE_MULTIPORT: u64 = 1 << 1;
-/// The most that is moved with one buffer: more than a driver gives.
+/// The maximum number of bytes transferred per buffer, which is more than drivers provide.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
-/// Messages and buffers that are taken in one go.
+/// The maximum number of messages or buffers per batch.
 const BURST: usize = 64;
 
 /// The host's end of a port.
 pub(crate) trait End {
-    /// How many bytes of the guest there is room for.
+    /// How many more bytes it can accept from the guest.
     fn room(&self) -> usize;
-    /// Takes what the guest has sent; the device has asked for room before.
+    /// Accepts bytes from the guest. The device has checked `room` first.
     fn receive(&self, bytes: &[u8]);
     fn has_output(&self) -> bool;
-    /// What waits for the guest, at most so much.
+    /// Takes up to `bytes_max` of the bytes that are waiting for the guest.
     fn take(&self, bytes_max: usize) -> Vec<u8>;
 }
 
@@ -122,9 +122,9 @@ fn lock(controls: &Mutex<Controls>) -> MutexGuard<'_, Controls> {
     controls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The thread's part.
+/// The backend that the device's thread runs.
 struct Carrier {
-    /// Something waits for the guest, or there is room again.
+    /// Signalled when there is data for the guest, or space for more of its data.
     work: Arc<EventFd>,
     terminal: Arc<Terminal>,
     agent: Arc<Pipe>,
@@ -138,7 +138,7 @@ impl Backend for Carrier {
     }
 
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
-        // What wakes later finds the thread waiting again.
+        // Reset the eventfd first, so that any later signal wakes the thread again.
         let _woken = self.work.read();
         let heard = self.hear(queues)?;
         self.say(queues)?;

@@ -10,7 +10,7 @@ use super::End;
 /// A pipe that wakes the device through `work`.
 pub fn new(work: Arc<EventFd>) -> Pipe {
     Pipe::new(move || {
-        // A full counter has woken it already.
+        // The write fails only if the counter is full, and then a wake-up is already pending.
         let _woken = work.write(1);
     })
 }

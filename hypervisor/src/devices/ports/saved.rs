@@ -18,11 +18,11 @@ impl SavedForm for PortsV1 {
     const VERSION: u32 = 1;
 }
 
-/// The port for a console. A guest of an earlier build does not know it.
+/// The console port. State files of older builds lack it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalV1 {
     pub control: ControlV1,
-    /// What was typed and not read yet.
+    /// Input that the guest has not read yet.
     pub waiting: Vec<u8>,
 }
 

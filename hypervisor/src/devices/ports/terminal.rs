@@ -8,7 +8,7 @@ use vmm_sys_util::eventfd::EventFd;
 use super::End;
 use crate::devices::console::Console;
 
-/// Input that waits for the guest; what does not fit is refused, not dropped.
+/// The limit for input that waits for the guest. Excess input is refused, not dropped.
 const INPUT_BYTES_MAX: usize = 4096;
 
 pub struct Terminal {
@@ -23,18 +23,18 @@ impl Terminal {
         Self { console: Arc::new(Console::new(None)), waiting: Mutex::default(), work }
     }
 
-    /// The ring of what the guest wrote.
+    /// The ring buffer of the guest's output.
     pub fn console(&self) -> &Arc<Console> {
         &self.console
     }
 
-    /// Gives input to the guest; returns how many bytes were taken.
+    /// Queues input for the guest, and returns how many bytes were accepted.
     pub fn input(&self, bytes: &[u8]) -> usize {
         let mut waiting = self.lock();
         let taken = bytes.len().min(INPUT_BYTES_MAX.saturating_sub(waiting.len()));
         waiting.extend(&bytes[..taken]);
         drop(waiting);
-        // A full counter has woken it already.
+        // The write fails only if the counter is full, and then a wake-up is already pending.
         let _woken = self.work.write(1);
         taken
     }
@@ -53,7 +53,7 @@ impl Terminal {
 }
 
 impl End for Terminal {
-    /// The ring forgets what is old.
+    /// There is no limit, because the ring drops its oldest output.
     fn room(&self) -> usize {
         usize::MAX
     }

@@ -43,7 +43,7 @@ impl AcpiPm {
         Self { registers: Mutex::default(), sci }
     }
 
-    /// Presses the power button; a guest that listens shuts down.
+    /// Presses the power button. A guest that handles the event shuts down.
     pub fn press_power_button(&self) {
         self.change(|registers| registers.fixed.status |= POWER_BUTTON);
     }
@@ -57,12 +57,12 @@ impl AcpiPm {
         self.lock().fixed.enable & TIMER != 0
     }
 
-    /// Raises a general event, which waits for a guest that does not listen yet.
+    /// Raises a general-purpose event. It stays pending if the guest has not enabled it yet.
     pub fn raise(&self, event: u8) {
         self.change(|registers| registers.general.status |= 1 << event);
     }
 
-    /// Whether the guest has ever enabled this general event.
+    /// Whether the guest has ever enabled this general-purpose event.
     pub fn has_listener(&self, event: u8) -> bool {
         self.lock().general.known & 1 << event != 0
     }

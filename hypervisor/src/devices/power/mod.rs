@@ -9,10 +9,10 @@ pub use saved::{AcpiPmV1, GeneralEventsV1};
 use super::{PortDevice, to_number};
 use crate::kvm::GuestEnd;
 
-/// The keyboard controller, of which only the reset line is there.
+/// A stub of the keyboard controller that implements only the reset line.
 pub struct I8042;
 
-/// Port 0x92: the address line 20, always on, and another way to reset.
+/// Port 0x92: the A20 gate, which is always on, and the fast reset.
 pub struct SystemControl;
 
 /// Port 0x64, command 0xfe: pulse the reset line.
@@ -20,7 +20,7 @@ const COMMAND_RESET: u8 = 0xfe;
 
 impl PortDevice for I8042 {
     fn read(&self, _offset: u16, data: &mut [u8]) {
-        // What is read where no controller is: firmware and drivers look for a keyboard no further.
+        // Read as an absent controller, so that firmware and drivers stop probing for a keyboard.
         data.fill(0xff);
     }
 

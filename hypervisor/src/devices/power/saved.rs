@@ -11,12 +11,13 @@ pub struct AcpiPmV1 {
     pub control: u16,
 }
 
-/// ACPI's general events; a bit is an event. Part of the section `devices`.
+/// ACPI's general-purpose events, one bit each. Part of the section `devices`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeneralEventsV1 {
     pub status: u16,
     pub enable: u16,
-    /// Was ever enabled: a guest switches an event off for as long as it handles it.
+    /// The events that were ever enabled. `enable` does not show that, because a guest disables an event while it
+    /// handles it.
     pub known: u16,
 }
 

@@ -36,7 +36,7 @@ pub struct Ps2 {
 #[derive(Default)]
 struct State {
     controller: Ps2V1,
-    /// Keys that are down for the guest, but that nobody holds any more.
+    /// Keys that the guest still sees as pressed, although no viewer holds them.
     stuck_keys: BTreeSet<u32>,
 }
 

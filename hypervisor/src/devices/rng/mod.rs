@@ -23,7 +23,7 @@ const QUEUE_SIZES: [u16; 1] = [64];
 const DEVICE_TYPE: u16 = 4;
 /// A device that fits no other class.
 const PCI_CLASS: u32 = 0xff_0000;
-/// More is not given for one request; a driver asks again.
+/// The maximum number of bytes per request. A driver that wants more asks again.
 const BYTES_MAX: usize = 4096;
 
 /// One entropy device.
@@ -79,7 +79,7 @@ fn fill(chain: &Chain, memory: &GuestMemory) -> Result<u32, Broken> {
     Ok(written as u32)
 }
 
-/// The part that was filled: a large request can be interrupted.
+/// Fills `bytes` from the host's RNG, and returns the filled part. A signal can cut a large request short.
 fn random(bytes: &mut [u8]) -> Result<&[u8], Broken> {
     loop {
         match getrandom(&mut *bytes, GetRandomFlags::empty()) {

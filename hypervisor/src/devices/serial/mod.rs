@@ -18,7 +18,7 @@ use super::saved::SavedError;
 use crate::kvm::GuestEnd;
 use crate::layout::SERIAL_PORT;
 
-/// Input that waits for the guest; what does not fit is refused, not dropped.
+/// The limit for input that waits for the guest. Excess input is refused, not dropped.
 const INPUT_BYTES_MAX: usize = 4096;
 
 /// Raises COM1's interrupt through an irqfd.
@@ -35,7 +35,7 @@ impl Trigger for Line {
 
 struct Port {
     uart: Uart<Line, NoEvents, Output>,
-    /// What the 64 bytes of the chip's FIFO have no room for yet.
+    /// Input that does not fit into the UART's 64-byte FIFO yet.
     waiting: VecDeque<u8>,
 }
 
@@ -55,12 +55,12 @@ impl Serial {
         Self { port: Mutex::new(port), line, console }
     }
 
-    /// The ring of what the guest wrote.
+    /// The ring buffer of the guest's output.
     pub fn console(&self) -> &Arc<Console> {
         &self.console
     }
 
-    /// Gives input to the guest; returns how many bytes were taken.
+    /// Queues input for the guest, and returns how many bytes were accepted.
     pub fn input(&self, bytes: &[u8]) -> usize {
         let mut port = self.lock();
         let room = INPUT_BYTES_MAX.saturating_sub(port.waiting.len());
@@ -70,9 +70,9 @@ impl Serial {
         taken
     }
 
-    /// Raises the interrupt again if it is pending. The kernel takes it to the interrupt chips later
-    /// than the chip here raises it, so between two VMMs it may be lost; the chip would not raise it
-    /// again, and a driver would wait for it for ever. An extra one is harmless.
+    /// Raises the interrupt again if it is pending. The kernel delivers an irqfd asynchronously, so the interrupt
+    /// can be lost in a migration. The UART would not raise it again, and the driver would wait forever. An extra
+    /// interrupt is harmless.
     pub fn kick(&self) {
         const NONE_PENDING: u8 = 1;
         let is_pending = self.lock().uart.state().interrupt_identification & NONE_PENDING == 0;
@@ -156,18 +156,18 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupt_that_was_lost_between_two_vmms_is_raised_again() {
+    fn interrupt_lost_in_a_migration_is_raised_again() {
         let (source, raised) = port();
         source.write(INTERRUPT_ENABLE, &[TRANSMITTER_EMPTY]);
         source.write(DATA, b"x");
         raised.read().unwrap();
         let (target, raised) = port();
         target.restore(source.save()).unwrap();
-        // What was raised now reached interrupt chips whose state is set afterwards.
+        // Discard this interrupt, as the later restore of the interrupt controllers would.
         let _raised_too_early = raised.read();
         target.kick();
-        assert!(raised.read().is_ok(), "the driver waits for ever");
-        // The driver asks what it was: then it has heard.
+        assert!(raised.read().is_ok(), "the interrupt was not raised again");
+        // Reading the identification register acknowledges the interrupt.
         target.read(INTERRUPT_IDENTIFICATION, &mut [0]);
         target.kick();
         assert!(raised.read().is_err());

@@ -87,7 +87,7 @@ impl Driver {
         self.put(QUEUE + 4, &[TDS]);
     }
 
-    /// The buffer's contents, or the bits that say why the transaction has not succeeded.
+    /// The buffer's contents, or the status bits of a transaction that has not succeeded.
     fn outcome(&self) -> Result<Vec<u8>, u32> {
         let status = self.word(TDS + 4);
         if status & 0xff_0000 != 0 {

@@ -53,7 +53,7 @@ impl DispiV1 {
             && u32::from(self.bank) < RAM_BYTES / BANK_BYTES
     }
 
-    /// The bytes of video RAM that hold so many pixels, in all planes together.
+    /// The bytes of video RAM that `pixels` occupy, in all planes together.
     pub(super) fn bytes_of(&self, pixels: u16) -> u32 {
         u32::from(pixels) * u32::from(self.depth).next_multiple_of(4) / 8
     }

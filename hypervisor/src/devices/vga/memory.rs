@@ -127,7 +127,7 @@ impl Window<'_> {
         }
     }
 
-    /// What the graphics controller makes of a written byte, for all four planes.
+    /// Applies the graphics controller's write mode to a byte, for all four planes.
     fn combine(&self, value: u8) -> u32 {
         let graphics = &self.registers.graphics;
         let latches = u32::from_le_bytes(self.registers.latches);

@@ -37,7 +37,7 @@ impl Mode<'_> {
         (width >= SIZE_MIN.0 && height >= SIZE_MIN.1).then_some((width.min(SIDE_MAX), height))
     }
 
-    /// Fills `screen`, which has the mode's size and so many pixels in a row.
+    /// Fills `screen`, which has the mode's size and `width` pixels per row.
     pub fn render(&self, palette: &Palette, ram: &VideoRam, screen: &mut [Pixel], width: usize) {
         if bit(self.0.sequencer[SEQUENCER_CLOCKING], 5) {
             return;

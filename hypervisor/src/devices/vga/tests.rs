@@ -341,7 +341,7 @@ fn busy() -> Driver {
 }
 
 #[test]
-fn a_restored_adapter_goes_on_without_touching_video_ram() {
+fn restore_does_not_touch_video_ram() {
     let restored = Driver::new();
     restored.vga.restore(&busy().vga.save()).unwrap();
     assert_eq!(restored.ram.resident_bytes().unwrap(), 0);

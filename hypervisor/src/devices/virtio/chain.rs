@@ -10,27 +10,27 @@ use vm_memory::GuestAddress;
 
 use crate::GuestMemory;
 
-/// No driver uses more for one request: it is the size of the largest queue, and what the block
-/// device says of itself.
+/// The maximum number of descriptors per request. It equals the largest queue size and covers the block device's
+/// `seg_max`, so no driver uses more.
 pub const PIECES_MAX: u16 = 256;
 
-/// A piece of guest memory that a driver names; it may be anywhere.
+/// The buffer of one descriptor. Its address is not validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     pub address: GuestAddress,
     pub len: u32,
 }
 
-/// What a driver gives for one request: what the device reads, and what it writes.
+/// The buffers of one request, split into device-readable and device-writable ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// Under which it is given back.
+    /// The head index, which identifies the chain in the used ring.
     pub head: u16,
     pub readable: Vec<Piece>,
     pub writable: Vec<Piece>,
 }
 
-/// These descriptors are no chain.
+/// A malformed descriptor chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     #[error("a descriptor chain loops, is too long, or points outside its table or guest memory")]
@@ -48,7 +48,7 @@ impl Chain {
         Self::read_for(chain, usize::MAX)
     }
 
-    /// The same, but only until there is room for `writable_bytes`. The rest is not validated.
+    /// Like `read`, but stops once the writable buffers hold `writable_bytes`. The rest is not validated.
     pub fn read_for<M>(chain: DescriptorChain<M>, writable_bytes: usize) -> Result<Self, ChainError>
     where
         M: Deref<Target = GuestMemory>,
@@ -75,7 +75,7 @@ impl Chain {
             }
             ended = !descriptor.has_next();
         }
-        // It stops silently where the chain breaks: the last descriptor then promised another.
+        // The iterator stops silently on a broken chain. The last descriptor then still has its NEXT flag.
         if ended { Ok(pieces) } else { Err(ChainError::Broken) }
     }
 }

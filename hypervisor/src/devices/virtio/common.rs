@@ -43,7 +43,7 @@ pub struct Common {
 }
 
 impl Common {
-    /// What a device offers, with an interrupt for each queue and one for its configuration.
+    /// Creates the registers for a device, with one interrupt vector per queue and one for configuration changes.
     pub fn of(device: &dyn VirtioDevice) -> Self {
         let sizes_max = device.queue_sizes();
         Self::new(device.features(), sizes_max, sizes_max.len() as u16 + 1)
@@ -132,7 +132,8 @@ impl Common {
         }
     }
 
-    /// Bits are only added; FEATURES_OK stays off if the features are not ours to give.
+    /// Writes the status. Bits can only be added, and FEATURES_OK is refused unless the driver's features are
+    /// supported.
     fn write_status(&mut self, value: u8) -> Effect {
         if value == 0 {
             return Effect::Reset;
@@ -191,7 +192,8 @@ impl Common {
         }
     }
 
-    /// The queues that the driver enabled; `None` in whole if one of them is not in guest memory.
+    /// Builds the queues that the driver has enabled. Returns `None` if any of them is invalid or outside guest
+    /// memory.
     pub fn build_queues(&self, memory: &GuestMemory) -> Option<Vec<Option<Queue>>> {
         let build = |(config, &size_max): (&QueueConfigV1, &u16)| {
             if !config.enabled {

@@ -30,7 +30,7 @@ use crate::devices::warnings::Warnings;
 use crate::gate::Gate;
 use crate::kvm::kick::borrow_event;
 
-/// The device cannot continue, mostly because the driver broke a queue; it stops until it is reset.
+/// A fatal device error, usually a malformed queue. The device stops until it is reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     #[error("its available ring has more entries than the queue size, or is outside guest memory")]
@@ -47,40 +47,39 @@ pub enum Broken {
 
 /// The part of a device that the thread runs.
 pub trait Backend: Send {
-    /// What else to wait for; `None` if only the driver gives work, or while the host's would find no
-    /// place.
+    /// A host descriptor to poll in addition to the doorbells. `None` if there is none, or while the device could
+    /// not accept its data.
     fn host(&self) -> Option<BorrowedFd<'_>>;
-    /// When to look again although nobody rings: what a limit delays goes on then.
+    /// A timeout for the next wait, after which work that a rate limit has deferred continues.
     fn rest(&self) -> Option<Duration> {
         None
     }
-    /// Whether its driver is told not to ring while the queues are being served.
+    /// Whether to suppress the driver's notifications while the queues are being served.
     const SUPPRESSES: bool = false;
-    /// Does what there is to do, or a good part of it: true if there may be more. Every chain that is
-    /// taken is given back before it returns.
+    /// Processes a batch of work, and returns true if there may be more. It must return every chain that it has taken.
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken>;
 }
 
 /// The queues during one pass through the gate.
 pub struct Queues<'a> {
     queues: &'a mut [Option<Queue>],
-    /// A bit for each queue that has got buffers back.
+    /// A bit for each queue with newly used buffers.
     used: u64,
-    /// Whether the driver is told not to ring for a queue that is being served.
+    /// Whether to suppress the driver's notifications for a queue that is being served.
     suppresses: bool,
     suppressed: Suppressed,
     pub memory: &'a GuestMemory,
-    /// What the driver accepted.
+    /// The negotiated features.
     pub features: u64,
 }
 
 impl Queues<'_> {
-    /// Takes the next chain that the driver has made available; its owner gives it back.
+    /// Takes the next available chain. The caller must return it with `push` or `unpop`.
     pub fn pop(&mut self, queue: usize) -> Result<Option<Chain>, Broken> {
         self.pop_for(queue, usize::MAX)
     }
 
-    /// The same, without the descriptors that follow the first `writable_bytes`.
+    /// Like `pop`, but ignores the descriptors after the first `writable_bytes`.
     pub fn pop_for(
         &mut self,
         queue: usize,
@@ -100,7 +99,7 @@ impl Queues<'_> {
         }
     }
 
-    /// Gives a chain back, with so many bytes written into it.
+    /// Adds a chain to the used ring, with `written` bytes written into it.
     pub fn push(&mut self, queue: usize, head: u16, written: u32) -> Result<(), Broken> {
         let Some(ring) = self.queues.get_mut(queue).and_then(Option::as_mut) else { return Ok(()) };
         self.used |= 1 << queue;
@@ -112,7 +111,7 @@ impl Queues<'_> {
 }
 
 impl Chain {
-    /// Copies what the driver gives; returns how much. What has no room is left out.
+    /// Copies the readable buffers into `into`, truncating what does not fit. Returns the number of bytes copied.
     pub fn gather(&self, memory: &GuestMemory, into: &mut [u8]) -> Result<usize, Broken> {
         let mut done = 0;
         for &piece in &self.readable {
@@ -124,7 +123,7 @@ impl Chain {
         Ok(done)
     }
 
-    /// Copies bytes to the driver; returns how many had room.
+    /// Copies `bytes` into the writable buffers. Returns the number of bytes that fitted.
     pub fn scatter(&self, memory: &GuestMemory, bytes: &[u8]) -> Result<u32, Broken> {
         let mut done = 0;
         for &piece in &self.writable {
@@ -137,7 +136,7 @@ impl Chain {
     }
 }
 
-/// The queues of a device as they are saved; a part of its own saved form.
+/// The saved state of a device's queues, which is embedded in the device's saved form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineV1 {
     pub features: u64,
@@ -159,26 +158,25 @@ struct Active {
     is_broken: bool,
 }
 
-/// What a device and its thread share.
+/// The state that a device and its thread share.
 pub struct Engine {
     name: &'static str,
-    /// The numbers that its queues have among those of the device.
+    /// The indices of this engine's queues within the device.
     numbers: Vec<usize>,
     memory: GuestMemory,
     gate: Arc<Gate>,
     link: Arc<Link>,
     doorbells: Vec<EventFd>,
     active: Mutex<Option<Active>>,
-    /// How many threads wait for `active`. A pass ends for them.
+    /// Number of threads that wait to lock `active`. The current pass ends early for them.
     waiters: AtomicUsize,
-    /// The device is gone.
+    /// Tells the thread to exit, because the device was dropped.
     is_over: AtomicBool,
     warnings: Warnings,
 }
 
 impl Engine {
-    /// Starts the thread for all queues of a device, and waits for the driver. `name` is for logs, and the
-    /// thread's.
+    /// Starts a thread that serves all queues of a device. `name` is used in logs and as the thread's name.
     pub fn start(
         name: &'static str,
         queues: usize,
@@ -190,7 +188,7 @@ impl Engine {
         Self::start_for(name, (0..queues).collect(), memory, gate, link, backend)
     }
 
-    /// The same for those of its queues that have these numbers. The device has an engine for the others.
+    /// Like `start`, for only the queues in `numbers`. Other engines serve the device's other queues.
     pub fn start_for(
         name: &'static str,
         numbers: Vec<usize>,
@@ -228,24 +226,24 @@ impl Engine {
 
     pub fn activate(&self, features: u64, queues: Vec<Option<Queue>>) {
         *self.active() = Some(Active { features, queues, is_broken: false });
-        // From now on the thread waits for the host as well.
+        // Wake the thread, so that it also starts to poll the host's descriptor.
         self.ring();
     }
 
-    /// Ends the thread, which releases what the device is made of.
+    /// Tells the thread to exit, which drops the backend and its resources.
     pub fn end(&self) {
         self.is_over.store(true, Ordering::SeqCst);
         self.ring();
     }
 
-    /// Has the thread look again at what it waits for.
+    /// Wakes the thread, so that it re-evaluates what it waits for.
     pub fn ring(&self) {
         for doorbell in &self.doorbells {
             let _rung = doorbell.write(1);
         }
     }
 
-    /// The lock is free only between passes, so nothing is outstanding after it.
+    /// The thread holds the lock for a whole pass, so no request is outstanding when this returns.
     pub fn reset(&self) {
         *self.active() = None;
     }
@@ -261,7 +259,7 @@ impl Engine {
         }
     }
 
-    /// Takes the queues over; they must be of this device and in guest memory.
+    /// Restores the queues. They must match this device and lie in guest memory.
     pub fn restore(&self, state: &EngineV1) -> Result<(), String> {
         let queues = match &state.queues {
             None => None,
@@ -336,7 +334,7 @@ impl Engine {
 
     /// Enters the gate and serves the queues.
     fn pass<B: Backend>(&self, backend: &mut B) -> Pass {
-        // The pass is given back last: whoever waits for it finds the interrupts sent.
+        // The pass is dropped last, so a thread that waits for it finds the interrupts sent.
         let Some(_pass) = self.gate.try_enter(None) else { return Pass::Closed };
         let mut active = self.active();
         let Some(active) = active.as_mut().filter(|active| self.serves(active)) else {
@@ -388,7 +386,8 @@ impl Engine {
         Ok(false)
     }
 
-    /// Interrupts the driver for the queues that have got buffers back, unless it declines. Returns whether any has.
+    /// Interrupts the driver for each queue with newly used buffers, unless it has suppressed interrupts. Returns
+    /// whether there was such a queue.
     fn notify(&self, queues: &mut Queues<'_>) -> bool {
         let used = std::mem::take(&mut queues.used);
         for (index, queue) in queues.queues.iter().enumerate() {
@@ -400,7 +399,7 @@ impl Engine {
         used != 0
     }
 
-    /// A queue that is broken stops the whole device, whoever serves the others.
+    /// Whether the device is still working. A broken queue stops the whole device, including its other engines.
     fn serves(&self, active: &Active) -> bool {
         !active.is_broken && !self.link.needs_reset()
     }

@@ -41,29 +41,29 @@ pub trait VirtioDevice: Send + Sync {
     fn features(&self) -> u64;
     /// The largest size of each queue.
     fn queue_sizes(&self) -> &[u16];
-    /// A driver that knows fewer queues than the device has goes on with it: from now on it has no more. No
-    /// driver uses the device at the moment.
+    /// Reduces the number of queues, for a restored driver that knows fewer than the device has. It is called only
+    /// while no driver is active.
     fn limit_queues(&self, _queues: usize) {}
     fn read_config(&self, offset: u64, data: &mut [u8]);
-    /// Most configurations are only read.
+    /// Does nothing by default, because most configuration spaces are read-only.
     fn write_config(&self, _offset: u64, _data: &[u8]) {}
-    /// What a guest writes to signal each queue.
+    /// The eventfd that the guest signals for each queue.
     fn queue_events(&self) -> &[EventFd];
-    /// The driver is ready: these are its queues, checked to lie in guest memory.
+    /// Starts the device with the driver's queues, which have been checked to lie in guest memory.
     fn activate(&self, features: u64, queues: Vec<Option<Queue>>);
-    /// Back to the state before `activate`; returns when nothing touches guest memory any more.
+    /// Returns to the state before `activate`. The device no longer accesses guest memory when this returns.
     fn reset(&self);
 }
 
-/// Reads registers that lie as in `image`; there is nothing behind them, which reads as 0.
+/// Serves a read from the register image `image`. Bytes past its end read as 0.
 pub fn read_image(image: &[u8], offset: u64, data: &mut [u8]) {
     for (at, byte) in (offset as usize..).zip(data) {
         *byte = image.get(at).copied().unwrap_or(0);
     }
 }
 
-/// The way from a device to its driver. It takes no lock that the transport holds while it waits
-/// for the device.
+/// The interrupt path from a device to its driver. It takes no lock that the transport holds while it waits for the
+/// device.
 pub struct Link {
     pub(super) msix: Msix,
     intx: OnceLock<Intx>,
@@ -146,7 +146,7 @@ impl Link {
         self.needs_reset.load(Ordering::SeqCst)
     }
 
-    /// What a reset of the device undoes.
+    /// Clears the NEEDS_RESET status, as a device reset does.
     pub fn clear_needs_reset(&self) {
         self.needs_reset.store(false, Ordering::SeqCst);
     }

@@ -46,7 +46,7 @@ impl Msix {
         Ok(Self { table: Mutex::new(Table { control: 0, vectors, pending: 0 }), router })
     }
 
-    /// Interrupts the guest, or notes it for when the vector is unmasked.
+    /// Interrupts the guest, or sets the pending bit if the vector is masked.
     pub fn trigger(&self, vector: u16) {
         let mut table = self.lock();
         let index = usize::from(vector);
@@ -106,7 +106,7 @@ impl Msix {
         }
     }
 
-    /// Takes the table over and stages its routes; the machine commits those of all devices at once.
+    /// Restores the table and stages its routes. The machine then commits the routes of all devices at once.
     pub fn restore(
         &self,
         control: u16,
@@ -130,7 +130,7 @@ impl Msix {
         Ok(())
     }
 
-    /// Puts the routes of live vectors in force and delivers what waited for them.
+    /// Commits the routes of the unmasked vectors, and delivers their pending interrupts.
     fn apply(&self, table: &mut Table) {
         table.stage(&self.router);
         if let Err(error) = self.router.commit() {
@@ -164,7 +164,7 @@ impl Table {
     }
 
     fn inject(&self, index: usize) {
-        // A full counter means that the interrupt is already on its way.
+        // The write fails only if the counter is full, and then the interrupt is already pending.
         let _raised = self.vectors[index].event.write(1);
     }
 

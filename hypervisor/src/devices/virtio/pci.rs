@@ -48,7 +48,7 @@ pub struct VirtioPci {
     memory: GuestMemory,
     config: Mutex<Config>,
     common: Mutex<Common>,
-    /// It was taken out of the machine. A vCPU that had found it on the bus before may still write to it.
+    /// Set once the device is unplugged. A vCPU that looked it up on the bus earlier may still write to it.
     is_retired: AtomicBool,
 }
 
@@ -61,7 +61,7 @@ struct Config {
 }
 
 impl VirtioPci {
-    /// Puts `device` into `slot`, as firmware leaves it.
+    /// Creates the transport with its BAR mapped for `slot`, as firmware would leave it.
     pub fn new(
         device: Arc<dyn VirtioDevice>,
         link: Arc<Link>,
@@ -74,7 +74,7 @@ impl VirtioPci {
         Ok(transport)
     }
 
-    /// A device as it is after power-on: its BAR is nowhere.
+    /// Creates the transport in its power-on state, with its BAR unassigned.
     pub fn plugged(
         device: Arc<dyn VirtioDevice>,
         link: Arc<Link>,
@@ -86,7 +86,7 @@ impl VirtioPci {
         Self { device, link, vm, memory, config, common, is_retired: AtomicBool::new(false) }
     }
 
-    /// Assigns the BAR and connects the doorbells, as firmware and a driver find them.
+    /// Assigns the BAR and registers the doorbells, as firmware would.
     pub fn map(&self, slot: usize) -> Result<(), KvmError> {
         let bar = layout::PCI_WINDOW_START + slot as u64 * layout::PCI_SLOT_BYTES;
         let mut config = self.config();
@@ -94,16 +94,16 @@ impl VirtioPci {
         self.sync_doorbells(&mut config)
     }
 
-    /// Takes the BAR off the bus, as it is after power-on: firmware gives it a place.
+    /// Unassigns the BAR, as after power-on, so that firmware can place it.
     pub fn unmap(&self) -> Result<(), KvmError> {
         let mut config = self.config();
         config.space.clear_bar0();
         self.sync_doorbells(&mut config)
     }
 
-    /// The same where the state that is to be restored has the BAR elsewhere: two devices may have changed
-    /// places, and there is one doorbell at an address. A driver that an earlier build has shown fewer queues
-    /// finds as many again.
+    /// Prepares for restoring `state`. If that has the BAR elsewhere, the device is unmapped first: two devices may
+    /// have swapped addresses, and an address can have only one doorbell. If an older build offered the driver
+    /// fewer queues, the device is reduced to that number.
     pub fn make_way(&self, state: &VirtioPciV1) -> Result<(), KvmError> {
         let queues = state.queues.len();
         if queues < self.device.queue_sizes().len() {
@@ -117,8 +117,7 @@ impl VirtioPci {
         if stays { Ok(()) } else { self.unmap() }
     }
 
-    /// Takes the device out of the machine permanently: nothing that a guest still writes to it has it touch memory
-    /// or what is behind it again.
+    /// Unplugs the device permanently. Later writes by the guest cannot make it access guest memory or its backend.
     pub fn retire(&self) -> Result<(), KvmError> {
         {
             let mut common = self.common();
@@ -157,7 +156,7 @@ impl VirtioPci {
         }
     }
 
-    /// Takes the state over; interrupt routes are staged, not yet in force.
+    /// Restores the state. Interrupt routes are staged, but not committed yet.
     pub fn restore(&self, state: &VirtioPciV1) -> Result<(), String> {
         let mut common = self.common();
         if state.queues.len() != common.queues.len() {
@@ -167,7 +166,7 @@ impl VirtioPci {
                 common.queues.len()
             ));
         }
-        // What a driver has asked for and did not get is of no account.
+        // Unknown features matter only if the device had accepted them with FEATURES_OK.
         let unknown = state.driver_features & !common.device_features;
         if unknown != 0 && state.status & STATUS_FEATURES_OK != 0 {
             return Err(format!("the driver uses features {unknown:#x} that this device lacks"));
@@ -194,7 +193,8 @@ impl VirtioPci {
         Ok(())
     }
 
-    /// Wakes device and driver: a signal may have been lost between two VMMs, an extra one is harmless.
+    /// Signals both the device and the driver, because a notification may have been lost in a migration. An extra
+    /// one is harmless.
     pub fn kick(&self) {
         if !self.common().is_active() {
             return;
@@ -218,15 +218,15 @@ impl VirtioPci {
         self.link.update_pin(|intx| intx.configure(has_msix, config.space.is_intx_disabled()));
     }
 
-    /// The same, wherever a guest has put the BAR: it can put two devices at one address.
+    /// Like `sync_doorbells`, but only logs a failure, because a guest can put two devices at one address.
     fn place_doorbells(&self, config: &mut Config) {
         if let Err(error) = self.sync_doorbells(config) {
             tracing::debug!(%error, "cannot register a virtio queue's ioeventfd");
         }
     }
 
-    /// Moves the ioeventfds to where the BAR is now. One that finds no place there keeps none of the others
-    /// from theirs: who rings it reaches [`Self::notify`].
+    /// Moves the ioeventfds to the BAR's current address. A failure for one does not affect the others, and writes
+    /// to that doorbell then reach [`Self::notify`].
     fn sync_doorbells(&self, config: &mut Config) -> Result<(), KvmError> {
         let Config { space, doorbells, .. } = config;
         let first = space.bar0().map(|bar| bar + NOTIFY);
@@ -283,7 +283,7 @@ impl VirtioPci {
         }
     }
 
-    /// Nothing touches guest memory any more when this returns.
+    /// The device no longer accesses guest memory when this returns.
     fn reset(&self, common: &mut Common) {
         self.device.reset();
         self.link.reset();
@@ -307,7 +307,7 @@ impl VirtioPci {
     }
 }
 
-/// A full counter is as good: the signal is there already.
+/// Signals an eventfd. The write fails only if the counter is full, and then the signal is already pending.
 fn signal(event: &EventFd) {
     let _signalled = event.write(1);
 }
@@ -426,7 +426,7 @@ impl Config {
         register & 0xfc == self.window_at + WINDOW_DATA
     }
 
-    /// The BAR access that the window stands for: offset and length.
+    /// The BAR access that the window currently selects, as (offset, length).
     fn window(&self) -> Option<(u64, usize)> {
         let offset = u64::from(self.space.dword(self.window_at + WINDOW_OFFSET));
         let length = self.space.dword(self.window_at + WINDOW_LENGTH) as usize;

@@ -13,7 +13,7 @@ pub struct MsixEntryV1 {
     pub masked: bool,
 }
 
-/// What the driver has said of a queue.
+/// The configuration that the driver has written for a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueConfigV1 {
     pub size: u16,
@@ -73,7 +73,7 @@ impl QueueV1 {
         }
     }
 
-    /// The queue again; an error if the numbers make none.
+    /// Rebuilds the queue, or fails if the values are invalid.
     pub fn to_queue(self) -> Result<Queue, virtio_queue::Error> {
         Queue::try_from(QueueState {
             max_size: self.max_size,

@@ -37,12 +37,12 @@ impl Suppressed {
         }
     }
 
-    /// Has the driver ring again. If it returns true, the caller must look at the queues once more before it sleeps.
+    /// Re-enables notifications. If it returns true, the caller must check the queues once more before it sleeps.
     pub fn clear(&mut self, queues: &mut [Option<Queue>], memory: &GuestMemory) -> bool {
         let mask = std::mem::take(&mut self.0);
         let suppressed = queues.iter_mut().enumerate().filter(|(index, _)| mask & 1 << index != 0);
         for queue in suppressed.filter_map(|(_, queue)| queue.as_mut()) {
-            // The flag could be written before.
+            // This cannot fail, because the same flag was written when notifications were suppressed.
             let _has_available = queue.enable_notification(memory);
         }
         mask != 0

@@ -17,7 +17,7 @@ use std::os::unix::net::UnixStream;
 use super::flow::Flow;
 use super::packet::{Header, NO_RECEIVE, NO_SEND, NOTHING_MORE, op};
 
-/// What the guest has still to be told.
+/// The control packets that are still to be sent to the guest.
 #[derive(Default)]
 struct Owed {
     /// `REQUEST` or `RESPONSE`.
@@ -29,28 +29,28 @@ struct Owed {
 pub struct Connection {
     socket: UnixStream,
     flow: Flow,
-    /// From the guest, until the client takes it.
+    /// Data from the guest that the client has not accepted yet.
     outbox: VecDeque<u8>,
     owed: Owed,
     is_open: bool,
-    /// The client may have sent something, as far as is known.
+    /// Whether the client's socket may have unread data.
     is_readable: bool,
-    /// The guest has no room, and was asked to say when it has.
+    /// The guest has no credit left, and has been sent a credit request.
     is_stalled: bool,
-    /// What each side does no more.
+    /// The shutdown flags of each side.
     guest_ended: u32,
     client_ended: u32,
-    /// Since when the guest has to answer, if it has to.
+    /// When the wait for the guest's reply began, if one is awaited.
     pub waits_since: Option<u64>,
 }
 
 impl Connection {
-    /// For a client that wants to talk to the guest.
+    /// Creates a connection that a host client has requested.
     pub fn asked(socket: UnixStream, now: u64) -> Self {
         Self::new(socket, op::REQUEST, Some(now))
     }
 
-    /// For a guest that has reached a listener.
+    /// Creates a connection that the guest has made to a listener on the host.
     pub fn accepted(socket: UnixStream, request: &Header) -> Self {
         let mut connection = Self::new(socket, op::RESPONSE, None);
         connection.flow.hear(request);
@@ -73,7 +73,7 @@ impl Connection {
         }
     }
 
-    /// Something has happened to the client's socket. `is_gone`: nobody is at its other end any more.
+    /// Handles an event on the client's socket. `is_gone` means that the client has closed it.
     pub fn wake(&mut self, is_gone: bool, now: u64) {
         self.is_readable = true;
         if is_gone {
@@ -82,7 +82,7 @@ impl Connection {
         self.flush(now);
     }
 
-    /// Takes a packet of the guest; false if that ends the connection at once.
+    /// Processes a packet from the guest. Returns false if the connection must be reset.
     pub fn hear(&mut self, header: &Header, data: &[u8], now: u64) -> bool {
         self.flow.hear(header);
         self.is_stalled &= self.flow.room() == 0;
@@ -103,11 +103,11 @@ impl Connection {
         true
     }
 
-    /// The guest has taken the call: the client learns the number of its side.
+    /// Opens the connection after the guest has accepted it, and sends the host-side port number to the client.
     fn open(&mut self, port: u32) -> bool {
         self.is_open = true;
         self.waits_since = None;
-        // Nothing else was sent before, so that this has room.
+        // This is the first write to the socket, so it cannot block.
         self.socket.write_all(format!("OK {port}\n").as_bytes()).is_ok()
     }
 
@@ -130,12 +130,12 @@ impl Connection {
         }
     }
 
-    /// Whether both sides have what they are to get, and nothing more comes.
+    /// Whether the guest has shut down both directions, and all its data has been delivered.
     pub fn is_over(&self) -> bool {
         self.guest_ended == NOTHING_MORE && self.outbox.is_empty()
     }
 
-    /// Gives the client what it has room for.
+    /// Writes as much buffered data to the client as its socket accepts.
     fn flush(&mut self, now: u64) {
         while !self.outbox.is_empty() {
             let passed = match self.client_ended & NO_RECEIVE {
@@ -156,7 +156,7 @@ impl Connection {
         }
     }
 
-    /// The next packet for the guest, if there is one, without its ends. What it carries is put into `data`.
+    /// The header of the next packet for the guest, if any, without CIDs and ports. Its payload is written to `data`.
     pub fn next(&mut self, data: &mut [u8], now: u64) -> Option<Header> {
         let (op, len) = self.next_op(data, now)?;
         let flags = if op == op::SHUTDOWN { self.client_ended } else { 0 };
@@ -192,7 +192,7 @@ impl Connection {
         self.is_readable && !is_over
     }
 
-    /// Reads what the guest has room for.
+    /// Reads as much from the client as the guest has credit for.
     fn read(&mut self, data: &mut [u8], now: u64) -> Option<usize> {
         let len = data.len().min(self.flow.room());
         if len == 0 || !self.wants_to_send() {
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn each_side_can_end_its_half_first() {
+    fn each_direction_can_be_shut_down_separately() {
         let (mut client, mut connection) = connected();
         client.write_all(b"last words").unwrap();
         client.shutdown(Shutdown::Write).unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_gets_no_more_than_it_has_room_for_and_is_asked_once() {
+    fn guest_credit_limits_the_data_and_is_requested_once() {
         let (mut client, mut connection) = connected();
         client.write_all(&[7; 150]).unwrap();
         assert_eq!(told(&mut connection), (op::DATA, 0, vec![7; 100]));
@@ -260,13 +260,13 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_sends_more_than_there_is_room_for_is_cut_off() {
+    fn guest_that_exceeds_its_credit_is_reset() {
         let (_client, mut connection) = connected();
         let mut sent = 0;
-        // The kernel keeps some of it, and the connection the rest.
+        // The socket buffers some of the data, and the connection the rest.
         while say(&mut connection, op::DATA, 0, &[7; BUFFER_BYTES / 4]) {
             sent += 1;
-            assert!(sent < 1000, "nothing ends it");
+            assert!(sent < 1000, "the connection was never reset");
         }
         assert!(connection.outbox.len() <= BUFFER_BYTES);
         assert!(!say(&mut connection, op::RESPONSE, 0, &[]), "it was open already");

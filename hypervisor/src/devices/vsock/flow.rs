@@ -5,9 +5,10 @@
 
 use super::packet::Header;
 
-/// What the host keeps of a guest's bytes on one connection until their receiver takes them.
+/// The size of a connection's buffer for data from the guest that the client has not accepted yet.
 pub const BUFFER_BYTES: usize = 64 << 10;
-/// The guest is told of this much new room at the latest, so that it never waits for room that there is.
+/// A credit update is sent once this much buffer space has been freed, so that the guest never stalls while there
+/// is space.
 const CREDIT_UPDATE_BYTES: u32 = BUFFER_BYTES as u32 / 4;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,17 +18,17 @@ pub struct Flow {
     guest_passed: u32,
     taken: u32,
     passed: u32,
-    /// What the guest knows of `passed`.
+    /// The value of `passed` that was last sent to the guest.
     told: u32,
 }
 
 impl Flow {
-    /// Every packet of the guest says how its buffer stands.
+    /// Records the credit information that every packet from the guest carries.
     pub fn hear(&mut self, header: &Header) {
         (self.guest_room, self.guest_passed) = (header.room, header.passed);
     }
 
-    /// How much the guest has room for. One that claims to have passed on more than it got has none.
+    /// How many bytes the guest can accept. It is 0 if the guest claims to have consumed more than was sent.
     pub fn room(&self) -> usize {
         let under_way = self.sent.wrapping_sub(self.guest_passed);
         self.guest_room.saturating_sub(under_way) as usize
@@ -37,20 +38,20 @@ impl Flow {
         self.sent = self.sent.wrapping_add(len as u32);
     }
 
-    /// Whether the guest had leave to send so much.
+    /// Counts `len` bytes received from the guest. Returns false if the guest exceeded its send credit.
     pub fn take(&mut self, len: usize) -> bool {
         let kept = self.taken.wrapping_sub(self.passed) as usize;
         self.taken = self.taken.wrapping_add(len as u32);
         kept + len <= BUFFER_BYTES
     }
 
-    /// So much has left the buffer. True if the guest should hear of it.
+    /// Counts `len` bytes as consumed from the buffer. Returns true if a credit update is due.
     pub fn pass(&mut self, len: usize) -> bool {
         self.passed = self.passed.wrapping_add(len as u32);
         self.passed.wrapping_sub(self.told) >= CREDIT_UPDATE_BYTES
     }
 
-    /// Says in a packet for the guest how the host's buffer stands.
+    /// Writes the host's credit information into a packet for the guest.
     pub fn tell(&mut self, header: &mut Header) {
         (header.room, header.passed) = (BUFFER_BYTES as u32, self.passed);
         self.told = self.passed;
@@ -62,21 +63,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_sends_more_than_there_is_room_for() {
+    fn credit_is_enforced_in_both_directions() {
         let mut flow = Flow { sent: u32::MAX - 9, guest_passed: u32::MAX - 9, ..Flow::default() };
         assert_eq!(flow.room(), 0);
         flow.hear(&Header { room: 100, passed: u32::MAX - 9, ..Header::default() });
         assert_eq!(flow.room(), 100);
         flow.send(60);
-        assert_eq!(flow.room(), 40, "both count past the end");
+        assert_eq!(flow.room(), 40, "the counters wrap around");
         flow.hear(&Header { room: 100, passed: 51, ..Header::default() });
-        assert_eq!(flow.room(), 0, "it has passed on what it never got");
+        assert_eq!(flow.room(), 0, "the guest claims more than it received");
         assert!(flow.take(BUFFER_BYTES));
         assert!(!flow.take(1));
     }
 
     #[test]
-    fn the_guest_hears_of_new_room_before_it_has_to_wait() {
+    fn credit_update_is_due_before_the_guest_stalls() {
         let mut flow = Flow::default();
         assert!(flow.take(BUFFER_BYTES));
         assert!(!flow.pass(CREDIT_UPDATE_BYTES as usize - 1));

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
-/// `CONNECT`, a blank, the largest port, and the end of the line.
+/// The longest request line: `CONNECT`, a space, the largest port number, and a newline.
 const LINE_BYTES_MAX: usize = 8 + 10 + 1;
 
 /// The bound socket, and its path.
@@ -30,7 +30,7 @@ impl Listener {
         Ok(client)
     }
 
-    /// Connects the guest to whoever listens for this port, without waiting for anybody.
+    /// Connects to the host process that listens for this port, without blocking.
     pub fn reach(&self, port: u32) -> io::Result<UnixStream> {
         let mut path = self.path.as_os_str().to_owned();
         path.push(format!("_{port}"));
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_says_its_port_and_nothing_behind_it_is_lost() {
+    fn connect_line_is_parsed_without_consuming_later_data() {
         let (mut client, ours) = UnixStream::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
         assert_eq!(asked_port(&ours).unwrap(), None);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn what_asks_for_no_port_is_refused() {
+    fn malformed_connect_lines_are_refused() {
         for line in
             ["\n", "CONNECT\n", "CONNECT x\n", "CONNECT 4294967296\n", "GET / HTTP/1.1 and more"]
         {

@@ -39,12 +39,12 @@ const DEVICE_TYPE: u16 = 19;
 /// A communication device that fits no other class.
 const PCI_CLASS: u32 = 0x07_8000;
 
-/// What the device tells its thread.
+/// Flags with which the device signals its thread.
 #[derive(Default)]
 struct Shared {
-    /// Another driver has begun, which knows no connection.
+    /// A new driver has started, so all existing connections must be dropped.
     is_new: AtomicBool,
-    /// The guest knows connections whose other ends have been left behind.
+    /// The guest must be sent a transport reset, because the peers of its connections stayed on another host.
     owes_reset: AtomicBool,
 }
 
@@ -99,7 +99,7 @@ impl VirtioDevice for Vsock {
         &QUEUE_SIZES
     }
 
-    /// The guest's number (8).
+    /// The configuration space has only the guest's CID (8 bytes).
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let image = GUEST_CID.to_le_bytes();
         read_image(&image, offset, data);

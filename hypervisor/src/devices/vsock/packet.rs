@@ -2,15 +2,14 @@
 
 pub const HEADER_BYTES: usize = 44;
 
-/// Who the two sides are to each other. A guest's number is the same everywhere: nobody but its own VMM
-/// ever sees it.
+/// The context IDs of the two sides. All guests have the same CID, because only their own VMM sees it.
 pub const HOST_CID: u64 = 2;
 pub const GUEST_CID: u64 = 3;
 
 /// The only type: a stream.
 pub const STREAM: u16 = 1;
 
-/// What a packet is for.
+/// The packet operations.
 pub mod op {
     pub const REQUEST: u16 = 1;
     pub const RESPONSE: u16 = 2;
@@ -21,7 +20,7 @@ pub mod op {
     pub const CREDIT_REQUEST: u16 = 7;
 }
 
-/// Of `SHUTDOWN`: the sender receives no more, sends no more.
+/// The flags of `SHUTDOWN`: the sender will not receive, or not send, any more data.
 pub const NO_RECEIVE: u32 = 1;
 pub const NO_SEND: u32 = 2;
 pub const NOTHING_MORE: u32 = NO_RECEIVE | NO_SEND;
@@ -36,7 +35,7 @@ pub struct Header {
     pub kind: u16,
     pub op: u16,
     pub flags: u32,
-    /// The sender's buffer, and how much of what it got has left that.
+    /// The sender's buffer size (`buf_alloc`), and the bytes that it has consumed (`fwd_cnt`).
     pub room: u32,
     pub passed: u32,
 }
@@ -78,12 +77,12 @@ impl Header {
         }
     }
 
-    /// The beginning of a packet from the guest to its host.
+    /// A header template for a packet from the guest to the host.
     pub fn of_guest() -> Self {
         Self { from_cid: GUEST_CID, to_cid: HOST_CID, kind: STREAM, ..Self::default() }
     }
 
-    /// What tells the sender that there is no such connection, or none any more.
+    /// The RST reply to this packet, which tells its sender that the connection does not exist.
     pub fn refusal(&self) -> Self {
         Self {
             from_cid: self.to_cid,
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_is_read_as_it_is_written() {
+    fn header_round_trips() {
         let bytes: [u8; HEADER_BYTES] = std::array::from_fn(|at| at as u8);
         let header = Header::read(&bytes);
         assert_eq!((header.from_port, header.op), (0x1312_1110, 0x1f1e));

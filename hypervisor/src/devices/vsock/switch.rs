@@ -23,37 +23,37 @@ use super::{EVENT, RECEIVE, Shared, TRANSMIT};
 use crate::clock;
 use crate::devices::virtio::engine::{Backend, Broken, Queues};
 
-/// With those that have not said yet what they want.
+/// The connection limit. It includes clients that have not sent their `CONNECT` line yet.
 const CONNECTIONS_MAX: usize = 256;
-/// Refusals that the guest has not taken.
+/// The maximum number of RST packets queued for the guest.
 const REFUSALS_MAX: usize = 64;
-/// The most that a packet carries; Linux sends as much.
+/// The maximum payload of a packet, the same as in Linux.
 const DATA_BYTES_MAX: usize = 64 << 10;
-/// Packets that are moved in one go in one direction.
+/// The maximum number of packets per batch in one direction.
 const BURST: usize = 64;
-/// How long a client may take to say what it wants, and the guest to answer.
+/// The timeout for a client's `CONNECT` line, and for a reply from the guest.
 const RESPONSE_TIMEOUT_NS: u64 = 10_000_000_000;
-/// Time counts in steps of so much at most: a guest that is paused or moved misses no deadline.
+/// The switch's clock advances by at most this much at a time, so that a pause or migration causes no timeouts.
 const STEP_NS: u64 = 1_000_000_000;
-/// Ports of the host's side of connections that clients begin.
+/// The first host-side port number for connections that clients initiate.
 const FIRST_PORT: u32 = 1 << 30;
-/// In the place of a port: nobody can have this one.
+/// A reserved port number that no connection can use.
 const NO_PORT: u32 = u32::MAX;
 
-/// The ports of a connection: the host's, the guest's. That of a client which has not said what it wants is
-/// a number of ours.
+/// A connection's (host port, guest port). A client without a `CONNECT` line yet has `NO_PORT` and a number that we
+/// assign.
 type Key = (u32, u32);
 const LISTENER_KEY: Key = (NO_PORT, NO_PORT);
 
 pub struct Switch {
     listener: Option<Listener>,
     events: OwnedFd,
-    /// Clients that have not said yet what they want, and since when.
+    /// Clients that have not sent their `CONNECT` line yet, with the time at which they connected.
     undecided: BTreeMap<u32, (UnixStream, u64)>,
     connections: BTreeMap<Key, Connection>,
     refusals: VecDeque<Header>,
     packet: Box<[u8]>,
-    /// The connection that had the last packet for the guest: the next one goes before it.
+    /// The connection that last sent a packet to the guest, for round-robin scheduling.
     last: Key,
     next_port: u32,
     /// A client may be waiting to be accepted, because the connection limit was reached.
@@ -109,7 +109,7 @@ impl Switch {
         self.undecided.len() + self.connections.len() >= CONNECTIONS_MAX
     }
 
-    /// Hears what has happened to the sockets. True if there may be more.
+    /// Processes the pending socket events. Returns true if there may be more.
     fn hear_host(&mut self) -> bool {
         let mut events = [Event { flags: EventFlags::empty(), data: EventData::new_u64(0) }; BURST];
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -142,7 +142,7 @@ impl Switch {
         count == BURST
     }
 
-    /// Lets the next client in. It has to say what it wants.
+    /// Accepts the next client, which must then send its `CONNECT` line.
     fn let_in(&mut self) {
         let Some(Ok(client)) = self.listener.as_ref().map(Listener::accept) else {
             self.has_callers = false;
@@ -154,7 +154,7 @@ impl Switch {
         }
     }
 
-    /// A number that is not taken; there are far more than connections.
+    /// Finds an unused port number. There are far more numbers than connections, so this terminates.
     fn free_port(&mut self, is_taken: impl Fn(&Self, u32) -> bool) -> u32 {
         loop {
             let port = self.next_port;
@@ -165,7 +165,7 @@ impl Switch {
         }
     }
 
-    /// A client has said something, and perhaps all that it has to say. One that says something else goes.
+    /// Reads a client's `CONNECT` line, which may still be incomplete. A client that sends anything else is dropped.
     fn decide(&mut self, number: u32) {
         let Some((client, since)) = self.undecided.remove(&number) else { return };
         match asked_port(&client) {
@@ -181,12 +181,12 @@ impl Switch {
         }
     }
 
-    /// Whether the guest has to take refusals before more of it is heard.
+    /// Whether the RST queue is full. The guest's packets are not processed until it has accepted some of them.
     fn is_deaf(&self) -> bool {
         self.refusals.len() >= REFUSALS_MAX
     }
 
-    /// Hears the guest. True if there may be more.
+    /// Processes a batch of packets from the guest. Returns true if there may be more.
     fn hear_guest(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         for _ in 0..BURST {
             if self.is_deaf() {
@@ -200,7 +200,7 @@ impl Switch {
         Ok(true)
     }
 
-    /// Takes the packet of the guest that has so many bytes. One that is none is nobody's.
+    /// Processes the guest's packet of `len` bytes in `self.packet`. One that is shorter than a header is ignored.
     fn take(&mut self, len: usize) {
         let Some((header, data)) = self.packet[..len].split_first_chunk::<HEADER_BYTES>() else {
             return;
@@ -222,7 +222,7 @@ impl Switch {
             (None, _) => false,
         };
         if !is_taken {
-            // It is over, or there is none.
+            // The connection has ended or does not exist.
             self.connections.remove(&key);
             self.refusals.push_back(header.refusal());
         }
@@ -250,7 +250,7 @@ impl Switch {
         }
     }
 
-    /// Gives the guest what there is for it. True if there may be more.
+    /// Sends a batch of packets to the guest. Returns true if there may be more.
     fn tell_guest(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         for _ in 0..BURST {
             let Some(chain) = queues.pop(RECEIVE)? else { return Ok(false) };
@@ -268,7 +268,7 @@ impl Switch {
         Ok(true)
     }
 
-    /// Writes the next packet for the guest; answers how long it is. Connections take turns.
+    /// Builds the next packet for the guest, and returns its length. Connections are served round-robin.
     fn next_packet(&mut self, room: usize) -> Option<usize> {
         let (place, data) = self.packet.split_first_chunk_mut::<HEADER_BYTES>()?;
         if let Some(refusal) = self.refusals.pop_front() {
@@ -290,8 +290,8 @@ impl Switch {
         Some(HEADER_BYTES + header.len as usize)
     }
 
-    /// Ends what has waited for too long, and what is over since its client took the last bytes. Each
-    /// connection makes one refusal more, so that there are never many.
+    /// Closes the connections that have timed out, or that have ended and delivered all their data. Each adds one
+    /// RST, so the queue stays bounded.
     fn sweep(&mut self) {
         let now = self.now;
         let is_late = |since: u64| now - since > RESPONSE_TIMEOUT_NS;
@@ -308,7 +308,7 @@ impl Switch {
         });
     }
 
-    /// A guest whose connections have been left behind hears that none of them is there any more.
+    /// Sends a pending transport reset event, which tells the guest that all its connections are gone.
     fn tell_reset(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         const TRANSPORT_RESET: [u8; 4] = [0; 4];
         if !self.shared.owes_reset.load(Ordering::SeqCst) {
@@ -345,7 +345,7 @@ impl Backend for Switch {
         self.sweep();
         let was_deaf = self.is_deaf();
         let has_more = self.tell_guest(queues)? || has_more.contains(&true);
-        // What the guest has said meanwhile rings no more.
+        // Run again if processing was blocked, because the guest will not notify again for packets already queued.
         Ok(has_more || was_deaf && !self.is_deaf())
     }
 }

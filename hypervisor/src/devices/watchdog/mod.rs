@@ -35,10 +35,10 @@ const VENDOR_INTEL: u16 = 0x8086;
 const DEVICE_6300ESB_WATCHDOG: u16 = 0x25ab;
 /// A system peripheral that fits no other class.
 const CLASS: u32 = 0x08_8000;
-/// 16 bits: clock, interrupt of the first stage (there is none here), output.
+/// The 16-bit configuration register: clock rate, first-stage interrupt (not implemented) and output enable.
 const CONFIG: u8 = 0x60;
 const CONFIG_WRITABLE: u16 = 0x27;
-/// 8 bits: on, kind, and that they stay as they are.
+/// The 8-bit lock register: enable, timer mode, and the bit that locks both.
 const LOCK: u8 = 0x68;
 const LOCK_WRITABLE: u8 = 0x7;
 const LOCKED: u8 = 1;
@@ -48,7 +48,7 @@ const STEP: Duration = Duration::from_millis(500);
 /// The watchdog of a VM.
 pub struct Watchdog {
     state: Mutex<State>,
-    /// There is something to count, or it was counted down from another number.
+    /// Notified when the countdown starts or is reloaded.
     changed: Condvar,
     gate: Arc<Gate>,
     ram: Arc<GuestRam>,
@@ -58,12 +58,12 @@ pub struct Watchdog {
 struct State {
     config: ConfigSpace,
     timer: TimerV1,
-    /// CLOCK_BOOTTIME up to which the guest's time is counted.
+    /// The CLOCK_BOOTTIME up to which the guest's run time has been counted.
     counted_ns: u64,
 }
 
 impl Watchdog {
-    /// The device as firmware leaves it, and its thread, which waits for the guest to use it.
+    /// Creates the device as firmware would leave it, and starts its thread, which idles until the guest enables it.
     pub fn start(gate: Arc<Gate>, ram: Arc<GuestRam>, on_end: EndSink) -> io::Result<Arc<Self>> {
         let state = State { config: new_config(), timer: TimerV1::default(), counted_ns: 0 };
         let (state, changed) = (Mutex::new(state), Condvar::new());
@@ -73,7 +73,7 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    /// Takes the BAR off the bus, as it is after power-on.
+    /// Unassigns the BAR, as after power-on.
     pub fn unmap(&self) {
         self.lock().config.clear_bar0();
     }
@@ -84,7 +84,7 @@ impl Watchdog {
     }
 
     pub fn restore(&self, saved: &WatchdogV1) -> Result<(), SavedError> {
-        // The present guest may have locked the register.
+        // Start from a new configuration space, because the current guest may have locked the register.
         let mut config = new_config();
         config.restore(&saved.config).map_err(mismatch::<WatchdogV1>)?;
         let mut state = self.lock();
@@ -98,7 +98,7 @@ impl Watchdog {
     fn watch(&self) {
         loop {
             self.gate.wait_open();
-            // One that was held in the last moment ends when it is to go on.
+            // If the guest was paused just as the timer expired, it is stopped when it resumes.
             if self.wait() && self.gate.hold_if_open(Hold::Ended) {
                 tracing::warn!("guest watchdog expired");
                 return (self.on_end)(GuestEnd::Watchdog);
@@ -106,7 +106,7 @@ impl Watchdog {
         }
     }
 
-    /// Waits for a step at most, once the timer is on; true if the guest's time is over.
+    /// Waits until the timer is running, then for at most one step. Returns true if the watchdog has expired.
     fn wait(&self) -> bool {
         let is_idle = |state: &mut State| state.timer.left_ns().is_none();
         let state = self.changed.wait_while(self.lock(), is_idle);
@@ -118,7 +118,7 @@ impl Watchdog {
         state.count(free_since, clock::boottime_ns())
     }
 
-    /// What has passed until now does not count for what the timer shows now.
+    /// Starts counting from now, so that earlier time is not charged to the timer's new value.
     fn begin_counting(&self, mut state: MutexGuard<'_, State>) {
         state.counted_ns = clock::boottime_ns();
         drop(state);
@@ -135,14 +135,15 @@ impl State {
         Mode::of(self.config.dword(CONFIG) as u16, self.config.dword(LOCK) as u8)
     }
 
-    /// A lock stays until the VM ends.
+    /// Makes the lock register read-only once its lock bit is set.
     fn keep_locked(&mut self) {
         if self.config.dword(LOCK) as u8 & LOCKED != 0 {
             self.config.allow(LOCK, &[0]);
         }
     }
 
-    /// Counts what has passed since the last time, as far as the guest was free to run.
+    /// Counts down by the time for which the guest could run since the last call. Returns true if the watchdog has
+    /// expired.
     fn count(&mut self, free_since: Option<u64>, now_ns: u64) -> bool {
         let from = free_since.map_or(now_ns, |since| since.max(self.counted_ns));
         self.counted_ns = now_ns;
@@ -206,7 +207,7 @@ mod tests {
     const ON: u8 = 1 << 1;
     const TICKS_A_SECOND: u32 = 1017;
 
-    /// A watchdog whose stages have so many ticks each, and what it says.
+    /// A running watchdog with `ticks` per stage, and the channel on which it reports its expiry.
     fn started(ticks: u32) -> (Arc<Watchdog>, Receiver<GuestEnd>) {
         let (say, said) = channel();
         let on_end: EndSink = Arc::new(move |end| say.send(end).unwrap());
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_bitten_when_it_hangs_and_not_while_it_is_held() {
+    fn watchdog_expires_only_while_the_guest_runs() {
         const LONG: Duration = Duration::from_secs(60);
         let (watchdog, said) = started(10);
         assert!(said.recv_timeout(Duration::from_millis(100)).is_err(), "it is held");
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn only_time_counts_in_which_the_guest_could_run() {
+    fn only_the_guests_run_time_is_counted() {
         const SECOND: u64 = 1_000_000_000;
         let (watchdog, _said) = started(2 * TICKS_A_SECOND);
         let mut state = watchdog.lock();
@@ -247,12 +248,16 @@ mod tests {
         assert_eq!(left(Some(0), SECOND / 5), 17);
         assert_eq!(left(None, 9 * SECOND), 17, "held for a while");
         assert_eq!(left(Some(9 * SECOND), 9 * SECOND + SECOND / 5), 15);
-        assert_eq!(left(Some(20 * SECOND), 20 * SECOND + SECOND / 5), 13, "held between two looks");
+        assert_eq!(
+            left(Some(20 * SECOND), 20 * SECOND + SECOND / 5),
+            13,
+            "paused between two counts"
+        );
         assert_eq!(left(Some(20 * SECOND), 99 * SECOND), 8, "the host stood still");
     }
 
     #[test]
-    fn what_is_locked_stays_on_also_over_a_restore() {
+    fn locked_watchdog_stays_enabled_after_a_restore() {
         let (watchdog, _said) = started(TICKS_A_SECOND);
         watchdog.config_write(LOCK, &[ON | LOCKED]);
         watchdog.config_write(LOCK, &[0]);
@@ -265,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_does_not_prevent_a_return_to_an_earlier_state() {
+    fn lock_does_not_prevent_restoring_an_earlier_state() {
         let (watchdog, _said) = started(TICKS_A_SECOND);
         let earlier = watchdog.save();
         watchdog.config_write(LOCK, &[ON | LOCKED]);

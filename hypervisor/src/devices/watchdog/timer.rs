@@ -21,16 +21,16 @@ const HAS_RUN_OUT: u32 = 1 << 9;
 
 /// The counter has 20 bits, all set after power-on.
 const TICKS_MAX: u32 = 0xf_ffff;
-/// A cycle of the PCI bus, of which a tick has a power of two.
+/// The duration of a PCI clock cycle. A tick is a power of two of these.
 const CYCLE_NS: u64 = 30;
 
-/// What the registers in its configuration space ask for.
+/// The timer's settings, from the registers in its configuration space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mode {
     pub is_on: bool,
-    /// Without the first stage.
+    /// Whether the first stage is skipped.
     is_single: bool,
-    /// That the second stage ends has a consequence.
+    /// Whether the expiry of the second stage stops the VM.
     has_output: bool,
     tick_ns: u64,
 }
@@ -61,10 +61,10 @@ pub struct CountdownV1 {
 pub struct TimerV1 {
     /// Ticks of each stage.
     pub preloads: [u32; 2],
-    /// How much of the unlocking was written.
+    /// The number of steps of the unlock sequence that have been written.
     pub unlocked: u8,
     pub is_on: bool,
-    /// It ran out, and that had no consequence.
+    /// The timer has expired while its output was disabled.
     pub has_run_out: bool,
     pub countdown: Option<CountdownV1>,
 }
@@ -81,7 +81,7 @@ impl TimerV1 {
         if offset == RELOAD && self.has_run_out { HAS_RUN_OUT } else { 0 }
     }
 
-    /// True if the countdown has begun again.
+    /// Handles a register write. Returns true if it restarted the countdown.
     pub fn write(&mut self, offset: u64, value: u32, mode: Mode) -> bool {
         let is_unlocked = self.unlocked == 2;
         self.unlocked = match (offset, self.unlocked) {
@@ -108,7 +108,7 @@ impl TimerV1 {
         false
     }
 
-    /// The configuration was written, perhaps as it was.
+    /// Starts or stops the countdown if a configuration write has changed the enable bit.
     pub fn switch(&mut self, mode: Mode) {
         if self.is_on == mode.is_on {
             return;
@@ -125,12 +125,13 @@ impl TimerV1 {
         self.countdown = Some(CountdownV1 { is_second, left_ns: u64::from(ticks) * mode.tick_ns });
     }
 
-    /// What is left of the stage.
+    /// The time left in the current stage, if the timer is running.
     pub fn left_ns(&self) -> Option<u64> {
         self.countdown.map(|countdown| countdown.left_ns)
     }
 
-    /// Counts time in which the guest could have reloaded. True if all that it had is over; asked again, too.
+    /// Counts down by `ns` of the guest's run time. Returns true once the watchdog has expired, and on all later
+    /// calls.
     pub fn pass(&mut self, ns: u64, mode: Mode) -> bool {
         let Some(countdown) = &mut self.countdown else { return false };
         countdown.left_ns = countdown.left_ns.saturating_sub(ns);
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_says_nothing_has_the_time_of_both_stages() {
+    fn timer_expires_after_both_stages() {
         let (mut timer, mode) = started(0, ON);
         assert_eq!(timer.left_ns(), Some(3 * TICK_NS));
         assert!(!timer.pass(3 * TICK_NS, mode));
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_begins_anew_and_needs_to_be_unlocked_each_time() {
+    fn reload_restarts_the_timer_and_needs_an_unlock_each_time() {
         let (mut timer, mode) = started(0, ON);
         timer.pass(3 * TICK_NS, mode);
         assert!(write(&mut timer, RELOAD, RELOAD_NOW, mode));
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_off_counts_nothing_and_what_is_written_again_changes_nothing() {
+    fn disabled_timer_does_not_count_and_re_enabling_is_idempotent() {
         let (mut timer, mode) = started(0, ON);
         timer.pass(TICK_NS, mode);
         timer.switch(mode);
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_output_it_only_remembers_that_it_ran_out() {
+    fn expiry_without_output_only_sets_the_timeout_flag() {
         const NO_OUTPUT: u16 = 1 << 5;
         const MEGAHERTZ: u16 = 1 << 2;
         const SINGLE: u8 = 1 << 2;

@@ -11,7 +11,7 @@ type Table = Vec<kvm_cpuid_entry2>;
 
 const VCPUS: u8 = 6;
 
-/// All that the host can show. Builds without the allow-list gave these features to guests.
+/// All features that the host can expose. Guests that booted under a build without the allow-list have them.
 fn unfiltered(server: &Server) -> Table {
     adapt(server.supported(), 0, VCPUS, true)
 }
@@ -72,7 +72,7 @@ fn a_new_guest_loses_exactly_the_features_that_cannot_migrate() {
 }
 
 #[test]
-fn what_a_future_cpu_adds_is_hidden() {
+fn features_of_future_cpus_are_hidden() {
     let mut future = GRANITE_RAPIDS.supported();
     let ones = |function, index| {
         let (eax, ebx, ecx, edx) = (!0, !0, !0, !0);
@@ -116,7 +116,7 @@ fn the_xsave_leaf_describes_exactly_the_features() {
 }
 
 #[test]
-fn a_feature_goes_with_its_prerequisite() {
+fn feature_is_hidden_without_its_prerequisite() {
     for (missing, dependents) in [
         ("erms", "fsrm"),
         ("xcr0_pkru", "pku"),
@@ -161,9 +161,9 @@ fn every_guest_has_arat_and_its_own_cache_topology() {
     }
 }
 
-/// The planner and a VMM that loads a state file both ask `Processor::refusal` of what a host reports.
+/// The planner and a loading VMM both call `Processor::refusal` on the CPU that a host reports.
 #[test]
-fn a_host_still_accepts_guests_that_were_shown_more() {
+fn host_accepts_guests_that_booted_without_the_allow_list() {
     for (server, feature) in
         [(SAPPHIRE_RAPIDS, "amx_tile"), (GRANITE_RAPIDS, "ibt"), (GENOA, "perfctr_core")]
     {

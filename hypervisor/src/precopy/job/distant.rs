@@ -8,12 +8,12 @@ use crate::precopy::progress::Phase;
 
 /// This much crosses a slow link in less time than a round trip.
 const SMALL_BYTES: u64 = 128 << 10;
-/// A round that leaves more than this many tenths of the least so far has made no progress.
+/// A round has made no progress if it leaves more than this many tenths of the smallest remainder so far.
 const PROGRESS_TENTHS: u64 = 9;
 const STALLED_MAX: u32 = 2;
 
 impl Run {
-    /// Makes rounds until the save is requested, and is ready once they no longer shrink.
+    /// Runs rounds until the save is requested, and reports ready once they no longer shrink.
     pub(super) fn follow_distant(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
         let signals = std::sync::Arc::clone(&self.signals);
         let (mut least, mut stalled, mut is_ready) = (u64::MAX, 0, false);
