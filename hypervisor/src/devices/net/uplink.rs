@@ -132,8 +132,8 @@ impl Uplink {
     }
 }
 
-/// A broadcast from the guest's address, so that bridges and switches learn where it is now: a RARP request (RFC
-/// 903) for its own address, which needs no reply.
+/// Builds a RARP request (RFC 903) for the guest's own address, which needs no reply. It is a broadcast from that
+/// address, so that bridges and switches learn where the guest is now.
 fn announcement(mac: Mac) -> Vec<u8> {
     const RARP: [u8; 2] = [0x80, 0x35];
     /// Ethernet, IPv4, their lengths, a reverse request.
