@@ -16,7 +16,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 const HALF: u64 = RAM / 2;
 const MIB: u64 = 1 << 20;
-/// The feature of hints.
+/// `VIRTIO_BALLOON_F_FREE_PAGE_HINT`.
 const HINTS: u64 = 1 << 3;
 
 struct Rig {
@@ -36,7 +36,7 @@ impl Rig {
         Self { balloon, ram, _vm: vm }
     }
 
-    /// Fills the upper half of memory; how much is resident then.
+    /// Fills the upper half of memory, and returns the resident size afterwards.
     fn fill(&self) -> u64 {
         self.ram.memory().write_slice(&[7; HALF as usize], GuestAddress(HALF)).unwrap();
         self.ram.resident_bytes().unwrap()
@@ -46,7 +46,7 @@ impl Rig {
         self.give_as(0, index, descriptor);
     }
 
-    /// The same with a driver that accepted these features.
+    /// Like `give`, for a driver that has accepted these features.
     fn give_as(&self, features: u64, index: usize, descriptor: Descriptor) {
         write_queue(&self.ram, &[descriptor], &[0], 1);
         let mut queues: Vec<_> = (0..QUEUES).map(|_| None).collect();
@@ -57,9 +57,9 @@ impl Rig {
 }
 
 #[test]
-fn pages_in_the_balloon_and_free_ones_cost_the_host_nothing() {
+fn inflated_and_reported_pages_are_released_to_the_host() {
     let rig = Rig::new();
-    // Backwards, as guests give them.
+    // Guests list the pages in descending order.
     let pages: Vec<u8> =
         (HALF / 4096..RAM / 4096).rev().flat_map(|page| (page as u32).to_le_bytes()).collect();
     rig.ram.memory().write_slice(&pages, GuestAddress(DATA)).unwrap();
@@ -67,7 +67,7 @@ fn pages_in_the_balloon_and_free_ones_cost_the_host_nothing() {
     rig.give(0, at(DATA, pages.len() as u32, 0, 0));
     eventually("the buffer comes back", || used(&rig.ram) == 1);
     assert!(rig.ram.resident_bytes().unwrap() <= before - HALF + 64 * 1024);
-    // Without hints a driver may have counted on; with them, the queue before is theirs.
+    // Without the hinting feature, a driver may report free pages on queue 3 or 4. With it, queue 3 carries hints.
     for (features, queue, is_taken) in
         [(0, 3, true), (0, 4, true), (HINTS, 4, true), (HINTS, 3, false)]
     {
@@ -82,7 +82,7 @@ fn pages_in_the_balloon_and_free_ones_cost_the_host_nothing() {
 }
 
 #[test]
-fn a_guest_is_asked_for_memory_and_for_its_statistics() {
+fn the_target_reaches_the_guest_and_its_statistics_reach_the_host() {
     let rig = Rig::new();
     rig.balloon.set_target(HALF);
     let mut config = [0; 8];
@@ -90,31 +90,31 @@ fn a_guest_is_asked_for_memory_and_for_its_statistics() {
     assert_eq!(config, [0, 1, 0, 0, 0, 0, 0, 0]);
     rig.balloon.write_config(4, &[3, 0, 0, 0]);
     assert_eq!(rig.balloon.target_and_actual(), (HALF, 3 * 4096));
-    // The tag of free memory, and 5 bytes.
+    // One statistic: the tag for free memory, with the value 5.
     rig.ram.memory().write_slice(&[4, 0, 5, 0, 0, 0, 0, 0, 0, 0], GuestAddress(DATA)).unwrap();
     rig.give(2, at(DATA, 10, 0, 0));
     eventually("the statistics", || {
         rig.balloon.stats() == Some(Stats { free: 5, ..Stats::default() })
     });
-    // Who asked gets new ones: the guest has its buffer back.
+    // Reading the statistics requests new ones, by returning the buffer to the guest.
     eventually("the buffer comes back", || used(&rig.ram) == 1);
 }
 
-/// How many pages the guest finds as they were, and how many are gone, when it has its free ones back.
+/// Parses how many of its hinted pages the guest found intact, and how many it found lost.
 fn kept_and_lost(line: &str) -> (u64, u64) {
     let mut numbers = line.split(['=', ' ']).filter_map(|word| word.parse().ok());
     (numbers.next().unwrap(), numbers.next().unwrap())
 }
 
 #[tokio::test]
-async fn free_pages_are_not_copied_and_those_that_the_guest_takes_back_are() {
+async fn pre_copy_skips_hinted_pages_unless_the_guest_reuses_them() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut config = Config::new();
     config.spec().cmdline.push_str(" balloon=2");
     let mut source = Vmm::running(directory.path(), &config, 1).await;
     let mut console = source.console().await;
     console.wait_for("pattern ").await;
-    // So slow that the guest has answered before much is written; nobody waits for it.
+    // The pre-copy does not wait for hints, so it must be slow enough for them to arrive before much is written.
     let request = |generation| PreCopyRequest {
         directory: directory.path().display().to_string(),
         generation,
@@ -128,7 +128,7 @@ async fn free_pages_are_not_copied_and_those_that_the_guest_takes_back_are() {
     assert!(hinted > 40 * MIB / 4096, "{hinted}");
     source.client.abort_pre_copy(AbortPreCopyRequest {}).await.unwrap();
     let (kept, lost) = kept_and_lost(&console.wait_for("balloon kept=").await);
-    assert_eq!((kept, lost), (hinted, 0), "nothing is taken from a guest that goes on");
+    assert_eq!((kept, lost), (hinted, 0), "an aborted pre-copy must not discard hinted pages");
 
     source.client.pre_copy(request(3)).await.unwrap();
     console.wait_for("balloon hinted=").await;
@@ -145,7 +145,7 @@ async fn free_pages_are_not_copied_and_those_that_the_guest_takes_back_are() {
     let mut console = target.console().await;
     let (kept, lost) = kept_and_lost(&console.wait_for("balloon kept=").await);
     assert!(kept + lost == hinted && kept >= hinted / 8 && lost > hinted / 2, "{kept} {lost}");
-    // The rest of its memory is as it was.
+    // The rest of the guest's memory is unchanged.
     for _ in 0..2 {
         console.wait_for("pattern ").await;
     }

@@ -32,14 +32,14 @@ async fn the_guest_boots_ticks_and_journals() {
 }
 
 #[tokio::test]
-async fn pci_configuration_is_the_same_through_ports_and_in_memory() {
+async fn pci_config_space_is_the_same_through_ports_and_mmio() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let mut vmm = Vmm::running(directory.path(), &Config::new().with_disk(&disk), 1).await;
     let mut console = vmm.console().await;
     console.wait_for("tick 1 ").await;
     console.send("config").await;
-    // The bridge, a disk, entropy, ports, balloon, sockets and watchdog.
+    // The host bridge, a disk, entropy, virtio ports, balloon, vsock and watchdog.
     let expected = "config functions=7 differing=0 beyond=0x0 absent=0xffffffff";
     assert_eq!(console.wait_for("config ").await, expected);
 }
@@ -58,7 +58,7 @@ async fn a_guest_with_64_vcpus_boots_and_is_restored() {
 }
 
 #[tokio::test]
-async fn a_paused_guest_says_nothing_and_goes_on_when_resumed() {
+async fn a_paused_guest_is_silent_until_it_is_resumed() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let mut vmm = Vmm::running(directory.path(), &Config::new().with_disk(&disk), 1).await;
@@ -66,7 +66,7 @@ async fn a_paused_guest_says_nothing_and_goes_on_when_resumed() {
     console.wait_for("journal 2").await;
     let paused = vmm.client.pause(PauseRequest {}).await.unwrap().into_inner();
     assert_eq!((paused.state.as_str(), paused.reason.as_str()), ("paused", "administrator"));
-    // What was written before the pause is still on its way.
+    // Drain the output from before the pause.
     while !console.is_silent_for(Duration::from_millis(150)).await {}
     let exits = vmm.status().await.vcpu_exits;
     assert!(console.is_silent_for(Duration::from_millis(150)).await);
@@ -77,7 +77,7 @@ async fn a_paused_guest_says_nothing_and_goes_on_when_resumed() {
 }
 
 #[tokio::test]
-async fn each_end_of_a_guest_is_recorded_with_its_exit_status() {
+async fn each_kind_of_guest_exit_is_recorded_with_its_exit_status() {
     for (command, reason, code) in [
         ("poweroff", "guest-shutdown", 0),
         ("reset", "guest-reset", 3),
@@ -97,7 +97,7 @@ async fn each_end_of_a_guest_is_recorded_with_its_exit_status() {
             (record["epoch"].as_u64(), record["state"].as_str()),
             (Some(7), Some("running"))
         );
-        assert!(!vmm.socket().exists(), "the socket stays behind");
+        assert!(!vmm.socket().exists(), "the socket was not removed");
     }
 }
 
@@ -112,7 +112,7 @@ async fn a_stop_and_a_sigterm_leave_nothing_behind() {
     assert!(vmm.stop().await.success());
     assert_eq!(vmm.exit_record()["reason"], "stopped");
     assert!(!vmm.socket().exists());
-    // The disk is free at once.
+    // The disk's lock is released immediately.
     let mut vmm = Vmm::running(directory.path(), &config, 2).await;
     let pid = rustix::process::Pid::from_child(&vmm.child);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -122,7 +122,7 @@ async fn a_stop_and_a_sigterm_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn an_empty_vmm_refuses_what_needs_a_machine() {
+async fn an_empty_vmm_refuses_requests_that_need_a_machine() {
     let directory = tempdir().unwrap();
     let mut vmm = Vmm::spawn(directory.path()).await;
     assert_eq!(vmm.status().await.state, "empty");
@@ -142,7 +142,7 @@ async fn an_empty_vmm_refuses_what_needs_a_machine() {
 }
 
 #[tokio::test]
-async fn a_disk_grows_while_the_guest_runs_and_is_restored_as_large() {
+async fn a_disk_is_resized_online_and_keeps_its_size_after_a_restore() {
     let directory = tempdir().unwrap();
     let path = disk(directory.path(), "disk.raw", 8 * MIB);
     let config = Config::new().with_disk(&path);
@@ -156,13 +156,13 @@ async fn a_disk_grows_while_the_guest_runs_and_is_restored_as_large() {
     };
     let refused = vmm.client.adjust(resize(4 * MIB)).await;
     assert_refused(refused, Code::FailedPrecondition, &["disk.raw", "can only grow"]);
-    // It knows the disk as it was before.
+    // The destination opens the disk before it grows.
     let mut target = Vmm::created(directory.path(), &config).await;
     vmm.client.adjust(resize(16 * MIB)).await.unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().len(), 16 * MIB);
     console.send("stats").await;
     let stats = console.wait_for("stats ").await;
-    assert!(stats.contains("irq_config=1 "), "the guest is told: {stats}");
+    assert!(stats.contains("irq_config=1 "), "the guest must be notified: {stats}");
     let saved = vmm.save(directory.path(), 1).await.unwrap().file.unwrap();
     let refused = vmm.client.adjust(resize(32 * MIB)).await;
     assert_refused(refused, Code::FailedPrecondition, &["resize", "sealed"]);
@@ -173,7 +173,7 @@ async fn a_disk_grows_while_the_guest_runs_and_is_restored_as_large() {
 }
 
 #[tokio::test]
-async fn a_processor_that_the_host_does_not_have_is_refused_by_name() {
+async fn unsupported_cpu_features_and_tsc_frequencies_are_refused() {
     let directory = tempdir().unwrap();
     let host = host_processor();
     assert!(!host.vendor.is_empty() && host.features.0.iter().any(|word| *word != 0), "{host:?}");
@@ -189,7 +189,7 @@ async fn a_processor_that_the_host_does_not_have_is_refused_by_name() {
         config.request.processor = Some((&faster).into());
         assert_refused(vmm.create(&config).await, Code::FailedPrecondition, &["cannot scale"]);
     }
-    // Without a feature that the host has.
+    // A CPU with fewer features than the host is accepted.
     let mut less = host;
     less.features.0[0] &= !(1 << 25);
     config.request.processor = Some((&less).into());
@@ -198,7 +198,7 @@ async fn a_processor_that_the_host_does_not_have_is_refused_by_name() {
     vmm.console().await.wait_for("tick 1 ").await;
 }
 
-/// Starts with this kernel; the VMM must refuse, stay as it was, and let go of what it took.
+/// Tries to start with this kernel. The VMM must refuse, keep its state, and release its locks.
 async fn assert_kernel_refused(kernel: &Path, memory_mib: u64, code: Code, words: &[&str]) {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
@@ -230,7 +230,7 @@ async fn bad_kernels_are_refused_with_the_reason() {
     // This test itself is an ELF executable without a PVH note.
     let ordinary = std::env::current_exe().unwrap();
     assert_kernel_refused(&ordinary, 64, Code::InvalidArgument, &["no PVH entry point"]).await;
-    // The guest's image with the size in memory of its last segment made enormous.
+    // The test guest's image, with an enormous memory size for its last segment.
     let mut image = std::fs::read(guest()).unwrap();
     let headers = u64::from_le_bytes(image[32..40].try_into().unwrap()) as usize;
     let count = usize::from(u16::from_le_bytes(image[56..58].try_into().unwrap()));
@@ -281,7 +281,7 @@ async fn bad_machines_are_refused_at_creation() {
     let mut config = Config::new();
     config.request.arbiter = "lease".into();
     assert_refused(vmm.create(&config).await, Code::InvalidArgument, &["lease page"]);
-    // After all of that it still does its work.
+    // The VMM still works after all these refusals.
     vmm.create(&Config::new()).await.unwrap();
     vmm.start(1).await.unwrap();
     vmm.console().await.wait_for("tick 1 ").await;
@@ -301,7 +301,7 @@ async fn an_image_of_another_format_is_refused_before_the_guest_starts() {
     let status = vmm.status().await;
     assert_eq!((status.state.as_str(), status.locked), ("created", false));
     assert_eq!(std::fs::read(&path).unwrap(), image);
-    // What it says as a remedy works.
+    // The same file is accepted without the qcow2 header.
     image[..8].fill(0);
     std::fs::write(&path, &image).unwrap();
     vmm.start(1).await.unwrap();
@@ -309,7 +309,7 @@ async fn an_image_of_another_format_is_refused_before_the_guest_starts() {
 }
 
 #[tokio::test]
-async fn the_command_line_runs_a_guest_and_passes_its_end_on() {
+async fn the_run_command_runs_a_guest_and_reports_how_it_exited() {
     let directory = tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let run = |serial: &str| {

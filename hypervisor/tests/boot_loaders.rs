@@ -10,8 +10,8 @@ use tempfile::tempdir;
 
 const PROMPT: &str = "grub rescue>";
 
-/// GRUB is saved at its prompt. What it reads, says and starts afterwards goes through the firmware and the disk
-/// of another process.
+/// GRUB is saved at its prompt. Its later reads, output and chainloading use the firmware and disk of another VMM
+/// process.
 #[tokio::test]
 async fn grub_goes_on_behind_a_restore_and_starts_what_it_loads_from_its_disk() {
     let directory = tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Points of a guest that keeps writing its journal, and a guest that runs on a disk which is being filled.
+//! Point-in-time captures of a disk that the guest keeps writing, and a guest that runs while its disk is restored.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -80,8 +80,8 @@ impl Session {
     }
 }
 
-/// Brings `copy` up to a new point while the guest writes on, and compares it with the disk at the cut. Returns how
-/// much was read.
+/// Updates `copy` to a new point while the guest keeps writing, and compares it with the disk at the time of the
+/// cut. Returns the number of bytes read.
 async fn back_up(vmm: &mut Vmm, disk: &Path, copy: &mut [u8], token: &mut String) -> u64 {
     let mut console = vmm.console().await;
     console.wait_for("journal ").await;
@@ -106,7 +106,7 @@ async fn back_up(vmm: &mut Vmm, disk: &Path, copy: &mut [u8], token: &mut String
 }
 
 #[tokio::test]
-async fn points_are_exact_and_stay_incremental_through_a_migration_a_crash_and_a_stop() {
+async fn points_stay_exact_and_incremental_across_migration_crash_and_stop() {
     let (directory, disk, config) = machine();
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;
     let (mut copy, mut token) = (vec![0; DISK as usize], String::new());
@@ -155,7 +155,7 @@ async fn a_point_that_fails_or_is_abandoned_leaves_the_guest_running_and_thawed(
 }
 
 #[tokio::test]
-async fn two_consumers_have_points_at_once_and_one_adds_blocks_of_its_own() {
+async fn two_consumers_hold_points_at_once_and_one_adds_its_own_blocks() {
     let (directory, disk, config) = machine();
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;
     let mut cut = CutPoint {
@@ -198,7 +198,8 @@ async fn a_migration_ends_the_point() {
     assert_refused(session.replies.message().await, Code::Aborted, &["migrated or saved"]);
 }
 
-/// Supplies blocks from `backup` while `goes_on` says so for their offset. Returns whether the disk is complete.
+/// Supplies blocks from `backup` as long as `goes_on` returns true for their offset. Returns whether the disk is
+/// complete.
 async fn feed(vmm: &Vmm, backup: &[u8], goes_on: impl Fn(u64) -> bool) -> bool {
     let (blocks, queue) = mpsc::channel(64);
     let requests = client(vmm).await.fill_disks(ReceiverStream::new(queue)).await;
@@ -214,7 +215,7 @@ async fn feed(vmm: &Vmm, backup: &[u8], goes_on: impl Fn(u64) -> bool) -> bool {
 }
 
 #[tokio::test]
-async fn a_guest_waits_for_missing_blocks_and_its_writes_survive_a_crash_during_the_restore() {
+async fn a_guest_waits_for_missing_blocks_and_its_writes_survive_a_crash() {
     let (directory, disk, config) = machine();
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;
     vmm.console().await.wait_for("journal 50").await;
@@ -226,8 +227,8 @@ async fn a_guest_waits_for_missing_blocks_and_its_writes_survive_a_crash_during_
     let mut vmm = Vmm::running(directory.path(), &config, 2).await;
     let mut console = vmm.console().await;
     console.wait_for("tick 20 ").await;
-    assert!(!console.lines.iter().any(|line| line.starts_with("disk ")), "it has read holes");
-    // A waiting request does not keep the VM from moving.
+    assert!(!console.lines.iter().any(|line| line.starts_with("disk ")), "read missing blocks");
+    // A request that waits for a block does not prevent a migration.
     let file = vmm.save(directory.path(), 1).await.unwrap().file.unwrap();
     vmm.stop().await;
     let mut vmm = Vmm::created(directory.path(), &config).await;

@@ -46,7 +46,7 @@ impl Busy {
         Self { directory, config, disk: path, vmm }
     }
 
-    /// A directory as an agent makes it.
+    /// Creates the checkpoint's directory, as an agent would.
     fn place(&self, generation: u64) -> PathBuf {
         let place = self.directory.path().join(format!("checkpoint.{generation}"));
         fs::create_dir_all(&place).unwrap();
@@ -57,7 +57,7 @@ impl Busy {
         self.directory.path().join(format!("checkpoint.{generation}")).exists()
     }
 
-    /// Whether the file system does at once what otherwise takes its time.
+    /// Whether the file system supports reflinks, which make disk copies instantaneous.
     fn can_clone(&self) -> bool {
         let file = || tempfile::tempfile_in(self.directory.path()).unwrap();
         rustix::fs::ioctl_ficlone(file(), file()).is_ok()
@@ -81,7 +81,7 @@ impl Busy {
         Ok(self.vmm.client.take_checkpoint(request).await?.into_inner())
     }
 
-    /// Waits until the disks are copied, too.
+    /// Waits until the checkpoint is complete, including its disk copies.
     async fn complete(&mut self, generation: u64) -> CheckpointReply {
         wait_for("the checkpoint is never complete", async || {
             let reply = self.ask(generation, 0).await.unwrap();
@@ -90,7 +90,7 @@ impl Busy {
         .await
     }
 
-    /// Another VMM goes on from the checkpoint, under this epoch. Gives the number of the first record that
+    /// Reverts to the checkpoint in a new VMM at this epoch. Returns the number of the first journal record that
     /// the guest then acknowledges.
     async fn go_back(&mut self, file: &StateFile, epoch: u64) -> u64 {
         self.vmm.stop().await;
@@ -116,7 +116,7 @@ impl Busy {
         first
     }
 
-    /// The guest has looked at all of its memory, and goes on to write.
+    /// Waits until the guest has verified all its memory and has written another journal record.
     async fn assert_whole(&mut self) {
         let mut console = self.vmm.console().await;
         console.wait_for("pattern ").await;
@@ -125,7 +125,7 @@ impl Busy {
     }
 }
 
-/// Where the guest has data, and where it has none; and the disk has grown.
+/// Grows the disk, and overwrites parts of it: data, a hole, and the added space.
 fn spoil(disk: &Path) {
     let disk = fs::File::options().write(true).open(disk).unwrap();
     disk.set_len(DISK + MIB).unwrap();
@@ -139,7 +139,7 @@ async fn bring_back(vmm: &mut Vmm, from: &str, to: &str) -> Result<CopyProgress,
     Ok(vmm.client.bring_back(request).await?.into_inner())
 }
 
-/// The last record of a journal that is one chain.
+/// Returns the number of the journal's last record, after checking that the records form one chain.
 fn last_record(disk: &Path) -> u64 {
     let bytes = fs::read(disk).unwrap();
     let (sectors, _) = bytes[..4096 * SECTOR_BYTES].as_chunks::<SECTOR_BYTES>();
@@ -154,26 +154,26 @@ fn last_record(disk: &Path) -> u64 {
 }
 
 #[tokio::test]
-async fn memory_and_disk_are_of_one_instant_however_much_is_written_meanwhile() {
+async fn memory_and_disk_are_consistent_despite_concurrent_writes() {
     let mut busy = Busy::new().await;
     busy.pre_copy(2).await;
-    // So slow that the guest writes its journal while that is copied.
+    // The copy is so slow that the guest writes its journal while it is being copied.
     let taken = busy.ask(2, 8 * MIB).await.unwrap();
     assert!(busy.can_clone() || !taken.disks.unwrap().done && taken.bytes == 0, "{taken:?}");
     let taken = busy.complete(2).await;
     busy.assert_whole().await;
     let copy = busy.place(2).join("disk-0.raw");
     let last = last_record(&copy);
-    assert!(last < last_record(&busy.disk), "the guest has written nothing meanwhile");
+    assert!(last < last_record(&busy.disk), "the guest wrote nothing during the copy");
     assert!(taken.bytes > 16 * MIB && fs::metadata(&copy).unwrap().blocks() * 512 < 48 * MIB);
 
     let file = taken.file.unwrap();
     for epoch in [2, 3] {
         let first = busy.go_back(&file, epoch).await;
-        // The guest submits a record before it prints that it has the one before.
+        // The guest submits a record before it prints the acknowledgement of the previous one.
         assert!(
             (last - 1..=last + 1).contains(&first),
-            "the disk ends with {last}, memory goes on with {first}"
+            "the disk ends with {last}, memory continues with {first}"
         );
         busy.assert_whole().await;
     }
@@ -182,24 +182,24 @@ async fn memory_and_disk_are_of_one_instant_however_much_is_written_meanwhile() 
 }
 
 #[tokio::test]
-async fn without_a_pre_copy_it_is_whole_too_and_another_one_ends_it() {
+async fn a_checkpoint_works_without_pre_copy_and_cancels_an_unfinished_one() {
     let mut busy = Busy::new().await;
     let slow = busy.ask(2, MIB).await.unwrap();
     assert!(busy.can_clone() || !slow.disks.unwrap().done);
     busy.ask(3, 0).await.unwrap();
     let file = busy.complete(3).await.file.unwrap();
-    assert_eq!(busy.is_left(2), busy.can_clone(), "what is incomplete is removed");
+    assert_eq!(busy.is_left(2), busy.can_clone(), "an incomplete checkpoint must be removed");
     busy.assert_whole().await;
     busy.go_back(&file, 2).await;
     busy.assert_whole().await;
-    // A stop ends one, too.
+    // Stopping the VMM also cancels an unfinished checkpoint.
     busy.ask(4, MIB).await.unwrap();
     busy.vmm.stop().await;
     assert_eq!(busy.is_left(4), busy.can_clone());
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused_and_the_guest_goes_on() {
+async fn invalid_checkpoint_requests_are_refused_and_the_guest_keeps_running() {
     let mut busy = Busy::new().await;
     let nowhere = TakeCheckpointRequest { directory: "/nowhere".into(), ..Default::default() };
     assert_refused(
@@ -235,9 +235,9 @@ async fn what_cannot_be_is_refused_and_the_guest_goes_on() {
     );
 }
 
-/// The cluster runs the VM on its disks as they are then, so that a late repetition must not begin.
+/// After a refused revert the cluster runs the VM on its current disks, so a late retry must not overwrite them.
 #[tokio::test]
-async fn disks_that_cannot_become_what_they_were_are_not_written_later_either() {
+async fn a_refused_revert_writes_no_disk_even_when_retried() {
     let mut busy = Busy::new().await;
     let file = busy.ask(2, 0).await.unwrap().file.unwrap();
     busy.complete(2).await;
@@ -257,7 +257,7 @@ async fn disks_that_cannot_become_what_they_were_are_not_written_later_either() 
     assert!(fs::read(&busy.disk).unwrap() == now, "a disk was written");
 }
 
-/// Its disks would be old, and its memory gone.
+/// Otherwise the disks would be reverted, with no memory to match them.
 #[tokio::test]
 async fn no_disk_is_written_for_a_checkpoint_whose_memory_cannot_be_loaded() {
     let mut busy = Busy::new().await;

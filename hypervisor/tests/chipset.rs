@@ -124,7 +124,7 @@ fn the_pin_is_asserted_until_the_isr_is_read_even_in_another_vmm() {
 }
 
 #[test]
-fn the_pin_stays_low_if_nobody_would_acknowledge_it() {
+fn the_pin_stays_low_if_no_driver_would_acknowledge_it() {
     let unused = Pinned::new();
     unused.link.notify_config();
     assert_eq!(unused.signals(), (false, false));

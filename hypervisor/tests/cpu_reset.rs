@@ -39,7 +39,7 @@ async fn every_vcpu_has_fast_strings_and_only_allowed_leaves_however_it_boots() 
     }
 }
 
-/// The cluster plans with what a host reports, and passes a running guest's features to its next VMM.
+/// The cluster schedules by the features that a host reports, and passes a running guest's features to its next VMM.
 #[tokio::test]
 async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
     /// `kvm_async_pf_vmexit`: every KVM has it, and it serves only nested guests.

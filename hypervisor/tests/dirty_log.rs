@@ -1,4 +1,4 @@
-//! KVM's memory slots and their dirty log, both ways of clearing it, with a guest of seven instructions.
+//! KVM's memory slots and their dirty log, with both ways of clearing it, tested with a guest of seven instructions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use bellwether_vmm::layout::{self, FLASH, VIDEO_RAM};
 use vm_memory::{Bytes, GuestAddress};
 
 const CODE: u32 = 0x1000;
-/// Writes ECX to 16 pages, every other one from EBX on, then leaves through port 0x10.
+/// Writes ECX to every second page, 16 times from EBX on, and then exits by a write to port 0x10.
 const PROGRAM: [u8; 19] = [
     0xb9, 0x10, 0x00, 0x00, 0x00, // mov ecx, 16
     0x89, 0x0b, // mov [ebx], ecx
@@ -24,7 +24,7 @@ const PROGRAM: [u8; 19] = [
 
 const NOTHING: [u64; 0] = [];
 
-/// The port ends the run. Writes to memory that exit are counted.
+/// A bus that ends the run at a write to port 0x10, and counts MMIO writes.
 #[derive(Default)]
 struct Port(AtomicUsize);
 
@@ -69,7 +69,7 @@ impl Guest {
         Self { vm, ram, vcpu }
     }
 
-    /// Lets the guest write from this page on. Returns how many writes have exited.
+    /// Runs the guest's writes, starting at this page. Returns how many of them caused an MMIO exit.
     fn write_from(&mut self, page: u32) -> usize {
         let port = Port::default();
         self.vcpu.set_pvh_entry(CODE, page * 4096).unwrap();
@@ -90,7 +90,7 @@ impl Guest {
         take_dirty(&self.ram, log, &StopSignal::default()).unwrap().pages().collect()
     }
 
-    /// The pages from 256 on that the log says were written.
+    /// Returns the dirty pages from page 256 on.
     fn logged(&self, log: &KvmDirtyLog) -> Vec<u64> {
         let mut words = vec![0u64; (self.ram.size() / 4096 / 64) as usize];
         log.collect(0).unwrap().into_iter().for_each(|(number, word)| words[number] = word);
@@ -106,7 +106,7 @@ fn every_other(from: u64) -> Vec<u64> {
 }
 
 #[test]
-fn with_manual_protection_a_page_stays_in_the_log_until_it_is_cleared() {
+fn with_manual_protection_a_page_stays_dirty_until_it_is_cleared() {
     let mut guest = Guest::new();
     let log = guest.vm.start_dirty_log().unwrap();
     assert_ne!(log.protection(), Protection::OnRead, "KVM has manual protection since Linux 5.3");
@@ -115,23 +115,23 @@ fn with_manual_protection_a_page_stays_in_the_log_until_it_is_cleared() {
     guest.write_from(256);
     assert_eq!(guest.logged(&log), every_other(256));
     assert_eq!(guest.logged(&log), every_other(256), "reading clears nothing");
-    // The first word of the second MiB: the first 64 pages, of which half were written.
+    // Word 4 of the bitmap covers pages 256 to 319. This clears two of the written pages.
     log.clear(0, 4, &[0b0101]).unwrap();
     assert_eq!(guest.logged(&log), every_other(256)[2..]);
     guest.write_from(256);
-    assert_eq!(guest.logged(&log), every_other(256), "what was cleared is watched again");
+    assert_eq!(guest.logged(&log), every_other(256), "cleared pages are tracked again");
     drop(log);
     guest.write_from(400);
     let log = guest.vm.start_dirty_log().unwrap();
     log.clear(0, 0, &[u64::MAX; 16]).unwrap();
-    assert_eq!(guest.logged(&log), NOTHING, "a log that was off has noted nothing");
+    assert_eq!(guest.logged(&log), NOTHING, "a stopped log records nothing");
 }
 
 #[test]
-fn there_is_no_second_log_before_the_first_one_is_off() {
+fn a_second_log_is_refused_until_the_first_is_stopped() {
     let mut guest = Guest::new();
     let late = guest.vm.start_dirty_log_on_read().unwrap();
-    let refused = guest.vm.start_dirty_log().err().expect("the first one would switch it off");
+    let refused = guest.vm.start_dirty_log().err().expect("only one log can be active");
     assert!(refused.to_string().contains("earlier pre-copy"), "{refused}");
     drop(late);
     let log = guest.vm.start_dirty_log_on_read().unwrap();
@@ -155,14 +155,14 @@ fn without_manual_protection_reading_the_log_clears_it() {
 }
 
 #[test]
-fn writes_to_the_vga_window_and_the_flash_exit_and_the_ram_around_them_is_logged() {
+fn vga_and_flash_writes_exit_and_adjacent_ram_is_logged() {
     let mut guest = Guest::pc();
     let log = guest.vm.start_dirty_log().unwrap();
     guest.take_dirty(&log);
     assert_eq!([guest.write_from(0x90), guest.write_from(0xb0)], [8, 8]);
     assert_eq!(guest.take_dirty(&log), [&every_other(0x90)[..8], &every_other(0xc0)[..8]].concat());
     assert_eq!(guest.take_dirty(&log), NOTHING);
-    // Across the end of the variables.
+    // These writes cross the end of the flash's variable store.
     assert_eq!(guest.write_from(0xffc80), 16);
     assert_eq!([guest.word_at(FLASH + 0x8_0000), guest.word_at(FLASH + 0x8_4000)], [0, 0]);
 }

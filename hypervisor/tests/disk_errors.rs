@@ -11,7 +11,7 @@ const MIB: u64 = 1 << 20;
 /// VIRTIO_BLK_S_IOERR
 const IO_ERROR: &str = "status=1";
 
-/// Lets the VMM write no file beyond this, as on a storage that is full.
+/// Limits the size of the VMM's files, to simulate full storage.
 fn limit(vmm: &Vmm, bytes: Option<u64>) {
     let pid = Pid::from_child(&vmm.child);
     prlimit(Some(pid), Resource::Fsize, Rlimit { current: bytes, maximum: None }).unwrap();
@@ -23,7 +23,7 @@ fn config(disk: &Path, on_error: &str) -> Config {
     config
 }
 
-/// A guest that has written its journal, and finds no room for more.
+/// Starts a guest, lets it write some journal records, and then simulates full storage.
 async fn on_full_storage(directory: &Path, config: &Config) -> (Vmm, Console) {
     let mut vmm = Vmm::running(directory, config, 1).await;
     let mut console = vmm.console().await;
@@ -32,7 +32,7 @@ async fn on_full_storage(directory: &Path, config: &Config) -> (Vmm, Console) {
     (vmm, console)
 }
 
-/// Three more records, none left out, and no error for the guest.
+/// Asserts that the guest writes three more consecutive records and sees no I/O error.
 async fn assert_goes_on(console: &mut Console, last: u64) {
     for seq in last + 1..last + 4 {
         assert_eq!(console.number("journal").await, seq);
@@ -41,14 +41,14 @@ async fn assert_goes_on(console: &mut Console, last: u64) {
 }
 
 #[tokio::test]
-async fn a_full_storage_pauses_the_vm_and_a_resume_repeats_the_write() {
+async fn full_storage_pauses_the_vm_and_resume_retries_the_write() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let (mut vmm, mut console) = on_full_storage(directory.path(), &config(&disk, "")).await;
     let status = vmm.wait_state("paused", "disk-error: a write of 512 bytes at byte ").await;
     assert!(status.reason.contains(disk.to_str().unwrap()), "{}", status.reason);
     assert!(status.reason.contains("File too large"), "{}", status.reason);
-    // Nothing was mended: it is held again, for the same reason.
+    // The storage is still full, so the VM pauses again for the same reason.
     vmm.client.resume(ResumeRequest {}).await.unwrap();
     vmm.wait_state("paused", "disk-error: a write").await;
     limit(&vmm, None);
@@ -59,7 +59,7 @@ async fn a_full_storage_pauses_the_vm_and_a_resume_repeats_the_write() {
 }
 
 #[tokio::test]
-async fn with_room_again_the_guest_goes_on_by_itself() {
+async fn the_guest_resumes_automatically_when_space_is_available() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let (mut vmm, mut console) = on_full_storage(directory.path(), &config(&disk, "")).await;
@@ -71,7 +71,7 @@ async fn with_room_again_the_guest_goes_on_by_itself() {
 }
 
 #[tokio::test]
-async fn a_vm_that_is_held_by_its_disk_is_saved_and_goes_on_elsewhere() {
+async fn a_vm_paused_by_a_disk_error_can_be_saved_and_restored() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let config = config(&disk, "stop");
@@ -89,7 +89,7 @@ async fn a_vm_that_is_held_by_its_disk_is_saved_and_goes_on_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_failed_write_reaches_a_guest_that_is_to_hear_of_it() {
+async fn the_report_policy_passes_a_failed_write_to_the_guest() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let (mut vmm, mut console) = on_full_storage(directory.path(), &config(&disk, "report")).await;
@@ -103,10 +103,10 @@ async fn a_failed_write_reaches_a_guest_that_is_to_hear_of_it() {
 }
 
 #[tokio::test]
-async fn a_disk_that_shrinks_pauses_the_vm_until_it_is_whole() {
+async fn a_truncated_disk_pauses_the_vm_until_its_size_is_restored() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
-    // The machine is built with the whole disk; the guest scans it after it was cut.
+    // The machine is created with the full-size disk, and the guest scans it after the truncation.
     let mut vmm = Vmm::created(directory.path(), &config(&disk, "")).await;
     let resize = |bytes| {
         std::fs::File::options().write(true).open(&disk).unwrap().set_len(bytes).unwrap();

@@ -65,7 +65,7 @@ async fn a_disk_deleted_during_the_save_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_replaced_read_only_image_refuses_a_save_and_raises_no_alarm() {
+async fn a_replaced_read_only_image_blocks_a_save_but_causes_no_warning() {
     let directory = tempdir().unwrap();
     let [image, data] = ["image.raw", "data.raw"].map(|name| disk(directory.path(), name, BYTES));
     let mut config = Config::new();
@@ -101,7 +101,7 @@ async fn a_replaced_disk_needs_an_explicit_acceptance() {
 }
 
 #[tokio::test]
-async fn a_read_only_image_is_compared_unless_each_host_may_have_its_own() {
+async fn a_read_only_image_is_compared_unless_it_may_differ_per_host() {
     let (directory, elsewhere) = (tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
     for (place, is_compared) in [(&directory, true), (&elsewhere, false)] {
         let image = disk(place.path(), "image.raw", BYTES);

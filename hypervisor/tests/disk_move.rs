@@ -41,7 +41,7 @@ fn config(first: &Path, second: &Path) -> Config {
 }
 
 #[tokio::test]
-async fn the_second_disk_moves_after_a_target_that_hangs_and_one_that_is_in_use() {
+async fn a_disk_moves_after_attempts_with_a_hung_and_a_locked_target() {
     let directory = tempdir().unwrap();
     let [first, second, hung, target] =
         ["first", "second", "hung", "target"].map(|name| disk(directory.path(), name, BYTES));
@@ -50,7 +50,7 @@ async fn the_second_disk_moves_after_a_target_that_hangs_and_one_that_is_in_use(
     let mut console = vmm.console().await;
     console.wait_for("journal 2").await;
 
-    // Opening a disk reads its restore map, and nobody writes this one.
+    // Opening a disk reads its restore map. This one is a FIFO without a writer, so the open hangs.
     mkfifoat(CWD, hung.with_extension("restoring"), Mode::RUSR | Mode::WUSR).unwrap();
     assert!(!mirror(&mut vmm, Verb::Copy, [&second, &hung]).await.unwrap().ready);
     vmm.client.pause(PauseRequest::default()).await.unwrap();

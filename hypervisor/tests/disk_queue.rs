@@ -29,17 +29,17 @@ use vm_memory::{Bytes, GuestAddress};
 
 const SECTOR: u64 = 512;
 const MIB: u64 = 1 << 20;
-/// Both ways to a disk.
+/// The two cache modes: direct I/O and the host's page cache.
 const WAYS: [&str; 2] = [",cache=none", ",cache=host"];
 
-/// An image on the disk that the build is on: not every temporary directory can do without a page cache.
+/// Creates an image in the build directory, because a temporary directory may lack direct I/O.
 fn image(bytes: u64) -> NamedTempFile {
     let file = NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     file.as_file().set_len(bytes).unwrap();
     file
 }
 
-/// A number that nobody has written before, in each word of some sectors.
+/// Fills the first `sectors` sectors of a slot's buffer with `value`.
 fn fill(driver: &Driver, slot: u16, sectors: u64, value: u64) {
     let words = value.to_le_bytes().repeat((sectors * SECTOR / 8) as usize);
     driver.ram.memory().write_slice(&words, driver.data(slot)).unwrap();
@@ -49,13 +49,13 @@ fn word(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes[..8].try_into().unwrap())
 }
 
-/// The word that fills a sector; of one that was half overwritten it is one of the two.
+/// Returns the first or last word of a sector. They differ if the sector was read while it was being overwritten.
 fn value_of(sector: &[u8], from_end: bool) -> u64 {
     word(if from_end { &sector[sector.len() - 8..] } else { sector })
 }
 
 #[test]
-fn a_disk_is_kept_out_of_the_page_cache_unless_that_is_wanted() {
+fn a_disk_uses_direct_io_unless_cache_is_host() {
     for (words, is_direct) in [("", true), (WAYS[0], true), (WAYS[1], false)] {
         let image = image(MIB);
         let device = Device::new(image.path(), words, &Driver::new(1, 4096).ram);
@@ -64,7 +64,7 @@ fn a_disk_is_kept_out_of_the_page_cache_unless_that_is_wanted() {
     }
 }
 
-/// One write of a sector: from when it was asked for until it was answered.
+/// One write to a sector, with the times of its submission and its completion.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     value: u64,
@@ -72,7 +72,7 @@ struct Write {
     answered: u64,
 }
 
-/// What each sector may hold. Of writes that were under way together any may have come last.
+/// A model of what each sector may contain. Concurrent writes may take effect in any order.
 struct Model {
     now: u64,
     sectors: Vec<Vec<Write>>,
@@ -104,7 +104,7 @@ impl Model {
         self.sectors.iter_mut().skip(request.sector as usize).take(request.sectors as usize)
     }
 
-    /// Whether a sector can have been read as this by a request that was asked for at this time.
+    /// Whether a read that was submitted at time `asked` may return `value` for this sector.
     fn allows(&self, sector: u64, value: u64, asked: u64) -> bool {
         let writes = &self.sectors[sector as usize];
         let is_gone = |write: &Write| {
@@ -114,13 +114,13 @@ impl Model {
     }
 }
 
-/// A request that was made available.
+/// A submitted request.
 struct Asked {
     at: u64,
     kind: u32,
     sector: u64,
     sectors: u64,
-    /// What it leaves in its sectors, if it changes them.
+    /// The value that the request leaves in its sectors, if it changes them.
     value: Option<u64>,
 }
 
@@ -166,7 +166,7 @@ impl Chaos {
         self.slots[usize::from(slot)] = Some(asked);
         match kind {
             WRITE => fill(&self.driver, slot, sectors, at),
-            // What was there before is no answer.
+            // Poison the buffer, so that its old content cannot pass as the result.
             READ => fill(&self.driver, slot, sectors, u64::MAX),
             _ => {}
         }
@@ -179,10 +179,10 @@ impl Chaos {
         }
     }
 
-    /// Takes an answer, and checks what was read.
+    /// Waits for a completion, and checks the data of a read.
     fn hear(&mut self) {
         let (slot, status) = self.driver.wait();
-        let asked = self.slots[usize::from(slot)].take().expect("it is answered once");
+        let asked = self.slots[usize::from(slot)].take().expect("a request completes once");
         assert_eq!(status, 0, "type {} at sector {}", asked.kind, asked.sector);
         self.model.now += 1;
         self.model.answered(&asked);
@@ -208,7 +208,7 @@ impl Chaos {
 }
 
 #[test]
-fn any_mix_of_requests_leaves_what_it_should() {
+fn random_concurrent_requests_match_the_model() {
     for (seed, words) in (0..6).flat_map(|seed| WAYS.map(|words| (seed, words))) {
         let image = image(Chaos::SECTORS * SECTOR);
         let mut chaos = Chaos::new(seed);
@@ -233,18 +233,21 @@ fn any_mix_of_requests_leaves_what_it_should() {
     }
 }
 
-/// Answers of all that is under way, each once and without an error.
+/// Waits for `count` requests, and asserts that each completes once and without an error.
 fn hear_all(driver: &mut Driver, count: u16) {
     let mut heard = vec![false; usize::from(count)];
     for _ in 0..count {
         let (slot, status) = driver.wait();
         assert_eq!(status, 0, "slot {slot}");
-        assert!(!std::mem::replace(&mut heard[usize::from(slot)], true), "slot {slot} came twice");
+        assert!(
+            !std::mem::replace(&mut heard[usize::from(slot)], true),
+            "slot {slot} completed twice"
+        );
     }
     assert_eq!(driver.under_way(), 0);
 }
 
-/// What is on the disk of requests that wrote their number to a place of their own.
+/// Asserts that each slot's area of the disk contains the value that the slot wrote in this round.
 fn assert_written(image: &Path, count: u16, bytes: u64, round: u64) {
     let file = File::open(image).unwrap();
     for slot in 0..u64::from(count) {
@@ -257,8 +260,8 @@ fn assert_written(image: &Path, count: u16, bytes: u64, round: u64) {
 }
 
 #[test]
-fn a_disk_that_is_stopped_in_the_middle_goes_on_on_another_device() {
-    // More than one submission each, so that some are stopped in between.
+fn requests_interrupted_by_a_stop_continue_on_another_device() {
+    // Each request needs several submissions, so that some are stopped halfway.
     const SLOTS: u16 = 6;
     const BYTES: u64 = 5 * MIB / 2;
     for words in WAYS {
@@ -283,12 +286,12 @@ fn a_disk_that_is_stopped_in_the_middle_goes_on_on_another_device() {
             assert_written(image.path(), SLOTS, BYTES, round);
             device = next;
         }
-        assert!(stopped > 0, "{words}: nothing was ever under way");
+        assert!(stopped > 0, "{words}: no request was ever interrupted");
     }
 }
 
 #[test]
-fn what_the_storage_refuses_waits_and_the_rest_is_answered() {
+fn failed_requests_wait_and_the_others_complete() {
     for words in WAYS {
         let image = image(MIB);
         let mut driver = Driver::new(8, 4096);
@@ -296,7 +299,7 @@ fn what_the_storage_refuses_waits_and_the_rest_is_answered() {
         image.as_file().set_len(MIB / 2).unwrap();
         device.start(&driver);
         for slot in 0..8u16 {
-            // Slots 2 and 5 lie in what was cut off.
+            // Slots 2 and 5 lie beyond the truncated end.
             let half = if slot % 3 == 2 { MIB / 2 } else { 0 };
             driver.put(slot, READ, (half + u64::from(slot) * 4096) / SECTOR, 4096);
         }
@@ -314,30 +317,30 @@ fn what_the_storage_refuses_waits_and_the_rest_is_answered() {
 }
 
 #[test]
-fn nothing_is_submitted_without_leave() {
+fn nothing_is_submitted_without_permission() {
     const SLOTS: u16 = 64;
-    // Twice what may be under way together.
+    // In total, twice as much as may be in flight at once.
     const BYTES: u64 = 128 << 10;
     for words in WAYS {
         let image = image(u64::from(SLOTS) * BYTES);
         let mut driver = Driver::new(SLOTS, BYTES);
         let device = Device::new(image.path(), words, &driver.ram);
-        // How many more questions for leave are answered with yes.
+        // The number of permission checks that will still succeed.
         let leave = Arc::new(AtomicU64::new(u64::MAX));
         let (lease, gate) = (Arc::clone(&leave), Arc::clone(&device.gate));
         device.gate.set_permit(Box::new(move || {
             let take = |left: u64| left.checked_sub(1);
             let may = lease.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok();
             if !may {
-                // As the lease does: whoever asks in vain holds the guest.
+                // As with the lease, a failed check pauses the guest.
                 gate.hold(Hold::Lease);
             }
             may
         }));
         device.start(&driver);
         for round in 1..30 {
-            // Each request asks at least once, so it ends before all are done: at the first batch, or while
-            // some of that are under way.
+            // Each request checks at least once, so permission ends before all are done: during the first batch, or
+            // while some of that batch is in flight.
             leave.store(30 + round, Ordering::SeqCst);
             for slot in 0..SLOTS {
                 fill(&driver, slot, BYTES / SECTOR, round << 8 | u64::from(slot));
@@ -347,7 +350,7 @@ fn nothing_is_submitted_without_leave() {
             eventually("the disk goes on", || device.gate.is_held(Hold::Lease));
             assert!(device.gate.wait_disks_idle(LONG));
             let left = driver.under_way();
-            assert!(left > 0, "{words}: all was written with leave for {} questions", 30 + round);
+            assert!(left > 0, "{words}: all was written with only {} permits", 30 + round);
             let on_disk = std::fs::read(image.path()).unwrap();
             assert!(std::fs::read(image.path()).unwrap() == on_disk && driver.under_way() == left);
             leave.store(u64::MAX, Ordering::SeqCst);
@@ -365,8 +368,8 @@ fn whole(ram: &GuestRam) -> Vec<u8> {
 }
 
 #[test]
-fn a_reset_ends_what_is_under_way_before_it_returns() {
-    // More than a disk has under way at a time, so that a reset comes before some.
+fn a_reset_waits_for_requests_in_flight() {
+    // More requests than a disk keeps in flight, so that a reset precedes the submission of some.
     const SLOTS: u16 = 80;
     const BYTES: u64 = 16 << 10;
     for words in WAYS {
@@ -395,7 +398,7 @@ fn a_reset_ends_what_is_under_way_before_it_returns() {
 }
 
 #[test]
-fn a_guest_whose_memory_is_still_to_come_uses_its_disk() {
+fn disk_io_works_while_guest_memory_is_still_being_restored() {
     const SLOTS: u16 = 64;
     const BYTES: u64 = 256 << 10;
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -419,7 +422,7 @@ fn a_guest_whose_memory_is_still_to_come_uses_its_disk() {
         let file = StateFile::open(&sealed.path, &expect).unwrap();
         let ram = Arc::new(GuestRam::with_regions(&regions).unwrap());
         let device = Device::new(image.path(), words, &ram);
-        // One thread that fills slowly, so that the disk comes first to most pages.
+        // A single slow fill thread, so that disk I/O is the first to touch most pages.
         let options = LazyOptions {
             fill_threads: 1,
             fill_bytes_per_s_max: Some(8 * MIB),
@@ -444,7 +447,7 @@ fn a_guest_whose_memory_is_still_to_come_uses_its_disk() {
     }
 }
 
-/// Has the kernel call invalid whatever this thread, and those that it starts, want to have allocated.
+/// Makes `fallocate` fail with `EINVAL` in this thread and in the threads that it starts.
 fn refuse_allocations() {
     const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
     const REFUSE: u32 = libc::SECCOMP_RET_ERRNO | libc::EINVAL as u32;
@@ -456,7 +459,7 @@ fn refuse_allocations() {
         step(libc::BPF_RET | libc::BPF_K, 0, ALLOW),
     ];
     let filter = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
-    // SAFETY: the kernel reads the filter, and the steps that it names, during the call.
+    // SAFETY: the kernel reads the filter and its instructions only during the call, and both outlive it.
     let set = unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
             | libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const filter)
@@ -464,9 +467,9 @@ fn refuse_allocations() {
     assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
 }
 
-/// A device with sectors of 4096 bytes answers so to a range that is not made of whole ones.
+/// A device with 4096-byte sectors returns `EINVAL` for a range that is not aligned to them.
 #[test]
-fn a_range_that_the_storage_calls_invalid_is_written_as_zeroes() {
+fn write_zeroes_falls_back_to_plain_writes_on_einval() {
     let image = image(MIB);
     image.as_file().write_all_at(&[7; 4096], 0).unwrap();
     let mut driver = Driver::new(2, 4096);
@@ -480,7 +483,7 @@ fn a_range_that_the_storage_calls_invalid_is_written_as_zeroes() {
     assert!(std::fs::read(image.path()).unwrap()[..4096] == *expected.as_flattened());
 }
 
-/// Writes a block of its own from each slot, and reads all back.
+/// Writes a separate block from each slot, and reads them all back.
 fn write_and_read(driver: &mut Driver, device: &Device, first: u64, value: u64) {
     const SLOTS: u16 = 8;
     let sector = |slot| first + 8 * u64::from(slot);
@@ -499,7 +502,7 @@ fn write_and_read(driver: &mut Driver, device: &Device, first: u64, value: u64) 
 }
 
 #[test]
-fn each_queue_of_a_disk_gets_its_own_answers_also_from_another_device() {
+fn each_queue_gets_its_own_completions_also_after_a_restore() {
     const QUEUES: u64 = 4;
     for words in WAYS {
         let image = image(MIB);
@@ -527,9 +530,9 @@ fn each_queue_of_a_disk_gets_its_own_answers_also_from_another_device() {
     }
 }
 
-/// A driver that has found one queue would not find its way among several.
+/// A driver that has discovered one queue could not cope with a device that suddenly has several.
 #[test]
-fn a_device_shows_as_many_queues_as_its_driver_knows() {
+fn a_restored_disk_keeps_the_queue_count_that_its_driver_saw() {
     let image = image(MIB);
     let ram = Driver::new(1, 4096).ram;
     let vm = Arc::new(Vm::new(&ram).unwrap());

@@ -32,7 +32,7 @@ const ICS: u64 = 0xc8;
 const IMS: u64 = 0xd0;
 const RCTL: u64 = 0x100;
 const TCTL: u64 = 0x400;
-/// Each ring is at the address of its registers.
+/// The offset of each ring's registers, which also serves as the ring's guest address.
 const RECEIVE: u64 = 0x2800;
 const TRANSMIT: u64 = 0x3800;
 const HEAD: u64 = 0x10;
@@ -49,7 +49,7 @@ struct Driver {
 }
 
 impl Driver {
-    /// It receives only frames for its own address.
+    /// The NIC is set up to receive only frames for its own address.
     fn new(spec: &str) -> Self {
         let (spec, ram) = (spec.parse::<NicSpec>().unwrap(), GuestRam::new(2 << 20).unwrap());
         let (gate, is_raised) = (Arc::new(Gate::new()), Arc::new(AtomicBool::new(false)));

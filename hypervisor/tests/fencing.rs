@@ -21,7 +21,7 @@ const MIB: u64 = 1 << 20;
 const MS: u64 = 1_000_000;
 
 #[tokio::test]
-async fn a_disk_has_one_runner_and_a_kill_frees_it() {
+async fn a_disk_has_one_runner_and_a_kill_releases_its_lock() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let config = Config::new().with_disk(&disk);
@@ -41,7 +41,7 @@ async fn a_disk_has_one_runner_and_a_kill_frees_it() {
 }
 
 #[tokio::test]
-async fn a_claim_names_its_holder_and_refuses_what_is_out_of_date() {
+async fn a_claim_names_its_holder_and_refuses_stale_epochs() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.request.claim_path = directory.path().join("vm.claim").display().to_string();
@@ -65,7 +65,7 @@ async fn a_claim_names_its_holder_and_refuses_what_is_out_of_date() {
 }
 
 #[tokio::test]
-async fn a_claim_that_cannot_be_written_holds_the_guest_until_it_can() {
+async fn an_unwritable_claim_pauses_the_guest_until_it_is_writable() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.request.claim_path = directory.path().join("vm.claim").display().to_string();
@@ -83,15 +83,15 @@ async fn a_claim_that_cannot_be_written_holds_the_guest_until_it_can() {
     console.number("tick").await;
 }
 
-/// Beyond the limit the kernel refuses every write of the process to a file (EFBIG).
+/// Makes every file write of the VMM beyond `limit` fail with `EFBIG`.
 fn limit_file_size(vmm: &Vmm, limit: Option<u64>) {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
     let pid = Pid::from_raw(vmm.child.id().cast_signed());
     prlimit(pid, Resource::Fsize, Rlimit { current: limit, maximum: None }).unwrap();
 }
 
-/// Two guests whose storage does not answer any more: the one whose locks a server keeps is held
-/// before its lease is over; the other one, whose locks end with its host only, goes on.
+/// The storage of two guests stops responding. The guest whose locks are kept by a file server is paused before the
+/// server's lease expires. The other one, whose locks end only with its host, keeps running.
 #[tokio::test]
 async fn a_guest_is_held_before_a_silent_server_may_have_given_its_locks_away() {
     let directory = tempdir().unwrap();
@@ -111,7 +111,7 @@ async fn a_guest_is_held_before_a_silent_server_may_have_given_its_locks_away() 
     other.begin();
     held.wait_state("paused", "storage-silent").await;
     let took = begun.elapsed();
-    assert!(took < Duration::from_millis(3000), "{took:?}: the lease was over");
+    assert!(took < Duration::from_millis(3000), "{took:?}: the lease had expired");
     let mut console = held.console().await;
     while !console.is_silent_for(Duration::from_millis(150)).await {}
     free.console().await.number("tick").await;
@@ -122,7 +122,7 @@ async fn a_guest_is_held_before_a_silent_server_may_have_given_its_locks_away() 
     other.end();
 }
 
-/// A claim whose renewal hangs: under its name is a pipe, and to open that waits for a writer.
+/// Makes a claim's renewal hang, by replacing the file with a FIFO: opening that waits for a writer.
 struct Hang {
     claim: std::path::PathBuf,
 }
@@ -142,7 +142,7 @@ impl Hang {
         std::fs::rename(self.claim.with_extension("new"), &self.claim).unwrap();
     }
 
-    /// The renewal that hangs fails, and the next one succeeds.
+    /// Ends the hang. The hung renewal fails, and the next one succeeds.
     fn end(&self) {
         std::fs::rename(self.claim.with_extension("kept"), &self.claim).unwrap();
         std::fs::File::options().write(true).open(self.claim.with_extension("pipe")).unwrap();
@@ -171,12 +171,12 @@ async fn a_later_runners_record_holds_the_guest_for_good() {
     let held = vmm.wait_state("paused", "claim-lost: for good").await;
     assert!(held.reason.contains("epoch 4 on node 42"), "{}", held.reason);
     drop(later);
-    // A claim that is lost for good is let go as any other.
+    // A permanently lost claim is released like any other.
     assert!(vmm.stop().await.success());
 }
 
 #[tokio::test]
-async fn a_wait_for_locks_ends_when_the_vmm_is_to_stop() {
+async fn a_stop_interrupts_the_wait_for_locks() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let config = Config::new().with_disk(&disk);
@@ -187,7 +187,7 @@ async fn a_wait_for_locks_ends_when_the_vmm_is_to_stop() {
         tokio::spawn(
             async move { client.lock(LockRequest { epoch: 2, wait_ms: 3_600_000 }).await },
         );
-    // Status answers although the driver waits.
+    // The status RPC responds even while the driver thread waits.
     assert_eq!(waiter.status().await.state, "created");
     assert!(waiter.stop().await.success());
     assert!(waiting.await.unwrap().is_err());
@@ -210,7 +210,7 @@ async fn read_only_disks_are_shared_by_readers() {
     assert_refused(writer.start(1).await, Code::FailedPrecondition, &["in use"]);
 }
 
-/// A guest under the lease arbiter, with the page that grants it.
+/// Starts a guest under the lease arbiter, and returns it with its lease page.
 async fn leased(directory: &Path, epoch: u64, lease_ms: u64) -> (Vmm, LeasePage) {
     let page = LeasePage::create(&directory.join("lease")).unwrap();
     page.grant(epoch, boottime_ns() + lease_ms * MS).unwrap();
@@ -229,7 +229,7 @@ async fn renewing<T>(page: &LeasePage, epoch: u64, wait: impl Future<Output = T>
     }
 }
 
-/// With a claim and a disk.
+/// Returns the configuration of a leased VM with a claim and a disk.
 fn leased_config(directory: &Path, page: &LeasePage) -> Config {
     let disk = directory.join("disk.raw");
     if !disk.exists() {
@@ -243,20 +243,20 @@ fn leased_config(directory: &Path, page: &LeasePage) -> Config {
     config
 }
 
-/// A status in which the VMM says whether it holds its locks.
+/// Waits until the VMM's status reports `locked`.
 async fn wait_locked(vmm: &mut Vmm, locked: bool) {
     let what = format!("the locks are not {locked}");
     wait_for(&what, async || (vmm.status().await.locked == locked).then_some(())).await;
 }
 
 #[tokio::test]
-async fn a_lease_that_ends_pauses_and_one_that_returns_resumes() {
+async fn an_expired_lease_pauses_the_guest_and_a_renewal_resumes_it() {
     let directory = tempdir().unwrap();
     let (mut vmm, page) = leased(directory.path(), 4, 60_000).await;
     let mut console = vmm.console().await;
     console.wait_for("journal 3").await;
     assert_eq!(vmm.status().await.lease_deadline_ns, page.read().unwrap().deadline_ns);
-    // A deadline never moves backwards, so the end is tested with a page of a new, short lease.
+    // A deadline never moves backwards, so testing the expiry needs a new page with a short lease.
     drop((vmm, console));
     let directory = tempdir().unwrap();
     let (mut vmm, page) = leased(directory.path(), 4, 1500).await;
@@ -274,7 +274,7 @@ async fn a_lease_that_ends_pauses_and_one_that_returns_resumes() {
 }
 
 #[tokio::test]
-async fn who_stands_still_lets_go_and_takes_back_what_nobody_wanted() {
+async fn an_expired_runner_releases_its_locks_and_retakes_them_if_unused() {
     let directory = tempdir().unwrap();
     let (mut vmm, page) = leased(directory.path(), 4, 1000).await;
     let mut console = vmm.console().await;
@@ -283,7 +283,7 @@ async fn who_stands_still_lets_go_and_takes_back_what_nobody_wanted() {
     wait_locked(&mut vmm, false).await;
     let claim = directory.path().join("vm.claim");
     assert!(!bellwether_claim::Claim::peek(&claim).unwrap().held);
-    // Twice: what was taken back is watched over and let go as before.
+    // Do it twice: retaken locks are monitored and released like the original ones.
     for length_ms in [1000, 60_000] {
         page.grant(4, boottime_ns() + length_ms * MS).unwrap();
         renewing(&page, 4, wait_locked(&mut vmm, true)).await;
@@ -310,8 +310,7 @@ async fn a_successor_finds_the_locks_free_and_keeps_them() {
     let mut new = Vmm::running(theirs.path(), &config, 5).await;
     let found = new.console().await.wait_for("disk sectors=").await;
     assert!(found.contains("bad=0"), "{found}");
-    // A grant that is out of date lets nobody in who has been succeeded, not even when the
-    // successor is gone.
+    // A stale grant does not resume a runner that has a successor, even after the successor is gone.
     page.grant(4, boottime_ns() + 60_000 * MS).unwrap();
     let refused = old.wait_state("paused", "claim-lost").await;
     assert!(refused.reason.contains("held by"), "{}", refused.reason);
@@ -323,7 +322,7 @@ async fn a_successor_finds_the_locks_free_and_keeps_them() {
     assert!(old.stop().await.success());
 }
 
-/// A guest that has run, and whose lease and locks are gone.
+/// Returns a guest that has run, and whose lease has expired and whose locks are released.
 async fn lapsed(directory: &Path, epoch: u64) -> (Vmm, LeasePage) {
     let (mut vmm, page) = leased(directory, epoch, 1000).await;
     renewing(&page, epoch, vmm.console().await.wait_for("journal 1")).await;
@@ -337,12 +336,12 @@ async fn a_guest_without_a_lease_is_saved_under_its_locks() {
     let (mut vmm, _page) = lapsed(directory.path(), 4).await;
     vmm.save(directory.path(), 1).await.unwrap();
     assert_eq!(vmm.status().await.state, "sealed");
-    assert!(vmm.status().await.locked, "who has the file has the claim");
+    assert!(vmm.status().await.locked, "a sealed VMM must hold its claim");
 }
 
-/// Its file bore no epoch, and was refused everywhere when the guest's memory was in it.
+/// A file without an epoch would be refused by every destination, although it holds the guest's memory.
 #[tokio::test]
-async fn a_pre_copy_without_a_lease_is_of_the_epoch_of_the_locks() {
+async fn a_pre_copy_without_a_lease_uses_the_epoch_of_the_locks() {
     let directory = tempdir().unwrap();
     let (mut vmm, _page) = lapsed(directory.path(), 4).await;
     let request = PreCopyRequest {
@@ -358,7 +357,7 @@ async fn a_pre_copy_without_a_lease_is_of_the_epoch_of_the_locks() {
 }
 
 #[tokio::test]
-async fn a_lease_that_returns_does_not_resume_what_an_administrator_paused() {
+async fn a_renewed_lease_does_not_end_an_administrators_pause() {
     let directory = tempdir().unwrap();
     let (mut vmm, page) = leased(directory.path(), 4, 800).await;
     vmm.client.pause(PauseRequest {}).await.unwrap();
@@ -370,7 +369,7 @@ async fn a_lease_that_returns_does_not_resume_what_an_administrator_paused() {
 }
 
 #[tokio::test]
-async fn a_start_without_leave_waits_for_it() {
+async fn a_start_waits_for_a_lease_of_its_epoch() {
     let directory = tempdir().unwrap();
     let page = LeasePage::create(&directory.path().join("lease")).unwrap();
     let mut config = Config::new();
@@ -394,9 +393,9 @@ async fn a_higher_epoch_in_the_page_stops_a_vm_whatever_its_arbiter() {
     page.grant(2, 1).unwrap();
     let mut vmm = Vmm::running(directory.path(), &config, 2).await;
     let mut console = vmm.console().await;
-    // The storage arbiter goes on without a lease ...
+    // Under the storage arbiter the guest runs without a lease ...
     console.wait_for("tick 20 ").await;
-    // ... but not against a higher epoch.
+    // ... but not once the page has a higher epoch.
     page.grant(3, 1).unwrap();
     vmm.wait_state("paused", "superseded").await;
     assert_refused(vmm.save(directory.path(), 1).await, Code::Aborted, &["higher epoch"]);
@@ -419,7 +418,7 @@ async fn a_corrupt_page_is_an_expired_lease() {
     console.number("journal").await;
 }
 
-/// Whether a card is plugged in and connected.
+/// Whether a NIC's tap is attached to the bridge and up.
 fn is_on_the_bridge() -> bool {
     let ports = fs::read_dir("/sys/class/net/br0/brif").unwrap();
     let flags = |port: fs::DirEntry| {

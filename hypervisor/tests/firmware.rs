@@ -21,8 +21,8 @@ fn config(bootable: &Path) -> Config {
     config
 }
 
-/// The number of the next sector that the loader prints. The console of the firmware writes control
-/// sequences between the lines, and whoever opens it may find itself in the middle of one.
+/// Returns the number of the next sector that the loader prints. The firmware writes control sequences between the
+/// lines, and a newly opened console may start in the middle of one.
 pub async fn next_sector(console: &mut Console) -> usize {
     let is_whole = |line: &str| line.contains("sector ") && line.ends_with(" of the disk");
     let line = console.wait_until("a sector", is_whole).await;
@@ -31,7 +31,7 @@ pub async fn next_sector(console: &mut Console) -> usize {
 }
 
 #[tokio::test]
-async fn a_disk_boots_and_goes_on_behind_a_restore_in_its_loader() {
+async fn a_disk_boots_and_its_loader_continues_after_a_restore() {
     let directory = tempdir().unwrap();
     let config = config(&bootable(directory.path()));
     let mut source = Vmm::running(directory.path(), &config, 1).await;
@@ -41,23 +41,23 @@ async fn a_disk_boots_and_goes_on_behind_a_restore_in_its_loader() {
     let mut target = source.moved(directory.path(), &config).await;
     let mut console = target.console().await;
     let first = next_sector(&mut console).await;
-    assert!(first > 2, "it began anew, with sector {first}");
+    assert!(first > 2, "the loader restarted at sector {first}");
     assert_eq!(next_sector(&mut console).await, first + 1);
     assert_eq!(next_sector(&mut console).await, first + 2);
 }
 
 #[tokio::test]
-async fn a_vm_that_is_still_in_its_firmware_is_restored_there() {
+async fn a_vm_saved_during_firmware_startup_boots_after_a_restore() {
     let directory = tempdir().unwrap();
     let config = config(&bootable(directory.path()));
     let mut source = Vmm::running(directory.path(), &config, 1).await;
-    // By then it has read the directory of fw_cfg, and found no disk yet.
+    // After 100 exits the firmware has read the fw_cfg directory, but has not found a disk yet.
     while source.status().await.vcpu_exits < 100 {}
     let mut target = source.moved(directory.path(), &config).await;
     assert_eq!(next_sector(&mut target.console().await).await, 1);
 }
 
-/// The disk is read out of a compressed qcow2 image, which two guests share and none writes.
+/// The disk is a compressed qcow2 image, which two guests share read-only.
 #[tokio::test]
 async fn a_qcow2_image_boots_as_a_disk_that_is_only_read() {
     let directory = tempdir().unwrap();
@@ -93,7 +93,7 @@ fn run(disk: &Path, firmware: &Path) -> Output {
 }
 
 #[test]
-fn a_file_that_is_no_firmware_is_refused_before_the_guest_starts() {
+fn an_invalid_firmware_file_is_refused_before_the_guest_starts() {
     let directory = tempdir().unwrap();
     let disk = bootable(directory.path());
     let path = |name: &str| directory.path().join(name);

@@ -31,7 +31,7 @@ fn state_files() -> Vec<PathBuf> {
     files
 }
 
-/// The VM that was saved, but for its kernel, which is in its memory.
+/// The configuration of the saved VM. The kernel may differ, because the guest's own is in the saved memory.
 fn config(directory: &Path) -> Config {
     let mut config = Config::new().with_disk(&disk(directory, "disk.raw", DISK_BYTES));
     let spec = config.spec();
@@ -48,7 +48,7 @@ fn block_on(body: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(body);
 }
 
-/// Unpacks a golden file into the directory, and says what it is.
+/// Unpacks a golden file into the directory. Returns its VM ID and its description.
 fn unpack(packed: &Path, directory: &Path) -> (String, StateFile) {
     let path = directory.join(packed.file_stem().unwrap());
     let mut bytes = StreamingDecoder::new(File::open(packed).unwrap()).unwrap();
@@ -59,14 +59,14 @@ fn unpack(packed: &Path, directory: &Path) -> (String, StateFile) {
     (header.identity.vm_id.to_string(), file)
 }
 
-/// What Linux says of this host's processor.
+/// Returns a field of `/proc/cpuinfo`.
 fn known_as(key: &str) -> String {
     let known = std::fs::read_to_string("/proc/cpuinfo").unwrap();
     let line = known.lines().find(|line| line.starts_with(key)).unwrap();
     line.split_once(": ").unwrap().1.to_owned()
 }
 
-/// As the names of the files have it.
+/// Returns the host's CPU vendor, as it appears in the names of the golden files.
 fn vendor() -> String {
     known_as("vendor_id")
 }
@@ -81,8 +81,8 @@ fn is_too_old_a_host(refused: &Status) -> bool {
         && known_as("flags").split(' ').all(|flag| flag != first)
 }
 
-/// The guest goes on where it was: it counts its ticks and its records from there, and its devices work. On a
-/// processor of another vendor it is refused, and not begun.
+/// Asserts that the guest resumes where it was saved: its tick and record counts continue, and its devices work. On
+/// another vendor's CPU the load must be refused.
 async fn goes_on(packed: &Path, is_ours: bool) {
     let directory = tempdir().unwrap();
     let (vm_id, file) = unpack(packed, directory.path());
@@ -95,7 +95,7 @@ async fn goes_on(packed: &Path, is_ours: bool) {
     }
     match vmm.load(&file).await {
         Err(refused) if is_too_old_a_host(&refused) => return,
-        // The pace of the host that saved it says nothing of the file's form.
+        // The TSC frequency of the saving host is irrelevant to the file format.
         Err(refused) if refused.message().contains("this host has a TSC frequency of") => {
             let request =
                 LoadRequest { file: Some(file.clone()), host_tsc: true, ..Default::default() };
@@ -106,7 +106,7 @@ async fn goes_on(packed: &Path, is_ours: bool) {
     vmm.start(file.epoch + 1).await.unwrap();
     let mut console = vmm.console().await;
     console.wait_for("net announce").await;
-    assert!(console.number("tick").await > 100, "the guest has begun anew");
+    assert!(console.number("tick").await > 100, "the guest has restarted");
     let record = console.number("journal").await;
     console.wait_for(&format!("journal {}", record + 5)).await;
     vmm.wait_memory().await;
@@ -118,7 +118,7 @@ fn guests_of_earlier_builds_go_on() {
     in_a_network_of_its_own("guests_of_earlier_builds_go_on", || {
         let files = state_files();
         let is_ours = |packed: &PathBuf| packed.display().to_string().contains(&vendor());
-        assert!(files.iter().any(is_ours), "none is of a processor of {}", vendor());
+        assert!(files.iter().any(is_ours), "no golden file for CPU vendor {}", vendor());
         for packed in files {
             eprintln!("{}", packed.display());
             block_on(goes_on(&packed, is_ours(&packed)));
@@ -126,9 +126,9 @@ fn guests_of_earlier_builds_go_on() {
     });
 }
 
-/// A VMM without a key and without a pre-copy writes it to this day, and so the next golden guests are of it, too.
+/// A VMM still writes format version 1 if it has no key and does no pre-copy, so future golden files will use it too.
 #[test]
-fn a_guest_of_the_first_format_is_among_them() {
+fn the_golden_files_include_format_version_1() {
     let directory = tempdir().unwrap();
     let is_of_it = |packed: &PathBuf| {
         let (_, file) = unpack(packed, directory.path());
@@ -145,7 +145,7 @@ fn save_a_golden_guest() {
         block_on(async {
             let directory = tempdir().unwrap();
             let mut config = config(directory.path());
-            // As little as can be, so that other processors of the vendor can continue it.
+            // Expose as few features as possible, so that other CPUs of this vendor can resume the guest.
             let shown = CpuModel::V2.shown(&host_processor(), std::iter::empty());
             config.request.processor = Some((&shown).into());
             let mut vmm = Vmm::running(directory.path(), &config, 1).await;

@@ -12,7 +12,7 @@ async fn assert_answers(vmm: &mut Vmm) {
 }
 
 #[tokio::test]
-async fn an_agent_answers_also_after_a_restore_and_shuts_the_guest_down() {
+async fn the_agent_responds_after_a_restore_and_shuts_the_guest_down() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.spec().cmdline += " agent=1";

@@ -18,7 +18,7 @@ async fn heartbeat(vmm: &Vmm) -> String {
 }
 
 #[tokio::test]
-async fn a_guest_whose_agent_stops_answering_is_ended_also_after_a_migration() {
+async fn a_hung_agent_ends_the_guest_even_after_a_migration() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.spec().cmdline += " agent=1";

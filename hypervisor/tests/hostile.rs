@@ -105,7 +105,7 @@ fn valid(kind: u32, sector: u64, data_flags: u16) -> Attack {
 /// Writes the queue and a header; returns the queue as the transport would build it.
 fn lay_out(ram: &GuestRam, attack: &Attack) -> Queue {
     write_queue(ram, &attack.descriptors, &[attack.head], attack.available);
-    // Both as a header and as an indirect table, every page of data begins with the same words.
+    // Every data page starts with the same words, whether the device reads it as a header or as an indirect table.
     for page in 0..8 {
         let start = DATA + page * 0x1000;
         ram.memory().write_obj(attack.kind, GuestAddress(start)).unwrap();
@@ -144,7 +144,7 @@ impl Device {
         Self { block, link, ram, file, gate, _vm: vm }
     }
 
-    /// Lets the device work on an attack until it has answered or given up; true for an answer.
+    /// Runs an attack until the device completes it or reports a broken queue. Returns true if it was completed.
     fn face(&self, attack: &Attack) -> bool {
         self.work(lay_out(&self.ram, attack), attack.available)
     }
@@ -154,7 +154,7 @@ impl Device {
         self.block.queue_events()[0].write(1).unwrap();
         let timeout = Duration::from_secs(30);
         retry_every(Duration::ZERO, "neither an answer nor a broken queue", timeout, || {
-            // A chain may make the device write its answer over the ring itself.
+            // A chain may make the device write its response over the ring itself.
             if used(&self.ram) != 0 {
                 return Ok(Some(true));
             }
@@ -163,7 +163,7 @@ impl Device {
         .unwrap()
     }
 
-    /// Discards (11) or zeroes (13) a range; the status that it gets.
+    /// Discards (11) or zeroes (13) a range, and returns the request's status.
     fn change(&self, kind: u32, sector: u64, count: u32, flags: u32) -> u8 {
         self.block.reset();
         let mut attack = valid(kind, 0, 0);
@@ -212,7 +212,7 @@ fn a_device_survives_every_attack_and_works_afterwards() {
     runner
         .run(&attack(), |attack| {
             device.face(&attack);
-            // A reset waits until nothing is under way; the transport then forgets the damage.
+            // A reset waits until nothing is in flight. The transport then clears the needs-reset flag.
             device.block.reset();
             device.link.clear_needs_reset();
             prop_assert_eq!(device.file.as_file().metadata().unwrap().len(), SECTORS * 512);
@@ -246,7 +246,7 @@ fn a_write_reaches_the_disk_and_errors_have_a_status() {
 }
 
 #[test]
-fn ranges_are_discarded_and_zeroed_and_nothing_beside_them() {
+fn discard_and_write_zeroes_affect_only_their_range() {
     let device = Device::new();
     let fill = || device.file.as_file().write_all_at(&[0x5a; SECTORS as usize * 512], 0).unwrap();
     let zeroes = || {
@@ -274,7 +274,7 @@ fn ranges_are_discarded_and_zeroed_and_nothing_beside_them() {
 }
 
 #[test]
-fn a_disk_keeps_space_that_is_not_to_be_given_back() {
+fn a_disk_that_ignores_discards_keeps_its_space_allocated() {
     use std::os::unix::fs::MetadataExt;
     let options = DiskOptions { discard: Discard::Ignore, ..Default::default() };
     let device = Device::with(options);
@@ -289,16 +289,16 @@ fn a_disk_keeps_space_that_is_not_to_be_given_back() {
 }
 
 #[test]
-fn a_limited_disk_takes_its_time_outside_the_gate() {
+fn a_rate_limited_disk_waits_outside_the_gate() {
     let limits = DiskLimits { iops: 100, burst_ms: 50, ..Default::default() };
     let device = Device::with(DiskOptions { limits, ..Default::default() });
     let begun = Instant::now();
     for _ in 0..25 {
         device.block.reset();
         assert!(device.face(&valid(0, 0, WRITE)));
-        // Whoever closes the gate waits for a request, and not for the limit.
+        // Closing the gate waits for requests in flight, but not for the rate limit.
         assert!(device.gate.wait_disks_idle(Duration::from_millis(200)));
     }
-    // Five pass at once, and one more each 10 ms.
+    // The burst allows five requests at once, and then one every 10 ms.
     assert!(begun.elapsed() >= Duration::from_millis(180), "{:?}", begun.elapsed());
 }

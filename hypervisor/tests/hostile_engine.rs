@@ -32,7 +32,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 const LONG: Duration = Duration::from_secs(30);
 const FEATURES: u64 = 1 << 32;
-/// Where indirect tables are.
+/// The address of indirect tables.
 const TABLES: u64 = 0x4_0000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ enum End {
 }
 use End::{Answered, Broken};
 
-/// Everything that a driver writes before it rings.
+/// Everything that a driver writes before it notifies the device.
 #[derive(Clone, Debug)]
 struct Attack {
     descriptors: Vec<Descriptor>,
@@ -55,12 +55,12 @@ fn attack(descriptors: &[Descriptor]) -> Attack {
     Attack { descriptors: descriptors.to_vec(), indirect: vec![], heads: vec![0], available: 1 }
 }
 
-/// One descriptor that names a table of so many bytes, and what is in the table.
+/// Builds an attack with one descriptor that points to an indirect table of `len` bytes with this content.
 fn indirect(len: u32, table: &[Descriptor]) -> Attack {
     Attack { indirect: table.to_vec(), ..attack(&[at(TABLES, len, INDIRECT, 0)]) }
 }
 
-/// One queue of a device, and what makes the device look at it.
+/// One queue of a device, and a way to make the device process it.
 struct Rig {
     device: Arc<dyn VirtioDevice>,
     queue: usize,
@@ -72,7 +72,7 @@ struct Rig {
     _vm: Vm,
 }
 
-/// What a device is made of, before it is.
+/// The parts from which a device is built.
 struct Parts {
     link: Arc<Link>,
     ram: Arc<GuestRam>,
@@ -103,7 +103,7 @@ fn rng() -> Rig {
     parts.rig(Arc::new(rng), 0, WRITE)
 }
 
-/// The queue by which a guest fills its balloon.
+/// The balloon's inflate queue.
 fn balloon() -> Rig {
     let parts = Parts::new(QUEUES);
     let (gate, link) = (Arc::clone(&parts.gate), Arc::clone(&parts.link));
@@ -111,7 +111,7 @@ fn balloon() -> Rig {
     parts.rig(Arc::new(balloon), 0, 0)
 }
 
-/// The queue by which a guest sends packets of streams.
+/// The vsock transmit queue.
 fn vsock() -> Rig {
     let parts = Parts::new(vsock::QUEUES);
     let memory = parts.ram.memory().clone();
@@ -120,7 +120,7 @@ fn vsock() -> Rig {
     parts.rig(Arc::new(vsock), 1, 0)
 }
 
-/// One of the data queues of the port for agents, with a host that reads all and always has more to say.
+/// A data queue of the guest agent's port, with a host that reads everything and always has more to send.
 fn ports(queue: usize, direction: u16) -> Rig {
     let parts = Parts::new(6);
     let memory = parts.ram.memory().clone();
@@ -134,7 +134,7 @@ fn ports(queue: usize, direction: u16) -> Rig {
     rig
 }
 
-/// A card on the bridge br0, and one of its queues.
+/// One queue of a NIC on the bridge br0.
 fn net(queue: usize, direction: u16) -> Rig {
     let parts = Parts::new(queues_of(1));
     let tap = Tap::plug("br0", 0).unwrap();
@@ -147,7 +147,7 @@ fn net(queue: usize, direction: u16) -> Rig {
 }
 
 impl Rig {
-    /// Lets the device work until it has answered everything or given up.
+    /// Runs an attack until the device has completed every chain or reports a broken queue.
     fn face(&self, attack: &Attack) -> End {
         write_queue(&self.ram, &attack.descriptors, &attack.heads, attack.available);
         write_table(&self.ram, TABLES, &attack.indirect);
@@ -186,7 +186,7 @@ impl Rig {
         self.face_all_ignoring(&[]);
     }
 
-    /// The device answers the `unseen` attacks, because it never reads the descriptor that is wrong.
+    /// Runs all attacks. The device completes the `unseen` ones, because it never reads their invalid descriptor.
     fn face_all_ignoring(&self, unseen: &[&str]) {
         for (name, attack, end) in attacks(self.direction) {
             let end = if unseen.contains(&name) { Answered } else { end };
@@ -196,7 +196,7 @@ impl Rig {
     }
 }
 
-/// Each way in which a queue can be wrong, with what becomes of it.
+/// Returns each kind of malformed queue, with its expected outcome.
 fn attacks(direction: u16) -> Vec<(&'static str, Attack, End)> {
     let (d, other) = (direction, direction ^ WRITE);
     let one = |address, len| attack(&[at(address, len, d, 0)]);
@@ -243,7 +243,7 @@ fn attacks(direction: u16) -> Vec<(&'static str, Attack, End)> {
         ("a table in a table", indirect(16, &[at(TABLES, 16, INDIRECT, 0)]), Broken),
         ("a loop in a table", indirect(16, &[at(DATA, 1, d | NEXT, 0)]), Broken),
         ("the longest table", indirect(u32::from(u16::MAX) * 16, &long), Broken),
-        // It was read before anything is written.
+        // The device reads the descriptors before it writes anything.
         ("a table that is its own buffer", indirect(16, &[at(TABLES, 64, d, 0)]), Answered),
         ("the ring's table as a buffer", one(TABLE, 4096), Answered),
     ]);
@@ -261,12 +261,12 @@ fn a_balloon_survives_every_attack() {
 }
 
 #[test]
-fn the_socket_device_survives_every_attack() {
+fn the_vsock_device_survives_every_attack() {
     vsock().face_all();
 }
 
 #[test]
-fn the_port_for_agents_survives_every_attack() {
+fn the_agent_port_survives_every_attack() {
     ports(5, 0).face_all();
     ports(4, WRITE).face_all();
 }
@@ -279,14 +279,14 @@ fn a_network_card_survives_every_attack() {
         let sender = UdpSocket::bind("10.9.0.1:0").unwrap();
         sender.set_broadcast(true).unwrap();
         let mut receiving = net(0, WRITE);
-        // A bridge sends what is for all to each port.
+        // A bridge forwards a broadcast to every port.
         receiving.poke = Box::new(move || drop(sender.send_to(&[7; 100], "10.9.0.255:9")));
-        // For a short packet, it stops reading a chain once that has room for one.
+        // For a short packet, the NIC stops reading a chain as soon as it has enough buffer space.
         receiving.face_all_ignoring(&["more than 4 GiB in all"]);
     });
 }
 
-/// A device that is in the middle of its work until somebody resets it.
+/// A backend that stays in the middle of its work until a reset begins.
 struct Interrupted {
     has_begun: SyncSender<()>,
     reset_begins: Receiver<()>,
@@ -303,7 +303,7 @@ impl Backend for Interrupted {
         self.reset_begins.recv().unwrap();
         let mut next = Some(first);
         while let Some(chain) = next {
-            // A reset that waits for nothing is over by now.
+            // Give a reset that wrongly does not wait the time to return.
             std::thread::yield_now();
             let written = chain.scatter(queues.memory, &[7; 4096])?;
             queues.push(0, chain.head, written)?;
@@ -314,7 +314,7 @@ impl Backend for Interrupted {
 }
 
 #[test]
-fn nothing_is_touched_after_a_reset_in_the_middle() {
+fn memory_is_not_touched_after_a_reset_that_interrupts_work() {
     let Parts { link, ram, gate, vm: _vm } = Parts::new(1);
     let (has_begun, begun) = sync_channel(0);
     let (reset, reset_begins) = sync_channel(0);
@@ -331,7 +331,7 @@ fn nothing_is_touched_after_a_reset_in_the_middle() {
         reset.send(()).unwrap();
         engine.reset();
         let after_reset = whole(&ram);
-        // No pass through the gate is left over.
+        // The device must not still be inside the gate.
         gate.hold(Hold::Save);
         assert!(gate.wait_disks_idle(LONG));
         assert!(whole(&ram) == after_reset, "round {round}");
@@ -384,7 +384,7 @@ fn any_attack() -> impl Strategy<Value = Attack> {
     })
 }
 
-/// Every writable buffer that a chain from `head` can name, generously.
+/// Returns a superset of the writable buffers that the chain at `head` can refer to.
 fn writable(ram: &GuestRam, table: u64, head: u16, size: u32, depth: u32) -> Vec<(u64, u64)> {
     let (mut found, mut index) = (vec![], head);
     for _ in 0..size.min(1000) {

@@ -40,7 +40,7 @@ fn width() -> impl Strategy<Value = usize> {
     prop_oneof![2 => Just(1usize), 3 => Just(2), 6 => Just(4), 2 => Just(8), 1 => 1usize..9]
 }
 
-/// A value that means something as an address, a size, a status, a vector or a number of bits.
+/// Generates values that are likely to be meaningful as an address, a size, a status, a vector or a bit mask.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let value = prop_oneof![
         4 => 0u64..20, 2 => Just(u64::MAX), 2 => Just(TABLE), 1 => Just(AVAILABLE), 1 => Just(USED),
@@ -53,7 +53,7 @@ fn register() -> impl Strategy<Value = u8> {
     prop_oneof![2 => 0u8..0x40, 6 => (16u8..48).prop_map(|dword| dword * 4), 1 => any::<u8>()]
 }
 
-/// In the memory of all configuration spaces, mostly in that of the device, and around it.
+/// Generates addresses in and around the memory-mapped configuration space, mostly in that of the device.
 fn address() -> impl Strategy<Value = u64> {
     let own = PCI_CONFIG_START + ((SLOT as u64) << 15);
     prop_oneof![
@@ -138,7 +138,7 @@ impl Device {
         status[0]
     }
 
-    /// What an honest driver does before a device may work: reset, features, queue.
+    /// Does what a well-behaved driver does before it sets `DRIVER_OK`: reset, feature negotiation, queue setup.
     fn prepare(&self) {
         self.put(STATUS, 0, 1);
         assert_eq!(self.status(), 0);
@@ -157,7 +157,7 @@ impl Device {
         self.put(0x1c, 1, 2);
     }
 
-    /// The same, and a request.
+    /// Initialises the device, and asserts that it serves a request.
     fn assert_works(&self) {
         self.prepare();
         self.put(STATUS, 15, 1);
@@ -182,7 +182,7 @@ fn a_device_survives_any_accesses_and_works_after_a_reset() {
 
 /// Otherwise a guest could keep its host from being drained.
 #[test]
-fn whatever_a_driver_has_done_a_move_takes_it_along() {
+fn any_state_that_a_driver_can_cause_can_be_migrated() {
     let device = Device::new();
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig::with_cases(100));
     let outcome = runner.run(&proptest::collection::vec(access(), 1..60), |accesses| {
@@ -198,7 +198,7 @@ fn whatever_a_driver_has_done_a_move_takes_it_along() {
 }
 
 #[test]
-fn features_that_a_driver_did_not_get_do_not_keep_it_from_being_moved() {
+fn rejected_features_do_not_prevent_a_migration() {
     let (device, there) = (Device::new(), Device::new());
     device.put(0x0c, u64::MAX, 4);
     device.put(STATUS, 11, 1);
@@ -208,7 +208,7 @@ fn features_that_a_driver_did_not_get_do_not_keep_it_from_being_moved() {
 }
 
 #[test]
-fn two_devices_at_one_address_can_be_moved() {
+fn two_devices_at_one_address_can_be_migrated() {
     let (device, there) = (Device::new(), Device::new());
     let saved = device.transport.save();
     let bar = there.transport.save();
@@ -221,13 +221,13 @@ fn two_devices_at_one_address_can_be_moved() {
 }
 
 #[test]
-fn a_device_that_loses_the_bus_is_reset() {
+fn disabling_bus_mastering_resets_the_device() {
     const MEMORY: u8 = 1 << 1;
     const MASTER: u8 = 1 << 2;
     let device = Device::new();
     let command = |bits| device.transport.config_write(COMMAND, &[bits, 0]);
     device.assert_works();
-    // It has never had the bus, then it has, then not any more.
+    // Bus mastering is first off without ever having been on, then on, then off again.
     for (bits, is_active) in [(MEMORY, true), (MEMORY | MASTER, true), (MEMORY, false)] {
         command(bits);
         assert_eq!(device.transport.is_active(), is_active);
@@ -236,11 +236,11 @@ fn a_device_that_loses_the_bus_is_reset() {
 }
 
 #[test]
-fn a_device_that_was_taken_out_never_works_again() {
+fn an_unplugged_device_cannot_be_activated_again() {
     let device = Device::new();
     device.prepare();
     device.transport.retire().unwrap();
-    // A vCPU was on its way to these registers when the device went.
+    // A vCPU may be about to access these registers when the device is unplugged.
     device.transport.config_write(BAR, &0xe000_0000u32.to_le_bytes());
     device.put(STATUS, 15, 1);
     assert_eq!((device.status(), device.transport.is_active()), (0, false));
@@ -249,7 +249,7 @@ fn a_device_that_was_taken_out_never_works_again() {
 }
 
 #[test]
-fn a_doorbell_whose_place_was_taken_finds_the_next_one() {
+fn a_doorbell_works_after_its_bar_was_at_an_occupied_address() {
     const TAKEN: u32 = 0xe000_0000;
     const FREE: u32 = 0xe100_0000;
     let device = Device::new();
@@ -260,5 +260,5 @@ fn a_doorbell_whose_place_was_taken_finds_the_next_one() {
         device.transport.config_write(BAR, &bar.to_le_bytes());
         device.assert_works();
     }
-    assert!(put_at(FREE).is_err(), "there is one doorbell at an address");
+    assert!(put_at(FREE).is_err(), "the doorbell must be registered here");
 }

@@ -32,7 +32,7 @@ impl Device {
         Self { path, memory }
     }
 
-    /// From now on it loses what is written.
+    /// Makes the device lose all further writes.
     fn fail(&self) {
         fcntl_add_seals(&self.memory, SealFlags::WRITE).unwrap();
     }
@@ -50,12 +50,12 @@ impl Drop for Device {
 
 #[test]
 #[ignore = "needs root and loop devices"]
-fn a_device_that_has_grown_serves_the_guests_of_before() {
+fn a_grown_device_can_still_be_used_at_its_old_size() {
     let device = Device::new();
     let disk = device.open();
     assert!(disk.keep_length(SECTORS / 2));
     assert_eq!(disk.sectors(), SECTORS / 2);
-    assert!(!disk.keep_length(SECTORS), "it is in use as a shorter one");
+    assert!(!disk.keep_length(SECTORS), "the disk is in use at a smaller size");
     let too_long = disk.set_length((SECTORS + 1) * SECTOR_BYTES);
     assert!(matches!(too_long, Err(DiskError::Short { .. })), "{too_long:?}");
     disk.set_length(SECTORS * SECTOR_BYTES).unwrap();
@@ -64,7 +64,7 @@ fn a_device_that_has_grown_serves_the_guests_of_before() {
 
 #[test]
 #[ignore = "needs root and loop devices"]
-fn a_guest_hears_of_a_lost_write_that_another_sync_has_met_before() {
+fn a_flush_reports_a_lost_write_that_another_sync_saw_first() {
     let device = Device::new();
     let disk = device.open();
     disk.file().write_all_at(&[1; 512], 0).unwrap();
@@ -72,7 +72,7 @@ fn a_guest_hears_of_a_lost_write_that_another_sync_has_met_before() {
     disk.file().write_all_at(&[2; 512], 0).unwrap();
     device.fail();
     assert!(matches!(disk.sync(), Err(SyncError::Failed(_))));
-    // The guest's flush may be under way already, and not look at what the other has found.
+    // The guest's flush may already be in flight, and miss the error that the other sync has recorded.
     disk.file().sync_data().unwrap_err();
     assert!(matches!(disk.sync(), Err(SyncError::Lost)));
 }

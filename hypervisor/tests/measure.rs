@@ -33,7 +33,7 @@ async fn measure(memory_mib: u64) -> serde_json::Value {
         let saved = vmm.save(directory.path(), epoch).await.unwrap();
         let (file, timings) = (saved.file.unwrap(), saved.timings.unwrap());
         let loaded = target.load(&file).await.unwrap();
-        // The reply says that the locks are free; the process needs longer to return its memory.
+        // The reply means that the locks are released. The process takes longer to free its memory.
         vmm.client.stop(StopRequest {}).await.unwrap();
         let started = target.start_within(epoch, 1000, true).await.unwrap().timings.unwrap();
         moves.push(json!({
@@ -63,7 +63,7 @@ async fn measure(memory_mib: u64) -> serde_json::Value {
     })
 }
 
-/// From exec to the answer to Create, over the socket, in milliseconds.
+/// Measures the time from exec to the reply to `Create`, in milliseconds.
 async fn creation_ms() -> Vec<f64> {
     let directory = tempdir().unwrap();
     let mut times = Vec::new();

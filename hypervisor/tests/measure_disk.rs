@@ -26,16 +26,16 @@ const TURN: Duration = Duration::from_millis(200);
 const TURNS: usize = 5;
 const FORMS: &str = "cache=none;cache=host";
 
-/// Requests of one size, so many at once.
+/// A workload: requests of one size, at one queue depth.
 #[derive(Clone, Copy)]
 struct Load {
     name: &'static str,
     kind: u32,
     bytes: u64,
     at_once: u16,
-    /// Once through the image, so that nobody has any of it in memory; writes with their sync.
+    /// One pass through the image, so that no data comes from a cache. For writes, the time includes a sync.
     is_sequential: bool,
-    /// The host has what is read in its memory, if it ever does.
+    /// The data is in the host's page cache, if the disk uses that.
     is_warm: bool,
     /// The image is all holes.
     is_sparse: bool,
@@ -107,7 +107,7 @@ impl Bench {
         self.driver.put(slot, load.kind, place * load.bytes / 512, load.bytes as u32);
     }
 
-    /// Requests in a second.
+    /// Runs a workload once, and returns its requests per second.
     fn turn(&mut self, load: Load) -> f64 {
         if load.is_sparse {
             self.image.as_file().set_len(0).unwrap();
@@ -148,7 +148,7 @@ impl Bench {
         f64::from(done) / begun.elapsed().as_secs_f64()
     }
 
-    /// What a save waits for, after the guest has written so much.
+    /// Writes data, and measures the sync that a save would then wait for.
     fn sync_ms(&mut self) -> f64 {
         for _ in 0..IMAGE / MIB / 32 {
             let load = load("", WRITE, MIB, 32);
@@ -185,7 +185,7 @@ fn measure_disk() {
     }
 }
 
-/// Reads of 4 KiB a second by `PROCESSORS` threads, each with `AT_ONCE` of them under way.
+/// Measures the 4 KiB reads per second of `PROCESSORS` threads, each with `AT_ONCE` reads in flight.
 fn read_by_all(device: &Device, drivers: &[Mutex<Driver>], seed: u64) -> f64 {
     const PROCESSORS: usize = 4;
     const AT_ONCE: u16 = 8;
@@ -202,7 +202,7 @@ fn read_by_all(device: &Device, drivers: &[Mutex<Driver>], seed: u64) -> f64 {
         (first..first + AT_ONCE).for_each(&mut put);
         let mut done = 0u32;
         while begun.elapsed() < TURN {
-            // With one queue it may be another one's answer: all ask for the same.
+            // With a single queue this may be another thread's completion. That is fine, because all do the same work.
             let answer = queue.lock().unwrap().answer();
             if let Some((slot, status)) = answer {
                 assert_eq!(status, 0);

@@ -16,13 +16,13 @@ use serde_json::{Value, json};
 
 const MIB: u64 = 1 << 20;
 
-/// The numbers of an environment variable.
+/// Parses a comma-separated list of numbers from an environment variable.
 fn numbers(name: &str, default: &str) -> Vec<u64> {
     let text = std::env::var(name).unwrap_or_else(|_| default.to_owned());
     text.split(',').map(|number| number.trim().parse().unwrap()).collect()
 }
 
-/// What one thread gets with O_DIRECT and 4 MiB requests, MiB/s, syncs included.
+/// Measures the MiB/s that one thread writes with `O_DIRECT` and 4 MiB requests, including syncs.
 fn writer_mib_s(directory: &Path) -> u64 {
     const REQUEST: usize = 4 << 20;
     const BYTES: u64 = 512 * MIB;
@@ -47,17 +47,17 @@ fn writer_mib_s(directory: &Path) -> u64 {
 enum Way {
     StopAndCopy,
     PreCopy,
-    /// Pre-copy, and a destination that loads along.
+    /// Pre-copy, with a destination that prefetches.
     Tail,
 }
 
 const WAYS: [Way; 3] = [Way::StopAndCopy, Way::PreCopy, Way::Tail];
 
-/// What one move took, in microseconds.
+/// The measurements of one migration. Times are in microseconds.
 struct Move {
-    /// The largest gap between two ticks of the guest, less the ordinary one.
+    /// The downtime: the largest gap between two guest ticks, minus the normal tick interval.
     outage: u64,
-    /// Stop, what is written while the guest stands, and seal.
+    /// The source's share: stopping the guest, the final write, and sealing.
     source: u64,
     load: u64,
     predicted: u64,
@@ -67,7 +67,7 @@ struct Move {
 }
 
 const TICK_MS: u64 = 2;
-/// More than the guest's queue of output holds of them.
+/// More ticks than the guest's output queue can hold.
 const TICKS_AFTER: usize = 400;
 
 /// The time of the last tick that was printed whole.
@@ -86,7 +86,7 @@ async fn tick_ns(console: &mut Console) -> u64 {
     whole_tick(&line).unwrap()
 }
 
-/// Moves the guest once; it runs in the returned VMM then.
+/// Migrates the guest once. It then runs in the returned VMM.
 async fn move_once(
     directory: &Path,
     config: &Config,
@@ -115,7 +115,7 @@ async fn move_once(
             if !progress.pieces.is_empty() {
                 behind = target.load_ahead(progress).await.unwrap().loaded_bytes;
             }
-            // A destination that never catches up is not waited for.
+            // Give up on a destination that never catches up.
             if is_ready && (behind <= 16 * MIB || begun.elapsed() > Duration::from_secs(60)) {
                 break;
             }
@@ -127,7 +127,7 @@ async fn move_once(
     let place = directory.display().to_string();
     let request = SaveRequest { directory: place, generation: epoch, ..Default::default() };
     let saving = tokio::spawn(async move { source.save(request).await });
-    // A destination that tails loads on until the source has sealed.
+    // A prefetching destination keeps loading until the source has sealed.
     while way == Way::Tail
         && !saving.is_finished()
         && let Some(stream) = &mut tailed
@@ -142,8 +142,7 @@ async fn move_once(
     target.start_within(epoch, 1000, true).await.unwrap();
     console.read_to_end().await;
     let before = last_tick(&console);
-    // The guest may first print ticks that it had queued, so the gap is looked for, not computed from
-    // the first one.
+    // The guest may first print ticks that it had queued, so search for the gap instead of using the first tick.
     let (mut console, mut ticks) = (target.console().await, vec![before]);
     for _ in 0..TICKS_AFTER {
         ticks.push(tick_ns(&mut console).await);
@@ -180,7 +179,7 @@ fn summary(moves: &[Move]) -> Value {
     })
 }
 
-/// A guest of this size that dirties at this rate, moved in both ways in turn.
+/// Migrates a guest of this size and dirty rate with each method in turn.
 async fn cell(memory_mib: u64, dirty_mib_s: u64, moves: u64) -> Value {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);

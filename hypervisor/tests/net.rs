@@ -27,14 +27,14 @@ fn ip(words: &str) {
     run(Command::new("ip").args(words.split(' ')));
 }
 
-/// A broadcast from this address, behind an empty header, with a mark by which it is known.
+/// Builds a broadcast frame from this address, after an empty virtio header. `mark` identifies it.
 pub fn packet(from: Mac, mark: u8) -> Vec<u8> {
     let frame = [&[0; 12][..], &[0xff; 6], &from.0, &[0x88, 0xb5], &[mark; 50]].concat();
     assert_eq!(frame.len(), 76);
     frame
 }
 
-/// The mark of the next packet of ours; none if there is none by then.
+/// Returns the mark of the next test packet, or `None` if none arrives by the deadline.
 pub fn next_mark(tap: &Tap, by: Instant) -> Option<u8> {
     let mut buffer = [0; 2048];
     while Instant::now() < by {
@@ -64,7 +64,7 @@ fn cards_of_one_vlan_hear_each_other_and_no_other() {
         ip("link set br0 type bridge vlan_filtering 1");
         let taps = [7, 7, 8, 0].map(|vlan| Tap::plug("br0", vlan).unwrap());
         taps.iter().for_each(|tap| tap.set_up(true).unwrap());
-        // A port forwards a moment after it came up.
+        // A bridge port starts forwarding shortly after it comes up.
         let begun = Instant::now();
         while next_mark(&taps[1], Instant::now() + Duration::from_millis(10)) != Some(1) {
             assert!(begun.elapsed() < LONG, "nothing arrives in the same VLAN");
@@ -73,7 +73,7 @@ fn cards_of_one_vlan_hear_each_other_and_no_other() {
         taps[2].send(&packet(mac(3), 2)).unwrap();
         taps[3].send(&packet(mac(4), 3)).unwrap();
         taps[0].send(&packet(mac(1), 4)).unwrap();
-        // In order: had the others been heard here, they would come before.
+        // Delivery is in order, so a packet from another VLAN would arrive before this one.
         while let Some(mark) = next_mark(&taps[1], begun + LONG) {
             assert!(mark == 1 || mark == 4, "{mark}");
             if mark == 4 {
@@ -111,7 +111,7 @@ fn isolated_cards_hear_all_but_each_other() {
             arrives(&ordinary, to, open);
             arrives(from, &ordinary, secret);
             ordinary.send(&packet(mac(last), last)).unwrap();
-            // In order: had the other isolated one been heard here, it would come before.
+            // Delivery is in order, so the other isolated NIC's packet would arrive before this one.
             while let Some(mark) = next_mark(to, begun + LONG) {
                 assert_ne!(mark, secret);
                 if mark == last {
@@ -175,8 +175,8 @@ impl Card {
         .unwrap();
     }
 
-    /// Gives the card one chain in this queue, and waits until it comes back. The driver uses no other, and
-    /// none afterwards.
+    /// Submits one chain to this queue, and waits for its completion. No other queue is active meanwhile, and none
+    /// afterwards.
     fn serve(&self, number: usize, chain: &[Descriptor]) {
         let activate = |only: Option<usize>| {
             let queues = (0..self.net.queue_sizes().len()).map(|it| (only == Some(it)).then(queue));
@@ -188,7 +188,7 @@ impl Card {
         activate(None);
     }
 
-    /// Has the guest send packets, and waits until the card has taken them.
+    /// Sends packets as the guest, and waits until the NIC has consumed them.
     fn send(&self, packets: &[Vec<u8>]) {
         let places = (0u64..).map(|index| DATA + index * 0x1000);
         let table: Vec<_> = places
@@ -224,7 +224,7 @@ fn what_comes_from_a_false_address_goes_nowhere() {
         let options: NicOptions = "bridge=br0,spoofing=allow".parse::<NicSpec>().unwrap().options;
         let card = Card::new(&options);
         while next_mark(&listener, Instant::now() + Duration::from_millis(10)) != Some(1) {
-            assert!(begun.elapsed() < LONG, "a card that may does not spoof");
+            assert!(begun.elapsed() < LONG, "a NIC that may spoof cannot");
             card.send(&[packet(mac(5), 1)]);
         }
     });
@@ -338,7 +338,7 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
 #[test]
 fn a_limited_card_takes_its_time() {
     in_a_network_of_its_own("a_limited_card_takes_its_time", || {
-        // 100,000 bytes a second, a tenth of that at once.
+        // The limit is 125,000 bytes per second, with a burst of a tenth of that.
         let card = Card::new(&NicOptions { mbit_s: 1, ..NicOptions::default() });
         let begun = Instant::now();
         let large: Vec<u8> = packet(mac(9), 1).into_iter().chain([0; 1400]).collect();
@@ -350,7 +350,7 @@ fn a_limited_card_takes_its_time() {
     });
 }
 
-/// One command by the control queue; whether the card has done it.
+/// Sets the number of queue pairs through the control queue. Returns whether the NIC accepted it.
 fn command(card: &Card, pairs: u16) -> bool {
     let [low, high] = pairs.to_le_bytes();
     card.ram.memory().write_slice(&[4, 0, low, high, 0xff], GuestAddress(DATA)).unwrap();
@@ -369,7 +369,7 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
             (5, false, false)
         );
         assert!(command(&card, 2));
-        // The bridge forwards a moment after its port came up.
+        // A bridge port starts forwarding shortly after it comes up.
         let begun = Instant::now();
         let send = |queue| {
             card.ram.memory().write_slice(&packet(mac(9), 1), GuestAddress(DATA)).unwrap();
@@ -379,7 +379,7 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
             assert!(begun.elapsed() < LONG, "the second pair sends nothing");
             send(3);
         }
-        // All packets of ours are one connection for the kernel.
+        // The kernel treats all test packets as one flow.
         for (pairs, by, queue) in [(2, 3, 2), (2, 1, 0), (2, 3, 2), (1, 1, 0)] {
             assert!(command(&card, pairs));
             send(by);
@@ -395,12 +395,12 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
     });
 }
 
-/// The features of the control queue and of announcements, and the two bits of the status.
+/// The features for the control queue and guest announcements, and the two status bits.
 const CAN_ANNOUNCE: u64 = 1 << 32 | 1 << 17 | 1 << 21;
 const UP: u16 = 1;
 const ANNOUNCE: u16 = 2;
 
-/// The acknowledgement waits in the control queue.
+/// Puts the acknowledgement of an announcement request into the control queue.
 fn acknowledge(ram: &GuestRam) {
     ram.memory().write_slice(&[3, 0, 0xff], GuestAddress(DATA)).unwrap();
     write_queue(ram, &[at(DATA, 2, NEXT, 1), at(DATA + 2, 1, WRITE, 0)], &[0], 1);
@@ -411,14 +411,14 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
     in_a_network_of_its_own("a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself", || {
         let source = Card::new(&NicOptions::default());
         source.net.activate(CAN_ANNOUNCE, vec![None, None, Some(queue())]);
-        assert_eq!(source.status(), UP, "one that boots tells the network by itself");
+        assert_eq!(source.status(), UP, "a booting guest announces itself");
         let state = source.net.save();
         let target = Card::new(&NicOptions::default());
         target.net.restore(&state).unwrap();
         target.net.connect();
         target.wait_status(UP | ANNOUNCE);
 
-        // Saved before the driver has answered, it is still asked.
+        // If the NIC is saved before the driver acknowledges, the request stays pending.
         let state = target.net.save();
         let third = Card::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
         third.net.restore(&state).unwrap();
@@ -428,7 +428,7 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
         third.wait_status(0);
         assert_eq!(third.ram.memory().read_obj::<u8>(GuestAddress(DATA + 2)).unwrap(), 0);
 
-        // An acknowledgement that was on its way then was for the place before.
+        // An acknowledgement that was queued before the restore belongs to the previous host's request.
         let fourth = Card::new(&NicOptions::default());
         acknowledge(&fourth.ram);
         fourth.net.restore(&state).unwrap();
@@ -438,7 +438,7 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
     });
 }
 
-/// A driver that has found no queue for control cannot be asked.
+/// A driver that has not discovered a control queue cannot be asked to announce itself.
 #[test]
 fn a_card_shows_no_more_queues_than_its_driver_knows() {
     in_a_network_of_its_own("a_card_shows_no_more_queues_than_its_driver_knows", || {
@@ -481,7 +481,7 @@ fn a_guest_announces_itself_after_a_restore() {
             let mut target = source.moved(directory.path(), &config).await;
             let mut console = target.console().await;
             console.wait_for("net announce").await;
-            // Once acknowledged, it is not asked again.
+            // After its acknowledgement, the guest is not asked again.
             for _ in 0..5 {
                 console.wait_for("tick ").await;
             }

@@ -37,7 +37,7 @@ pub async fn plug(vmm: &mut Vmm, wanted: Devices) -> PlugReply {
     vmm.client.plug(PlugRequest { wanted: Some(wanted) }).await.unwrap().into_inner()
 }
 
-/// Asks until the guest has let go of everything.
+/// Repeats the request until the guest has released every device that is to be removed.
 pub async fn plug_in_the_end(vmm: &mut Vmm, wanted: Devices) -> PlugReply {
     wait_for("the guest lets nothing go", async || {
         let plugged = plug(vmm, wanted.clone()).await;
@@ -46,7 +46,7 @@ pub async fn plug_in_the_end(vmm: &mut Vmm, wanted: Devices) -> PlugReply {
     .await
 }
 
-/// A guest without a disk that listens.
+/// Starts a guest, and waits until it handles hotplug events.
 pub async fn listening(directory: &Path, config: &Config) -> Vmm {
     let mut vmm = Vmm::running(directory, config, 1).await;
     vmm.console().await.wait_for("tick 1 ").await;
@@ -54,7 +54,7 @@ pub async fn listening(directory: &Path, config: &Config) -> Vmm {
 }
 
 #[tokio::test]
-async fn a_disk_comes_is_used_moves_and_goes() {
+async fn a_disk_is_hotplugged_used_migrated_and_unplugged() {
     let directory = tempdir().unwrap();
     let path = disk(directory.path(), "disk.raw", 8 * MIB);
     let config = Config::new();
@@ -66,7 +66,7 @@ async fn a_disk_comes_is_used_moves_and_goes() {
     console.wait_for("slot 1 come").await;
     console.wait_for("disk sectors=16384 ro=0 records=0 last=none").await;
     console.wait_for("journal 5").await;
-    // Asked again for the same, nothing comes again.
+    // Repeating the request adds nothing.
     assert_eq!(plug(&mut source, disks(&[&path])).await.disks.len(), 1);
 
     let with_disk = config.clone().with_disk(&path);
@@ -76,7 +76,7 @@ async fn a_disk_comes_is_used_moves_and_goes() {
     let mut target = source.moved(directory.path(), &with_disk).await;
     let mut console = target.console().await;
     let journal = console.number("journal").await;
-    assert!(journal > 5, "it began anew, with record {journal}");
+    assert!(journal > 5, "the journal restarted at record {journal}");
 
     let plugged = plug(&mut target, disks(&[])).await;
     assert_eq!((plugged.disks.len(), plugged.waits), (1, true));
@@ -92,10 +92,9 @@ async fn a_disk_comes_is_used_moves_and_goes() {
     console.wait_for("journal 3").await;
 }
 
-/// Who was cut off in the middle of a change has sealed a guest that knows other devices than its
-/// specification has.
+/// If an agent is interrupted during a hotplug, the sealed guest has other devices than the VM's specification.
 #[tokio::test]
-async fn a_guest_that_goes_on_elsewhere_finds_the_disks_that_it_knows() {
+async fn a_restored_guest_gets_the_disks_that_it_was_saved_with() {
     let directory = tempdir().unwrap();
     let [first, second] =
         ["first.raw", "second.raw"].map(|name| disk(directory.path(), name, 8 * MIB));
@@ -108,7 +107,7 @@ async fn a_guest_that_goes_on_elsewhere_finds_the_disks_that_it_knows() {
     let mut strict = Vmm::created(directory.path(), &config).await;
     assert_refused(strict.load(&file).await, Code::FailedPrecondition, &["1 disks"]);
     let mut target = Vmm::created(directory.path(), &config.clone().with_disk(&second)).await;
-    // Who takes over looks into the claim first.
+    // A node that takes over acquires the claim first.
     target.client.lock(LockRequest { epoch: 2, wait_ms: 0 }).await.unwrap();
     target
         .client
@@ -125,7 +124,7 @@ async fn a_guest_that_goes_on_elsewhere_finds_the_disks_that_it_knows() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_added_is_named_and_leaves_nothing_behind() {
+async fn a_failed_hotplug_is_reported_and_leaves_nothing_behind() {
     let directory = tempdir().unwrap();
     let good = disk(directory.path(), "good.raw", 8 * MIB);
     let held = disk(directory.path(), "held.raw", 8 * MIB);
@@ -156,9 +155,9 @@ async fn what_cannot_be_added_is_named_and_leaves_nothing_behind() {
     assert!(plugged.problems[0].contains("slot 17"), "{:?}", plugged.problems);
 }
 
-/// Firmware that finds nothing to boot stands for ever.
+/// Firmware that finds nothing to boot waits forever, and never enables hotplug events.
 #[tokio::test]
-async fn a_guest_that_does_not_listen_gets_nothing_and_loses_nothing() {
+async fn devices_stay_unchanged_if_the_guest_ignores_hotplug() {
     let directory = tempdir().unwrap();
     let [first, second] =
         ["first.raw", "second.raw"].map(|name| disk(directory.path(), name, 8 * MIB));
@@ -174,7 +173,7 @@ async fn a_guest_that_does_not_listen_gets_nothing_and_loses_nothing() {
             plugged.problems
         );
     }
-    // Its lock was never taken.
+    // The second disk was never locked.
     Vmm::running(directory.path(), &Config::new().with_disk(&second), 1).await;
 }
 
@@ -224,14 +223,14 @@ fn a_guest_reads_each_change_once() {
     assert_eq!([read(&ports, COME), read(&ports, COME)], [1 << 3, 0]);
     assert_eq!([read(&ports, LEAVING), read(&ports, LEAVING)], [1 << 4, 0]);
     ports.ask(4);
-    assert_eq!(read(&ports, LEAVING), 0, "asked again, the guest is not");
+    assert_eq!(read(&ports, LEAVING), 0, "a repeated request is not signalled");
     ports.withdraw();
     ports.ask(4);
     assert_eq!(read(&ports, LEAVING), 1 << 4);
 }
 
 #[test]
-fn what_a_guest_ejects_is_let_go_until_the_slot_has_something_else() {
+fn an_ejected_slot_stays_released_until_it_is_reused() {
     let (_, ports) = ports();
     ports.write(EJECT, &(1u32 << 5).to_le_bytes());
     ports.write(EJECT, &[0xff]);
@@ -242,11 +241,11 @@ fn what_a_guest_ejects_is_let_go_until_the_slot_has_something_else() {
     ports.restore(saved);
     assert!(ports.is_let_go(5));
     ports.ask(5);
-    assert!(!ports.is_let_go(5), "what was said before it was asked counts no more");
+    assert!(!ports.is_let_go(5), "an eject before the request must not count");
 }
 
 #[test]
-fn a_guest_that_switches_the_event_off_for_a_while_still_listens() {
+fn a_guest_that_masks_the_event_still_counts_as_listening() {
     let (acpi_pm, ports) = ports();
     assert!(!ports.has_listener());
     acpi_pm.write(ENABLE, &[1 << PLUG_EVENT, 0]);

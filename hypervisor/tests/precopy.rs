@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
 const MIB: u64 = 1 << 20;
-/// Of a hundred, the time that the slowest guest stands still.
+/// The maximum throttling, as the percentage of time for which the guest is paused.
 const SLOWED_MAX: u32 = 90;
 
 /// A guest of 128 MiB that rewrites its patterned memory at this rate, its disk, and its directory.
@@ -59,7 +59,7 @@ impl Busy {
         Ok(self.vmm.client.pre_copy(request).await?.into_inner())
     }
 
-    /// The storage takes no larger files of this VMM; without a limit it does again.
+    /// Limits the size of this VMM's files. `None` removes the limit.
     fn limit_files(&self, bytes: Option<u64>) {
         let pid = rustix::process::Pid::from_child(&self.vmm.child);
         let limit = rustix::process::Rlimit { current: bytes, maximum: None };
@@ -71,7 +71,7 @@ impl Busy {
         self.vmm.save(&directory, generation).await
     }
 
-    /// The guest goes on elsewhere, and finds every byte of its memory as it was.
+    /// Restores the guest in a new VMM, and asserts that all its memory is intact.
     async fn assert_moves(&mut self, file: &StateFile, epoch: u64) {
         let mut target = Vmm::created(self.directory.path(), &self.config).await;
         target.load(file).await.unwrap();
@@ -91,7 +91,7 @@ impl Busy {
         self.vmm.wait_memory().await;
     }
 
-    /// No state file but these, and no dirty log: the guest runs as if nothing had been.
+    /// Asserts that the pre-copy has left no state file, and that the guest runs normally.
     async fn assert_no_file(&mut self) {
         let is_state = |entry: &std::fs::DirEntry| {
             entry.path().extension().is_some_and(|extension| extension == "state")
@@ -104,7 +104,7 @@ impl Busy {
     }
 }
 
-/// Progress until this phase; the message that has it, and the highest round.
+/// Reads progress messages until one has this phase, and returns that one.
 async fn wait_phase(stream: &mut Streaming<PreCopyProgress>, phase: &str) -> PreCopyProgress {
     let reached = async {
         while let Some(progress) = stream.message().await.unwrap() {
@@ -115,11 +115,11 @@ async fn wait_phase(stream: &mut Streaming<PreCopyProgress>, phase: &str) -> Pre
         }
         panic!("the stream ended before {phase}");
     };
-    timeout(LONG, reached).await.expect("the pre-copy never gets there")
+    timeout(LONG, reached).await.expect("the pre-copy never reaches the phase")
 }
 
 #[tokio::test]
-async fn a_guest_whose_memory_still_comes_is_copied_when_it_is_there() {
+async fn a_pre_copy_works_while_memory_is_still_being_restored() {
     let mut busy = Busy::new(0).await;
     let file = busy.save(1).await.unwrap().file.unwrap();
     let free = busy.config.request.fill_bytes_per_s_max;
@@ -143,7 +143,7 @@ async fn a_busy_guest_is_saved_with_little_left_to_write() {
     let ready = wait_phase(&mut stream, "ready").await;
     assert!(ready.converged && ready.outage_us <= 50_000, "{ready:?}");
     assert!(ready.bytes_written > 80 * MIB && ready.bandwidth_bytes_per_s > 0, "{ready:?}");
-    // The guest goes on while the pre-copy is ready.
+    // The guest keeps running while the pre-copy is ready.
     let mut console = busy.vmm.console().await;
     console.number("journal").await;
     let before = busy.vmm.status().await.pre_copy.unwrap();
@@ -156,26 +156,26 @@ async fn a_busy_guest_is_saved_with_little_left_to_write() {
 }
 
 #[tokio::test]
-async fn a_sample_measures_the_dirty_rate_and_gives_way_to_a_pre_copy() {
+async fn a_sample_measures_the_dirty_rate_and_yields_to_a_pre_copy() {
     let mut busy = Busy::new(16).await;
     let client = busy.vmm.client.clone();
     let sample = || {
         let mut client = client.clone();
         async move { client.sample_dirty_rate(SampleDirtyRateRequest {}).await }
     };
-    // All memory, as a new log has it, would be more.
+    // A new log reports all memory as dirty. Counting that would exceed the upper bound.
     let rate = sample().await.unwrap().into_inner();
     assert!((MIB..100 * MIB).contains(&rate.bytes_per_s), "{rate:?}");
     assert!(rate.in_use_bytes > Some(MIB), "{rate:?}");
 
-    // When one of two is refused, the other one is under way.
+    // Once one of two samples is refused, the other one is running.
     let mut samples = tokio::task::JoinSet::new();
     samples.spawn(sample());
     samples.spawn(sample());
     let refused = samples.join_next().await.unwrap().unwrap().unwrap_err();
     assert!(refused.message().contains("another sample"), "{refused}");
     let mut stream = busy.pre_copy(busy.request(2)).await.unwrap();
-    // On a slow host it may have had its second.
+    // On a slow host the sample may already have finished.
     if let Err(ended) = samples.join_next().await.unwrap().unwrap() {
         assert!(ended.message().contains("interrupted by"), "{ended}");
     }
@@ -188,7 +188,7 @@ async fn a_sample_measures_the_dirty_rate_and_gives_way_to_a_pre_copy() {
 }
 
 #[tokio::test]
-async fn a_guest_moves_again_and_again_with_pre_copy() {
+async fn a_guest_migrates_repeatedly_with_pre_copy() {
     let mut busy = Busy::new(128).await;
     for epoch in 2..6 {
         let request = busy.request(epoch);
@@ -202,7 +202,7 @@ async fn a_guest_moves_again_and_again_with_pre_copy() {
 #[tokio::test]
 async fn a_save_does_not_wait_for_a_pre_copy_to_converge() {
     let mut busy = Busy::new(64).await;
-    // So slow that it would take minutes; the save takes over in round 0 and finishes that.
+    // The rate is so low that the save takes over during round 0, and finishes that round.
     let request = PreCopyRequest { rate_bytes_per_s: 40 * MIB, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
     let first = wait_phase(&mut stream, "copying").await;
@@ -221,7 +221,7 @@ async fn an_aborted_pre_copy_leaves_no_trace() {
     let ended = stream_end(&mut stream).await;
     assert!(ended.reason.contains("aborted"), "{ended:?}");
     busy.assert_no_file().await;
-    // Again, now when it is ready; and without one it is no error.
+    // Abort again, this time when the pre-copy is ready. Aborting without a pre-copy is not an error.
     let request = busy.request(3);
     let mut stream = busy.pre_copy(request).await.unwrap();
     wait_phase(&mut stream, "ready").await;
@@ -230,7 +230,7 @@ async fn an_aborted_pre_copy_leaves_no_trace() {
     }
     stream_end(&mut stream).await;
     busy.assert_no_file().await;
-    // A save of another generation ends a pre-copy, too, and is whole by itself.
+    // A save of another generation also ends the pre-copy, and writes a complete file of its own.
     let request = busy.request(4);
     busy.pre_copy(request).await.unwrap();
     let file = busy.save(5).await.unwrap().file.unwrap();
@@ -252,7 +252,7 @@ async fn stream_end(stream: &mut Streaming<PreCopyProgress>) -> PreCopyProgress 
 }
 
 #[tokio::test]
-async fn what_cannot_converge_gives_up_with_numbers_or_finishes_with_a_prediction() {
+async fn a_diverging_pre_copy_fails_with_numbers_or_finishes_with_an_estimate() {
     let mut busy = Busy::new(100_000).await;
     // No round meets 1 ms, however little the guest dirties on a busy machine.
     let rate = PreCopyRequest { rate_bytes_per_s: 80 * MIB, downtime_ms: 1, ..busy.request(2) };
@@ -271,7 +271,7 @@ async fn what_cannot_converge_gives_up_with_numbers_or_finishes_with_a_predictio
 }
 
 #[tokio::test]
-async fn round_zero_waits_in_its_middle_but_not_long_for_a_silent_destination() {
+async fn round_zero_waits_only_briefly_for_a_silent_destination() {
     let mut busy = Busy::new(0).await;
     let request = PreCopyRequest { rate_bytes_per_s: 48 * MIB, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
@@ -282,7 +282,7 @@ async fn round_zero_waits_in_its_middle_but_not_long_for_a_silent_destination() 
             break progress.bytes_written / MIB;
         }
     };
-    // The window, and a piece of each thread.
+    // The window, plus one piece per thread.
     let held = written_when(|progress| progress.held_back_us > 0).await;
     assert!((64..=68).contains(&held), "{held} MiB");
     let later = written_when(|progress| progress.held_back_us > 1_300_000).await;
@@ -293,7 +293,7 @@ async fn round_zero_waits_in_its_middle_but_not_long_for_a_silent_destination() 
 
 /// The destination takes so long for round 0 that the guest rewrites all its pattern meanwhile.
 #[tokio::test]
-async fn rounds_wait_for_the_destination_and_do_not_converge_if_it_is_too_slow() {
+async fn rounds_wait_for_a_slow_destination_and_then_do_not_converge() {
     let mut busy = Busy::new(32).await;
     let request = PreCopyRequest {
         tell_pieces: true,
@@ -321,7 +321,7 @@ async fn rounds_wait_for_the_destination_and_do_not_converge_if_it_is_too_slow()
 }
 
 #[tokio::test]
-async fn a_guest_that_is_too_fast_is_slowed_down_if_that_is_allowed() {
+async fn a_fast_guest_is_throttled_if_that_is_allowed() {
     let mut busy = Busy::new(100_000).await;
     let request = PreCopyRequest {
         rate_bytes_per_s: 80 * MIB,
@@ -338,7 +338,7 @@ async fn a_guest_that_is_too_fast_is_slowed_down_if_that_is_allowed() {
 }
 
 #[tokio::test]
-async fn asked_again_it_joins_what_is_under_way() {
+async fn a_repeated_request_joins_the_running_pre_copy() {
     let mut busy = Busy::new(8).await;
     let request = busy.request(2);
     let mut first = busy.pre_copy(request.clone()).await.unwrap();
@@ -352,7 +352,7 @@ async fn asked_again_it_joins_what_is_under_way() {
     let file = busy.save(2).await.unwrap().file.unwrap();
     let request = busy.request(2);
     assert_refused(busy.pre_copy(request).await, Code::FailedPrecondition, &["pre-copy", "sealed"]);
-    // The source claims its VM back, and can do it all again.
+    // The source reclaims its VM, and can start another pre-copy.
     busy.vmm.start(2).await.unwrap();
     assert!(Path::new(&file.path).exists());
     let request = busy.request(3);
@@ -363,12 +363,12 @@ async fn asked_again_it_joins_what_is_under_way() {
 }
 
 #[tokio::test]
-async fn killed_at_any_moment_it_leaves_at_most_an_unsealed_file() {
+async fn a_kill_during_a_pre_copy_leaves_at_most_an_unsealed_file() {
     for wait_ms in [0, 20, 60, 150, 400] {
         let mut busy = Busy::new(64).await;
         let request = PreCopyRequest { rate_bytes_per_s: 200 * MIB, ..busy.request(2) };
         let stream = busy.pre_copy(request).await.unwrap();
-        // The moment is the point of the test: there is no condition to wait for.
+        // The test varies the time of the kill, so there is no condition to wait for.
         let _elapsed = timeout(Duration::from_millis(wait_ms), std::future::pending::<()>()).await;
         busy.vmm.kill();
         drop(stream);
@@ -378,7 +378,7 @@ async fn killed_at_any_moment_it_leaves_at_most_an_unsealed_file() {
         };
         let inspected = bellwether_statefile::StateFile::inspect(&path);
         assert!(inspected.is_err() || !inspected.unwrap().header.sealed, "{}", path.display());
-        // The next attempt of the same name takes its place.
+        // The next attempt with the same name replaces the file.
         let mut again = Vmm::running(busy.directory.path(), &busy.config, 1).await;
         again.console().await.number("journal").await;
         busy.vmm = again;
@@ -390,18 +390,19 @@ async fn killed_at_any_moment_it_leaves_at_most_an_unsealed_file() {
 }
 
 #[tokio::test]
-async fn a_pre_copy_without_room_ends_and_the_guest_goes_on() {
+async fn a_pre_copy_fails_on_full_storage_and_the_guest_keeps_running() {
     let mut busy = Busy::new(64).await;
     let missing = PreCopyRequest { directory: "/nowhere".into(), ..busy.request(2) };
     assert_refused(busy.pre_copy(missing).await, Code::NotFound, &["/nowhere"]);
     busy.limit_files(Some(160 * MIB));
-    // Round 0 fits; the rounds behind it do not.
+    // Round 0 fits, but the later rounds do not.
     let mut request = busy.request(2);
     (request.downtime_ms, request.rate_bytes_per_s) = (1, 300 * MIB);
     let mut stream = busy.pre_copy(request).await.unwrap();
     let ended = stream_end(&mut stream).await;
     assert!(ended.reason.contains("too large"), "{ended:?}");
-    // A save that counts on it does not stop the guest for all of its memory, however often it is asked for.
+    // A save that relies on the failed pre-copy is refused, also when repeated, instead of pausing the guest to
+    // write all its memory.
     for code in [Code::ResourceExhausted, Code::FailedPrecondition] {
         assert_refused(busy.save(2).await, code, &["pre-copy", "too large"]);
     }
@@ -411,8 +412,8 @@ async fn a_pre_copy_without_room_ends_and_the_guest_goes_on() {
     busy.assert_moves(&file, 2).await;
 }
 
-/// Follows a pre-copy with a destination until it is ready and the destination has caught up; gives
-/// the bytes that were loaded.
+/// Lets the destination prefetch until the pre-copy is ready and the destination has caught up. Returns the number
+/// of bytes loaded.
 async fn tail_until_ready(stream: &mut Streaming<PreCopyProgress>, target: &mut Vmm) -> u64 {
     let mut loaded = 0;
     while let Some(progress) = stream.message().await.unwrap() {
@@ -433,7 +434,7 @@ async fn tail_until_ready(stream: &mut Streaming<PreCopyProgress>, target: &mut 
 }
 
 #[tokio::test]
-async fn a_destination_that_tails_has_nearly_all_at_the_load() {
+async fn a_prefetching_destination_has_nearly_all_memory_at_the_load() {
     let mut busy = Busy::new(8).await;
     for epoch in 2..5 {
         let mut target = Vmm::created(busy.directory.path(), &busy.config).await;
@@ -442,7 +443,7 @@ async fn a_destination_that_tails_has_nearly_all_at_the_load() {
         let loaded = tail_until_ready(&mut stream, &mut target).await;
         assert!(loaded > 80 * MIB, "{loaded}");
         assert_eq!(target.status().await.memory_ahead_bytes, loaded);
-        // What the source writes before it stops is still loaded, while it saves.
+        // During the save, the destination still prefetches what the source writes before it stops the guest.
         let (mut source, directory) = (busy.vmm.client.clone(), busy.path().display().to_string());
         let request = SaveRequest { directory, generation: epoch, ..Default::default() };
         let saving = tokio::spawn(async move { source.save(request).await });
@@ -462,7 +463,7 @@ async fn a_destination_that_tails_has_nearly_all_at_the_load() {
 }
 
 #[tokio::test]
-async fn a_destination_follows_a_pre_copy_that_is_begun_anew() {
+async fn a_destination_follows_a_restarted_pre_copy() {
     let mut busy = Busy::new(8).await;
     let mut target = Vmm::created(busy.directory.path(), &busy.config).await;
     for downtime_ms in [50, 60] {
@@ -479,7 +480,7 @@ async fn a_load_does_not_wait_for_a_destination_that_is_behind() {
     let mut target = Vmm::created(busy.directory.path(), &busy.config).await;
     let request = PreCopyRequest { tell_pieces: true, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
-    // All that the destination has been told of, and has not begun to read.
+    // Collect all reported pieces, none of which the destination has begun to read.
     let mut told = PreCopyProgress::default();
     while told.phase != "ready" {
         let mut progress = stream.message().await.unwrap().expect("a report until it is ready");
@@ -491,7 +492,7 @@ async fn a_load_does_not_wait_for_a_destination_that_is_behind() {
     let (request, mut late) =
         (LoadAheadRequest { path, epoch, generation, pieces }, target.client.clone());
     let behind = tokio::spawn(async move { late.load_ahead(request).await.unwrap().into_inner() });
-    // Whoever asks now asks after it.
+    // This round trip makes sure that the prefetch request arrives before the load.
     target.status().await;
     target.load(&file).await.unwrap();
     let loaded = behind.await.unwrap().loaded_bytes;
@@ -503,18 +504,18 @@ async fn a_load_does_not_wait_for_a_destination_that_is_behind() {
 }
 
 #[tokio::test]
-async fn what_was_loaded_ahead_is_dropped_when_the_save_is_another() {
+async fn prefetched_memory_is_dropped_if_another_save_is_loaded() {
     let mut busy = Busy::new(64).await;
     let mut target = Vmm::created(busy.directory.path(), &busy.config).await;
     let request = PreCopyRequest { tell_pieces: true, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
     tail_until_ready(&mut stream, &mut target).await;
-    // A load that is refused keeps it.
+    // A refused load keeps the prefetched memory.
     let wrong = StateFile { path: "/nowhere".into(), hash: vec![7; 32], epoch: 1, bytes: 1 };
     assert_refused(target.load(&wrong).await, Code::NotFound, &["/nowhere"]);
     let file = busy.save(3).await.unwrap().file.unwrap();
     busy.assert_moves(&file, 2).await;
-    // The first destination hears of the other save, too, and can boot from the disks as well.
+    // A destination that has prefetched can still load another save, or boot from the disks.
     let cold = busy.save(4).await.unwrap().file.unwrap();
     target.load(&cold).await.unwrap();
     busy.vmm.stop().await;
@@ -533,7 +534,7 @@ async fn what_was_loaded_ahead_is_dropped_when_the_save_is_another() {
 }
 
 #[tokio::test]
-async fn the_command_line_saves_with_pre_copy_and_pulls_a_guest_over() {
+async fn the_command_line_saves_and_migrates_with_pre_copy() {
     let mut busy = Busy::new(32).await;
     let run = |arguments: &[&str]| {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_bellwether-vmm"));

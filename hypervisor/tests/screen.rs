@@ -56,7 +56,7 @@ impl Viewer {
         self.input.send(ScreenInput { input }).await.unwrap();
         let mut bytes = 0;
         loop {
-            let part = timeout(LONG, self.frames.message()).await.expect("the screen stands still");
+            let part = timeout(LONG, self.frames.message()).await.expect("no frame arrives");
             let part = part.unwrap().expect("the stream has ended");
             bytes += part.rects.iter().map(|rect| rect.pixels.len()).sum::<usize>();
             if self.screen.apply(&part).unwrap() {
@@ -80,7 +80,7 @@ fn client(vmm: &Vmm, arguments: &[&str]) -> Output {
 }
 
 #[tokio::test]
-async fn the_firmware_s_text_stays_on_the_screen_and_typing_goes_on_after_a_restore() {
+async fn the_screen_content_and_the_keyboard_survive_a_restore() {
     let directory = tempdir().unwrap();
     let config = with_display(directory.path());
     let mut source = Vmm::created(directory.path(), &config).await;

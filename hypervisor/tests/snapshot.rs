@@ -14,13 +14,13 @@ use tonic::Code;
 
 const MIB: u64 = 1 << 20;
 
-/// A guest with a disk that has journalled, sealed into `directory`.
+/// A guest that has written its journal and was then saved and sealed into `directory`.
 struct Sealed {
     directory: TempDir,
     config: Config,
     source: Vmm,
     reply: SaveReply,
-    /// Everything that the guest said before.
+    /// The guest's console output before the save.
     lines: Vec<String>,
 }
 
@@ -53,7 +53,7 @@ impl Sealed {
         number(self.lines.iter().rfind(|line| line.starts_with(&kind)).unwrap())
     }
 
-    /// The source claims its VM back and the guest goes on.
+    /// Asserts that the source can reclaim its VM, and that the guest then resumes.
     async fn assert_source_goes_on(&mut self, epoch: u64) {
         self.source.start(epoch).await.unwrap();
         let mut console = self.source.console().await;
@@ -62,14 +62,14 @@ impl Sealed {
     }
 }
 
-/// What is still on its way after the guest was stopped.
+/// Drains the output from before the guest was stopped, and returns all lines.
 async fn drain(console: &mut Console) -> Vec<String> {
     while !console.is_silent_for(std::time::Duration::from_millis(100)).await {}
     console.lines.clone()
 }
 
 #[tokio::test]
-async fn a_saved_guest_goes_on_in_a_new_process() {
+async fn a_saved_guest_resumes_in_a_new_process() {
     let mut sealed = Sealed::new().await;
     let file = sealed.file();
     assert_eq!(file.hash.len(), 32);
@@ -95,7 +95,7 @@ async fn a_saved_guest_goes_on_in_a_new_process() {
 }
 
 #[tokio::test]
-async fn memory_that_nobody_waits_for_is_read_within_the_limit() {
+async fn background_loading_of_memory_obeys_its_rate_limit() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.spec().cmdline = "tick_ms=10 mem_mib=32".into();
@@ -106,7 +106,7 @@ async fn memory_that_nobody_waits_for_is_read_within_the_limit() {
     config.request.fill_bytes_per_s_max = 1;
     let mut limited = Vmm::created(directory.path(), &config).await;
     limited.load(&file).await.unwrap();
-    // It begins later, and is done when the other has hardly begun.
+    // The unlimited VMM starts later, and finishes when the limited one has hardly begun.
     free.load(&file).await.unwrap();
     free.wait_memory().await;
     let status = limited.status().await;
@@ -114,7 +114,7 @@ async fn memory_that_nobody_waits_for_is_read_within_the_limit() {
     assert!(limited.stop().await.success());
 }
 
-/// Waits until a process has a file open no more: until then the storage does not have its room back.
+/// Waits until the process has closed the file. The storage frees its space only then.
 async fn wait_closed(pid: u32, path: &str) {
     let is_open = || {
         let links = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
@@ -129,7 +129,7 @@ async fn wait_gone(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_guest_moves_many_times_and_never_notices() {
+async fn a_guest_survives_repeated_migrations() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let config = Config::new().with_disk(&disk);
@@ -157,7 +157,7 @@ async fn a_guest_moves_many_times_and_never_notices() {
 }
 
 #[tokio::test]
-async fn a_guest_with_many_vcpus_goes_on() {
+async fn a_guest_with_many_vcpus_is_restored() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.spec().vcpus = 9;
@@ -167,7 +167,7 @@ async fn a_guest_with_many_vcpus_goes_on() {
     assert!(target.console().await.number("tick").await > 2);
 }
 
-/// What the page says that tells a guest of a restore.
+/// Returns the fields of the VMClock page, which tells a guest that it was restored.
 async fn vmclock(vmm: &mut Vmm) -> Vec<String> {
     let mut console = vmm.console().await;
     console.send("vmclock").await;
@@ -191,7 +191,7 @@ async fn a_guest_can_see_that_it_was_restored() {
 }
 
 #[tokio::test]
-async fn a_save_is_repeated_with_the_same_answer_and_claimed_back_with_a_higher_epoch() {
+async fn a_save_is_idempotent_and_reclaiming_needs_a_higher_epoch() {
     let mut sealed = Sealed::new().await;
     let again = sealed.source.save(sealed.directory.path(), 1).await.unwrap();
     assert_eq!(again, sealed.reply);
@@ -203,13 +203,13 @@ async fn a_save_is_repeated_with_the_same_answer_and_claimed_back_with_a_higher_
         assert_refused(refused, Code::Aborted, &["sealed at epoch 5", "higher"]);
     }
     sealed.assert_source_goes_on(6).await;
-    // And it can be saved again, now as another epoch.
+    // The VM can be saved again, now with the new epoch.
     let file = sealed.source.save(sealed.directory.path(), 1).await.unwrap().file.unwrap();
     assert_eq!(file.epoch, 6);
 }
 
 #[tokio::test]
-async fn damaged_and_foreign_files_are_refused_and_the_source_goes_on() {
+async fn damaged_and_foreign_files_are_refused_and_the_source_resumes() {
     let mut sealed = Sealed::new().await;
     let good = sealed.file();
     let bytes = std::fs::read(&good.path).unwrap();
@@ -254,7 +254,7 @@ async fn damaged_and_foreign_files_are_refused_and_the_source_goes_on() {
 }
 
 #[tokio::test]
-async fn a_machine_of_another_shape_is_refused() {
+async fn a_machine_with_a_different_configuration_is_refused() {
     let sealed = Sealed::new().await;
     let mut memory = sealed.config.clone();
     memory.spec().memory_mib = 128;
@@ -285,7 +285,7 @@ async fn a_machine_of_another_shape_is_refused() {
 async fn memory_that_cannot_be_read_pauses_the_guest() {
     let mut sealed = Sealed::new().await;
     let file = sealed.file();
-    // The last bytes of memory that the file has; the guest's own image is at 1 MiB and is needed.
+    // Damage the first nonzero page of the guest's image, which is at 1 MiB and which the guest needs.
     let state = File::options().read(true).write(true).open(&file.path).unwrap();
     let mut page = vec![0; 4096];
     let offset = (0..64 * MIB / 4096)
@@ -299,7 +299,7 @@ async fn memory_that_cannot_be_read_pauses_the_guest() {
     state.write_all_at(&page, offset).unwrap();
     let mut target = Vmm::created(sealed.path(), &sealed.config).await;
     if let Err(status) = target.load(&file).await {
-        // Memory is read from the moment of the load on, and this page may come before its answer.
+        // Memory loading starts with the load, so the damaged page may be found before the load returns.
         assert_refused(Err::<(), _>(status), Code::DataLoss, &["chunk", "damaged"]);
         assert!(Path::new(&file.path).exists());
         return;
@@ -313,14 +313,15 @@ async fn memory_that_cannot_be_read_pauses_the_guest() {
     assert!(target.stop().await.success());
 }
 
-/// A save into `directory` fails for want of room; the guest goes on, and a save elsewhere works.
+/// Asserts that a save into `full` fails for lack of space, that the guest keeps running, and that a save into
+/// `room` works.
 async fn assert_survives_full_storage(vmm: &mut Vmm, full: &Path, room: &Path, words: &[&str]) {
     let mut console = vmm.console().await;
     console.wait_for("pattern ").await;
     assert_refused(vmm.save(full, 1).await, Code::ResourceExhausted, words);
     let status = vmm.status().await;
     assert_eq!((status.state.as_str(), status.reason.as_str()), ("running", ""));
-    assert_eq!(std::fs::read_dir(full).unwrap().count(), 0, "a part of a file stays behind");
+    assert_eq!(std::fs::read_dir(full).unwrap().count(), 0, "a partial file was left behind");
     console.number("tick").await;
     let before = console.number("journal").await;
     console.wait_for(&format!("journal {}", before + 3)).await;
@@ -328,7 +329,7 @@ async fn assert_survives_full_storage(vmm: &mut Vmm, full: &Path, room: &Path, w
 }
 
 #[tokio::test]
-async fn the_guest_goes_on_when_a_file_cannot_grow() {
+async fn the_guest_keeps_running_if_the_state_file_cannot_grow() {
     let directory = tempdir().unwrap();
     let full = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", MIB);
@@ -376,7 +377,7 @@ impl Drop for SmallStorage {
 
 #[tokio::test]
 #[ignore = "needs the right to mount"]
-async fn the_guest_goes_on_when_the_storage_is_full() {
+async fn the_guest_keeps_running_if_the_storage_is_full() {
     let full = SmallStorage::new(4 * MIB);
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", MIB);
@@ -386,7 +387,7 @@ async fn the_guest_goes_on_when_the_storage_is_full() {
 }
 
 #[tokio::test]
-async fn a_missing_directory_is_refused_and_the_guest_goes_on() {
+async fn a_missing_directory_is_refused_and_the_guest_keeps_running() {
     let directory = tempdir().unwrap();
     let mut vmm = Vmm::running(directory.path(), &Config::new(), 1).await;
     let mut console = vmm.console().await;
@@ -433,7 +434,7 @@ async fn the_command_line_saves_and_restores() {
 }
 
 #[tokio::test]
-async fn a_guest_that_is_restored_at_a_terminal_hears_what_is_typed() {
+async fn a_guest_restored_with_serial_stdio_receives_input() {
     let mut sealed = Sealed::new().await;
     sealed.source.stop().await;
     let disk = &sealed.config.spec().disks[0].path;

@@ -15,7 +15,7 @@ use kvm_bindings::{KVM_MP_STATE_HALTED, kvm_msr_entry};
 use vm_memory::{Bytes, GuestAddress};
 
 const VCPUS: u8 = 2;
-/// x87 and SSE registers in an XSAVE area.
+/// The end of the x87 and SSE registers in an XSAVE area.
 const XMM_END: usize = 416;
 
 struct Processors {
@@ -52,27 +52,26 @@ impl Processors {
     }
 }
 
-/// Hyper-V's interface: how long the processor has run, and the time since the guest's start, which follows
-/// its clock.
+/// Hyper-V MSRs: the vCPU's run time, and the time since the guest started, which follows the guest's clock.
 const HV_X64_MSR_VP_RUNTIME: u32 = 0x4000_0010;
 const HV_X64_MSR_TIME_REF_COUNT: u32 = 0x4000_0020;
 
-/// Registers that count by themselves.
+/// Returns false for the counter MSRs and the TSC deadline, whose values change by themselves.
 fn stands(msr: &&kvm_msr_entry) -> bool {
     let counters = [MSR_IA32_TSC, HV_X64_MSR_VP_RUNTIME, HV_X64_MSR_TIME_REF_COUNT];
     !counters.contains(&msr.index) && msr.index != MSR_IA32_TSC_DEADLINE
 }
 
 #[test]
-fn every_register_that_can_be_read_can_be_written_and_read_again() {
+fn saved_registers_read_back_unchanged_after_a_restore() {
     let mut states = Processors::new().save();
     states[0].regs.rbx = 0x1234_5678_9abc_def0;
     states[0].debug.db[0] = 0x1000;
     states[0].sregs.cr2 = 0x7000;
-    // XMM0, and that x87 and SSE are in the area (Intel SDM 1, 13.4).
+    // Set XMM0, and mark the x87 and SSE state as present (Intel SDM 1, 13.4).
     states[0].xsave[160..168].copy_from_slice(&[1, 2, 3, 4, 5, 6, 7, 8]);
     states[0].xsave[512] |= 3;
-    // The second one waits in HLT, as the other processors of a system that idles.
+    // The second vCPU is halted, as on an idle system.
     states[1].mp_state.mp_state = KVM_MP_STATE_HALTED;
     let mut other = Processors::new();
     other.restore(&states).unwrap();
@@ -82,7 +81,7 @@ fn every_register_that_can_be_read_can_be_written_and_read_again() {
         assert_eq!(after.mp_state, before.mp_state);
         assert_eq!(after.debug.db, before.debug.db);
         assert_eq!(after.xcrs.nr_xcrs, before.xcrs.nr_xcrs);
-        // What follows depends on the host.
+        // The rest of the XSAVE area depends on the host.
         assert_eq!(after.xsave[..XMM_END], before.xsave[..XMM_END]);
         assert!(after.lapic == before.lapic, "vCPU {}: LAPIC differs", before.id);
         let msrs = |state: &VcpuStateV1| {
@@ -95,7 +94,7 @@ fn every_register_that_can_be_read_can_be_written_and_read_again() {
 }
 
 #[test]
-fn a_register_that_a_host_does_not_take_is_named_with_its_value() {
+fn a_rejected_register_is_named_with_its_value() {
     let mut good = Processors::new().save();
     // A register that this host does not know, and that its guest has not used.
     good[1].msrs.insert(5, kvm_msr_entry { index: 0x1234_5678, ..Default::default() });
@@ -127,7 +126,7 @@ fn a_register_that_a_host_does_not_take_is_named_with_its_value() {
 }
 
 #[test]
-fn a_host_without_sregs2_takes_a_guest_with_pae() {
+fn a_host_without_sregs2_restores_a_guest_with_pae() {
     const CR0_PE_PG: u64 = 1 | 1 << 31;
     const CR4_PAE: u64 = 1 << 5;
     let mut states = Processors::new().save();
@@ -142,14 +141,14 @@ fn a_host_without_sregs2_takes_a_guest_with_pae() {
         host.restore(states)
     };
     restore(&states, false).unwrap();
-    // With pointers and without PAE the call fails here as it does there, so that one sees whether it is made.
+    // `KVM_SET_SREGS2` rejects PDPTRs without PAE, so the error shows whether the restore uses that ioctl.
     states[0].sregs.cr4 &= !CR4_PAE;
     restore(&states, true).unwrap_err();
     restore(&states, false).unwrap();
 }
 
 #[test]
-fn a_counter_that_cannot_be_scaled_has_to_be_near_the_pace_of_the_boot() {
+fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
     let mut guest = Processors::new();
     guest.vm.caps.tsc_control = false;
     let host = guest.vm.processor(&guest.vcpus[0]).unwrap();
@@ -160,12 +159,12 @@ fn a_counter_that_cannot_be_scaled_has_to_be_near_the_pace_of_the_boot() {
     states[0].tsc_khz = Some(host.tsc_khz / 100 * 104);
     assert_eq!(host.refusal(&states[0].processor()), None);
     guest.restore(&states).unwrap();
-    // The next host is held against the same pace as the planner holds it.
+    // The boot frequency is kept, so the next host is checked against the same value as the scheduler uses.
     assert_eq!(guest.save()[0].tsc_khz, states[0].tsc_khz);
 }
 
 #[test]
-fn counters_that_ran_together_go_on_at_the_latest_value() {
+fn synchronised_tscs_are_aligned_to_the_latest_value() {
     const LATEST: u64 = 1 << 40;
     let saved = Processors::new().save().remove(0);
     let mut states = [LATEST - 9_000, LATEST, 7].map(|data| {
@@ -179,7 +178,7 @@ fn counters_that_ran_together_go_on_at_the_latest_value() {
 #[test]
 fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
     const VECTOR: u8 = 0xec;
-    /// Where the vector's bit is in the in-service and the request register.
+    /// The position of the vector's bit in the in-service and interrupt request registers.
     const ISR: usize = 0x171;
     const IRR: usize = 0x271;
     const BIT: u8 = 1 << 4;
@@ -219,7 +218,7 @@ fn the_pit_ticks_without_acknowledgements() {
     }
 }
 
-/// There is nothing on it.
+/// A bus without devices.
 struct Bus;
 
 impl GuestBus for Bus {
@@ -235,7 +234,7 @@ impl GuestBus for Bus {
 }
 
 #[test]
-fn many_vcpus_are_worked_on_side_by_side_and_answer_in_order() {
+fn vcpus_are_processed_in_parallel_and_results_stay_in_order() {
     let vm = Vm::new(&Arc::new(GuestRam::new(2 << 20).unwrap())).unwrap();
     let vcpus = (0..8).map(|id| vm.create_vcpu(id).unwrap()).collect();
     let (gate, bus) = (Arc::new(Gate::new()), Arc::new(Bus) as _);
@@ -253,7 +252,7 @@ fn many_vcpus_are_worked_on_side_by_side_and_answer_in_order() {
 }
 
 #[test]
-fn a_guest_hears_that_it_stood_still_whoever_held_it() {
+fn kvmclock_reports_every_kind_of_pause_to_the_guest() {
     const LONG: Duration = Duration::from_secs(30);
     const CODE: u32 = 0x1000;
     const CLOCK: u64 = 0x2000;
@@ -264,7 +263,7 @@ fn a_guest_hears_that_it_stood_still_whoever_held_it() {
     kick::install_handler().unwrap();
     let ram = Arc::new(GuestRam::new(2 << 20).unwrap());
     let memory = ram.memory();
-    // It jumps to itself.
+    // `jmp $`: an endless loop.
     memory.write_slice(&[0xeb, 0xfe], GuestAddress(CODE.into())).unwrap();
     let mut guest = Processors::with(&ram);
     let mut states = guest.save();
@@ -278,7 +277,7 @@ fn a_guest_hears_that_it_stood_still_whoever_held_it() {
     for hold in [Hold::NotStarted, Hold::DiskError, Hold::Claim] {
         gate.hold(hold);
         assert!(gate.wait_vcpus_out(LONG));
-        // As the guest does when it has seen it.
+        // Clear the flag, as the guest does when it has seen it.
         memory.write_obj(0u8, FLAGS).unwrap();
         gate.release(hold);
         eventually(&format!("{hold:?}: its clock does not say so"), || {

@@ -9,10 +9,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-/// Several times what each side keeps of a stream.
+/// Several times the size of each side's stream buffer.
 const MUCH: usize = 300_000;
 
-/// A guest that answers with what it hears on any port, and calls port 5000 of its host.
+/// A guest that echoes on every port, and connects to port 5000 of its host.
 fn config() -> Config {
     let mut config = Config::new();
     config.spec().cmdline = "tick_ms=1 mem_mib=1 dirty_mib_s=0 verify_mib_s=0 vsock=5000".into();
@@ -33,7 +33,7 @@ async fn connect(vmm: &Vmm, port: u32) -> BufReader<UnixStream> {
     client
 }
 
-/// Sends much and ends its half: all of it comes back, and then the end.
+/// Sends `MUCH` bytes and shuts down the write side. Asserts that all of them come back, followed by end of file.
 async fn assert_echoes(client: BufReader<UnixStream>) {
     let sent: Vec<u8> = (0..MUCH).map(|at| (at * 7 + at / 251) as u8).collect();
     let (mut from, mut to) = tokio::io::split(client);
@@ -47,7 +47,7 @@ async fn assert_echoes(client: BufReader<UnixStream>) {
     assert!(heard == sent, "{} bytes of {MUCH} came back", heard.len());
 }
 
-/// The guest calls whoever listens.
+/// Accepts the guest's connection, and reads its first line.
 async fn answer(listener: &UnixListener) -> BufReader<UnixStream> {
     let (call, _) = soon("the guest's call", listener.accept()).await.unwrap();
     let mut call = BufReader::new(call);
@@ -87,7 +87,7 @@ async fn host_and_guest_reach_each_other_also_after_a_restore() {
 }
 
 #[tokio::test]
-async fn clients_that_say_nothing_sensible_go_and_harm_nobody() {
+async fn invalid_and_silent_clients_are_dropped_without_blocking_others() {
     let directory = tempdir().unwrap();
     let mut vmm = Vmm::running(directory.path(), &config(), 1).await;
     vmm.console().await.number("tick").await;
@@ -97,12 +97,12 @@ async fn clients_that_say_nothing_sensible_go_and_harm_nobody() {
         let ended = soon("the end", client.read_to_end(&mut vec![])).await;
         assert!(ended.map_or(true, |len| len == 0), "{line}");
     }
-    // More than there are places: they have to go before anybody else is heard.
+    // More silent clients than there are slots: they must be dropped before another client is served.
     let path = vmm.directory.join("vsock.sock");
     let silent: Vec<_> = (0..300).map(|_| std::os::unix::net::UnixStream::connect(&path)).collect();
     assert_echoes(connect(&vmm, 7).await).await;
     drop(silent);
-    // If each kept its place until the timeout, the next client would wait for minutes.
+    // If each of these kept its slot until the timeout, the next client would wait for minutes.
     for _ in 0..4000 {
         let mut client = std::os::unix::net::UnixStream::connect(&path).unwrap();
         std::io::Write::write_all(&mut client, b"CONNECT 7").unwrap();

@@ -6,7 +6,7 @@ use crate::common::{Config, Vmm};
 use bellwether_proto::v1::{PauseRequest, ResumeRequest};
 use tempfile::tempdir;
 
-/// Long enough for a guest that has to share its processor with a whole build.
+/// Long enough for a guest that shares its CPU with a whole build.
 const WATCHDOG_MS: u64 = 4000;
 
 fn config() -> Config {
@@ -16,13 +16,13 @@ fn config() -> Config {
 }
 
 #[tokio::test]
-async fn a_guest_that_hangs_is_ended_also_after_a_restore() {
+async fn the_watchdog_ends_a_hung_guest_even_after_a_restore() {
     let directory = tempdir().unwrap();
     let config = config();
     let mut source = Vmm::running(directory.path(), &config, 1).await;
     let mut console = source.console().await;
     console.wait_for("watchdog on").await;
-    // It is reloaded, or this would be its end.
+    // The guest survives longer than the timeout only because it reloads the watchdog.
     console
         .wait_until("the watchdog's time and more", |line| {
             let ns = line.strip_prefix("tick ").and_then(|rest| rest.split(' ').nth(1));
@@ -39,13 +39,13 @@ async fn a_guest_that_hangs_is_ended_also_after_a_restore() {
 }
 
 #[tokio::test]
-async fn no_time_passes_for_the_watchdog_of_a_paused_guest() {
+async fn the_watchdog_does_not_count_while_the_guest_is_paused() {
     let directory = tempdir().unwrap();
     let mut vmm = Vmm::running(directory.path(), &config(), 1).await;
     let mut console = vmm.console().await;
     console.wait_for("tick 3 ").await;
     vmm.client.pause(PauseRequest {}).await.unwrap();
-    // What it has said before the pause, and then nothing.
+    // Drain the output from before the pause, and then stay paused for longer than the timeout.
     while !console.is_silent_for(Duration::from_millis(WATCHDOG_MS * 5 / 4)).await {}
     assert_eq!(vmm.status().await.state, "paused");
     vmm.client.resume(ResumeRequest {}).await.unwrap();

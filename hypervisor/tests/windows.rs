@@ -80,7 +80,7 @@ async fn a_tpm_without_usable_nvram_is_refused() {
 }
 
 #[tokio::test]
-async fn the_enlightenments_migrate_if_the_host_reports_them_and_are_refused_if_not() {
+async fn enlightenments_migrate_if_supported_and_are_refused_otherwise() {
     let (directory, config) = (tempfile::tempdir().unwrap(), config(false, true));
     let mut vmm = Vmm::spawn(directory.path()).await;
     let created = vmm.create(&config).await;

@@ -50,7 +50,7 @@ impl Descriptor {
     }
 }
 
-/// Writes a table of descriptors anywhere.
+/// Writes a descriptor table at any address.
 pub fn write_table(ram: &GuestRam, address: u64, descriptors: &[Descriptor]) {
     for (index, descriptor) in (0u64..).zip(descriptors) {
         let place = GuestAddress(address + index * 16);
@@ -58,8 +58,7 @@ pub fn write_table(ram: &GuestRam, address: u64, descriptors: &[Descriptor]) {
     }
 }
 
-/// Writes empty rings, the table, and the heads that the driver makes available, and says that it has
-/// made `available` available.
+/// Writes empty rings, the descriptor table and the available `heads`, and sets the available index to `available`.
 pub fn write_queue(ram: &GuestRam, descriptors: &[Descriptor], heads: &[u16], available: u16) {
     let memory = ram.memory();
     memory.write_slice(&[0; 0x6000], GuestAddress(TABLE)).unwrap();
@@ -80,7 +79,7 @@ pub fn queue() -> Queue {
     queue
 }
 
-/// How many chains the device has given back.
+/// Returns the number of chains that the device has completed.
 pub fn used(ram: &GuestRam) -> u16 {
     ram.memory().read_obj(GuestAddress(USED + 2)).unwrap()
 }

@@ -19,7 +19,7 @@ pub const TEXT: &str = "a text that GRUB reads";
 pub const FIRST_LABEL: usize = 1024;
 
 const MODULES: &str = "/usr/lib/grub/i386-pc";
-/// Those of the commands `cat` and `chainloader`, with what they need.
+/// The modules of the commands `cat` and `chainloader`, and their dependencies.
 const ON_DISK: [&str; 7] = ["cat", "extcmd", "chain", "relocator", "mmap", "boot", "video"];
 const SECTOR: usize = 512;
 const PARTITION: usize = 2048;
@@ -28,7 +28,7 @@ const PARTITION_BYTES: usize = 4 << 20;
 const TABLE: usize = 446;
 const LINUX: u8 = 0x83;
 
-/// The disk's content; `directory` is for what it is made of.
+/// Returns the disk image. Intermediate files go into `directory`.
 pub fn disk(directory: &Path) -> Vec<u8> {
     let boot = std::fs::read(Path::new(MODULES).join("boot.img"));
     let boot = boot.expect("there is no GRUB: run `cargo xtask setup`, or install grub-pc-bin");

@@ -22,10 +22,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use uuid::Uuid;
 
-/// Everything that should happen happens within this, on the slowest machine.
+/// The timeout for anything that is expected to happen, long enough for the slowest machine.
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// The test guest; its absence fails the test.
+/// Returns the path of the test guest. Fails the test if it is missing.
 pub fn guest() -> PathBuf {
     if let Some(path) = std::env::var_os("BELLWETHER_TEST_GUEST") {
         return PathBuf::from(path);
@@ -43,7 +43,7 @@ pub fn guest() -> PathBuf {
         })
 }
 
-/// What this host can show to guests of its processor.
+/// Returns the CPU features that this host can expose to guests.
 pub fn host_processor() -> Processor {
     let program = env!("CARGO_BIN_EXE_bellwether-vmm");
     let told = Command::new(program).arg("processor").output().unwrap();
@@ -57,7 +57,7 @@ pub fn disk(directory: &Path, name: &str, bytes: u64) -> PathBuf {
     path
 }
 
-/// What a VM is made of.
+/// The configuration of a test VM.
 #[derive(Clone)]
 pub struct Config {
     pub request: CreateRequest,
@@ -113,8 +113,7 @@ impl Vmm {
         Self::spawn_as(Command::new(env!("CARGO_BIN_EXE_bellwether-vmm")), directory).await
     }
 
-    /// The same with a limit on the size of files ready to be set: beyond it a write fails, and the
-    /// signal that would end the process is ignored.
+    /// Like `spawn`, but ignores SIGXFSZ, so that a write beyond a file size limit fails without killing the process.
     pub async fn spawn_limitable(directory: &Path) -> Self {
         let mut shell = Command::new("sh");
         let program = env!("CARGO_BIN_EXE_bellwether-vmm");
@@ -135,14 +134,14 @@ impl Vmm {
         Self { child, client, directory }
     }
 
-    /// The same, with a machine created.
+    /// Starts a VMM and creates its machine.
     pub async fn created(directory: &Path, config: &Config) -> Self {
         let mut vmm = Self::spawn(directory).await;
         vmm.create(config).await.unwrap();
         vmm
     }
 
-    /// The same, running at this epoch.
+    /// Starts a VMM and runs its guest at this epoch.
     pub async fn running(directory: &Path, config: &Config, epoch: u64) -> Self {
         let mut vmm = Self::created(directory, config).await;
         vmm.start(epoch).await.unwrap();
@@ -176,7 +175,7 @@ impl Vmm {
             .into_inner())
     }
 
-    /// Loads the pieces of a pre-copy's message.
+    /// Prefetches the pieces that a pre-copy progress message lists.
     pub async fn load_ahead(&mut self, told: PreCopyProgress) -> Result<LoadAheadReply, Status> {
         let PreCopyProgress { path, epoch, generation, pieces, .. } = told;
         let request = LoadAheadRequest { path, epoch, generation, pieces };
@@ -189,7 +188,7 @@ impl Vmm {
         Ok(self.client.save(request).await?.into_inner())
     }
 
-    /// The guest goes on in another process with the same machine, at epoch 2.
+    /// Migrates the guest to a new VMM process with the same machine, at epoch 2.
     pub async fn moved(&mut self, directory: &Path, config: &Config) -> Self {
         let file = self.save(directory, 1).await.unwrap().file.unwrap();
         let mut target = Self::created(directory, config).await;
@@ -203,7 +202,7 @@ impl Vmm {
         self.client.status(StatusRequest {}).await.unwrap().into_inner()
     }
 
-    /// Waits until the VMM shows this state and reason (its beginning).
+    /// Waits until the VMM reports this state, with a reason that starts with `reason`.
     pub async fn wait_state(&mut self, state: &str, reason: &str) -> VmmStatus {
         wait_for_ok(&format!("never reached {state} ({reason})"), async || {
             let status = self.status().await;
@@ -215,7 +214,7 @@ impl Vmm {
         .await
     }
 
-    /// Waits until all restored memory is there.
+    /// Waits until all restored memory is loaded.
     pub async fn wait_memory(&mut self) {
         wait_for("memory is never whole", async || {
             let status = self.status().await;
@@ -229,7 +228,7 @@ impl Vmm {
         self.wait_exit().await
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits until the process exits.
     pub async fn wait_exit(&mut self) -> ExitStatus {
         wait_for("the VMM does not end", async || self.child.try_wait().unwrap()).await
     }
@@ -243,7 +242,7 @@ impl Vmm {
         self.directory.join("api.sock")
     }
 
-    /// SIGKILL, and wait for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -255,7 +254,7 @@ impl Vmm {
         Console { input, stream, partial: String::new(), lines: vec![] }
     }
 
-    /// The virtio console instead of the serial one.
+    /// Opens the virtio console, as opposed to the serial one.
     pub async fn hvc0(&mut self) -> Console {
         let (input, from) = mpsc::channel(4);
         let stream = self.client.virtio_console(ReceiverStream::new(from)).await.unwrap();
@@ -275,8 +274,8 @@ async fn connect(socket: &Path) -> VmmClient<Channel> {
     VmmClient::new(wait_for_ok("the VMM does not answer on its socket", connect).await)
 }
 
-/// A boot loader on a busy machine sets the cursor where it is already, in the middle of a word; some firmware
-/// goes there from the beginning of the line.
+/// Removes escape sequences, each with a preceding carriage return. On a busy machine a boot loader sets the cursor
+/// to its current position in the middle of a word, and some firmware first returns to the start of the line.
 fn drop_cursor_moves(text: &mut String) {
     const BEGIN: &str = "\x1b[";
     while let Some(start) = text.find(BEGIN) {
@@ -287,7 +286,7 @@ fn drop_cursor_moves(text: &mut String) {
     }
 }
 
-/// A console of the guest as lines.
+/// A guest console, read line by line.
 pub struct Console {
     input: mpsc::Sender<ConsoleInput>,
     stream: Streaming<ConsoleOutput>,
@@ -301,8 +300,8 @@ impl Console {
         self.input.send(ConsoleInput { data: format!("{line}\n").into_bytes() }).await.unwrap();
     }
 
-    /// Types a line to a program that reads keys from the firmware. That keeps 15 of them and drops what comes
-    /// then, so the program has to follow.
+    /// Types a line to a program that reads keys through the firmware. The firmware buffers 15 keys and drops the
+    /// rest, so this waits for the program's echo.
     pub async fn type_line(&mut self, line: &str) {
         const AHEAD: usize = 8;
         let keys = format!("{line}\r");
@@ -314,7 +313,7 @@ impl Console {
         }
     }
 
-    /// Waits for a text that need not be a line, such as a prompt, and forgets all before it.
+    /// Waits for a text that need not be a whole line, such as a prompt, and discards the output before it.
     pub async fn wait_text(&mut self, text: &str) {
         let found = async {
             loop {
@@ -331,7 +330,7 @@ impl Console {
         }
     }
 
-    /// The next line that begins with `prefix`. A guest that finds an error fails the test.
+    /// Returns the next line that starts with `prefix`. Fails the test if the guest reports a fatal error.
     pub async fn wait_for(&mut self, prefix: &str) -> String {
         self.wait_until(prefix, |line| line.starts_with(prefix)).await
     }
@@ -340,7 +339,7 @@ impl Console {
         let found = async {
             loop {
                 let line = self.next_line().await;
-                assert!(!line.starts_with("FATAL"), "broken promise: {line}");
+                assert!(!line.starts_with("FATAL"), "guest error: {line}");
                 if is_it(&line) {
                     return line;
                 }
@@ -360,7 +359,7 @@ impl Console {
         number(&self.wait_for(&format!("{kind} ")).await)
     }
 
-    /// Whether the guest says nothing for this long.
+    /// Whether the guest prints no line for this long.
     pub async fn is_silent_for(&mut self, span: Duration) -> bool {
         timeout(span, self.next_line()).await.is_err()
     }

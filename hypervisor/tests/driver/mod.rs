@@ -15,7 +15,7 @@ use bellwether_vmm::kvm::Vm;
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 
-/// Everything that should happen happens within this, on the slowest machine.
+/// The timeout for anything that is expected to happen, long enough for the slowest machine.
 pub const LONG: Duration = Duration::from_secs(60);
 
 pub const READ: u32 = 0;
@@ -38,10 +38,10 @@ const NEXT: u16 = 1;
 const DEVICE_WRITES: u16 = 2;
 const FEATURES: u64 = 1 << 32 | 1 << 9;
 
-/// What lies in guest memory: a queue, and slots for requests with room for their data.
+/// The driver's data in guest memory: a queue, and request slots with their data buffers.
 pub struct Driver {
     pub ram: Arc<GuestRam>,
-    /// Where its part of that memory begins.
+    /// The start of this driver's part of guest memory.
     base: u64,
     slot_bytes: u64,
     available: u16,
@@ -49,12 +49,12 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Slots are numbered from 0; there can be 85.
+    /// Slots are numbered from 0. The maximum is 85 slots.
     pub fn new(slots: u16, slot_bytes: u64) -> Self {
         Self::several(1, slots, slot_bytes).remove(0)
     }
 
-    /// Drivers of several queues in one memory, each with its own slots.
+    /// Creates one driver per queue, each with its own slots, in the same guest memory.
     pub fn several(queues: u64, slots: u16, slot_bytes: u64) -> Vec<Self> {
         let size = (DATA + u64::from(slots) * slot_bytes).next_multiple_of(RAM_STEP);
         let ram = Arc::new(GuestRam::new(queues * size).unwrap());
@@ -65,12 +65,12 @@ impl Driver {
         (0..queues).map(driver).collect()
     }
 
-    /// The same driver after its memory has come from elsewhere.
+    /// Moves the driver to a restored copy of its memory.
     pub fn in_memory(self, ram: Arc<GuestRam>) -> Self {
         Self { ram, ..self }
     }
 
-    /// Begins anew, after the device was reset.
+    /// Clears the rings after a device reset.
     pub fn restart(&mut self) {
         (self.available, self.seen) = (0, 0);
         self.write(self.base + AVAILABLE, 0);
@@ -82,14 +82,14 @@ impl Driver {
         GuestAddress(self.base + DATA + u64::from(slot) * self.slot_bytes)
     }
 
-    /// Makes a request available; its slot has none under way.
+    /// Makes a request available. The slot must have no request in flight.
     pub fn put(&mut self, slot: u16, kind: u32, sector: u64, bytes: u32) {
         let data = self.data(slot).0;
         let flags = if kind == READ { DEVICE_WRITES } else { 0 };
         self.put_chain(slot, kind, sector, (bytes > 0).then_some((data, bytes, flags)));
     }
 
-    /// The same for a discard or a write of zeroes.
+    /// Like `put`, for a discard or write-zeroes request.
     pub fn put_range(&mut self, slot: u16, kind: u32, sector: u64, sectors: u32) {
         let range = self.base + HEADERS + u64::from(slot) * HEADER_BYTES + 16;
         self.write(range, sector);
@@ -125,7 +125,7 @@ impl Driver {
         self.ram.memory().write_obj(value, GuestAddress(address)).unwrap();
     }
 
-    /// How many requests are not answered.
+    /// Returns the number of requests in flight.
     pub fn under_way(&self) -> u16 {
         self.available.wrapping_sub(self.used())
     }
@@ -138,7 +138,7 @@ impl Driver {
         self.used() != self.seen
     }
 
-    /// The next answer, if there is one: the slot and the status.
+    /// Returns the slot and status of the next completion, if there is one.
     pub fn answer(&mut self) -> Option<(u16, u8)> {
         if !self.has_answers() {
             return None;
@@ -151,7 +151,7 @@ impl Driver {
         Some((slot, self.ram.memory().read_obj(GuestAddress(status)).unwrap()))
     }
 
-    /// Waits for the next answer.
+    /// Waits for the next completion.
     pub fn wait(&mut self) -> (u16, u8) {
         let mut found = None;
         eventually("a request is never answered", || {
@@ -181,7 +181,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// `words` are what a disk can be given besides its path and format.
+    /// `words` are the disk's options besides its path and format.
     pub fn new(path: &Path, words: &str, ram: &Arc<GuestRam>) -> Self {
         Self::with_queues(1, path, words, ram)
     }
@@ -199,7 +199,7 @@ impl Device {
         Self { block, gate, faults, _vm: vm }
     }
 
-    /// With a queue that nobody has served before.
+    /// Activates the device with a fresh queue.
     pub fn start(&self, driver: &Driver) {
         self.start_all(std::slice::from_ref(driver));
     }
@@ -209,7 +209,7 @@ impl Device {
         self.ring();
     }
 
-    /// With a queue that another device has served.
+    /// Restores the device from the state of another one, and notifies it.
     pub fn take_over(&self, state: &BlockV2) {
         self.block.restore(state).unwrap();
         self.ring();
@@ -219,9 +219,9 @@ impl Device {
         self.block.queue_events()[0].write(1).unwrap();
     }
 
-    /// Closes the gate and waits until nothing is under way.
+    /// Closes the gate, and waits until nothing is in flight.
     pub fn stop(&self) {
         self.gate.hold(Hold::Save);
-        assert!(self.gate.wait_disks_idle(LONG), "requests are still under way");
+        assert!(self.gate.wait_disks_idle(LONG), "requests are still in flight");
     }
 }

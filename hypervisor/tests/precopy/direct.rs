@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::*;
 
-/// A link to a destination that stalls when it is told to: both connections stay open, and nothing passes.
+/// A relay to a destination that can be stalled: both connections then stay open, but no data passes.
 struct Relay {
     target: MigrationTarget,
     stall: oneshot::Sender<()>,
@@ -59,7 +59,7 @@ async fn copy_at(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> std::io::Result<()> {
-    /// Lateness that is made up for, because timers are coarse.
+    /// The maximum delay that the relay catches up on, because timers are coarse.
     const BURST: Duration = Duration::from_millis(10);
     let (mut buffer, mut due) = (vec![0; 256 << 10], Instant::now());
     loop {
@@ -86,7 +86,7 @@ impl Busy {
         )
     }
 
-    /// Follows a pre-copy to this destination until it is in this phase.
+    /// Starts a pre-copy to this destination, and waits until it reaches this phase.
     async fn send(&mut self, generation: u64, to: MigrationTarget, phase: &str) -> PreCopyProgress {
         let request = PreCopyRequest { destination: Some(to), ..self.request(generation) };
         wait_phase(&mut self.pre_copy(request).await.unwrap(), phase).await
@@ -94,7 +94,7 @@ impl Busy {
 }
 
 #[tokio::test]
-async fn a_busy_guest_arrives_whole_and_no_file_is_written() {
+async fn a_busy_guest_arrives_intact_and_no_file_is_written() {
     let mut busy = Busy::new(40).await;
     for epoch in 2..4 {
         let (mut destination, target) = busy.destination().await;
@@ -112,8 +112,9 @@ async fn a_busy_guest_arrives_whole_and_no_file_is_written() {
     }
 }
 
-/// The link has a third of the guest's speed, whatever the host, and the downtime allows for half of the guest's
-/// pattern. So the guest is three times too fast as it is, and three times slower than necessary at the limit.
+/// On any host, the link has a third of the guest's dirty rate, and the downtime allows for half of the guest's
+/// pattern. So the guest is three times too fast unthrottled, and three times slower than necessary at maximum
+/// throttling.
 #[tokio::test]
 async fn a_guest_that_outruns_its_link_converges_by_being_slowed() {
     let mut busy = Busy::new(100_000).await;
@@ -162,7 +163,7 @@ async fn a_failure_before_the_pause_leaves_the_guest_running() {
 }
 
 #[tokio::test]
-async fn a_link_that_stalls_in_the_pre_copy_is_given_up_and_the_guest_runs() {
+async fn a_link_that_stalls_in_the_pre_copy_times_out_and_the_guest_runs() {
     let mut busy = Busy::new(8).await;
     let (_destination, target) = busy.destination().await;
     let relay = Relay::to(target).await;
@@ -188,7 +189,7 @@ async fn a_link_that_stalls_before_the_pause_leaves_the_guest_running() {
 }
 
 #[tokio::test]
-async fn only_the_receiver_loads_the_state_and_the_source_can_take_it_back() {
+async fn only_the_receiver_loads_the_state_and_the_source_can_reclaim_it() {
     let mut busy = Busy::new(8).await;
     let (mut destination, target) = busy.destination().await;
     busy.send(1, target, "ready").await;

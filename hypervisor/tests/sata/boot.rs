@@ -15,7 +15,8 @@ use crate::plug::plug;
 const BLOCK: usize = 2048;
 const FIRST_LABEL: usize = 20;
 
-/// An El Torito CD whose boot image is the test loader. It prints blocks, and so every fourth label.
+/// Builds an El Torito CD whose boot image is the test loader. The loader reads 2048-byte blocks, so it prints
+/// every fourth label.
 fn bootable_cd() -> Vec<u8> {
     let mut image = vec![0; 4 << 20];
     loader::label(&mut image, 4 * FIRST_LABEL);
@@ -77,7 +78,7 @@ async fn a_sata_disk_boots_and_is_moved_resized_and_migrated() {
 }
 
 #[tokio::test]
-async fn a_shared_cd_boots_and_is_swapped_and_what_is_no_cd_is_refused() {
+async fn a_shared_cd_boots_and_is_swapped_and_other_images_are_refused() {
     let directory = tempdir().unwrap();
     let [first, second, blank] =
         ["first", "second", "blank"].map(|name| disk(directory.path(), name, 1 << 20));
@@ -91,7 +92,7 @@ async fn a_shared_cd_boots_and_is_swapped_and_what_is_no_cd_is_refused() {
     assert_eq!(next_sector(&mut source.console().await).await, 4 * FIRST_LABEL);
     assert!(problems(&mut source, &[on("cdrom", &blank)]).await.contains("not an ISO"));
 
-    // The target is created with an empty drive, and gets the CD that the guest knows.
+    // The target is created with an empty drive, and gets the CD that the guest was saved with.
     config.spec().disks.clear();
     let file = source.save(directory.path(), 1).await.unwrap().file;
     let mut target = Vmm::created(directory.path(), &config).await;

@@ -30,7 +30,7 @@ fn loaded(image: &NamedTempFile) -> (Hba, Arc<Block>) {
     (hba, cd)
 }
 
-/// The data, or the sense key with its ASC and ASCQ.
+/// Executes a SCSI command. Returns its data, or the sense key with the ASC and ASCQ.
 fn scsi(hba: &Hba, command: &[u8]) -> Result<Vec<u8>, [u8; 3]> {
     hba.ask(0, &packet(command)).map_err(|error| sense(hba, error))
 }
@@ -112,7 +112,7 @@ fn the_operator_ejects_a_locked_cd_and_a_new_one_is_reported() {
 }
 
 #[test]
-fn a_read_that_waits_gets_no_data_from_the_next_cd() {
+fn a_pending_read_gets_no_data_from_the_next_cd() {
     let (first, second) = (file(&iso(40, 0)), file(&iso(30, 100)));
     let (hba, cd) = loaded(&first);
     hba.pause();

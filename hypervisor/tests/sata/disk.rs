@@ -209,7 +209,7 @@ fn bad_commands_fail_and_change_nothing() {
 }
 
 #[test]
-fn a_comreset_and_a_soft_reset_bring_the_signature() {
+fn a_comreset_and_a_soft_reset_send_the_signature() {
     let image = image(MIB);
     let (hba, _disk) = started(&image, "");
     let fis = Hba::list(0) + 0x440;
@@ -238,7 +238,7 @@ fn a_new_size_is_reported_once_the_driver_has_stopped_the_disk() {
     assert_eq!(sectors(&identify(&hba)), 2048);
     disk.resize(2 * MIB).unwrap();
     [1, 0].into_iter().for_each(|control| hba.set(PORT, SCTL, control));
-    assert_eq!(sectors(&identify(&hba)), 2048, "error recovery finds the disk that it knows");
+    assert_eq!(sectors(&identify(&hba)), 2048, "error recovery must see the old size");
     assert_eq!(hba.execute(PORT, &ata(0xe0, 0, 0, 0), &[]), Ok(()));
     assert_eq!(sectors(&identify(&hba)), 4096);
     assert_eq!(hba.ask(PORT, &ata(READ_DMA_EXT, 0, 4095, 1)), Ok(vec![0; 512]));

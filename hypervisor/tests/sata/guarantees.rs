@@ -21,7 +21,8 @@ use super::hba::*;
 /// A limit that lets one request through at once, and the next after a second.
 const SLOW: &str = ",iops=1,burst-ms=1";
 
-/// Prepares NCQ writes in the first slots, each of its number plus 1 to its own 4 KiB. Returns their mask.
+/// Prepares NCQ writes in the first slots. Each fills its own 4 KiB with its slot number plus 1. Returns the slot
+/// mask.
 fn prepare_writes(hba: &Hba, slots: u64) -> u32 {
     for slot in 0..slots {
         hba.put(DATA + 4096 * slot, &[slot as u8 + 1; 4096]);
@@ -93,7 +94,7 @@ fn a_limit_delays_commands_and_they_are_counted() {
 }
 
 #[test]
-fn a_write_is_tracked_copied_before_and_mirrored() {
+fn a_write_triggers_tracking_copy_before_write_and_mirroring() {
     let (image, copy, directory) = (image(8 * MIB), image(0), tempdir().unwrap());
     let (hba, block) = started(&image, "");
     let write = |value| {
@@ -160,9 +161,9 @@ fn a_storage_error_pauses_the_guest_and_the_command_continues_elsewhere() {
     assert!(hba.gate.is_open());
 }
 
-/// The driver may reuse their buffers, and its next write must not be overtaken.
+/// The driver may reuse the buffers of abandoned commands, and an abandoned write must not overwrite a later one.
 #[test]
-fn commands_that_the_driver_has_given_up_are_never_executed() {
+fn abandoned_commands_are_never_executed() {
     let stops: [fn(&Hba); 3] = [
         |hba| hba.restart(PORT),
         Hba::initialise,
@@ -198,7 +199,7 @@ fn a_state_of_other_devices_or_with_impossible_registers_is_refused() {
     }
 }
 
-/// It has four queued writes, a disk without write cache, and a locked CD drive with an error to report.
+/// The golden state has four queued writes, a disk without write cache, and a locked CD drive with an error to report.
 #[test]
 fn the_golden_state_continues() {
     let image = image(MIB);

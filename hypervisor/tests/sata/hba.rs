@@ -68,7 +68,7 @@ pub struct Hba {
 }
 
 impl Hba {
-    /// With an open gate of its own.
+    /// Creates a controller on this memory, with an open gate of its own.
     pub fn on(ram: Arc<GuestRam>) -> Self {
         let gate = Arc::new(Gate::new());
         gate.release(Hold::NotStarted);
@@ -111,7 +111,7 @@ impl Hba {
         }
     }
 
-    /// What a driver does after an error.
+    /// Restarts a port, as a driver does after an error.
     pub fn restart(&self, port: u64) {
         for (register, value) in [(CMD, 0x10), (IS, !0), (CMD, 0x11)] {
             self.set(port, register, value);
