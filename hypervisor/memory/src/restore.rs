@@ -25,7 +25,7 @@
 //! a [`LazyRestore`] closes nothing: the load continues, and its threads keep the descriptor and the memory.
 //!
 //! **Until the load is complete**, guest memory must not be saved ([`crate::save_memory`] refuses), and no page may
-//! be returned to the host (balloon, `MADV_REMOVE`), because the next access to it would block for ever.
+//! be returned to the host (balloon, `MADV_REMOVE`), because the next access to it would block forever.
 //!
 //! Without userfaultfd, all memory is read and verified before [`LazyRestore::start`] returns.
 

@@ -1,4 +1,4 @@
-//! What the disks of a point share: the limit of their scratch space, and the point's failure.
+//! The state that the disks of a point share: the limit of their scratch space, and the point's failure.
 
 use std::io::{self, ErrorKind};
 use std::sync::OnceLock;

@@ -55,7 +55,7 @@ const EVENT_NEW_MEDIUM: u8 = 2;
 const EVENT_REMOVAL: u8 = 3;
 /// The count register at the end of a packet command: its interrupt reason is "status".
 pub const REASON_STATUS: u8 = 3;
-/// What READ(10) can ask for. It also bounds the other reads.
+/// The maximum length of a READ(10). It also bounds the other reads.
 const READ_BLOCKS_MAX: u32 = 0xffff;
 
 /// Why a packet command fails.

@@ -21,7 +21,7 @@ const VALID: u16 = 1 << 14;
 struct Words([u8; 512]);
 
 impl Words {
-    /// What both kinds of device report.
+    /// The identify data that disks and CD drives have in common.
     fn new(model: &str, serial: &[u8], dma_mode: u8) -> Self {
         let selected = |kind| if dma_mode & !7 == kind { 0x100u16 << (dma_mode & 7) } else { 0 };
         let mut words = Self([0; 512]);

@@ -3,7 +3,7 @@
 //!
 //! Unlike a checkpoint's copy ([`super::old`]), it copies nothing else, and gives the space back once a block has been
 //! read. A reader never holds the lock during I/O, so a slow one does not delay the guest. If a copy fails or the
-//! scratch space is used up, the point fails and the guest goes on.
+//! scratch space is used up, the point fails and the guest keeps running.
 
 use std::fs::File;
 use std::io;
