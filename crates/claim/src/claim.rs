@@ -24,30 +24,30 @@ use crate::record::ClaimRecord;
 use crate::retry;
 use crate::service::{Request, ask};
 
-/// What a look at a claim file shows, without its lock. It may be out of date at once.
+/// The state of a claim file, read without its lock. It may already be out of date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClaimView {
     /// The last claim that was granted, if there was one.
     pub record: Option<ClaimRecord>,
-    /// Whether somebody holds the claim.
+    /// Whether any process holds the claim's lock.
     pub held: bool,
 }
 
-/// What a claim is taken for.
+/// Why a claim is acquired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Purpose {
-    /// What was handed over stays in it.
+    /// Only to hold the claim. A recorded handover is preserved.
     Hold,
     /// A guest is about to run. The handover is erased in the same write, which saves one sync of migration
     /// downtime.
     Run,
 }
 
-/// What a runner's [`PausePromise`] is computed from. The default promises nothing.
+/// The inputs of a runner's [`PausePromise`]. The default makes no promise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Terms {
     pub pause_ms: u32,
-    /// By CLOCK_BOOTTIME; 0 without a lease.
+    /// On CLOCK_BOOTTIME; 0 without a lease.
     pub lease_deadline_ns: u64,
 }
 
@@ -82,22 +82,21 @@ impl Drop for JailersClaim {
     }
 }
 
-/// Where the claim file of a VM is: `<storage>/claims/<vm-id>.claim`.
+/// The path of a VM's claim file: `<storage>/claims/<vm-id>.claim`.
 ///
-/// The directory is made when the storage is added to the cluster, and never by a claim: where it
-/// is missing, the storage is probably not mounted, and a claim on the bare mount point would be
-/// worth nothing.
+/// The directory is created when the storage is added to the cluster, never by a claim. If it is missing, the storage
+/// is probably not mounted, and a claim on the bare mount point would exclude no other host.
 pub fn claim_path(storage: &Path, vm_id: VmId) -> PathBuf {
     storage.join("claims").join(format!("{vm_id}.claim"))
 }
 
 impl Claim {
-    /// Claims the VM, once, without waiting. When this returns, the record is durable.
+    /// Tries once to claim the VM, without waiting. On success the record is durable.
     pub fn acquire(path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
         Self::take(Take::For(Purpose::Hold), path, ours, Terms::default())
     }
 
-    /// Like [`Self::acquire`], but while somebody else holds the claim it is tried again, until the deadline.
+    /// Like [`Self::acquire`], but retries until the deadline while another process holds the claim.
     pub fn acquire_within(
         purpose: Purpose,
         path: &Path,
@@ -107,7 +106,7 @@ impl Claim {
         Self::acquire_under(Terms::default(), purpose, path, ours, deadline)
     }
 
-    /// The same for a runner that makes a promise if the storage can shut it out.
+    /// Like [`Self::acquire_within`], but also records a pause promise if the storage can shut this runner out.
     pub fn acquire_under(
         terms: Terms,
         purpose: Purpose,
@@ -126,7 +125,7 @@ impl Claim {
         Self::retake_under(Terms::default(), path, ours)
     }
 
-    /// The same for a runner that makes a promise if the storage can shut it out.
+    /// Like [`Self::retake`], but also records a pause promise if the storage can shut this runner out.
     pub fn retake_under(terms: Terms, path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
         Self::take(Take::Again, path, ours, terms)
     }
@@ -165,9 +164,8 @@ impl Claim {
         self.change(Change::HandOver(handover))
     }
 
-    /// Erases what an earlier runner handed over, because a guest is about to run: from now on the
-    /// disks move on, and that state is of the past. Durable on return. Later writes record only
-    /// this runner's own promise.
+    /// Erases an earlier runner's handover because a guest is about to run: once the disks change, the handed-over
+    /// state is stale. Durable on return. Later writes record only this runner's own promise.
     pub fn consume_handover(&mut self) -> Result<(), ClaimError> {
         self.change(Change::Begin)
     }
@@ -189,7 +187,7 @@ impl Claim {
         self.terms.pause_ms_under(self.state.fencing)
     }
 
-    /// What ends the holder's access to the claim if its host fails.
+    /// How the holder's access to the claim is ended if its host fails.
     pub fn fencing(&self) -> FencingMethod {
         self.state.fencing
     }
@@ -199,12 +197,12 @@ impl Claim {
         self.state.predecessor
     }
 
-    /// The epoch of the runner that held the claim last before it was acquired.
+    /// The epoch of the claim's previous holder.
     pub fn previous_epoch(&self) -> Option<Epoch> {
         self.state.previous_epoch
     }
 
-    /// What an earlier runner handed over, and no guest has run since.
+    /// An earlier runner's handover, if no guest has run since.
     pub fn handover(&self) -> Option<Handover> {
         self.state.handover
     }
@@ -214,8 +212,8 @@ impl Claim {
         self.state.record
     }
 
-    /// A time, by CLOCK_BOOTTIME, before the storage took the record last: it has heard from this
-    /// host since.
+    /// When the last successful write of the record began, on CLOCK_BOOTTIME. The storage has had contact with this
+    /// host since then.
     pub fn written_ns(&self) -> u64 {
         self.state.written_ns
     }
@@ -236,22 +234,21 @@ impl Claim {
         Ok(ClaimView { record: slot.claimed.then_some(slot.record), held })
     }
 
-    /// Reads all that a claim file says, and whether it is locked, without taking the lock.
+    /// Returns a claim file's current slot and whether the file is locked, without taking the lock.
     pub fn inspect(path: &Path) -> Result<(crate::record::Slot, bool), ClaimError> {
         let file = open_for_reading(path)?;
         let held = ofd::is_locked(&file, Mode::Write).map_err(io_error("lock test", path))?;
         Ok((read_current(path, &file)?.0, held))
     }
 
-    /// How often the record in a claim file was written. It grows every second while the guest of whoever holds
-    /// the claim may run, which tells a holder that lives from a lock that outlives it.
+    /// The write counter of a claim file. It rises every second while the holder's guest may run, which distinguishes
+    /// a live holder from a lock that a dead one left behind.
     pub fn serial(path: &Path) -> Result<u64, ClaimError> {
         let file = open_for_reading(path)?;
         Ok(read_current(path, &file)?.0.serial)
     }
 
-    /// Removes the claim file of a VM that is deleted. With it goes the knowledge of its last
-    /// epoch, so the VM's id must never be used again.
+    /// Removes the claim file of a deleted VM. This discards the VM's last epoch, so its ID must never be reused.
     pub fn remove(self) -> Result<(), ClaimError> {
         match self.holder {
             Holder::Here(held) => held.remove(),
@@ -260,7 +257,8 @@ impl Claim {
     }
 }
 
-/// Without a delegation: if this host died with one, a change of the file's owner would wait for its lease.
+/// Declines an NFS delegation: if this host died holding one, a change of the file's owner would block until this
+/// host's NFS lease expired.
 pub(crate) fn open_for_reading(path: &Path) -> Result<File, ClaimError> {
     ofd::open(path, Open::read()).map_err(io_error("opening", path))
 }

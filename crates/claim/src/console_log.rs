@@ -22,7 +22,6 @@ const EPOCHS_KEPT: usize = 16;
 /// A reader gets at most this much, counted from the end.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Which of a VM's two consoles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConsoleKind {
     Serial,
@@ -43,7 +42,7 @@ fn files(directory: &Path, epoch: u64, kind: ConsoleKind) -> [PathBuf; 2] {
     ["", ".old"].map(|suffix| directory.join(format!("{epoch}.{console}{suffix}")))
 }
 
-/// Appends output. The file is closed each time, which makes an NFS client send it to the server.
+/// Appends to the log. The file is closed each time, which makes an NFS client send it to the server.
 pub fn append(directory: &Path, epoch: u64, kind: ConsoleKind, output: &[u8]) -> io::Result<()> {
     let [current, rotated] = files(directory, epoch, kind);
     match fs::stat(&current) {

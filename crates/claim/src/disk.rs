@@ -19,7 +19,7 @@ use crate::reservation::{self, HeldLun, LunError, ReservationKey};
 use crate::service::{Request, ask, ask_for_file, lock, wire};
 use crate::{ofd, retry};
 
-/// The jailer's locks that have reserved a LUN for this process.
+/// The numbers of the jailer's locks that have reserved a LUN for this process.
 static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 
 /// A disk could not be locked.
@@ -52,10 +52,10 @@ pub enum DiskLockError {
 /// readers for a read-only one. Held until it is dropped or the process ends. A jailed runner
 /// may lock a single byte instead ([`crate::ownership`]).
 ///
-/// It belongs to the open file that was given, and so to every duplicate of it. On NFS the I/O must
-/// go through that same open file: only its writes fail when the server takes the lock away. On a
-/// block device the lock holds among the processes of one kernel only; a runner with a claim has a
-/// persistent reservation besides, which all hosts see.
+/// The lock belongs to the open file that was passed in, and so to every duplicate of it. On NFS the I/O must go
+/// through that same open file: only its writes fail when the server revokes the lock. On a block device the lock
+/// holds among the processes of one kernel only; a runner with a claim also has a persistent reservation, which all
+/// hosts see.
 ///
 /// Drain the disk's I/O before dropping the lock.
 #[derive(Debug)]
@@ -100,9 +100,9 @@ impl DiskLock {
         reservation::check_lun(device)
     }
 
-    /// Locks the disk, once, without waiting. The path is for messages only. With a key, which only the
-    /// holder of the VM's claim has, a writable device is taken from earlier runners. A jailer uses the key of
-    /// the claim that it holds instead.
+    /// Tries once to lock the disk, without waiting. `path` is used only in messages. With a `key`, which only the
+    /// holder of the VM's claim has, a writable LUN is also reserved, preempting earlier runners. A jailer uses the
+    /// key of the claim that it holds instead.
     pub fn acquire(
         file: &File,
         path: &Path,
@@ -136,7 +136,7 @@ impl DiskLock {
         }
     }
 
-    /// The same, but while the disk is in use it is tried again, until the deadline.
+    /// Like [`Self::acquire`], but retries until the deadline while the disk is in use.
     pub fn acquire_within(
         file: &File,
         path: &Path,
@@ -149,7 +149,7 @@ impl DiskLock {
 }
 
 impl DiskLockError {
-    /// Somebody else has the disk; it may become free.
+    /// Whether another process holds the disk, so that a retry may succeed.
     pub fn is_held(&self) -> bool {
         matches!(self, Self::Held { .. } | Self::Reserved { .. })
     }
@@ -177,7 +177,7 @@ impl ReservedLun {
         }
     }
 
-    /// Registers every path that is up; false if somebody else has reserved the LUN.
+    /// Registers every path that is up; returns false if another runner has reserved the LUN.
     ///
     /// A registered path can write. So the disk must have no I/O in flight, and must get none until a call has
     /// returned true.

@@ -1,4 +1,4 @@
-//! What a runner on CephFS needs to know about the eviction of its host.
+//! Detects CephFS mounts, and the errors that show that Ceph has evicted this host.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use crate::mount::{find_mount, mount_of};
 pub const CEPH_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const CEPH_FUSE: &str = "fuse.ceph-fuse";
 
-/// Only reads `/proc`.
+/// Whether a file is on CephFS. Only reads `/proc`.
 pub(crate) fn is_on_cephfs(file: &File) -> io::Result<bool> {
     has_type(file, is_cephfs)
 }
@@ -32,8 +32,9 @@ pub fn is_cephfs(fs_type: &str) -> bool {
     matches!(fs_type, "ceph" | CEPH_FUSE)
 }
 
-/// Whether an error from a locked file on CephFS means that the client was evicted. A client that merely cannot
-/// reach Ceph waits. An evicted one gives ESHUTDOWN, or one of the others once it has given up its session and locks.
+/// Whether an error from a locked file on CephFS means that the client was evicted. A client that merely cannot reach
+/// Ceph blocks. An evicted one returns ESHUTDOWN, or one of the other errors once it has dropped its session and
+/// locks.
 pub(crate) fn is_evicted(error: &io::Error) -> bool {
     use libc::{EACCES, EBADF, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
     matches!(error.raw_os_error(), Some(ESHUTDOWN | EACCES | EBADF | EIO | ENOTCONN | ESTALE))

@@ -14,7 +14,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// What the locks of a storage are worth.
+/// The locking guarantees of a storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StorageClass {
     /// Locks hold among the processes of this host, which alone can reach it.
@@ -23,7 +23,7 @@ pub enum StorageClass {
     NfsV4,
     /// The metadata servers enforce locks among all clients. Evicting a client frees its locks.
     CephFs,
-    /// Locks may hold on this host only: other hosts must be kept away by leases.
+    /// Locks may be local to this host, so leases must exclude other hosts.
     Unproven { fs_type: String },
 }
 
@@ -67,11 +67,12 @@ pub enum MountError {
 
 /// `NFS_SUPER_MAGIC` of statfs(2).
 pub(crate) const NFS_MAGIC: u64 = 0x6969;
-/// File systems that one kernel alone mounts.
+/// File systems that only one kernel can mount.
 const LOCAL: [&str; 9] =
     ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "tmpfs", "zfs"];
 
-/// Finds out what locks under this path are worth; refuses mounts on which they are deceptive.
+/// Classifies the mount under `path`. Refuses a mount whose locks appear to work but do not guarantee a single
+/// writer.
 pub fn check_mount(path: &Path) -> Result<StorageClass, MountError> {
     let io_error =
         |operation| move |source| MountError::Io { operation, path: path.to_owned(), source };
@@ -95,7 +96,7 @@ pub(crate) fn mount_of(file: &File) -> io::Result<u64> {
     mount_id(&info).ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mount id"))
 }
 
-/// Where a mount is attached, with the kernel's escapes.
+/// The mount point of a mount, still with the kernel's octal escapes.
 pub(crate) fn mount_point(mountinfo: &str, mount: u64) -> Option<&str> {
     line_of(mountinfo, mount)?.split(' ').nth(4)
 }
@@ -185,7 +186,7 @@ fn check_ceph(options: &[&str]) -> Result<(), MountProblem> {
         };
         return Err(MountProblem::BadOption { option: (*option).to_owned(), why });
     }
-    // Descriptors from before the eviction stay dead with this option, so it lets no old writer in.
+    // With this option, descriptors from before the eviction stay invalid, so an old writer cannot write again.
     let option = "recover_session=clean";
     if !options.contains(&option) {
         let why = "so this host cannot use it again after an eviction";
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn good_mounts_are_told_apart() {
+    fn acceptable_mounts_are_classified() {
         assert_eq!(classify(&table("nfs4", NFS4), 36, EXT4_MAGIC), Ok(StorageClass::Local));
         assert_eq!(nfs("nfs4", NFS4), Ok(StorageClass::NfsV4));
         let fuse = classify(&table("fuse.sshfs", "rw,user_id=0"), 361, 0x6573_5546).unwrap();
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn deceptive_options_are_refused() {
+    fn unsafe_nfs_options_are_refused() {
         for (from, to) in [
             ("hard", "soft"),
             ("hard", "softerr"),
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn missing_or_inconsistent_mount_entries_are_refused() {
         assert_eq!(classify(&table("nfs4", NFS4), 99, NFS_MAGIC), Err(MountProblem::NotFound));
         assert_eq!(classify("361 garbage", 361, NFS_MAGIC), Err(MountProblem::NotFound));
         assert_eq!(classify("", 361, NFS_MAGIC), Err(MountProblem::NotFound));

@@ -14,14 +14,14 @@ use crate::eviction::is_on_ceph_fuse;
 const LOCK_LOST: &str = "ceph-fuse refuses to lock a file that was locked when Ceph evicted this \
     host; remount the storage, or use the kernel's client";
 
-/// What kind of lock.
+/// The kind and range of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
-    /// Excludes everybody. The file must be open for writing.
+    /// Exclusive, on the whole file. The file must be open for writing.
     Write,
-    /// Excludes writers. The file must be open for reading.
+    /// Shared, on the whole file. The file must be open for reading.
     Read,
-    /// Excludes everybody from the byte at this offset, and so also every lock on the whole file.
+    /// Exclusive, on the byte at this offset. It therefore also conflicts with every whole-file lock.
     Byte(u32),
 }
 
@@ -50,7 +50,7 @@ fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> 
     }
 }
 
-/// Tries to lock the file; false if somebody else has a lock in the way.
+/// Tries to lock the file. Returns false if another open file holds a conflicting lock.
 pub(crate) fn try_lock(file: &File, mode: Mode) -> io::Result<bool> {
     match fcntl(file, libc::F_OFD_SETLK, lock_type(mode), mode) {
         Ok(_) => Ok(true),
@@ -64,12 +64,12 @@ pub(crate) fn try_lock(file: &File, mode: Mode) -> io::Result<bool> {
     }
 }
 
-/// Lets go of the lock of this open file.
+/// Releases the lock of this open file.
 pub(crate) fn unlock(file: &File) -> io::Result<()> {
     fcntl(file, libc::F_OFD_SETLK, libc::F_UNLCK, Mode::Write).map(drop)
 }
 
-/// Whether another open file has a lock that is in the way of this one. Advisory: it may change at once.
+/// Whether another open file holds a conflicting lock. The answer may already be out of date.
 pub(crate) fn is_locked(file: &File, mode: Mode) -> io::Result<bool> {
     let kind = fcntl(file, libc::F_OFD_GETLK, lock_type(mode), mode)?;
     Ok(i32::from(kind) != libc::F_UNLCK)
@@ -82,7 +82,7 @@ fn lock_type(mode: Mode) -> libc::c_int {
     }
 }
 
-/// One lock operation on the bytes that `mode` covers; gives the type that the kernel answers with.
+/// Runs one lock operation on the range that `mode` covers. Returns `l_type` as the kernel left it.
 fn fcntl(
     file: &File,
     command: libc::c_int,

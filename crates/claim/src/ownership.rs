@@ -5,10 +5,10 @@
 //!
 //! - A runner opens the file as its current owner, a random uid from [`OWNERS`]. It locks only the byte at that
 //!   offset, and then checks that the owner is unchanged.
-//! - Everybody else opens it as root and locks the whole file, which conflicts with every byte. A holder that cannot
-//!   be shut out therefore still blocks a takeover.
-//! - [`shut_out`] gives the file a new owner. The server refuses the old runner from then on, and the new owner's byte
-//!   is free although the old lock remains.
+//! - Every other process opens it as root and locks the whole file, which conflicts with every byte. A holder that
+//!   cannot be shut out therefore still blocks a takeover.
+//! - [`shut_out`] gives the file a new owner. The server refuses the old runner from then on, and the new owner's
+//!   byte is free although the old lock remains.
 //!
 //! ```text
 //! runner     opens as 17, locks byte 17, writes ... (silent) ...                       write: EACCES
@@ -44,7 +44,7 @@ pub const OWNERS: Range<u32> = 0x7040_0000..0x7FFE_0000;
 pub(crate) const OWNER_CHANGED: &str =
     "the file's owner was changed, as another node does for a takeover";
 
-/// What a read of a claim shows about a holder that can be shut out.
+/// The claim of a holder that can be shut out, as another node reads it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sighting {
     pub epoch: Epoch,
@@ -70,7 +70,8 @@ pub fn look(claim: &Path) -> Result<Option<Sighting>, ClaimError> {
     Ok(Some(Sighting { epoch, serial, promise: slot.promise }))
 }
 
-/// Makes a durable write, as a holder does. A server whose disk has stalled still answers reads from its cache.
+/// Makes a durable write, as a claim's holder does. A read would not detect a server whose disk has stalled, because
+/// the server still answers reads from its cache.
 pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
     let how = Open::write().create(0o600).flags(libc::O_NOFOLLOW);
     let file = ofd::open(&storage.join(".bellwether-watch"), how)?;
@@ -93,7 +94,7 @@ pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::
         return Ok(false);
     }
     for disk in writable {
-        // Whoever opens the disk reports why it cannot be reached.
+        // An unreachable disk is reported later, when it is opened.
         let Ok(magic) = statfs(disk).map(|storage| storage.f_type as u64) else { continue };
         if CEPH_MAGICS.contains(&magic) || (magic == NFS_MAGIC && !is_on(storages, disk)?) {
             return Ok(false);
@@ -121,7 +122,7 @@ pub fn shut_out(
 ) -> Result<(), ClaimError> {
     let change = |path: &Path| -> io::Result<()> {
         let file = match handle(path) {
-            // Whoever opens the disk reports that.
+            // A missing disk is reported later, when it is opened.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => file?,
         };
@@ -138,7 +139,7 @@ pub fn shut_out(
     })
 }
 
-/// Refers to a file without opening it at the server.
+/// Opens an `O_PATH` descriptor, which does not open the file at the server.
 pub(crate) fn handle(path: &Path) -> io::Result<File> {
     // Not with `OpenOptions`, which drops this flag on musl.
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, rustix::fs::Mode::empty())?.into())
@@ -158,7 +159,8 @@ pub(crate) fn open_as(owner: Option<u32>, file: &File, how: Open) -> io::Result<
     }
 }
 
-/// Asks the server. Without the times in the mask, this does not wait for dirty pages.
+/// Fetches attributes from the server. The mask omits the timestamps, so this does not wait for dirty pages to be
+/// flushed.
 fn fresh_stat(file: &File) -> io::Result<Statx> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     Ok(statx(file, "", flags, StatxFlags::UID | StatxFlags::MODE | StatxFlags::SIZE)?)
@@ -194,7 +196,7 @@ fn change_owner(file: &File) -> io::Result<u32> {
     }
 }
 
-/// Lets the owner, and nobody else, write.
+/// Makes the file writable by its owner only.
 fn restrict_mode(file: &File, found: &Statx) -> io::Result<()> {
     let mode = u32::from(found.stx_mode) & 0o7777;
     match (mode | 0o600) & !0o022 {

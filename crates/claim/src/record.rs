@@ -40,24 +40,23 @@ const MAGIC: [u8; 8] = *b"BWCLAIM1";
 const FIELDS: usize = 152;
 const CHECKSUM_AT: usize = SLOT - 8;
 
-/// The record does not let a claim in.
+/// Why the stored record refuses a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Denied {
     OtherVm,
-    /// It is of a newer epoch, or of another start of the same one.
+    /// The stored record has a newer epoch, or belongs to another start command of the same epoch.
     Superseded,
 }
 
-/// Who claims a VM.
+/// Identifies the runner that claims a VM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClaimRecord {
     pub vm_id: VmId,
     /// The epoch of the start command.
     pub epoch: Epoch,
     pub node: NodeId,
-    /// The boot of the node.
     pub boot_id: BootId,
-    /// Names the start command, so that two of one epoch cannot both succeed.
+    /// Identifies the start command, so that two commands with the same epoch cannot both succeed.
     pub nonce: u64,
 }
 
@@ -68,20 +67,20 @@ impl fmt::Display for ClaimRecord {
     }
 }
 
-/// What is in a slot.
+/// The decoded contents of a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slot {
     pub serial: u64,
-    /// False in a file that has been made but in which no claim was ever granted.
+    /// False in a new file, until the first claim is granted.
     pub claimed: bool,
     pub record: ClaimRecord,
     pub handover: Option<Handover>,
-    /// When a guest that may be running stops by itself.
+    /// Bounds how long a guest that may still be running continues before it pauses itself.
     pub promise: Option<PausePromise>,
 }
 
 impl Slot {
-    /// Whether the record in the file lets `ours` in.
+    /// Checks that the stored record allows `ours` to take the claim.
     pub fn admit(&self, ours: &ClaimRecord) -> Result<(), Denied> {
         let stored = &self.record;
         if stored.vm_id != ours.vm_id {
@@ -94,8 +93,8 @@ impl Slot {
         }
     }
 
-    /// The slot that takes the place of this one, which is at `index`, and where it goes. What was
-    /// handed over or promised stays so.
+    /// Returns the slot that supersedes this one, which is at `index`, and the index at which to write it. The
+    /// handover and the promise are carried over.
     pub fn succeed(&self, index: usize, record: ClaimRecord) -> (Self, usize) {
         let serial = self.serial.saturating_add(1);
         (Self { serial, claimed: true, record, ..*self }, 1 - index)
@@ -131,7 +130,7 @@ impl Slot {
         slot
     }
 
-    /// The slot, if it is whole. Never panics.
+    /// Returns `None` if the slot is truncated or corrupt. Never panics.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let covered = bytes.get(..CHECKSUM_AT)?;
         if covered.get(..8)? != MAGIC || word(bytes, CHECKSUM_AT)? != xxh3_64(covered) {
@@ -174,7 +173,7 @@ fn uuid_at(bytes: &[u8], at: usize) -> Option<Uuid> {
     Uuid::from_slice(bytes.get(at..at + 16)?).ok()
 }
 
-/// The slot that counts, and its index; `None` if neither is whole.
+/// Returns the current slot and its index, or `None` if neither slot is valid.
 pub fn current(file: &[u8]) -> Option<(Slot, usize)> {
     let slot = |index: usize| {
         let start = SLOT_OFFSETS[index] as usize;
@@ -183,7 +182,7 @@ pub fn current(file: &[u8]) -> Option<(Slot, usize)> {
     [slot(0), slot(1)].into_iter().flatten().max_by_key(|(slot, _)| slot.serial)
 }
 
-/// The bytes of a file in which nobody has claimed anything yet.
+/// The contents of a new claim file, before any claim is granted.
 pub fn unclaimed_file(record: &ClaimRecord) -> Vec<u8> {
     let record = ClaimRecord { epoch: Epoch(0), node: NodeId(0), nonce: 0, ..*record };
     let mut file = vec![0; FILE_LENGTH];
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_slot_counts_and_a_torn_one_gives_way() {
+    fn newer_slot_is_current_unless_it_is_torn() {
         let mut file = unclaimed_file(&record(9));
         let (fresh, index) = current(&file).unwrap();
         assert_eq!((fresh.claimed, fresh.record.epoch, index), (false, Epoch(0), 1));
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_not_a_claim_file() {
+    fn empty_zeroed_or_truncated_file_has_no_valid_slot() {
         assert_eq!(current(b""), None);
         assert_eq!(current(&[0; FILE_LENGTH]), None);
         assert_eq!(current(&unclaimed_file(&record(1))[..100]), None);

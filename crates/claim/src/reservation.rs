@@ -42,15 +42,15 @@ use bellwether_types::{Epoch, VmId};
 pub(crate) use lun::{HeldLun, check_lun};
 pub use lun::{LunError, knows_reservations};
 
-/// Each turn needs another runner that comes or goes in between.
+/// The most attempts to reserve a LUN. Each further attempt means that another runner intervened.
 const TURNS_MAX: usize = 16;
 
-/// Who reserves a device, as eight bytes: half of them from the VM's id, the others its epoch.
+/// The eight-byte key under which a LUN is reserved: four bytes of the VM's ID, then four bytes of the epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReservationKey(u64);
 
 impl ReservationKey {
-    /// Uses the random part of the VM's id. Epochs stay in the thousands.
+    /// Uses the random part of the VM's ID. Epochs stay in the thousands, so 32 bits suffice.
     pub fn new(vm: VmId, epoch: Epoch) -> Self {
         let (_, random) = vm.uuid().as_u64_pair();
         Self(random << 32 | epoch.0 & u64::from(u32::MAX))
@@ -65,52 +65,53 @@ impl ReservationKey {
     }
 }
 
-/// What a host has of a device that it has reserved.
+/// A reservation that this host holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reservation {
     key: ReservationKey,
-    /// Nobody had reserved the device before, so that nobody's writes can still be on their way.
+    /// The LUN was not reserved before, so no earlier runner's writes can still be in flight.
     was_free: bool,
 }
 
-/// How an attempt to take a device ended.
+/// The outcome of an attempt to reserve a LUN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Taken {
     Ours(Reservation),
-    /// A later runner of the same VM has it.
+    /// A later runner of the same VM holds the reservation.
     Superseded,
-    /// Something else has it.
+    /// The reservation's key does not belong to this VM.
     OtherOwner,
 }
 
-/// What a device says to a command that it has understood.
+/// The status of a command that the LUN understood.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Answer {
     Done,
     Conflict,
 }
 
-/// The commands, as one host gives them: on one path, or on all of them.
+/// The persistent reservation commands that one host sends, on one path or on all of them.
 pub(crate) trait Device {
-    /// Whatever this host had registered before.
+    /// Registers `key`, replacing any key that this host had registered.
     fn register(&self, key: ReservationKey) -> io::Result<Answer>;
-    /// The reservation stays as it is.
+    /// Replaces the registered key `old` with `new`, or unregisters if `new` is `None`. A new key keeps the
+    /// reservation.
     fn change_key(&self, old: ReservationKey, new: Option<ReservationKey>) -> io::Result<Answer>;
-    /// Also done if this host already holds a reservation of the type that it needs.
+    /// Also succeeds if this host already holds a reservation of the required type.
     fn reserve(&self, key: ReservationKey) -> io::Result<Answer>;
     fn release(&self, key: ReservationKey) -> io::Result<Answer>;
-    /// Takes registration and reservation away from the other paths with the old key, and aborts their commands.
+    /// Removes the registration and reservation of the other paths that use the key `old`, and aborts their commands.
     fn preempt(&self, old: ReservationKey, ours: ReservationKey) -> io::Result<Answer>;
-    /// Under which key the device is reserved.
+    /// The key under which the LUN is reserved, if any.
     fn holder(&self) -> io::Result<Option<ReservationKey>>;
     /// The key of every registered path of every host.
     fn keys(&self) -> io::Result<Vec<ReservationKey>>;
 }
 
-/// Reserves the device. Whoever is refused leaves nothing behind; what an error leaves is taken by the next runner.
-/// This host must have no I/O in flight, and may submit none unless the result is [`Taken::Ours`].
+/// Reserves the LUN. A refused attempt leaves no registration behind; one left by an error is preempted by the next
+/// runner. This host must have no I/O in flight, and may submit none unless the result is [`Taken::Ours`].
 pub(crate) fn take(device: &impl Device, key: ReservationKey) -> io::Result<Taken> {
-    // Asked first: to register allows writes, and replaces the key of a reservation that this host holds.
+    // Check the holder first: registering permits writes, and replaces the key of a reservation that this host holds.
     let holder = device.holder()?;
     if let Some(refusal) = holder.and_then(|holder| refusal(holder, key)) {
         return Ok(refusal);
@@ -118,13 +119,13 @@ pub(crate) fn take(device: &impl Device, key: ReservationKey) -> io::Result<Take
     device.register(key)?;
     let taken = contend(device, Reservation { key, was_free: holder.is_none() })?;
     if !matches!(taken, Taken::Ours(_)) {
-        // A host that was preempted meanwhile is not registered any more, which is as good.
+        // A conflict is fine: a host that was preempted meanwhile is already unregistered.
         device.change_key(key, None)?;
     }
     Ok(taken)
 }
 
-/// Why a reservation under this key must not be preempted.
+/// Returns the reason why the reservation under `holder` must not be preempted, if there is one.
 fn refusal(holder: ReservationKey, ours: ReservationKey) -> Option<Taken> {
     if !holder.is_of_the_same_vm(ours) {
         return Some(Taken::OtherOwner);
@@ -144,7 +145,7 @@ fn contend(device: &impl Device, mut ours: Reservation) -> io::Result<Taken> {
         if let Some(refusal) = refusal(holder, ours.key) {
             return Ok(refusal);
         }
-        // If the holder has gone or was preempted by somebody else, the next turn shows it.
+        // If the holder has released the LUN, or another host has preempted it, the next iteration detects that.
         let answer = device.preempt(holder, ours.key)?;
         if holder != ours.key {
             ours.was_free = false;
@@ -157,8 +158,8 @@ fn contend(device: &impl Device, mut ours: Reservation) -> io::Result<Taken> {
     Err(io::Error::other("the LUN keeps refusing the reservation; check the array's log"))
 }
 
-/// Removes the registrations that could write beside ours; true if there were any. A later epoch stays: that runner
-/// is about to preempt us.
+/// Preempts the other registrations, which could also write, and returns true if there were any. A key with a later
+/// epoch is kept: that runner is about to preempt us.
 fn preempt_other_keys(device: &impl Device, ours: ReservationKey) -> io::Result<bool> {
     let mut others = device.keys()?;
     others.retain(|key| *key != ours && !key.is_later_than(ours));
@@ -168,7 +169,7 @@ fn preempt_other_keys(device: &impl Device, ours: ReservationKey) -> io::Result<
     Ok(!others.is_empty())
 }
 
-/// Registers the paths that have become available since the device was taken; false if somebody else holds it now.
+/// Registers the paths that have come up since the LUN was reserved. Returns false if another runner holds it now.
 /// This host must have no I/O in flight, and may submit none unless the result is true.
 pub(crate) fn register_again(device: &impl Device, ours: Reservation) -> io::Result<bool> {
     if device.holder()?.is_none() {
@@ -178,7 +179,7 @@ pub(crate) fn register_again(device: &impl Device, ours: Reservation) -> io::Res
     Ok(matches!(take(device, ours.key)?, Taken::Ours(_)))
 }
 
-/// Takes a device that is ours on to a later epoch; false if it is ours no more.
+/// Changes our reservation to the key of a later epoch. Returns false if we no longer hold it.
 pub(crate) fn raise(
     device: &impl Device,
     ours: &mut Reservation,
@@ -187,7 +188,7 @@ pub(crate) fn raise(
     if ours.key == key {
         return Ok(true);
     }
-    // The second command finds the key that an earlier, failed attempt has left.
+    // The second command succeeds if an earlier, failed attempt has already changed the key.
     if device.change_key(ours.key, Some(key))? == Answer::Conflict
         && device.change_key(key, Some(key))? == Answer::Conflict
     {
@@ -201,7 +202,7 @@ pub(crate) fn raise(
     Ok(is_ours)
 }
 
-/// Gives the device back, if it is still ours and was free before.
+/// Releases the LUN if we still hold it and it was free before we reserved it.
 pub(crate) fn give_back(device: &impl Device, ours: Reservation) -> io::Result<()> {
     if !ours.was_free {
         return Ok(());

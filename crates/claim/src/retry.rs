@@ -13,7 +13,7 @@ const INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// The retry interval is the elapsed time divided by this.
 const BACKOFF_DIVISOR: u32 = 32;
 
-/// Repeats `attempt` while its outcome is busy, until the deadline. The last outcome counts.
+/// Repeats `attempt` while it fails with a `busy` error, until the deadline. Returns the last result.
 pub(crate) fn until<T, E>(
     deadline: Instant,
     busy: impl Fn(&E) -> bool,
@@ -34,7 +34,7 @@ pub(crate) fn until<T, E>(
     }
 }
 
-/// Waits on nothing but the clock. A signal ends it early, which only means an early attempt.
+/// Sleeps. A signal ends the sleep early, which only causes an early retry.
 fn wait(longest: Duration) {
     if let Ok(timeout) = Timespec::try_from(longest) {
         let _interrupted = poll(&mut [], Some(&timeout));

@@ -16,7 +16,7 @@ use bellwether_broker::is_runner;
 use crate::mount::mount_point;
 use crate::service::{Request, ask};
 
-/// The shortest lease that Linux's server can be given: taken where the client does not say.
+/// The shortest lease that Linux's NFS server allows. Assumed when the client does not report one.
 const LEASE_MIN: Duration = Duration::from_secs(10);
 
 /// The current lease of the server behind an NFS mount ([`crate::Claim::nfs_mount`]). Only reads `/proc`, so it
@@ -32,7 +32,7 @@ pub fn server_lease(mount: u64) -> Duration {
         .unwrap_or(LEASE_MIN)
 }
 
-/// What the client says of the mount at this point; the shortest if several lie over each other.
+/// The lease time that `mountstats` shows for a mount point; the shortest if several mounts are stacked on it.
 fn lease_time(statistics: &str, point: &str) -> Option<Duration> {
     let here = format!(" mounted on {point} with fstype nfs");
     let mounts = statistics

@@ -66,19 +66,19 @@ pub(crate) fn ask<T: DeserializeOwned>(request: &Request, disk: Option<&File>) -
 /// Asks the jailer for a descriptor.
 pub(crate) fn ask_for_file(request: &Request) -> io::Result<File> {
     let ((), mut fds) = call(Service::Locks, request, &[])?;
-    // The kernel drops a descriptor for which the receiver has no room.
+    // The kernel drops a passed descriptor if the receiver is at its limit of open files.
     fds.pop().map(File::from).ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))
 }
 
 /// Holds the claim and the disk locks of one jailed VMM.
 #[derive(Debug, Default)]
 pub struct LockService {
-    /// Before the claim, so that they are released first.
+    /// Declared before the claim, so that the disk locks are released first.
     disks: Disks,
     claim: Mutex<Option<HeldClaim>>,
     /// Decided once, when the first file is opened.
     uses_ownership: OnceLock<bool>,
-    /// The owner as whom the claim was first held. This runner never gets another one.
+    /// The owner uid as which the claim was first held. This runner never uses another one.
     claim_owner: OnceLock<u32>,
 }
 
@@ -135,7 +135,7 @@ impl Serve for LockService {
 }
 
 impl LockService {
-    /// The uid as which a disk was opened, unless that was the jailer's own. Does not ask the storage.
+    /// The uid as which a disk was opened, unless that was the jailer's own. Does not access the storage.
     pub fn identity_of(&self, disk: &File) -> Option<u32> {
         self.disks.identity_of(disk)
     }
@@ -230,7 +230,7 @@ impl LockService {
     }
 }
 
-/// A longer promise would let a VMM postpone its own failover.
+/// Caps the promise at the granted value. A longer one would let a VMM postpone its own failover.
 fn granted_terms(runner: &RunnerGrant, terms: Terms) -> Terms {
     Terms { pause_ms: terms.pause_ms.min(runner.pause_ms), ..terms }
 }

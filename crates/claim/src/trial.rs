@@ -18,9 +18,9 @@ use uuid::Uuid;
 
 use crate::ofd::{self, Mode};
 
-/// What the names of trial files begin with.
+/// The prefix of probe file names.
 const PREFIX: &str = "trial-";
-/// A trial takes seconds: what is this old was left by hosts that died.
+/// A probe takes seconds, so a file this old was left by a host that died.
 const STALE_AGE: Duration = Duration::from_secs(3600);
 
 /// The path of a probe file: next to the claims, on the same mount.
@@ -39,15 +39,15 @@ pub struct Trial {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sight {
     pub word: Uuid,
-    /// Somebody else holds its lock.
+    /// Another open file holds the lock.
     pub locked: bool,
 }
 
 impl Trial {
-    /// Makes the file, with `word` in it, durable, and locks it.
+    /// Creates the file, writes `word` to it, syncs it and locks it.
     ///
     /// # Errors
-    /// Those of the storage. [`io::ErrorKind::WouldBlock`]: the new file is locked already.
+    /// Any I/O error, or [`io::ErrorKind::WouldBlock`] if the new file is already locked.
     pub fn begin(path: &Path, word: Uuid) -> io::Result<Self> {
         let mut file =
             OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
@@ -95,19 +95,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_open_file_sees_the_word_and_the_lock_until_it_ends() {
+    fn probe_file_shows_its_token_and_is_locked_until_dropped() {
         let storage = tempfile::tempdir().unwrap();
         fs::create_dir(storage.path().join("claims")).unwrap();
         let (path, word) = (trial_path(storage.path(), Uuid::from_u128(1)), Uuid::from_u128(7));
         let trial = Trial::begin(&path, word).unwrap();
         assert_eq!(look(&path).unwrap(), Sight { word, locked: true });
-        assert!(Trial::begin(&path, word).is_err(), "a trial has a file of its own");
+        assert!(Trial::begin(&path, word).is_err(), "a probe must not reuse a file");
         drop(trial);
         assert_eq!(look(&path).unwrap(), Sight { word, locked: false });
     }
 
     #[test]
-    fn only_what_hosts_left_behind_is_swept() {
+    fn sweep_removes_only_stale_probe_files() {
         let storage = tempfile::tempdir().unwrap();
         let claims = storage.path().join("claims");
         fs::create_dir(&claims).unwrap();

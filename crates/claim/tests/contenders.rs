@@ -27,7 +27,7 @@ fn record(epoch: u64, node: u64) -> ClaimRecord {
     }
 }
 
-/// Not a test by itself: the program of a contender.
+/// The entry point of a contender process; not a test itself.
 #[test]
 #[ignore = "the child of another test"]
 fn contender() {
@@ -80,7 +80,7 @@ impl Contender {
         self.outcome == "got it"
     }
 
-    /// SIGKILL: it has no chance to tidy up.
+    /// Sends SIGKILL, so that the contender cannot clean up.
     fn kill(mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
@@ -95,7 +95,7 @@ fn claims() -> (tempfile::TempDir, std::path::PathBuf) {
 }
 
 #[test]
-fn of_two_processes_one_gets_the_claim_and_the_other_is_told_who() {
+fn second_process_is_refused_with_the_holders_record() {
     let (_storage, path) = claims();
     let winner = Contender::start("claim", 5, 1, &path);
     assert!(winner.got_it(), "{}", winner.outcome);
@@ -110,7 +110,7 @@ fn of_two_processes_one_gets_the_claim_and_the_other_is_told_who() {
 }
 
 #[test]
-fn many_processes_at_once_make_one_holder() {
+fn exactly_one_of_many_concurrent_processes_gets_the_claim() {
     let (_storage, path) = claims();
     let contenders: Vec<_> = std::thread::scope(|scope| {
         let start = |node| {
@@ -127,7 +127,7 @@ fn many_processes_at_once_make_one_holder() {
 }
 
 #[test]
-fn a_killed_holder_lets_go() {
+fn killing_the_holder_releases_the_claim() {
     let (_storage, path) = claims();
     let holder = Contender::start("claim", 5, 1, &path);
     assert!(holder.got_it());
@@ -163,13 +163,13 @@ fn a_late_command_is_refused_by_the_storage() {
     let error = Claim::acquire(&path, record(7, 1)).unwrap_err();
     assert!(matches!(&error, ClaimError::Superseded { stored, .. } if **stored == record(8, 2)));
     assert!(error.to_string().contains("out of date"));
-    // Refusing lets go of the lock, and the record stays.
+    // A refused attempt releases the lock and leaves the record unchanged.
     assert_eq!(Claim::peek(&path).unwrap(), ClaimView { record: Some(record(8, 2)), held: false });
     let other_node = Claim::acquire(&path, record(8, 3)).unwrap_err();
     assert!(matches!(other_node, ClaimError::Superseded { .. }));
     let other_nonce = Claim::acquire(&path, ClaimRecord { nonce: 1, ..record(8, 2) }).unwrap_err();
     assert!(matches!(other_nonce, ClaimError::Superseded { .. }));
-    // The same command, repeated, is let in.
+    // A repeat of the same command is accepted.
     drop(Claim::acquire(&path, record(8, 2)).unwrap());
     drop(Claim::acquire(&path, record(9, 1)).unwrap());
 }
@@ -249,7 +249,7 @@ fn a_writable_disk_has_one_user_and_a_read_only_disk_many_readers() {
     assert!(!writer.got_it());
     reader.kill();
     writer.kill();
-    // The lock is the open file's: closing another descriptor of the disk changes nothing.
+    // The lock belongs to the open file, so closing another descriptor of the disk does not release it.
     drop(File::open(&path).unwrap());
     let still = Contender::start("write", 0, 0, &path);
     assert!(!still.got_it());
@@ -260,7 +260,7 @@ fn a_writable_disk_has_one_user_and_a_read_only_disk_many_readers() {
     free.kill();
 }
 
-/// A runner learns that it is none any more although its lock never failed.
+/// A runner detects that it has been replaced, although its lock never failed.
 #[test]
 fn a_renewal_finds_a_later_runners_record() {
     let directory = tempfile::tempdir().unwrap();
@@ -270,7 +270,7 @@ fn a_renewal_finds_a_later_runners_record() {
         ours.renew().unwrap();
         assert_eq!(Claim::peek(&path).unwrap().record, Some(record(3, 1)));
     }
-    // Somebody removes the file: that alone says nothing.
+    // Removing the file does not by itself end the claim.
     fs::remove_file(&path).unwrap();
     ours.renew().unwrap();
     let other = Claim::acquire(&path, record(4, 2)).unwrap();
@@ -289,7 +289,11 @@ fn a_renewal_finds_another_record_in_its_own_file() {
     let file = OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(&fs::read(&scratch).unwrap(), 0).unwrap();
     assert!(matches!(ours.renew(), Err(ClaimError::Lost { .. })));
-    assert_eq!(Claim::peek(&path).unwrap().record, Some(record(4, 2)), "it is left alone");
+    assert_eq!(
+        Claim::peek(&path).unwrap().record,
+        Some(record(4, 2)),
+        "the other record is not overwritten"
+    );
 }
 
 #[test]
@@ -322,9 +326,9 @@ fn a_claim_for_a_run_erases_a_handover_in_its_one_write_unless_it_is_refused() {
     assert_eq!(Claim::acquire(&path, record(6, 1)).unwrap().handover(), None);
 }
 
-/// The record of a handover is carried on by every claim, until one lets a guest run.
+/// Every claim preserves a recorded handover, until one starts a guest.
 #[test]
-fn a_handover_is_carried_on_until_it_is_consumed() {
+fn handover_is_preserved_until_it_is_consumed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("vm.claim");
     let handover = Handover { epoch: Epoch(3), generation: 7, bytes: 99, hash: [8; 32] };
@@ -332,7 +336,7 @@ fn a_handover_is_carried_on_until_it_is_consumed() {
     claim.hand_over(handover).unwrap();
     claim.renew().unwrap();
     drop(claim);
-    // Attempts that come to nothing, and a claim that is raised.
+    // Neither an abandoned attempt nor raising the claim erases the handover.
     drop(Claim::acquire(&path, record(4, 2)).unwrap());
     let mut claim = Claim::acquire(&path, record(5, 3)).unwrap();
     claim.raise(Epoch(6), 1).unwrap();

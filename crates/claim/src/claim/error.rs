@@ -45,13 +45,13 @@ pub enum ClaimError {
 }
 
 impl ClaimError {
-    /// Input or output failed: what the NFS client says also of a lock that its server has taken away
-    /// (`nfs4_set_rw_stateid` in Linux' fs/nfs).
+    /// Whether this is EIO, which the NFS client also returns after the server has revoked a lock
+    /// (`nfs4_set_rw_stateid` in Linux's fs/nfs).
     pub fn is_eio(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.raw_os_error() == Some(libc::EIO))
     }
 
-    /// The runner will never have the claim again.
+    /// Whether the runner has lost the claim permanently.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Lost { .. } | Self::ShutOut { .. })
     }

@@ -13,24 +13,24 @@ use crate::ofd::{self, Mode};
 use crate::ownership::{self, OWNER_CHANGED, OWNERS};
 use crate::record::{self, ClaimRecord, FILE_LENGTH, Slot};
 
-/// How often a claim file may vanish or change its owner under our hands before we give up.
+/// The most attempts to lock a claim file that is concurrently removed or given a new owner.
 const VANISHED_MAX: u32 = 16;
 
-/// As whom a claim file is opened.
+/// The user as which a claim file is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     /// As this process, with a lock on the whole file.
     Plain,
-    /// As whoever owns it now.
+    /// As the file's current owner.
     CurrentOwner,
-    /// As the owner that this runner had before. A runner that was shut out must not come back as the new owner.
+    /// As the owner that this runner used before. A runner that was shut out must not regain access as the new owner.
     Owner(u32),
 }
 
-/// A locked claim file, and the owner as whom it was opened.
+/// A locked claim file, and the owner uid as which it was opened.
 pub(super) type Locked = (File, Option<u32>);
 
-/// Opens and locks the file that has this name now, making it if there is none.
+/// Opens and locks the file at `path`, creating it if necessary.
 pub(super) fn lock_file(
     path: &Path,
     access: Access,
@@ -45,7 +45,7 @@ pub(super) fn lock_file(
     Err(vanishing(path))
 }
 
-/// Opens and locks the file that has this name now; nothing if there is none.
+/// Opens and locks the file at `path`. Returns `None` if it does not exist.
 pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked>, ClaimError> {
     for _ in 0..VANISHED_MAX {
         let (file, owner) = match open(path, access) {
@@ -63,12 +63,12 @@ pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked
             return Err(ClaimError::Held { path: path.to_owned(), by });
         }
         if access != Access::Plain && owner.is_none() {
-            // Under the lock on the whole file, so that two contenders cannot each give it an owner.
+            // Assign the owner while holding the whole-file lock, so that two contenders cannot both assign one.
             let given = ownership::ensure_owner(&file).and_then(|_| ofd::unlock(&file));
             given.map_err(io_error("changing the owner", path))?;
             continue;
         }
-        // The lock is worth something only if the next contender opens the same file and wants the same byte.
+        // The lock excludes the next contender only if that contender opens the same file and locks the same byte.
         let is_shut_out = ownership::is_shut_out(&file, owner).map_err(io_error("stat", path))?;
         if !is_shut_out && still_named(path, &file).map_err(io_error("stat", path))? {
             return Ok(Some((file, owner)));
@@ -111,8 +111,8 @@ pub(super) fn still_named(path: &Path, file: &File) -> io::Result<bool> {
     }
 }
 
-/// Makes a claim file, complete and durable before it gets its name. If somebody else is faster,
-/// theirs is as good.
+/// Creates a claim file, which is complete and durable before it is linked under its name. If another process creates
+/// it first, that file is used.
 fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
     let scratch = path.with_extension(format!("new-{}", Uuid::new_v4()));
     // Not `create_new`: an open that is refused for O_DIRECT has already created the file.
@@ -122,7 +122,7 @@ fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
         file.sync_all()
     });
     let linked = written.and_then(|()| fs::hard_link(&scratch, path));
-    // A scratch file that stays behind does no harm.
+    // A leftover scratch file is harmless.
     let _removed = fs::remove_file(&scratch);
     match linked {
         Ok(()) => {}

@@ -22,11 +22,11 @@ use crate::record::{ClaimRecord, Denied, SLOT_OFFSETS, Slot};
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Take {
     For(Purpose),
-    /// Only if the record is still this runner's.
+    /// Reacquire the claim, but only if the record is still this runner's.
     Again,
 }
 
-/// What a holder does to its claim; see the methods of [`super::Claim`].
+/// An update that the holder makes to its claim; see the methods of [`super::Claim`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Change {
     Raise { epoch: Epoch, nonce: u64 },
@@ -35,7 +35,7 @@ pub enum Change {
     Renew,
 }
 
-/// What a holder knows of its claim.
+/// The holder's cached state of its claim.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct State {
     pub record: ClaimRecord,
@@ -56,7 +56,7 @@ pub(crate) struct HeldClaim {
     slot: Slot,
     slot_index: usize,
     state: State,
-    /// The predecessor's promise, until this runner's guest begins. If this runner fails before that, its own
+    /// The predecessor's promise, kept until this runner's guest starts. If this runner fails before that, its own
     /// successor must still wait for the older guest.
     carried: Option<PausePromise>,
 }
@@ -74,7 +74,7 @@ impl HeldClaim {
             Take::For(_) => file::lock_file(path, access, &ours)?,
             Take::Again => file::lock_existing(path, access)?.ok_or_else(gone)?,
         };
-        // From here on an error closes the file, which lets the lock go.
+        // From here on, an error closes the file, which releases the lock.
         let mut claim = Self::read(path, locked)?;
         let mut next = claim.next(ours);
         match take {
@@ -122,7 +122,7 @@ impl HeldClaim {
         self.state
     }
 
-    /// The owner as whom the file was opened.
+    /// The owner uid as which the file was opened.
     pub fn owner(&self) -> Option<u32> {
         self.owner
     }
@@ -144,7 +144,8 @@ impl HeldClaim {
             }
             Change::Begin => {
                 self.carried = None;
-                // Under ownership, either proves that nobody took over while the disks were being locked.
+                // With fencing by ownership, both branches prove that no other runner took over while the disks were
+                // being locked.
                 match self.slot.handover.is_some() {
                     false => self.require_same_owner(),
                     true => self.put(Slot { handover: None, ..self.next(ours) }, terms),
@@ -154,8 +155,8 @@ impl HeldClaim {
         }
     }
 
-    /// Tells a runner that was shut out from a storage that has failed. After a restart of the NFS server, such a
-    /// runner gets EIO and not EACCES, so the owner decides.
+    /// Distinguishes being shut out from a storage failure. After a restart of the NFS server, a runner that was shut
+    /// out gets EIO instead of EACCES, so this checks the file's owner.
     fn explain(&self, error: ClaimError) -> ClaimError {
         let ClaimError::Io { source, .. } = &error else { return error };
         if self.state.fencing == FencingMethod::Eviction && is_evicted(source) {
@@ -203,7 +204,7 @@ impl HeldClaim {
         sync_directory(&self.path)
     }
 
-    /// Whether the record in the file lets us in.
+    /// Checks that the stored record allows `ours` to take the claim.
     fn check(&self, ours: &ClaimRecord) -> Result<(), ClaimError> {
         let (path, stored) = (self.path.clone(), self.slot.record);
         self.slot.admit(ours).map_err(|denied| match denied {
@@ -218,7 +219,7 @@ impl HeldClaim {
         self.slot.succeed(self.slot_index, record).0
     }
 
-    /// Writes into the slot that does not count, with the promise as of now, and makes it durable.
+    /// Writes `slot`, with an up-to-date promise, over the slot that is not current, and syncs it.
     fn put(&mut self, slot: Slot, terms: Terms) -> Result<(), ClaimError> {
         let written_ns = boottime_ns();
         let own =
@@ -262,7 +263,7 @@ fn boottime_ns() -> u64 {
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// A promise that covers both.
+/// Combines two promises into one that lasts at least as long as each.
 fn longer(one: PausePromise, other: PausePromise) -> PausePromise {
     PausePromise {
         pause_ms: one.pause_ms.max(other.pause_ms),

@@ -69,8 +69,8 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if let Some(lun) = self.reserved.take() {
-            // What stays reserved is taken over by the next runner. First, because a runner of this host
-            // speaks to the device for the same host.
+            // If this fails, the next runner preempts the reservation. It must precede the unlock, because the LUN
+            // cannot tell this runner from the next one on the same host.
             let _given_back = lun.give_back();
         }
         // If this fails, the lock ends with the last descriptor of the file: late, but safe.

@@ -1,4 +1,4 @@
-//! Tests between two hosts whether a storage refuses a writer whose file has got another owner.
+//! Tests between two hosts whether a storage refuses a writer whose file has been given a new owner.
 //!
 //! ```text
 //! holder  begin: a new file; opens it as its owner, locks, writes            end: writes; must be refused
@@ -22,7 +22,7 @@ const PREFIX: &str = ".bellwether-probe-";
 const BY_HOLDER: [u8; 8] = *b"holder  ";
 const BY_OTHER: [u8; 8] = *b"other   ";
 
-/// Why a storage does not pass.
+/// Why a storage failed the probe.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
     #[error(
@@ -71,14 +71,14 @@ impl Probe {
         Ok(Self { file: write_as_new_owner(&name.0, &BY_HOLDER)?, name })
     }
 
-    /// After [`take_over`] has succeeded on another host.
+    /// Checks that the holder can no longer write. Call it after [`take_over`] has succeeded on another host.
     pub fn end(self) -> Result<(), ProbeError> {
         match self.file.write_all_at(&BY_HOLDER, 0) {
             Ok(()) => return Err(ProbeError::Accepted),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => return Err(ProbeError::Io("the previous owner's write", error)),
         }
-        // Direct, to see what the server has. NFS needs no alignment for it.
+        // Use direct I/O to read the server's copy. NFS needs no alignment for it.
         let mut found = [0; 8];
         let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.name.0);
         let read = direct.and_then(|mut file| file.read_exact(&mut found));
@@ -87,7 +87,7 @@ impl Probe {
     }
 }
 
-/// The other host's side: does to the probe file what a successor does to a disk.
+/// The other host's side: takes over the probe file as a successor takes over a disk.
 pub fn take_over(storage: &Path, probe: Uuid) -> Result<(), ProbeError> {
     let path = path_of(storage, probe);
     let file = ofd::open(&path, Open::read().flags(libc::O_NOFOLLOW));
@@ -98,7 +98,7 @@ pub fn take_over(storage: &Path, probe: Uuid) -> Result<(), ProbeError> {
     write_as_new_owner(&path, &BY_OTHER).map(drop)
 }
 
-/// Returns the file, locked.
+/// Gives the file a new owner, then locks and writes it as that owner. Returns the locked file.
 fn write_as_new_owner(path: &Path, bytes: &[u8]) -> Result<File, ProbeError> {
     let handle = handle(path).map_err(failed("opening the probe file"))?;
     let owner = change_owner(&handle).map_err(ProbeError::Owner)?;

@@ -18,7 +18,7 @@ pub enum Layout {
     Whole,
     /// A whole LUN under this map of multipath-tools.
     Multipath(PathBuf),
-    /// Not exactly one whole device, in words.
+    /// Not exactly one whole device. The text describes it for an error message.
     Part(&'static str),
 }
 
@@ -75,7 +75,7 @@ pub fn attribute(device: &Path, name: &str) -> io::Result<String> {
 mod tests {
     use super::*;
 
-    /// Adds a block device to an imitation of sysfs.
+    /// Adds a block device to a fake sysfs.
     fn add(sysfs: &Path, name: &str, members: &[&str], attributes: &[(&str, &str)]) -> PathBuf {
         let device = sysfs.canonicalize().unwrap().join(name);
         fs::create_dir_all(device.join("slaves")).unwrap();

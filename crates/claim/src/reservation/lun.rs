@@ -39,7 +39,7 @@ pub(crate) fn check_lun(device: &File) -> Result<(), LunError> {
     knows_reservations(device).then_some(()).ok_or(LunError::NoReservations)
 }
 
-/// Whether the device knows reservations, which its answer to a question about them shows.
+/// Whether the device supports persistent reservations, judged by its replies to reservation commands.
 pub fn knows_reservations(device: &File) -> bool {
     let paths = Lun::of(device).and_then(|mut lun| lun.open_paths());
     paths.is_ok_and(|paths| paths.holder().is_ok() && paths.release(ReservationKey(0)).is_ok())
@@ -94,21 +94,22 @@ fn reserved() -> MutexGuard<'static, Vec<HeldLun>> {
     RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A LUN that this process has reserved. It does nothing once it is given back.
+/// A LUN that this process has reserved. The handle does nothing after `give_back`.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
 
 impl HeldLun {
-    /// Reserves a block device, or says who has it.
+    /// Reserves a block device, or returns why it cannot be taken.
     pub(crate) fn take(file: &File, key: ReservationKey) -> io::Result<Result<Self, Taken>> {
         let mut lun = Lun::of(file)?;
-        // Dirty pages that an earlier runner has left on this host must meet the reservation that is there now.
+        // Flush first, so that dirty pages that an earlier runner left on this host are checked against the existing
+        // reservation, not ours.
         scsi::drop_cache(file)?;
         let reservation = match super::take(&lun.open_paths()?, key)? {
             Taken::Ours(reservation) => reservation,
             refusal => return Ok(Err(refusal)),
         };
-        // Another host may have written what this one has cached.
+        // Another host may have overwritten blocks that this host has cached.
         scsi::drop_cache(file)?;
         let handle = Self(Arc::new(Mutex::new(Some((lun, reservation)))));
         reserved().push(handle.clone());
@@ -130,7 +131,7 @@ impl HeldLun {
         super::raise(&paths?, reservation, key)
     }
 
-    /// Releases the LUN if it was free before, and ends the use of all handles.
+    /// Releases the LUN if it was free before, and invalidates all handles.
     pub(crate) fn give_back(&self) -> io::Result<()> {
         reserved().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
         let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };

@@ -12,18 +12,18 @@ use super::{Answer, Device, ReservationKey};
 pub struct Paths<P>(pub Vec<P>);
 
 impl<P: Device> Paths<P> {
-    /// Sends a command down every path; done if any of them says so.
+    /// Sends a command on every path. Succeeds if it succeeds on any of them.
     fn all(&self, command: impl Fn(&P) -> io::Result<Answer>) -> io::Result<Answer> {
         let answers: Vec<_> = self.0.iter().map(command).collect();
         best(answers.into_iter())
     }
 
-    /// Sends a command down one path after the other, until it is done.
+    /// Tries a command on one path after another, until it succeeds.
     fn any(&self, command: impl Fn(&P) -> io::Result<Answer>) -> io::Result<Answer> {
         best(self.0.iter().map(command))
     }
 
-    /// The first answer to a question.
+    /// Returns the result from the first path on which a query succeeds.
     fn ask<T>(&self, question: impl Fn(&P) -> io::Result<T>) -> io::Result<T> {
         let mut failure = no_path();
         for path in &self.0 {
@@ -36,7 +36,7 @@ impl<P: Device> Paths<P> {
     }
 }
 
-/// Done before a conflict, a conflict before a failure. Stops at the first that is done.
+/// Picks the best result: `Done`, else `Conflict`, else an error. Stops at the first `Done`.
 fn best(answers: impl Iterator<Item = io::Result<Answer>>) -> io::Result<Answer> {
     let mut best = Err(no_path());
     for answer in answers {

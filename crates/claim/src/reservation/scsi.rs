@@ -71,8 +71,8 @@ const PR_FL_IGNORE_KEY: u32 = 1;
 
 /// SCSI's RESERVATION CONFLICT.
 const CONFLICT: i32 = 0x18;
-/// CHECK CONDITION: a device tells once what has happened to it since the last command. One that goes on
-/// with it refuses; Linux' own target says so to a host that is not registered (any more).
+/// CHECK CONDITION. A device returns it once to report an event since the last command (a unit attention). If it
+/// persists, it is a refusal: Linux's target returns it to a host that is not, or no longer, registered.
 const SAM_STAT_CHECK_CONDITION: i32 = 2;
 const CHECK_CONDITION_TRIES_MAX: usize = 4;
 
@@ -91,8 +91,8 @@ struct Reservation {
     flags: u32,
 }
 
-/// `struct pr_preempt`, whose fields are called `old_key` and `new_key` there. The kernel hands them on as the
-/// key of who asks and the key that is to go.
+/// `struct pr_preempt`. The kernel passes its `old_key` (`ours`) as the caller's key, and its `new_key` (`theirs`) as
+/// the key to remove.
 #[repr(C)]
 struct Preemption {
     ours: u64,
@@ -101,7 +101,7 @@ struct Preemption {
     flags: u32,
 }
 
-/// One command of `linux/pr.h`, by its number there; `T` is the structure that it takes.
+/// Issues the `linux/pr.h` ioctl with this number. `T` is its argument structure.
 fn command<T>(device: &File, number: u64, order: &T) -> io::Result<Answer> {
     // _IOW('p', number, T)
     let request = 1 << 30 | (size_of::<T>() as u64) << 16 | u64::from(b'p') << 8 | number;
@@ -115,7 +115,7 @@ fn command<T>(device: &File, number: u64, order: &T) -> io::Result<Answer> {
     }
 }
 
-/// The status that a device answers with, when it has told what else it had to tell.
+/// Runs a command and returns its SCSI status. Retries after CHECK CONDITION, to clear pending unit attentions.
 fn heard(mut answer: impl FnMut() -> i32) -> io::Result<i32> {
     for _ in 0..CHECK_CONDITION_TRIES_MAX {
         match answer() {
@@ -127,8 +127,8 @@ fn heard(mut answer: impl FnMut() -> i32) -> io::Result<i32> {
     Ok(SAM_STAT_CHECK_CONDITION)
 }
 
-/// Some kernels put a message, which nobody uses any more, above the device's status. What stands above
-/// that is no answer of the device, and stays.
+/// Clears the obsolete message byte, which some kernels put above the SCSI status. The higher bytes are kept: they
+/// report failures that do not come from the device.
 fn status(result: i32) -> i32 {
     result & !0xff00
 }
@@ -152,7 +152,7 @@ const SG_IO: u64 = 0x2285;
 const SG_DXFER_FROM_DEV: i32 = -3;
 const TIMEOUT_MS: u32 = 10_000;
 const PERSISTENT_RESERVE_IN: u8 = 0x5e;
-/// Its service actions (SPC-4, 6.15).
+/// Service actions of PERSISTENT RESERVE IN (SPC-4, 6.15).
 const READ_KEYS: u8 = 0;
 const READ_RESERVATION: u8 = 1;
 /// How many registrations a LUN may have: one for each path of each registered host.
@@ -229,14 +229,14 @@ fn question(device: &File, action: u8, data: &mut [u8]) -> i32 {
     }
 }
 
-/// Generation, length of what follows, and the key, if there is one.
+/// Parses the reply to READ RESERVATION: generation, additional length, and the holder's key if there is one.
 fn reserved_by(data: &[u8; 24]) -> Option<u64> {
     let [_, _, _, _, l0, l1, l2, l3, key @ ..] = *data;
     let key = key.first_chunk().map(|key| u64::from_be_bytes(*key));
     key.filter(|_| u32::from_be_bytes([l0, l1, l2, l3]) >= 16)
 }
 
-/// Generation, length of the whole list, and as many keys as fit.
+/// Parses the reply to READ KEYS: generation, length of the whole list, and as many keys as fit.
 fn registered_keys(data: &[u8]) -> io::Result<Vec<ReservationKey>> {
     let list = data.split_first_chunk::<8>().and_then(|(&[_, _, _, _, length @ ..], keys)| {
         keys.get(..u32::from_be_bytes(length) as usize)
@@ -258,7 +258,7 @@ fn a_list_of_keys_is_read_whole_or_not_at_all() {
 
 #[cfg(test)]
 #[test]
-fn a_status_is_read_without_its_message_and_never_without_the_hosts_failure() {
+fn status_drops_the_message_byte_and_keeps_the_host_byte() {
     assert_eq!((status(0x118), status(0x18)), (CONFLICT, CONFLICT));
     assert_ne!(status(0x1_0000), 0);
 }

@@ -8,7 +8,7 @@ use super::*;
 
 mod multipath;
 
-/// A device by the rules of SPC-4, 5.13: the keys of the hosts, and who has reserved it.
+/// A model of a LUN that follows SPC-4, 5.13: the registered keys, and the holder of the reservation.
 #[derive(Default)]
 struct Lun {
     keys: BTreeMap<u32, ReservationKey>,
@@ -16,13 +16,13 @@ struct Lun {
     kind: Option<Kind>,
 }
 
-/// One path of a host to it.
+/// One path from a host to the LUN.
 struct Host<'a> {
     number: u32,
     lun: &'a RefCell<Lun>,
     kind: Kind,
     is_down: Cell<bool>,
-    /// Commands that pass until the host stands still for a moment, in which something happens.
+    /// The number of commands to execute before the host stalls and `meanwhile` runs.
     until: Cell<usize>,
     meanwhile: &'a dyn Fn(),
 }
@@ -54,7 +54,7 @@ impl<'a> Host<'a> {
         Ok(what(&mut self.lun.borrow_mut()))
     }
 
-    /// Most commands are for registered hosts, which say their key.
+    /// Runs a command that requires this path to be registered under `key`.
     fn with_key(
         &self,
         key: ReservationKey,
@@ -142,23 +142,26 @@ fn ours(host: &impl Device, key: ReservationKey) -> Reservation {
 }
 
 #[test]
-fn a_later_runner_shuts_the_earlier_one_out_for_good() {
+fn later_runner_preempts_the_earlier_one_permanently() {
     let lun = RefCell::default();
     let (old, new) = (Host::new(1, &lun), Host::new(2, &lun));
     let mut earlier = ours(&old, key(7, 4));
     assert!(old.may_write() && !new.may_write());
     let mut later = ours(&new, key(7, 5));
     assert!(new.may_write() && !old.may_write());
-    assert!(!raise(&old, &mut earlier, key(7, 6)).unwrap(), "it has nothing that it could raise");
+    assert!(
+        !raise(&old, &mut earlier, key(7, 6)).unwrap(),
+        "a preempted runner cannot raise its key"
+    );
     assert_eq!(take(&old, key(7, 4)).unwrap(), Taken::Superseded);
     give_back(&old, earlier).unwrap();
-    assert!(new.may_write() && !old.may_write(), "its late end frees nothing");
+    assert!(new.may_write() && !old.may_write(), "a late release must not free the LUN");
     assert!(raise(&new, &mut later, key(7, 6)).unwrap());
     assert_eq!(take(&old, key(7, 5)).unwrap(), Taken::Superseded);
 }
 
 #[test]
-fn a_device_that_was_free_is_free_again_for_every_vm() {
+fn released_lun_can_be_reserved_by_another_vm() {
     let lun = RefCell::default();
     let (first, next) = (Host::new(1, &lun), Host::new(2, &lun));
     let mut reservation = ours(&first, key(7, 4));
@@ -169,10 +172,10 @@ fn a_device_that_was_free_is_free_again_for_every_vm() {
     assert_eq!(lun.borrow().keys.len(), 0);
 }
 
-/// The host of epoch 4 is cut off, with writes in its queue. They must not be taken when the VM has been
-/// stopped, wherever it has run since.
+/// The host of epoch 4 is isolated with writes in its queue. The LUN must still reject them after the VM has stopped,
+/// wherever it has run since.
 #[test]
-fn what_an_earlier_runner_has_not_written_yet_is_refused_after_the_later_ones_have_ended() {
+fn preempted_runner_cannot_write_after_its_successors_exit() {
     let lun = RefCell::default();
     let (old, new, last) = (Host::new(1, &lun), Host::new(2, &lun), Host::new(3, &lun));
     ours(&old, key(7, 4));
@@ -180,9 +183,9 @@ fn what_an_earlier_runner_has_not_written_yet_is_refused_after_the_later_ones_ha
         give_back(host, ours(host, key(7, epoch))).unwrap();
         assert!(!old.may_write(), "after epoch {epoch}");
     }
-    assert_eq!(lun.borrow().keys.len(), 1, "nobody but the last one is left there");
+    assert_eq!(lun.borrow().keys.len(), 1, "only the last runner stays registered");
     ours(&old, key(7, 8));
-    assert!(old.may_write() && !last.may_write(), "it is no obstacle for the VM itself");
+    assert!(old.may_write() && !last.may_write(), "the same VM can still take the LUN");
 }
 
 #[test]
@@ -206,18 +209,17 @@ fn a_reservation_that_another_vm_left_on_this_host_is_not_taken() {
 }
 
 #[test]
-fn a_killed_runner_does_not_keep_its_own_host_out() {
+fn killed_runners_reservation_is_taken_over_on_the_same_host() {
     let lun = RefCell::default();
     let host = Host::new(1, &lun);
     ours(&host, key(7, 4));
-    // It was killed, and gave nothing back.
+    // The runner was killed without releasing the LUN.
     ours(&host, key(7, 5));
 }
 
-/// The claim was granted to epoch 5, whose host then stood still between any two commands to the device, while
-/// epoch 6 took everything.
+/// Epoch 5 is granted the claim. Its host then stalls between any two commands, while epoch 6 takes over.
 #[test]
-fn a_runner_that_stood_still_on_its_way_takes_nothing_from_its_successor() {
+fn stalled_runner_cannot_preempt_its_successor() {
     for steps in 0..8 {
         let lun = RefCell::default();
         ours(&Host::new(1, &lun), key(7, 4));
@@ -239,7 +241,7 @@ fn a_runner_that_stood_still_on_its_way_takes_nothing_from_its_successor() {
 }
 
 #[test]
-fn a_plain_file_knows_no_reservations() {
+fn regular_file_does_not_support_reservations() {
     let file = tempfile::tempfile().unwrap();
     assert!(!knows_reservations(&file));
     assert!(HeldLun::take(&file, key(7, 1)).is_err());

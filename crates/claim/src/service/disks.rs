@@ -34,7 +34,7 @@ struct Opened {
 
 #[derive(Debug, Default)]
 pub(super) struct Disks {
-    /// By file, and by whether it was opened read-only.
+    /// Keyed by the file and by whether it was opened read-only.
     opened: Mutex<BTreeMap<(FileId, bool), Opened>>,
     locks: Mutex<BTreeMap<u64, Arc<HeldLock>>>,
     next_lock: AtomicU64,
@@ -48,7 +48,7 @@ impl Disks {
         }
     }
 
-    /// Opens a granted disk; as its owner if it is a file on one of `storages`.
+    /// Opens a granted disk. A file on one of `storages` is opened as its owner.
     pub fn open(
         &self,
         path: &Path,
@@ -69,7 +69,7 @@ impl Disks {
             Some(Some(ours)) => match ownership::owner_of(&handle)? {
                 now if now == ours => Some(ours),
                 now if OWNERS.contains(&now) => return Err(shut_out()),
-                // A new file with the inode number of a removed one.
+                // A new file has reused the inode number of a removed one.
                 _ => Some(ownership::ensure_owner(&handle)?),
             },
             None if kind.is_file() && ownership::is_on(storages, path)? => {
@@ -124,7 +124,7 @@ impl Disks {
 
     pub fn unlock(&self, number: u64) {
         let held = lock(&self.locks).remove(&number);
-        // After the table is unlocked, because this waits for the storage.
+        // Drop the lock only after the table is unlocked, because dropping it waits for the storage.
         drop(held);
     }
 

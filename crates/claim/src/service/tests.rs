@@ -196,7 +196,7 @@ fn a_successor_takes_over_while_the_runner_that_it_shut_out_keeps_its_locks() {
     assert_eq!(look(&storage.claim).unwrap().unwrap().serial, serial + 1);
     assert!(!old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
     storage.shut_out();
-    assert_eq!(look(&storage.claim).unwrap(), None, "there is nobody left to shut out");
+    assert_eq!(look(&storage.claim).unwrap(), None, "no holder is left to shut out");
     assert_eq!(storage.runner(4, true).run(&storage).0.predecessor, Some(WITHIN_LEASE));
     assert!(matches!(old.change(Change::Renew, TERMS).unwrap(), Err(ClaimError::ShutOut { .. })));
     assert!(old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
@@ -222,7 +222,7 @@ fn a_runner_that_was_shut_out_does_not_come_back_as_the_new_owner() {
 }
 
 #[test]
-fn a_holder_of_the_whole_file_blocks_a_takeover_whatever_the_owner() {
+fn whole_file_lock_blocks_a_takeover_regardless_of_owner() {
     let Some(storage) = Storage::as_root() else { return };
     let (plain, next) = (storage.runner(3, false), storage.runner(4, true));
     plain.run(&storage);
@@ -236,7 +236,7 @@ fn a_holder_of_the_whole_file_blocks_a_takeover_whatever_the_owner() {
 }
 
 #[test]
-fn a_predecessors_promise_stays_in_the_claim_until_a_guest_begins() {
+fn predecessors_promise_stays_in_the_claim_until_a_guest_starts() {
     let Some(storage) = Storage::as_root() else { return };
     let (old, next) = (storage.runner(3, true), storage.runner(4, true));
     old.run(&storage);
@@ -252,7 +252,7 @@ fn a_predecessors_promise_stays_in_the_claim_until_a_guest_begins() {
 }
 
 #[test]
-fn no_longer_pause_is_promised_than_was_granted() {
+fn promised_pause_is_capped_by_the_grant() {
     let Some(storage) = Storage::as_root() else { return };
     let (runner, endless) = (storage.runner(3, true), Terms { pause_ms: u32::MAX, ..TERMS });
     runner.take_as(Take::For(Purpose::Hold), 3, endless).unwrap().unwrap();

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 /// The name of a step that failed. An alias, so that serde does not try to borrow it from the message.
 pub type Operation = &'static str;
 
-/// Keeps each name once. They are constants of the jailer, so there are few.
+/// Interns the name. Names are constants in the jailer, so only a few are leaked.
 pub fn operation<'de, D: Deserializer<'de>>(from: D) -> Result<Operation, D::Error> {
     static KNOWN: Mutex<BTreeSet<Operation>> = Mutex::new(BTreeSet::new());
     let name = String::deserialize(from)?;

@@ -17,7 +17,7 @@ fn writable(host: &Multipath<'_>) -> [bool; 2] {
     [host.0[0].may_write(), host.0[1].may_write()]
 }
 
-/// What earlier releases do through device-mapper: type 1, whatever the number of paths.
+/// Reserves as earlier releases do through device-mapper: with type 1, regardless of the number of paths.
 fn take_with_type_1(number: u32, lun: &RefCell<Lun>, key: ReservationKey) {
     let host = with_kind(number, lun, Kind::WriteExclusive);
     host.register(key).unwrap();
@@ -40,7 +40,7 @@ fn the_runner_writes_on_every_path_and_its_predecessor_on_none() {
 }
 
 #[test]
-fn a_lun_that_was_free_is_free_again() {
+fn releasing_a_previously_free_lun_unregisters_all_paths() {
     let lun = RefCell::default();
     let host = host(1, &lun);
     host.0[0].is_down.set(true);
