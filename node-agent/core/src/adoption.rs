@@ -3,17 +3,18 @@
 
 use bellwether_types::Epoch;
 
-/// What the runtime directory and the process table say of one that was left.
+/// An incarnation that an earlier agent left, as the runtime directory and the process table show it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leftover {
     pub epoch: Epoch,
-    /// Its process is there.
+    /// Its process still exists.
     pub lives: bool,
     pub may_have_run: bool,
 }
 
 impl Leftover {
-    /// The one that may have run stays, else the newer; never one that was released.
+    /// The incarnation with the higher rank is kept. A released one ranks lowest. Otherwise a live one that may have
+    /// run its guest wins, and then the newer epoch.
     pub fn rank(&self, floor: Epoch) -> impl Ord + use<> {
         (self.epoch > floor, self.lives && self.may_have_run, self.epoch)
     }
@@ -24,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_one_that_may_have_run_stays() {
+    fn incarnation_that_may_have_run_ranks_higher_unless_released() {
         let left =
             |epoch, may_have_run| Leftover { epoch: Epoch(epoch), lives: true, may_have_run };
         let floor = Epoch(1);

@@ -12,17 +12,18 @@
 use crate::machine::Durable;
 use crate::order::Action;
 
-/// What of one VM's machine is on the disk.
+/// The part of one VM's state machine that has been persisted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Saved(Durable);
 
 impl Saved {
-    /// As the disk has it.
+    /// Starts from the state that is on disk.
     pub fn new(on_disk: Durable) -> Self {
         Self(on_disk)
     }
 
-    /// Whether there is something to write. A raised term alone is durable already, for the node.
+    /// Whether `durable` has unsaved changes. A higher term alone does not count, because it is already persisted for
+    /// the whole node.
     pub fn is_due(&self, durable: &Durable) -> bool {
         *durable != Durable { term: durable.term, ..self.0.clone() }
     }
@@ -33,7 +34,7 @@ impl Saved {
         *action != Action::Release && self.is_due(durable)
     }
 
-    /// It is on the disk now.
+    /// Records that `durable` has been persisted.
     pub fn note(&mut self, durable: &Durable) {
         self.0 = durable.clone();
     }
@@ -44,7 +45,7 @@ impl Saved {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Terms {
     highest: u64,
-    /// What of it is on the disk.
+    /// The highest term that is on disk.
     saved: u64,
 }
 
@@ -54,13 +55,14 @@ impl Terms {
         Self { highest: on_disk, saved: on_disk }
     }
 
-    /// Takes in a term. Answers what has to be written before it is acted upon; it counts at once.
+    /// Records a term, which takes effect at once. Returns the term that must be persisted before acting on it, if
+    /// any.
     pub fn hear(&mut self, term: u64) -> Option<u64> {
         self.highest = self.highest.max(term);
         (self.highest > self.saved).then_some(self.highest)
     }
 
-    /// It is on the disk now.
+    /// Records that `term` has been persisted.
     pub fn note(&mut self, term: u64) {
         self.saved = self.saved.max(term);
     }
@@ -71,8 +73,8 @@ impl Terms {
 }
 
 impl Action {
-    /// Whether a later agent must know of it, so that the VMM is asked only after the record is
-    /// written: that the guest may have run, and which file may be loaded.
+    /// Whether the incarnation's record must be written before the VMM is called. A later agent needs to know that
+    /// the guest may have run, and which file may have been loaded.
     pub fn needs_record(&self) -> bool {
         matches!(self, Self::Start | Self::ClaimBack | Self::Load)
     }
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_floor_is_due_at_once_and_a_term_alone_is_not() {
+    fn raised_floor_needs_a_write_but_raised_term_does_not() {
         let mut saved = Saved::new(Durable::default());
         let term = Durable { term: 4, ..Durable::default() };
         assert!(!saved.is_due(&term));
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_is_due_until_it_is_written() {
+    fn new_term_needs_a_write_until_it_is_persisted() {
         let mut terms = Terms::new(3);
         assert_eq!((terms.hear(2), terms.highest()), (None, 3));
         assert_eq!((terms.hear(5), terms.highest()), (Some(5), 5));

@@ -15,17 +15,17 @@
 //! VM under the lease arbiter stops depending on it once its guest is paused or its process has exited. A host is
 //! therefore reset only if a guest keeps running when it must not, or if the state of its VMs is unknown.
 
-/// The VMs of this node that may run under the lease only.
+/// Whether this node has VMs that may run only while its lease is valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dependents {
     None,
     Some,
-    /// What the agent wrote cannot be read.
+    /// The agent's records cannot be read.
     Unknown,
 }
 
 impl Dependents {
-    /// Both together.
+    /// Combines two results: `Unknown` overrides `Some`, which overrides `None`.
     pub fn and(self, other: Self) -> Self {
         match (self, other) {
             (Self::Unknown, _) | (_, Self::Unknown) => Self::Unknown,
@@ -35,18 +35,19 @@ impl Dependents {
     }
 }
 
-/// What the grant page says, judged.
+/// The state of the grant in the grant page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Grant {
     Fresh,
     /// No grant was ever given, or the page is corrupt.
     Missing,
     Stale,
-    /// Its end is further ahead than any grant's: it is nobody's.
+    /// The deadline is further ahead than any real grant's can be, so it is invalid.
     TooFarAhead,
 }
 
-/// Judges the deadline of the grant page, `t_s + P`; `None` stands for a corrupt one.
+/// Classifies the grant page's deadline, which is the renewal's timestamp plus the pet period (`t_s + P`). `None`
+/// means a corrupt page.
 pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
     match deadline_ns.unwrap_or(0) {
         0 => Grant::Missing,
@@ -61,7 +62,7 @@ pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
 pub enum Petting {
     Granted,
     NobodyDepends,
-    /// The host is reset when the watchdog's period has passed.
+    /// Not petted: the host is reset when the watchdog's period has passed.
     Held,
 }
 
@@ -73,24 +74,24 @@ pub fn petting(grant: Grant, dependents: Dependents) -> Petting {
     }
 }
 
-/// A VMM whose arbiter is the lease, and that may have let its guest run.
+/// A VMM under the lease arbiter that may have started its guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Vmm {
-    /// The deadline of its lease page, 0 before any grant; `None` if the page is corrupt or gone, which
-    /// counts as expired long ago.
+    /// The deadline in its lease page, or 0 before any grant. `None` if the page is corrupt or missing, which counts
+    /// as expired long ago.
     pub deadline_ns: Option<u64>,
-    /// It says that its guest is stopped and its I/O drained.
+    /// The VMM reports that its guest is paused and its I/O drained.
     pub held: bool,
 }
 
-/// What is to be done about it.
+/// The fencer's decision about a VMM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It has stopped, or never had leave to run.
+    /// The guest is paused, or was never granted a lease.
     Quiet,
-    /// It may run.
+    /// The lease is still valid.
     Runs,
-    /// Its deadline has passed a moment ago; it should be stopping.
+    /// The deadline has just passed, and the VMM still has time to stop.
     Stops,
     Kill,
 }
@@ -104,7 +105,7 @@ impl Verdict {
     }
 }
 
-/// Judges a VMM. `stop_ns` is how long it may take to stop.
+/// Decides whether a VMM must be killed. `stop_ns` is how long it may take to stop.
 pub fn verdict(vmm: Vmm, now_ns: u64, stop_ns: u64) -> Verdict {
     match vmm.deadline_ns {
         _ if vmm.held => Verdict::Quiet,
@@ -123,7 +124,7 @@ mod tests {
     const P: u64 = 1_000;
 
     #[test]
-    fn a_grant_is_fresh_until_its_end_and_not_at_it() {
+    fn grant_is_fresh_only_before_its_deadline() {
         assert_eq!(grant(Some(1_001), 1_000, P), Grant::Fresh);
         assert_eq!(grant(Some(2_000), 1_000, P), Grant::Fresh);
         assert_eq!(grant(Some(2_001), 1_000, P), Grant::TooFarAhead);
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vmm_is_killed_only_after_its_time_to_stop() {
+    fn vmm_is_killed_only_after_the_grace_period() {
         let at = |now_ns, held| verdict(Vmm { deadline_ns: Some(1_000), held }, now_ns, 100);
         assert_eq!(at(999, false), Verdict::Runs);
         assert_eq!(at(1_000, false), Verdict::Stops);
@@ -149,10 +150,10 @@ mod tests {
     }
 
     proptest! {
-        /// The promise behind the proof `watchdog`: while something depends on the lease, no pet
-        /// comes later than a grant's own end, and so none later than P after its stamp.
+        /// The guarantee behind the `watchdog` fence proof: while a VM depends on the lease, the watchdog is never
+        /// petted after a grant's deadline, and so never later than P after the grant's timestamp.
         #[test]
-        fn with_dependents_the_last_pet_is_under_a_grant(
+        fn with_dependents_petting_requires_a_fresh_grant(
             stamps in proptest::collection::vec(0u64..20_000, 0..8), now in 1u64..40_000,
             known in any::<bool>(),
         ) {
@@ -170,9 +171,9 @@ mod tests {
             prop_assert_ne!(petting, Petting::Held);
         }
 
-        /// Nobody with leave to run is killed, and nobody that has stopped.
+        /// A VMM is never killed while its lease is valid, or after it has paused its guest.
         #[test]
-        fn only_the_overdue_are_killed(
+        fn only_overdue_vmms_are_killed(
             deadline in 1u64..1 << 40, now in 0u64..1 << 40, stop in 1u64..1 << 30, held in any::<bool>(),
         ) {
             let vmm = Vmm { deadline_ns: Some(deadline), held };
@@ -181,7 +182,7 @@ mod tests {
         }
 
         #[test]
-        fn the_worse_of_two_counts(a in dependents(), b in dependents()) {
+        fn combining_dependents_is_commutative_and_unknown_wins(a in dependents(), b in dependents()) {
             prop_assert_eq!(a.and(b), b.and(a));
             prop_assert_eq!(a.and(Dependents::None), a);
             prop_assert_eq!(a.and(Dependents::Unknown), Dependents::Unknown);

@@ -1,4 +1,4 @@
-//! For how long an isolated node must not hand its VMs over, because failover is suspended.
+//! How long an isolated node must not hand its VMs over, because failover is suspended.
 //!
 //! The node cannot ask once it is isolated, so every renewal brings the remaining time, and the node counts it down on
 //! its own clock.
@@ -9,7 +9,7 @@ use bellwether_types::VmId;
 
 use crate::lease::Stamp;
 
-/// What the last renewal said.
+/// The suspension times from the last renewal.
 #[derive(Clone, Debug, Default)]
 pub struct HandoverHold {
     pub heard: Stamp,
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longer_of_the_two_holds_counts_and_runs_out() {
+    fn longer_of_global_and_per_vm_hold_applies_until_it_expires() {
         let at = |s: u64| Stamp { boot_ns: s * 1_000_000_000, raw_ns: s * 1_000_000_000 };
         let vm = VmId::MIN;
         assert!(!HandoverHold::default().covers(vm, at(0)));

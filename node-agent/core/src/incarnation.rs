@@ -6,7 +6,7 @@ use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePr
 
 use crate::order::{ActivateTimings, SealedState};
 
-/// Where an incarnation stands; the drawing is at [`crate::machine`].
+/// The phase of an incarnation; see the diagram in [`crate::machine`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Phase {
     /// The process is being created.
@@ -17,7 +17,7 @@ pub enum Phase {
     Locked,
     /// A state file is loaded; nothing ran.
     Loaded,
-    /// Start is on its way: from here on the guest may have run.
+    /// Start has been sent, so the guest may have run.
     Activating,
     /// The guest runs, or is paused.
     Active,
@@ -66,7 +66,7 @@ pub enum VmmState {
 }
 
 impl VmmState {
-    /// The state for the word on the wire, or none.
+    /// Parses the state's name on the wire.
     pub fn from_word(word: &str) -> Option<Self> {
         Some(match word {
             "empty" => Self::Empty,
@@ -81,21 +81,21 @@ impl VmmState {
     }
 }
 
-/// What a VMM said of itself.
+/// The status that a VMM reported.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VmmSight {
     pub state: VmmState,
-    /// 0 until the VMM has been told one by Lock or Start.
+    /// 0 until a Lock or Start has given the VMM an epoch.
     pub epoch: Epoch,
     pub locked: bool,
     pub reason: String,
     pub memory_loaded_bytes: u64,
     pub memory_total_bytes: u64,
-    /// An agent in the guest listens.
+    /// A guest agent is listening.
     pub guest_agent: bool,
     pub balloon: Option<Balloon>,
     pub sealed: Option<SealedState>,
-    /// What the claim says that was handed over, and no guest has run since.
+    /// The handover recorded in the claim, if no guest has run since.
     pub handover: Option<Handover>,
     /// The promise that the VMM found in the claim.
     pub predecessor: Option<PausePromise>,
@@ -113,13 +113,13 @@ pub struct Incarnation {
     pub locked: bool,
     /// The hash of the state file that is loaded.
     pub loaded: Option<[u8; 32]>,
-    /// The hash of the state file whose Load has been sent and has no answer that counts yet.
+    /// The hash of the state file for which a Load was sent and has no definite outcome yet.
     pub loading: Option<[u8; 32]>,
-    /// A Load went unanswered once, so that a later refusal proves nothing about it.
+    /// A Load once got no reply, so a later refusal does not prove that nothing was loaded.
     pub load_lost: bool,
     /// Start has been sent at least once: the guest may have run and may have written.
     pub may_have_run: bool,
-    /// A Start went unanswered once, so that a later refusal proves nothing about it.
+    /// A Start once got no reply, so a later refusal does not prove that the guest never ran.
     pub start_lost: bool,
     /// The higher epoch under which a Start of the sealed guest has been sent.
     pub claiming: Option<Epoch>,
@@ -130,17 +130,18 @@ pub struct Incarnation {
     pub prepare_us: u64,
     pub load_us: u64,
     pub activated: Option<ActivateTimings>,
-    /// What it sealed. It outlives the process: the guest has not run since, so the file is the VM.
+    /// The state that it sealed. This is kept after the process exits: the guest has not run since, so the file holds
+    /// the VM's current state.
     pub sealed: Option<SealedState>,
-    /// The epoch that was sealed here and went on as this one.
+    /// The epoch that was sealed here and then claimed back under the current one.
     pub claimed_from: Option<Epoch>,
-    /// What came with the claim.
+    /// The handover that the VMM found in the claim.
     pub handover: Option<Handover>,
     pub predecessor: Option<PausePromise>,
 }
 
 impl Incarnation {
-    /// A new one, about to be created.
+    /// An incarnation whose process is about to be created.
     pub const fn preparing(epoch: Epoch, arbiter: Arbiter) -> Self {
         Self {
             epoch,
@@ -178,13 +179,13 @@ impl Incarnation {
         }
     }
 
-    /// Whether its guest would go on from this state file, or boot if none is named.
+    /// Whether its guest would resume from this state file, or boot if `hash` is `None`.
     pub(crate) fn goes_on_from(&self, hash: Option<[u8; 32]>) -> bool {
-        // A file that may still be loaded would be what it goes on from.
+        // A pending Load may still complete, and the guest would then resume instead of booting.
         self.loaded == hash && (hash.is_some() || self.loading.is_none())
     }
 
-    /// The process has ended. What it sealed stays, unless the guest may have run again after it.
+    /// Records that the process has exited. The sealed state is kept, unless the guest may have run since the seal.
     pub fn end(&mut self, reason: &str) {
         let may_go_on = self.claiming.is_some() || self.phase == Phase::Releasing;
         self.sealed = self.sealed.take().filter(|_| !may_go_on);
@@ -194,12 +195,12 @@ impl Incarnation {
         self.reason = reason.to_owned();
     }
 
-    /// Whether nobody can say what its guest does: it may have run, and the VMM has yet to tell.
+    /// Whether the guest's state is unknown: it may have run, and the VMM has not reported its status yet.
     pub fn is_unknown(&self) -> bool {
         self.uncertain && self.may_have_run && self.is_live()
     }
 
-    /// Whether it stands before its first Start.
+    /// Whether it is waiting for its first Start.
     pub(crate) fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Prepared | Phase::Locked | Phase::Loaded)
     }
@@ -223,8 +224,8 @@ impl Incarnation {
         self.locked = sight.locked;
         self.handover = sight.handover;
         self.predecessor = sight.predecessor;
-        // A claim back may have reached the VMM although its answer did not reach us. Any other higher epoch is
-        // false, and would let the VMM outlive the release of its real one.
+        // A claim back may have reached the VMM although its reply was lost. Any other higher epoch is bogus, and
+        // accepting it would let the VMM survive the release of its real epoch.
         let was_asked = self.claiming.is_some_and(|asked| sight.epoch <= asked);
         if was_asked && sight.epoch > self.epoch && self.may_have_run {
             self.claimed_from = Some(self.epoch);
@@ -239,7 +240,7 @@ impl Incarnation {
             VmmState::Empty => self.phase = Phase::Preparing,
             VmmState::Created => self.phase = self.idle_phase(),
             VmmState::Loaded => {
-                // Only one file is ever on its way, so it is that one.
+                // At most one Load is pending, so the loaded file is that one.
                 self.loaded = self.loaded.or(self.loading.take());
                 self.phase = Phase::Loaded;
             }
@@ -251,7 +252,7 @@ impl Incarnation {
                 self.may_have_run = true;
                 self.phase = Phase::Sealed;
             }
-            // The process is about to end; its exit is what counts.
+            // The process is about to exit. The phase changes when it does.
             VmmState::Exited => self.reason = sight.reason.clone(),
         }
     }

@@ -20,47 +20,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::lease::Stamp;
 
-/// A pulse that has not advanced for so long is no sign of a living quorum, nanoseconds.
+/// A pulse that has not advanced for this long is no longer evidence of a quorum.
 const STALE_NS: u64 = 15_000_000_000;
-/// After a longer gap between two looks the host was suspended or the agent stalled, nanoseconds. It is the time
-/// that the storage has to answer a heartbeat.
+/// A longer gap between two checks means that the host was suspended or the agent stalled. It equals the storage's
+/// timeout for a heartbeat.
 const GAP_NS_MAX: u64 = 5_000_000_000;
 
-/// A leader's word that a quorum has just confirmed it. Of two the later one is greater.
+/// A leader's timestamp of a moment at which a quorum confirmed it. Later pulses compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Pulse {
     pub term: u64,
-    /// The leader's clock, milliseconds; it means something only beside others of its term.
+    /// The leader's clock in milliseconds. Comparable only within one term.
     pub ms: u64,
 }
 
-/// What the node sees of the cluster.
+/// The node's conclusion about its contact with the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// A controller has answered within the lease.
     InTouch,
     /// No controller answers, and the storage does not either.
     Blind,
-    /// No controller answers, and nobody's heartbeat shows that one answers others.
+    /// No controller answers, and no other node's heartbeat shows contact with one.
     NoQuorum,
-    /// No controller answers this node, but a quorum lives and answers others.
+    /// No controller answers this node, but a quorum exists and answers other nodes.
     CutOff { for_ns: u64 },
 }
 
-/// The judge. It is asked again and again, with what was last seen.
+/// Detects isolation. The agent calls it periodically with its latest observations.
 #[derive(Clone, Debug, Default)]
 pub struct Isolation {
-    /// The highest pulse in anybody else's heartbeat.
+    /// The highest pulse in any other node's heartbeat.
     seen: Option<Pulse>,
-    /// When it advanced under our eyes: at first, and at last.
+    /// When this node first and last saw the pulse advance.
     advancing: Option<(Stamp, Stamp)>,
-    /// The time of the previous look, and the last answer of a controller as of then.
+    /// The time of the previous check, and of the last reply from a controller as of then.
     previous: Option<(Stamp, Option<Stamp>)>,
 }
 
 impl Isolation {
-    /// `contact` is the last answer of a controller, `silent_ns` how old it may be. `pulse` is the
-    /// highest in the heartbeats of the others; an error if the storage did not answer.
+    /// `contact` is the time of the last reply from a controller, and `silent_ns` is how old it may be. `pulse` is
+    /// the highest one in the other nodes' heartbeats, or an error if the storage did not answer.
     pub fn look(
         &mut self,
         now: Stamp,
@@ -75,20 +75,21 @@ impl Isolation {
             return Verdict::InTouch;
         }
         if contact != known_contact {
-            // A controller answered between two looks that were more than a lease apart. Pulses from before that
-            // answer say nothing about the silence after it.
+            // A controller replied between two checks that were more than a lease apart. Pulses from before that
+            // reply are no evidence about the silence after it.
             self.restart();
         }
         let Ok(pulse) = pulse else {
-            // What was not seen did not advance; and whoever cannot write cannot hand over.
+            // A pulse that cannot be read does not count as advancing, and a node without storage cannot hand over
+            // anyway.
             self.restart();
             return Verdict::Blind;
         };
         if now.since(&looked_at) > GAP_NS_MAX {
-            // The pulse may have advanced, or been read, at any time in the gap. The next look is the new baseline.
+            // The pulse may have advanced, or been read, at any time in the gap. The next check is the new baseline.
             self.seen = None;
         } else if pulse > self.seen {
-            // The first look only shows what there was before.
+            // The first check only sets the baseline.
             if self.seen.is_some() {
                 let first = self.advancing.map_or(now, |(first, _)| first);
                 self.advancing = Some((first, now));
@@ -127,18 +128,22 @@ mod tests {
         let mut isolation = Isolation::default();
         let mut look = |now, pulse| isolation.look(at(now), Some(at(0)), SILENT, pulse);
         assert_eq!(look(2, pulse(1, 1)), Verdict::InTouch);
-        assert_eq!(look(3, pulse(1, 7)), Verdict::NoQuorum, "that may be from before");
+        assert_eq!(look(3, pulse(1, 7)), Verdict::NoQuorum, "the pulse may predate the silence");
         assert_eq!(look(4, pulse(1, 7)), Verdict::NoQuorum);
         assert_eq!(look(5, pulse(1, 8)), Verdict::CutOff { for_ns: 0 });
         assert_eq!(look(9, pulse(2, 1)), Verdict::CutOff { for_ns: 4 * SECOND }, "a later term");
         assert_eq!(look(10, pulse(1, 9)), Verdict::CutOff { for_ns: 5 * SECOND });
         assert_eq!(look(23, pulse(1, 99)), Verdict::CutOff { for_ns: 18 * SECOND });
-        assert_eq!(look(24, pulse(2, 1)), Verdict::NoQuorum, "an older term is no news");
-        assert_eq!(look(25, pulse(2, 2)), Verdict::CutOff { for_ns: 0 }, "it counts anew");
+        assert_eq!(
+            look(24, pulse(2, 1)),
+            Verdict::NoQuorum,
+            "a pulse of an older term does not count"
+        );
+        assert_eq!(look(25, pulse(2, 2)), Verdict::CutOff { for_ns: 0 }, "the count restarts");
     }
 
     #[test]
-    fn contact_and_silent_storage_begin_it_anew() {
+    fn contact_or_storage_failure_resets_isolation_detection() {
         let mut isolation = Isolation::default();
         let look = |isolation: &mut Isolation, now, contact, pulse| {
             isolation.look(at(now), contact, SILENT, pulse)
@@ -153,7 +158,7 @@ mod tests {
         assert_eq!(look(&mut isolation, 13, Some(at(8)), Ok(None)), Verdict::NoQuorum);
     }
 
-    /// Found by seed 2854 of the simulator: the quorum ended while the host was suspended.
+    /// Found by seed 2854 of the simulator: the quorum was lost while the host was suspended.
     #[test]
     fn a_pulse_that_advanced_during_a_suspend_is_no_sign_of_a_quorum() {
         // The heartbeats may have been read just before the suspend, or after it.
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_between_two_looks_restarts_the_count() {
+    fn reply_between_two_checks_resets_isolation_detection() {
         let mut isolation = Isolation::default();
         let mut look =
             |now, contact, pulse| isolation.look(at(now), Some(at(contact)), SILENT, pulse);

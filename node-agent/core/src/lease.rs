@@ -22,8 +22,8 @@
 
 use bellwether_types::BootId;
 
-/// The longest lease that an agent takes from a controller; a longer one is cut to this, because
-/// it can only be a mistake and would defeat the waiting formulas.
+/// The longest lease that an agent accepts from a controller. A longer one is truncated: it can only be a mistake,
+/// and would invalidate the formulas for how long the leader waits.
 pub const LEASE_MS_MAX: u64 = 60_000;
 
 /// A contact is recent for this many leases, and for no less than [`CONTACT_NS_MIN`].
@@ -46,7 +46,7 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// What has passed since `earlier`: the larger progress of the two clocks.
+    /// Nanoseconds since `earlier`, by whichever clock has advanced more.
     pub fn since(&self, earlier: &Self) -> u64 {
         let boot = self.boot_ns.saturating_sub(earlier.boot_ns);
         let raw = self.raw_ns.saturating_sub(earlier.raw_ns);
@@ -54,27 +54,26 @@ impl Stamp {
     }
 }
 
-/// What a renewal carries.
+/// The lease request in a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaseRequest {
     pub nonce: u64,
     pub boot_id: BootId,
-    /// t_s.
+    /// When the request was sent: `t_s` in the module's diagram.
     pub stamp: Stamp,
 }
 
-/// What an answer did.
+/// The effect of a reply on the lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LeaseAnswer {
     /// The lease now ends at this CLOCK_BOOTTIME, nanoseconds.
     Granted { deadline_ns: u64 },
-    /// It answers another request than the newest, or answers it again: it is ignored.
+    /// Ignored: it is a duplicate, or answers a request other than the newest.
     NotAsked,
-    /// It grants nothing that the node does not have already.
+    /// Ignored: it would not extend the lease.
     NotLater,
 }
 
-/// Where the lease stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LeaseState {
     NeverGranted,
@@ -94,7 +93,7 @@ impl Granted {
     }
 }
 
-/// The lease machine.
+/// The lease's state machine.
 #[derive(Clone, Debug)]
 pub struct Lease {
     boot_id: BootId,
@@ -105,12 +104,12 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// `first_nonce` keeps the answers to an earlier agent of this boot from matching.
+    /// `first_nonce` prevents replies to an earlier agent of this boot from matching.
     pub fn new(boot_id: BootId, first_nonce: u64) -> Self {
         Self { boot_id, nonce: first_nonce, pending: None, granted: None }
     }
 
-    /// A new request, stamped now. It makes every earlier one unanswerable.
+    /// Creates a request with the timestamp `now`. Replies to earlier requests are ignored from now on.
     pub fn request(&mut self, now: Stamp) -> LeaseRequest {
         self.nonce = self.nonce.wrapping_add(1);
         let request = LeaseRequest { nonce: self.nonce, boot_id: self.boot_id, stamp: now };
@@ -118,7 +117,7 @@ impl Lease {
         request
     }
 
-    /// An answer has come.
+    /// Handles a reply to a renewal.
     pub fn answer(&mut self, nonce: u64, lease_ms: u64) -> LeaseAnswer {
         let Some(request) = self.pending.take_if(|request| request.nonce == nonce) else {
             return LeaseAnswer::NotAsked;
@@ -132,7 +131,7 @@ impl Lease {
         LeaseAnswer::Granted { deadline_ns: granted.deadline_ns() }
     }
 
-    /// Where the lease stands now. Both clocks must still be before its end.
+    /// The lease is valid only while neither clock has reached its end.
     pub fn state(&self, now: Stamp) -> LeaseState {
         match self.granted {
             None => LeaseState::NeverGranted,

@@ -45,26 +45,26 @@ use crate::incarnation::{Incarnation, Phase, VmmSight};
 use crate::order::{Action, Answer, Order, Outcome, Stamped};
 use crate::refusal::Refusal;
 
-/// What must be on the disk of this boot before a release answers.
+/// The state that must be persisted, for this boot, before a release is acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Durable {
     pub floor: Epoch,
     pub term: u64,
     /// The highest task for which a Seal or a PreCopy was admitted; 0 for none.
     pub seal_task: u64,
-    /// The last incarnation that was released, so that a repeated release answers as before.
+    /// The last incarnation that was released, so that a repeated release gets the same reply.
     pub released: Option<Released>,
 }
 
-/// How an incarnation ended in a release.
+/// The record of a released incarnation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Released {
-    /// Its epoch.
     pub epoch: Epoch,
-    /// The floor with which it was released: a release of any epoch in between was about it.
+    /// The floor at the time of the release. A release of any epoch from `epoch` to this one refers to this
+    /// incarnation.
     pub up_to: Epoch,
     pub reason: String,
-    /// The epoch under which it was to run and is proven never to have run.
+    /// The epoch under which the guest was to start and provably never ran.
     pub never_ran: Option<Epoch>,
 }
 
@@ -88,7 +88,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// The machine of a VM, from what the runtime directory remembers of it.
+    /// Creates a VM's state machine from the state persisted in the runtime directory.
     pub fn new(vm: VmId, durable: Durable) -> Self {
         Self { vm, durable, current: None }
     }
@@ -105,10 +105,10 @@ impl Machine {
         self.current.as_ref()
     }
 
-    /// Takes in an incarnation that an earlier agent left. Answers false when its epoch has been
-    /// released already: then its release is to be finished.
+    /// Adopts an incarnation that an earlier agent left. Returns false if its epoch has already been released; the
+    /// caller must then finish the release.
     pub fn adopt(&mut self, mut found: Incarnation) -> bool {
-        // Whatever was sent by an agent that died has gone unanswered.
+        // Any request that the dead agent sent counts as unanswered.
         found.start_lost |= found.may_have_run;
         found.load_lost |= found.loading.is_some();
         let wanted = found.epoch > self.durable.floor;
@@ -140,7 +140,7 @@ impl Machine {
         }
     }
 
-    /// A release that an earlier agent began, or that had no answer in time, is complete.
+    /// Completes a release that an earlier agent began, or that timed out.
     pub fn finish_release(&mut self, reason: &str) {
         self.released(reason, None);
     }
@@ -183,7 +183,7 @@ impl Machine {
         if let Some(current) = &mut self.current
             && current.epoch <= epoch
         {
-            // An incarnation that has ended keeps its reason for the answer.
+            // An incarnation that has ended keeps its exit reason for the reply.
             if current.phase != Phase::Ended {
                 current.phase = Phase::Releasing;
             }
@@ -221,7 +221,7 @@ impl Machine {
             },
             Some(current) => Some(self.replaceable(current, epoch)?),
         };
-        // What is replaced under a higher epoch is released by it: its epoch never comes back.
+        // Replacing an incarnation with a higher epoch releases it, so its epoch is never admitted again.
         if let Some(old) = replace.filter(|old| *old < epoch) {
             self.raise_floor(old);
         }
@@ -229,11 +229,11 @@ impl Machine {
         Ok(Action::Prepare { replace })
     }
 
-    /// The same Prepare again: the answer as before, or none to create it anew.
+    /// Handles a repeated Prepare. Returns the earlier reply, or `None` if the VMM must be created again.
     fn repeat_prepare(&self, current: &Incarnation) -> Result<Option<Action>, Refusal> {
         match current.phase {
             Phase::Ended if current.may_have_run => Err(self.ended_refusal("prepare", current)),
-            // It never ran a guest, so the epoch is as good as unused.
+            // It never ran a guest, so the epoch can be reused.
             Phase::Ended | Phase::Preparing => Ok(None),
             _ => Ok(Some(Action::Answer(Answer::Prepared { prepare_us: current.prepare_us }))),
         }
@@ -306,7 +306,7 @@ impl Machine {
         Ok(action)
     }
 
-    /// The action for an order about the current incarnation, which lives.
+    /// Chooses the action for a command to the current incarnation, which is alive.
     fn action_on(&self, stamped: &Stamped, current: &Incarnation) -> Result<Action, Refusal> {
         use Phase::{Active, Loaded, Locked, Prepared, Sealed};
         let wrong = |needs| Err(self.wrong_phase(stamped, current, needs));
@@ -382,7 +382,7 @@ impl Machine {
                 Ok(Action::Answer(Answer::Loaded { load_us: current.load_us }))
             }
             Phase::Loaded => Err(other),
-            // An earlier one may still arrive, and then nobody could say which of the two it is.
+            // An earlier Load may still arrive, and it would then be unknown which of the two files is loaded.
             Phase::Prepared | Phase::Locked if current.loading.is_some_and(|it| it != hash) => {
                 Err(other)
             }
@@ -391,8 +391,8 @@ impl Machine {
         }
     }
 
-    /// The answer to a start that was not carried out, when the guest runs under its epoch
-    /// nevertheless: an earlier one, whose answer was lost, has come first.
+    /// The reply to a start that was not executed although the guest runs under its epoch: an earlier start, whose
+    /// reply was lost, arrived first.
     pub fn started_before(&self, stamped: &Stamped) -> Option<Answer> {
         let runs = |it: &&Incarnation| it.phase == Phase::Active && it.epoch == stamped.epoch;
         let current = self.current.as_ref().filter(runs).filter(|_| starts(&stamped.order))?;
@@ -412,7 +412,7 @@ impl Machine {
         Refusal::WrongPhase { vm, order, epoch, phase: current.phase, needs }
     }
 
-    /// A saga that has ended asks for nothing; what it asked before may still be on its way.
+    /// Refuses a delayed command from a task that has finished.
     fn check_task(&self, stamped: &Stamped) -> Result<(), Refusal> {
         let (task, seen) = (stamped.task, self.durable.seal_task);
         let order = stamped.order.word();
@@ -436,7 +436,7 @@ impl Machine {
         }
     }
 
-    /// Notes that an action begins, so that observations and a restarted agent know of it.
+    /// Records that an action begins, so that reports and a restarted agent reflect it.
     fn begin(&mut self, action: &Action, stamped: &Stamped) {
         if writes_state(&stamped.order) {
             self.durable.seal_task = self.durable.seal_task.max(stamped.task);
@@ -458,9 +458,9 @@ impl Machine {
         }
     }
 
-    /// After a start that was refused: if the guest is proven never to have run under the command's
-    /// epoch, makes sure that it never will. The incarnation is then to be released, and the
-    /// answer is [`Answer::GivenUp`]; it is what lets the cluster start the VM elsewhere at once.
+    /// Called after a refused start. If the guest provably never ran under the command's epoch, ensures that it never
+    /// will, and returns true. The caller then releases the incarnation and replies [`Answer::GivenUp`], which lets
+    /// the cluster start the VM elsewhere at once.
     pub fn give_up(&mut self, stamped: &Stamped) -> bool {
         let Some(current) = &mut self.current else { return false };
         if !current.never_ran(stamped.epoch) {
@@ -549,7 +549,7 @@ impl Machine {
             Order::Prepare { .. } => self.current = None,
             Order::Activate { .. } => {
                 current.phase = current.idle_phase();
-                // The VMM says that it did not run, and no earlier start is unaccounted for.
+                // The VMM reports that the guest did not run. It may have run only if an earlier start got no reply.
                 current.may_have_run = current.start_lost;
             }
             Order::ClaimBack { .. } if !current.start_lost => current.claiming = None,
@@ -560,19 +560,18 @@ impl Machine {
     }
 }
 
-/// Whether the order is about the state file of its task: a late one must not end what a newer task
-/// has begun.
+/// Whether the command acts on its task's state file. A delayed one must not interrupt a newer task.
 fn writes_state(order: &Order) -> bool {
     matches!(order, Order::Seal | Order::PreCopy | Order::EndPreCopy | Order::Checkpoint)
 }
 
-/// Whether the order lets the guest run.
+/// Whether the command starts or resumes the guest under an epoch.
 fn starts(order: &Order) -> bool {
     matches!(order, Order::Activate { .. } | Order::ClaimBack { .. })
 }
 
-/// The epoch that the incarnation must have for the order to be about it. A claim back names the
-/// new epoch and finds the sealed one, or, when it is repeated, its own.
+/// The epoch that the incarnation must have for the command to apply to it. A claim back carries the new epoch but
+/// applies to the sealed one; a repeated claim back applies to the new one.
 fn runner_of(stamped: &Stamped, current: &Incarnation) -> Epoch {
     match stamped.order {
         Order::ClaimBack { sealed_epoch }

@@ -4,14 +4,14 @@ use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState};
 
 use crate::incarnation::{Incarnation, Phase, VmmSight, VmmState};
 
-/// The reasons with which a VMM ends in order. Every other one is a failure, a guest that reset
-/// itself included: whoever wants it to go on has to start it again.
+/// The exit reasons of an orderly stop. Any other is a failure, even a guest's own reset, because the VM must be
+/// started again to keep running.
 const CLEAN_EXITS: [&str; 2] = ["guest-shutdown", "stopped"];
 
-/// Why a VM is unknown whose guest may have run, and whose VMM has not told its state since.
+/// The reason for an unknown state: the guest may have run, and its VMM has not reported since.
 const STATE_NOT_REPORTED: &str = "the VMM has not reported its state yet";
 
-/// What the agent last saw of one incarnation.
+/// The agent's latest observation of one incarnation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Observation {
     pub epoch: Epoch,
@@ -20,7 +20,7 @@ pub struct Observation {
     pub reason: String,
     pub memory_loaded_bytes: u64,
     pub memory_total_bytes: u64,
-    /// An agent in the guest listens.
+    /// A guest agent is listening.
     pub guest_agent: bool,
     pub balloon: Option<Balloon>,
     pub fencing: Option<FencingMethod>,
@@ -34,10 +34,11 @@ impl Observation {
     }
 }
 
-/// How the reason of a VMM begins that has found a later runner in its claim (`hypervisor/src/claim_watch.rs`).
+/// The prefix of the reason that a VMM reports after finding a later runner in its claim
+/// (`hypervisor/src/claim_watch.rs`).
 pub const SUPERSEDED: &str = "claim-lost: for good";
 
-/// The observation of an incarnation, with the last thing its VMM said, if it said any.
+/// Builds the observation of an incarnation from its phase and its VMM's last status, if there is one.
 pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observation {
     let (state, reason) = match incarnation.phase {
         _ if incarnation.is_unknown() => (VmState::Unknown, STATE_NOT_REPORTED.to_owned()),
@@ -49,7 +50,7 @@ pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observati
         Phase::Sealing => (VmState::Saving, String::new()),
         Phase::Sealed => (VmState::Saved, String::new()),
         Phase::Releasing => (VmState::Stopping, String::new()),
-        // Nothing has run since the seal: the file is the VM.
+        // The guest has not run since the seal, so the file holds the VM's current state.
         Phase::Ended if incarnation.sealed.is_some() => {
             (VmState::Saved, incarnation.reason.clone())
         }
@@ -76,11 +77,11 @@ fn active(sight: Option<&VmmSight>) -> (VmState, String) {
             (VmState::Failed, sight.reason.clone())
         }
         Some(sight) if sight.state == VmmState::Paused => (VmState::Paused, sight.reason.clone()),
-        // The guest has ended and the process is about to: nothing runs any more.
+        // The guest has stopped, and the process is about to exit.
         Some(sight) if sight.state == VmmState::Exited => {
             (exit_state(&sight.reason), sight.reason.clone())
         }
-        // The reason of a running guest is a warning.
+        // For a running guest, the reason holds a warning.
         Some(sight) if sight.state == VmmState::Running => (VmState::Running, sight.reason.clone()),
         _ => (VmState::Running, String::new()),
     }
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn phases_become_the_clusters_words() {
+    fn phases_map_to_vm_states() {
         for (phase, state) in [
             (Phase::Preparing, VmState::Starting),
             (Phase::Locked, VmState::Starting),
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_run_and_is_not_seen_is_unknown() {
+    fn guest_that_may_have_run_is_unknown_until_its_vmm_reports() {
         for phase in [Phase::Preparing, Phase::Activating, Phase::Sealed, Phase::Releasing] {
             let lost = Incarnation { uncertain: true, may_have_run: true, ..in_phase(phase) };
             assert_eq!(observe(&lost, None).state, VmState::Unknown, "{phase}");
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_has_lost_its_claim_for_good_has_failed() {
+    fn permanently_lost_claim_is_reported_as_failed() {
         let state = |reason| observe(&in_phase(Phase::Active), Some(&paused(reason))).state;
         assert_eq!(state("claim-lost: writing the record: I/O error"), VmState::Paused);
         assert_eq!(
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_leased_guest_that_was_not_seen_to_stand_still_outruns_its_lease() {
+    fn only_a_leased_guest_not_seen_paused_outruns_its_lease() {
         let paused = paused("lease");
         for (arbiter, sight, outruns) in [
             (Arbiter::Lease, None, true),
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_orderly_end_is_stopped() {
+    fn only_an_orderly_exit_is_reported_as_stopped() {
         for (reason, state) in [
             ("guest-shutdown", VmState::Stopped),
             ("stopped", VmState::Stopped),

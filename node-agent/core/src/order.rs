@@ -24,7 +24,7 @@ pub enum Order {
     },
     /// Write memory into the state file while the guest runs.
     PreCopy,
-    /// End that, and remove the file.
+    /// Cancel the pre-copy, and remove its file.
     EndPreCopy,
     /// Tell the source of a pre-copy how far its destination has read.
     Acknowledge,
@@ -48,18 +48,18 @@ pub enum Order {
     Pause,
     Resume,
     Shutdown,
-    /// Change what can be changed of a machine that runs.
+    /// Change the adjustable settings of a running VM.
     Adjust,
     /// Measure the guest's dirty rate.
     Sample,
     /// Attach to the serial console.
     Console,
-    /// Remove state files that nobody needs; this is about the storage more than about a VMM.
+    /// Remove unneeded state files. This acts on the storage, not on a VMM.
     RemoveState,
 }
 
 impl Order {
-    /// The word in messages, logs and failpoints.
+    /// The command's name in messages, logs and failpoints.
     pub const fn word(&self) -> &'static str {
         match self {
             Self::Prepare { .. } => "prepare",
@@ -92,7 +92,7 @@ impl Order {
 pub struct Stamped {
     /// The Raft term of the leader.
     pub term: u64,
-    /// The task on whose behalf; 0 for none.
+    /// The task that issued the command; 0 for none.
     pub task: u64,
     pub epoch: Epoch,
     /// The boot of the host for which the command was decided.
@@ -112,7 +112,7 @@ impl Stamped {
     }
 }
 
-/// Microseconds of an activation; see `ActivateTimings` in `vm.proto`.
+/// The timings of an activation; see `ActivateTimings` in `vm.proto`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ActivateTimings {
     pub lock_us: u64,
@@ -120,7 +120,7 @@ pub struct ActivateTimings {
     pub running_at_ns: u64,
 }
 
-/// Microseconds of a save; see `SaveTimings` in `vm.proto`.
+/// The timings of a save; see `SaveTimings` in `vm.proto`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SaveTimings {
     pub stop_us: u64,
@@ -130,7 +130,7 @@ pub struct SaveTimings {
     pub stopped_at_ns: u64,
 }
 
-/// A sealed state file and how long it took.
+/// A sealed state file, and the timings of its save.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SealedState {
     pub file: StateFileRef,
@@ -138,7 +138,7 @@ pub struct SealedState {
 }
 
 impl SealedState {
-    /// A file that a later agent knows; how long it took is forgotten.
+    /// A sealed file as a later agent reports it, without the timings, which are not persisted.
     pub fn told_again(file: StateFileRef) -> Self {
         Self { file, timings: SaveTimings::default() }
     }
@@ -151,7 +151,7 @@ pub enum Answer {
         prepare_us: u64,
     },
     TakenOver {
-        /// What came with the claim.
+        /// The handover that the VMM found in the claim.
         handover: Option<Handover>,
         /// The promise of the runner that had the claim before.
         predecessor: Option<PausePromise>,
@@ -166,7 +166,7 @@ pub enum Answer {
     Released {
         reason: String,
     },
-    /// Pause, resume and shutdown have nothing to tell.
+    /// Success without a result, as for pause, resume and shutdown.
     Done,
     /// The VMM is gone, the guest never ran under the command's epoch, and it never will.
     GivenUp,
@@ -175,19 +175,19 @@ pub enum Answer {
 /// What the shell does about an admitted command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Nothing: the command has been carried out before, and this was the answer.
+    /// Nothing: the command has already been executed, and this was its reply.
     Answer(Answer),
-    /// Create a VMM. `replace` names an incarnation that has to be killed, reaped and cleaned up
-    /// before: one that never ran a guest, or whose process has ended.
+    /// Create a VMM. `replace` names an incarnation that must first be killed, reaped and cleaned up: one that never
+    /// ran a guest, or whose process has exited.
     Prepare {
         replace: Option<Epoch>,
     },
     Lock,
-    /// Hand out the connection: what is asked there changes no phase, and may take long.
+    /// Give the caller the connection to the VMM. The requests on it change no phase, and may take long.
     Connect,
     Load,
     Start,
-    /// Make sure that the storage is there, and hand out the connection: it takes minutes.
+    /// Check that the storage is available, and give the caller the connection, because a pre-copy takes minutes.
     PreCopy,
     EndPreCopy,
     Save,
@@ -205,13 +205,12 @@ pub enum Action {
     RemoveState,
 }
 
-/// How the execution of an action ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done(Answer),
     /// It did not happen, and the VMM is as it was before. For a Prepare: there is no VMM.
     Failed,
-    /// It may have happened or may still happen: the VMM did not answer in time. Its status
-    /// decides, before anything else is admitted.
+    /// The VMM did not reply in time, so the action may have happened or may still happen. The VMM's status must be
+    /// read before anything else is admitted.
     Unknown,
 }

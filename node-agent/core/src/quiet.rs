@@ -17,13 +17,13 @@ pub enum Silence {
     Silent,
 }
 
-/// One watch. Times are milliseconds since it began.
+/// Watches one node's files. Times are milliseconds since the watch began.
 #[derive(Debug)]
 pub struct EvictionWatch {
     quiet_ms: u64,
     /// The first content of each file, by its number.
     first: BTreeMap<usize, Vec<u8>>,
-    /// When the latest of those arrived. Nothing is known about that file before then.
+    /// When the last of those first reads returned. Nothing is known about that file before then.
     since_ms: u64,
     has_changed: bool,
 }
@@ -38,7 +38,7 @@ impl EvictionWatch {
         self.quiet_ms / 2
     }
 
-    /// A read has returned. A missing file is empty.
+    /// Records the result of a read. A missing file counts as empty.
     pub fn saw(&mut self, file: usize, content: Vec<u8>, now_ms: u64) {
         match self.first.get(&file) {
             Some(first) => self.has_changed |= *first != content,
@@ -49,7 +49,7 @@ impl EvictionWatch {
         }
     }
 
-    /// A round of reads and of the watcher's own write has ended.
+    /// Evaluates the watch after a round of reads and one write by the watcher.
     pub fn judge(&self, begun_ms: u64, now_ms: u64) -> Silence {
         match () {
             () if self.has_changed => Silence::Alive,
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn any_file_that_changes_shows_life() {
+    fn change_to_any_file_shows_that_the_node_is_alive() {
         let mut watch = EvictionWatch::new(2_000);
         for (file, content) in [(0, 1), (1, 7), (0, 1), (1, 8), (1, 7)] {
             watch.saw(file, vec![content], 10);

@@ -96,8 +96,8 @@ impl Refusal {
     pub fn kind(&self) -> RefusalKind {
         match self {
             Self::NeverRan { .. } => RefusalKind::NeverRan,
-            // Whoever gave the order may lead again by now, and must not take this for the outcome of
-            // the same order in an earlier term.
+            // The sender of a command with an old term may be the leader again by now. It must not mistake this
+            // refusal for the outcome of the same command in an earlier term.
             Self::OldTerm { .. }
             | Self::OtherBoot { .. }
             | Self::Uncertain { .. }

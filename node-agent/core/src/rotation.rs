@@ -1,25 +1,26 @@
 //! Chooses which controller to try next, and how long to back off first.
 //!
-//! Each node has a *home* controller, which follows from its ID, so that the connections are spread evenly. A node
-//! that is with another one tries its home between two renewals, and moves only if that answers promptly.
+//! Each node has a *home* controller, derived from its ID, so that connections are spread evenly. A node that is
+//! connected to another controller probes its home between two renewals, and switches only if it replies promptly.
 
 use std::time::Duration;
 
 use bellwether_types::NodeId;
 use bellwether_types::backoff::Backoff;
 
-/// The first pause after a whole round of controllers has failed.
+/// The first backoff, after every controller has failed once.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Pauses double up to this: short, because a new leader is elected within a second or two.
+/// The backoff doubles up to this. It is short because a new leader is elected within a second or two.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// After a failure, and between two trials of the home, this many requests in a row must succeed.
+/// The number of consecutive successful requests before the home controller is probed, counted from a failure or from
+/// the previous probe.
 const SUCCESSES_PER_TRIAL: u32 = 20;
-/// A trial, with its TLS handshake, may take this fraction of a renewal's timeout. A distant or overloaded controller
-/// does not pass it.
+/// A probe, including its TLS handshake, may take a renewal's timeout divided by this. A distant or overloaded
+/// controller fails it.
 pub const TRIAL_TIMEOUT_DIVISOR: u32 = 4;
 
-/// Goes round the known controllers. It stays with one that answers; after a failure it takes the
-/// next at once, and pauses only when all of them have failed in a row.
+/// Cycles through the known controllers. It stays with one that replies, tries the next at once after a failure, and
+/// backs off only when all of them have failed in a row.
 #[derive(Clone, Debug)]
 pub struct Rotation<T> {
     controllers: Vec<T>,
@@ -40,8 +41,8 @@ impl<T: PartialEq> Rotation<T> {
         self.controllers.get(self.next)
     }
 
-    /// Replaces the known controllers. An empty list is never believed: it would leave the node
-    /// with nobody to ask.
+    /// Replaces the known controllers. An empty list is ignored, because it would leave the node with no controller
+    /// to ask.
     pub fn learn(&mut self, controllers: Vec<T>) {
         if controllers.is_empty() || controllers == self.controllers {
             return;
@@ -60,7 +61,7 @@ impl<T: PartialEq> Rotation<T> {
         usize::try_from(self.node.0.checked_rem(self.controllers.len() as u64)?).ok()
     }
 
-    /// The home controller, if it is time to try it. A trial that fails changes nothing else.
+    /// Returns the home controller if it is time to probe it. A failed probe changes nothing else.
     pub fn begin_trial(&mut self) -> Option<&T> {
         let home =
             self.home().filter(|home| *home != self.next && self.successes_until_trial == 0)?;
@@ -68,12 +69,12 @@ impl<T: PartialEq> Rotation<T> {
         self.controllers.get(home)
     }
 
-    /// The home controller has renewed the lease, and is asked from now on.
+    /// Switches to the home controller, after it has renewed the lease.
     pub fn pass_trial(&mut self) {
         self.next = self.home().unwrap_or(self.next);
     }
 
-    /// The current controller failed; the answer is how long to wait before the next is asked.
+    /// Advances to the next controller after a failure. Returns how long to wait before trying it.
     pub fn failed(&mut self) -> Duration {
         let count = self.controllers.len().max(1);
         self.next = (self.next + 1) % count;
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_controller_is_asked_before_the_first_pause() {
+    fn every_controller_is_tried_before_the_first_backoff() {
         let mut rotation = Rotation::new(vec!["a", "b", "c"], NodeId(1));
         assert_eq!(rotation.failed(), Duration::ZERO);
         assert_eq!(rotation.failed(), Duration::ZERO);
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_are_bounded_and_forgotten_on_success() {
+    fn backoff_is_bounded_and_reset_by_success() {
         let mut rotation = Rotation::new(vec!["a"], NodeId(1));
         for _ in 0..100 {
             assert!(rotation.failed() <= BACKOFF_MAX);
@@ -115,7 +116,7 @@ mod tests {
         assert_eq!(rotation.failed(), BACKOFF_MIN);
     }
 
-    /// Lets each node ask so many times. Returns how many nodes each controller has, and how many renewals failed.
+    /// Has each node renew `times` times. Returns the number of nodes on each controller, and of failed renewals.
     fn renew(nodes: &mut [Rotation<usize>], times: u32, down: Option<usize>) -> ([u32; 3], u32) {
         let (mut connections, mut failures) = ([0; 3], 0);
         for node in nodes {
@@ -140,13 +141,13 @@ mod tests {
     fn nodes_spread_evenly_and_again_after_a_controller_has_returned() {
         let mut nodes = Vec::from_iter((4..34).map(|id| Rotation::new(vec![0, 1, 2], NodeId(id))));
         assert_eq!(renew(&mut nodes, 1, None), ([10, 10, 10], 0));
-        // Each of its nodes fails once, however long it stays down.
+        // Each node of the stopped controller fails only once, however long it stays down.
         assert_eq!(renew(&mut nodes, 500, Some(1)), ([10, 0, 20], 10));
         assert_eq!(renew(&mut nodes, SUCCESSES_PER_TRIAL, None), ([10, 10, 10], 0));
     }
 
     #[test]
-    fn an_empty_list_is_not_believed() {
+    fn empty_controller_list_is_ignored() {
         let mut rotation = Rotation::new(vec!["a", "b"], NodeId(1));
         rotation.failed();
         rotation.learn(vec![]);

@@ -32,7 +32,7 @@ fn steps() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn no_answer_extends_beyond_the_newest_stamp(
+    fn lease_is_extended_only_from_the_newest_requests_timestamp(
         steps in proptest::collection::vec(steps(), 1..60)
     ) {
         let mut lease = lease();
@@ -56,7 +56,7 @@ proptest! {
                         prop_assert!(deadline_ns > deadline, "the deadline moved back");
                         deadline = deadline_ns;
                     }
-                    // The same answer again says nothing.
+                    // A duplicate reply is ignored.
                     prop_assert_eq!(lease.answer(request.nonce, lease_ms), LeaseAnswer::NotAsked);
                 }
                 Step::Answer { .. } => {}
@@ -85,7 +85,7 @@ fn either_clock_ends_the_lease() {
     let mut lease = lease();
     let request = lease.request(at(1_000));
     lease.answer(request.nonce, 3_000);
-    // Suspended: only CLOCK_BOOTTIME went on. Slewed: CLOCK_MONOTONIC_RAW is ahead.
+    // After a suspend, only CLOCK_BOOTTIME has advanced. With slewing, CLOCK_MONOTONIC_RAW is ahead.
     assert!(!lease.is_live(Stamp { boot_ns: 4_000_000_000, raw_ns: 1_100_000_000 }));
     assert!(!lease.is_live(Stamp { boot_ns: 3_900_000_000, raw_ns: 4_000_000_000 }));
 }

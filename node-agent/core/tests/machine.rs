@@ -13,7 +13,7 @@ use proptest::prelude::*;
 
 const WELL: Standing = Standing { lease_live: true, contact_recent: true, term: 0 };
 
-/// An activation that goes on from no state file.
+/// An activation that boots the guest, without a state file.
 const BOOT_UP: Order = Order::Activate { hash: None };
 
 fn boot() -> BootId {
@@ -24,7 +24,7 @@ fn vm() -> VmId {
     VmId::from_uuid(uuid::Uuid::from_u128(7))
 }
 
-/// One process, by the epoch under which it was prepared.
+/// A simulated VMM process.
 #[derive(Clone, Debug)]
 struct Process {
     state: VmmState,
@@ -33,7 +33,7 @@ struct Process {
     loaded: Option<[u8; 32]>,
 }
 
-/// What really exists on the node.
+/// The state machine, and the actual state of the node.
 struct World {
     machine: Machine,
     processes: BTreeMap<Epoch, Process>,
@@ -42,21 +42,21 @@ struct World {
     /// The runtime directory: the floor, and what is recorded of the incarnation.
     durable: Durable,
     record: Option<Incarnation>,
-    /// Every epoch at or below this was answered as released.
+    /// The release of every epoch at or below this has been acknowledged.
     answered_released: Epoch,
-    /// Under which epochs the guest ran, and under which it was promised never to.
+    /// The epochs under which the guest ran, and those under which the agent promised that it never would.
     ran: BTreeSet<Epoch>,
     never: BTreeSet<Epoch>,
 }
 
-/// What befalls the order.
+/// The simulated outcome of a command.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
     Works,
     Fails,
-    /// The VMM does it, the answer is lost.
+    /// The VMM executes it, and the reply is lost.
     DoneUnanswered,
-    /// The VMM does not do it, the answer is lost.
+    /// The VMM does not execute it, and the reply is lost.
     UndoneUnanswered,
 }
 
@@ -124,7 +124,7 @@ impl World {
             }
         };
         let releasing = self.machine.current().is_some_and(|it| it.phase == Phase::Releasing);
-        // The floor of a release that has no answer need not be on the disk.
+        // The floor of an unacknowledged release need not be on disk.
         match releasing {
             true => self.record = self.machine.current().cloned(),
             false => self.persist(),
@@ -138,7 +138,7 @@ impl World {
         self.record = self.machine.current().cloned();
     }
 
-    /// A new agent has only what was recorded, and what the process says.
+    /// A new agent has only the persisted records and the VMM's status.
     fn crash(&mut self) {
         self.machine = Machine::new(vm(), self.durable.clone());
         let Some(record) = self.record.clone() else { return };
@@ -186,14 +186,14 @@ impl World {
                 let later = self.ran.iter().any(|ran| *ran > sealed.file.epoch);
                 assert!(
                     !later,
-                    "{sealed:?} is told, and the guest went on after it: {:?}",
+                    "{sealed:?} is reported, but the guest ran after it: {:?}",
                     self.ran
                 );
             }
             return Some(Ok(answer));
         }
-        // Persist before send: may_have_run is on the disk before the VMM hears, and so is the
-        // floor, but for a release, where it is there before the answer.
+        // Persist before send: `may_have_run` and the floor are on disk before the VMM is called. Only a release
+        // persists the floor later, before it replies.
         if action != Action::Release {
             self.persist();
         }
@@ -250,7 +250,7 @@ impl World {
                 self.processes.remove(&self.home);
                 return Outcome::Done(Answer::Released { reason: "stopped".into() });
             }
-            // The record is in the claim, and the process goes with its locks.
+            // The handover is recorded in the claim, and the process exits, releasing its locks.
             Action::HandOver if matches!(fate, Fate::Works) => {
                 self.processes.remove(&self.home);
                 self.machine.ended("handed over");
@@ -295,7 +295,7 @@ impl World {
             }
             Action::Start => {
                 let Order::Activate { hash } = stamped.order else { unreachable!() };
-                assert_eq!(process.loaded, hash, "a guest that goes on from something else");
+                assert_eq!(process.loaded, hash, "the guest resumes from the wrong state");
                 process.locked = true;
                 process.epoch = stamped.epoch;
                 process.state = VmmState::Running;
@@ -327,7 +327,7 @@ impl World {
         let lied: Vec<_> = self.ran.intersection(&self.never).collect();
         assert!(lied.is_empty(), "promised never to run, and ran: {lied:?}");
         if !self.processes.is_empty() {
-            assert!(self.machine.current().is_some(), "a process that nobody knows of");
+            assert!(self.machine.current().is_some(), "a process exists without an incarnation");
         }
     }
 }
@@ -386,18 +386,18 @@ fn steps() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1024, ..ProptestConfig::default() })]
 
-    /// No sequence leads to two live incarnations, and nothing released comes back.
+    /// No sequence leads to two live incarnations, or readmits a released epoch.
     #[test]
-    fn one_incarnation_lives(steps in proptest::collection::vec(steps(), 1..60)) {
+    fn at_most_one_incarnation_is_alive(steps in proptest::collection::vec(steps(), 1..60)) {
         let mut world = World::new();
         for step in &steps {
             world.step(step);
         }
     }
 
-    /// Whatever was answered is answered the same when it is asked again at once.
+    /// A successful command that is repeated immediately gets the same reply.
     #[test]
-    fn a_repeated_order_is_answered_as_before(
+    fn repeated_command_gets_the_same_reply(
         steps in proptest::collection::vec(steps(), 1..60)
     ) {
         let mut world = World::new();
@@ -410,7 +410,7 @@ proptest! {
         }
     }
 
-    /// An order of a deposed leader changes nothing.
+    /// A command from a deposed leader changes nothing.
     #[test]
     fn an_old_term_is_refused(steps in proptest::collection::vec(steps(), 1..30), late in stamped()) {
         let mut world = World::new();
@@ -448,11 +448,11 @@ fn load(hash: u8) -> Order {
 fn carry_out(world: &mut World, epoch: u64, order: Order) -> Answer {
     let stamped = Stamped { term: 1, task: 0, epoch: Epoch(epoch), boot: boot(), order };
     let answer = world.step(&Step::Order(stamped.clone(), Fate::Works));
-    answer.unwrap_or_else(|| panic!("{stamped:?} has no answer")).expect("an admitted order")
+    answer.unwrap_or_else(|| panic!("{stamped:?} has no answer")).expect("the command is admitted")
 }
 
 #[test]
-fn a_lower_incarnation_that_runs_is_in_the_way() {
+fn running_incarnation_blocks_a_prepare_with_a_higher_epoch() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
@@ -481,7 +481,7 @@ fn a_claim_back_is_answered_twice_and_moves_the_epoch() {
     let first = carry_out(&mut world, 2, back());
     assert_eq!(carry_out(&mut world, 2, back()), first);
     assert_eq!(world.machine.current().unwrap().epoch, Epoch(2));
-    // Sealed once more under its new epoch, a late repeat of the old claim must not run it.
+    // After a second seal under the new epoch, a delayed repeat of the old claim back must not resume the guest.
     carry_out(&mut world, 2, Order::Seal);
     let late = give(&mut world.machine, 2, back());
     assert!(matches!(late, Ok(Action::Answer(_))), "{late:?}");
@@ -498,7 +498,7 @@ fn a_release_of_a_lower_epoch_spares_the_higher_one() {
 }
 
 #[test]
-fn an_agent_that_died_in_a_release_finishes_it() {
+fn restarted_agent_finishes_an_interrupted_release() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
@@ -511,7 +511,7 @@ fn an_agent_that_died_in_a_release_finishes_it() {
 }
 
 #[test]
-fn a_refused_start_is_given_up_for_good() {
+fn refused_start_is_given_up_permanently() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
@@ -540,7 +540,7 @@ fn a_start_that_went_unanswered_is_never_given_up() {
 }
 
 #[test]
-fn activation_needs_what_the_arbiter_says() {
+fn activation_needs_recent_contact_and_the_lease_arbiter_a_lease() {
     let no_lease = Standing { lease_live: false, contact_recent: true, term: 0 };
     let no_contact = Standing { lease_live: true, contact_recent: false, term: 0 };
     for (arbiter, standing) in
@@ -578,7 +578,7 @@ fn a_load_whose_answer_was_lost_is_answered_when_it_is_repeated() {
 }
 
 #[test]
-fn a_load_that_may_still_arrive_keeps_other_files_out() {
+fn unanswered_load_blocks_loading_another_file() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let load =
@@ -586,7 +586,7 @@ fn a_load_that_may_still_arrive_keeps_other_files_out() {
     world.step(&Step::Order(load(1), Fate::Fails));
     world.step(&Step::Order(load(2), Fate::UndoneUnanswered));
     world.step(&Step::StatusSeen);
-    // A later refusal says nothing of the first.
+    // A later refusal does not settle the outcome of the unanswered Load.
     world.step(&Step::Order(load(2), Fate::Fails));
     let other = world.machine.admit(&load(1), WELL);
     assert!(matches!(other, Err(Refusal::OtherFile { .. })), "{other:?}");
@@ -594,7 +594,7 @@ fn a_load_that_may_still_arrive_keeps_other_files_out() {
 }
 
 #[test]
-fn the_late_seal_of_a_task_that_is_over_is_refused() {
+fn delayed_seal_from_an_older_task_is_refused() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
@@ -612,7 +612,7 @@ fn the_late_seal_of_a_task_that_is_over_is_refused() {
 }
 
 #[test]
-fn a_term_that_the_node_heard_of_elsewhere_counts() {
+fn higher_term_seen_by_the_node_refuses_older_commands() {
     let mut machine = Machine::new(vm(), Durable::default());
     let stamped =
         Stamped { term: 4, task: 0, epoch: Epoch(1), boot: boot(), order: Order::Release };
@@ -623,7 +623,7 @@ fn a_term_that_the_node_heard_of_elsewhere_counts() {
 }
 
 #[test]
-fn a_vmm_that_ends_after_its_release_gave_up_completes_it() {
+fn vmm_exit_completes_a_release_that_timed_out() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
@@ -631,7 +631,7 @@ fn a_vmm_that_ends_after_its_release_gave_up_completes_it() {
         Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: Order::Release };
     world.step(&Step::Order(release.clone(), Fate::UndoneUnanswered));
     assert!(world.machine.is_releasing());
-    // Where the floor cannot be made durable, it has ended all the same, and is not releasing.
+    // If the floor cannot be persisted, the incarnation is still recorded as ended, not as releasing.
     let mut undurable = world.machine.clone();
     undurable.ended("killed");
     assert_eq!(undurable.current().map(|it| it.phase), Some(Phase::Ended));
@@ -655,7 +655,7 @@ fn sealed_world() -> World {
 
 /// The seal may not be committed yet, and the file is all that is left of the memory.
 #[test]
-fn what_was_sealed_is_told_after_the_end_of_the_vmm_and_of_the_agent() {
+fn sealed_file_is_reported_after_vmm_exit_and_agent_restart() {
     for end in [vec![Step::VmmDies], vec![Step::VmmDies, Step::AgentCrashes]] {
         let mut world = sealed_world();
         end.iter().for_each(|step| drop(world.step(step)));
@@ -667,7 +667,7 @@ fn what_was_sealed_is_told_after_the_end_of_the_vmm_and_of_the_agent() {
 }
 
 #[test]
-fn a_file_after_which_the_guest_may_have_gone_on_is_not_told() {
+fn sealed_file_is_not_reported_if_the_guest_may_have_resumed() {
     for fate in [Fate::DoneUnanswered, Fate::UndoneUnanswered] {
         for crash in [true, false] {
             let mut world = sealed_world();
@@ -685,7 +685,7 @@ fn a_file_after_which_the_guest_may_have_gone_on_is_not_told() {
 }
 
 #[test]
-fn what_is_sealed_after_a_claim_back_without_an_answer_is_told_as_well() {
+fn file_sealed_after_an_unanswered_claim_back_is_reported() {
     let mut world = sealed_world();
     let order = Order::ClaimBack { sealed_epoch: Epoch(1) };
     let back = Stamped { term: 1, task: 0, epoch: Epoch(2), boot: boot(), order };
@@ -697,7 +697,7 @@ fn what_is_sealed_after_a_claim_back_without_an_answer_is_told_as_well() {
 }
 
 #[test]
-fn a_pre_copy_leaves_the_guest_as_it_is_and_belongs_to_its_task() {
+fn pre_copy_keeps_the_guest_active_and_refuses_older_tasks() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let stamped = |task, order| Stamped { term: 1, task, epoch: Epoch(1), boot: boot(), order };
@@ -714,7 +714,7 @@ fn a_pre_copy_leaves_the_guest_as_it_is_and_belongs_to_its_task() {
 
     assert_eq!(world.machine.admit(&stamped(4, Order::PreCopy), WELL), Ok(Action::PreCopy));
     assert_eq!(world.machine.current().map(|it| it.phase), Some(Phase::Active));
-    // What an earlier task left on its way must not end what this one has begun.
+    // A delayed command from an earlier task must not interrupt this one.
     for order in [Order::PreCopy, Order::EndPreCopy, Order::Seal] {
         let late = world.machine.admit(&stamped(3, order), WELL);
         assert!(matches!(late, Err(Refusal::OldTask { task: 3, seen: 4, .. })), "{late:?}");
