@@ -7,31 +7,31 @@ use crate::state::{Kind, Order};
 /// One transition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// The leader commits something about a VM.
+    /// The leader commits a change to a VM.
     Commit(VmId, Commit),
-    /// It commits something about a node: `Change` in `controller/core/src/command.rs`.
+    /// The leader commits a change to a node: `Change` in `controller/core/src/command.rs`.
     NodeUnknown(NodeId),
     NodeOnline(NodeId),
     RegisterNode(NodeId, Boot),
-    /// The leader orders the release of a VMM that the state has no place for.
+    /// The leader orders the release of a VMM that the replicated state does not expect.
     ReleaseStray(VmId, NodeId, Epoch),
-    /// An order arrives, and the agent carries it out.
+    /// A command arrives, and the agent executes it.
     Deliver(VmId, Order),
-    /// A VMM or its agent does something by itself.
+    /// A VMM or its agent acts without a command.
     Vmm(VmId, NodeId, VmmAct),
     Fault(VmId, NodeId, FaultKind),
-    /// Another controller comes to lead: what the old one had heard is gone.
+    /// Another controller becomes leader, and the old leader's volatile state is lost.
     LeaderLost,
     /// A tick of real time passes.
     Tick,
-    /// A node stamps a lease request.
+    /// A node timestamps and sends a lease request.
     Ask(NodeId),
-    /// The leader confirms with a quorum, after the request came in, and grants.
+    /// The leader confirms its leadership with a quorum after the request has arrived, and grants the lease.
     Grant(NodeId),
     GrantArrives(NodeId),
 }
 
-/// `StepEvent`, `BeginTask`, and the order that `Choose` gives to a node that is back.
+/// The core's `StepEvent` and `BeginTask`, and the release that `Choose` sends to a node that has returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Commit {
     BeginTask(Kind),
@@ -39,50 +39,50 @@ pub enum Commit {
     Reinstated,
     Proven(Proof),
     Chosen(NodeId),
-    /// In `Choose`: the node is back and does not run the VM, so it is told to release it.
+    /// In `Choose`: the old node has returned and does not run the VM, so it is sent a release.
     GiveRelease,
     Prepared,
     Held {
         handed: Option<Epoch>,
     },
     Sealed,
-    /// The seal, and with it the claim of the attempt that reads the file meanwhile.
+    /// Commits the seal and, at the same time, makes the attempt that is reading the file the runner.
     SealedFor,
-    /// In `Resume`: who committed the claim tells the attempt to run, and the source to let go.
+    /// In `Resume`: the leader that committed the step sends `Activate` to the attempt and `Release` to the source.
     Tell,
-    /// In `Resume`: another leader carries it on.
+    /// In `Resume`: another leader continues the task.
     Adopted,
     Loaded,
     Activated,
     ClaimedBack,
     Released,
-    /// The leader finds that the watchdog has had its time; the proof is committed later.
+    /// The leader finds that its wait for the watchdog is over. The proof is committed later.
     Fence,
-    /// Of an attempt: `Busy`, or any other failure before a guest can have run.
+    /// An attempt failed with `Busy`, or with any other error before its guest could have run.
     Failed,
     TimedOut,
 }
 
-/// Proofs that need neither a lock nor the agent's answer.
+/// Fence proofs that need neither a lock nor a reply from the agent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Proof {
     Rebooted,
     Watchdog,
 }
 
-/// What a VMM and its agent do without an order.
+/// The steps that a VMM and its agent take without a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VmmAct {
-    /// A VMM that was told to start has its locks, and runs the guest.
+    /// A VMM that received a start takes its locks and runs the guest.
     Run,
-    /// A start that was refused: the agent releases the VMM before it says so.
+    /// The start was refused, and the agent releases the VMM before it reports that.
     GiveUp,
-    /// The handover record, written under the claim's lock.
+    /// The handover is recorded under the claim's lock.
     HandOverRecord,
-    /// The VMM of a guest that is handed over ends.
+    /// The VMM exits after a handover.
     LetGo,
-    /// The node is heard again before it let go: the guest goes on.
+    /// The node regains contact before the VMM has exited, so it cancels the handover and resumes the guest.
     CallOff,
-    /// A flaw: a sealed guest goes on by itself.
+    /// An injected flaw: a sealed guest resumes by itself.
     GoOn,
 }

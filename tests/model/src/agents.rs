@@ -7,8 +7,8 @@ use crate::model::Protocol;
 use crate::state::{Answer, Attempt, Files, Order, OrderKind, Phase, Place, State, Step, Vm, Vmm};
 
 impl Protocol {
-    /// An order arrives. Nothing is changed where it is refused; a refusal without an effect tells
-    /// the leader no more than its own impatience does, so it has no answer.
+    /// Delivers a command. A refused command changes nothing and gets no reply: such a refusal would tell the leader
+    /// no more than its own timeout does.
     pub(crate) fn deliver(&self, s: &mut State, id: VmId, order: Order) -> Option<()> {
         let Order { node, epoch, kind, boot } = order;
         let current = s.node(node).boot == boot || self.config.has(Flaw::OrdersWithoutBoot);
@@ -37,7 +37,7 @@ impl Protocol {
                 agent.floor = agent.floor.max(epoch);
             }
             Some(_) if runs_on && self.config.has(Flaw::ReleasedTooEarly) => {}
-            // A sealed guest is left as one that is handed over. A VMM that dies instead leaves no word.
+            // Releasing a sealed guest records a handover in the claim. A VMM that dies instead records nothing.
             Some(vmm) if vmm.phase == Phase::Sealed && vmm.locked && !vmm.cut => {
                 if !vm.files.is_direct(vmm.epoch) {
                     vm.claim.handed = Some(vmm.epoch);
@@ -50,8 +50,7 @@ impl Protocol {
         Some(())
     }
 
-    /// At most one incarnation: one that never ran a guest, or has ended, gives way to a higher
-    /// epoch.
+    /// A node has at most one incarnation. A higher epoch replaces one that never ran a guest or has ended.
     fn obey_prepare(&self, s: &mut State, id: VmId, node: NodeId, epoch: Epoch) -> Option<()> {
         let vm = s.vm_mut(id);
         match vm.vmm(node).copied() {
@@ -73,8 +72,8 @@ impl Protocol {
         Some(())
     }
 
-    /// Takes the claim for the attempt. That it is held is the proof `storage`; what it says of a
-    /// handover goes with the answer.
+    /// Takes the claim for the attempt. Holding it is the `storage` proof. The reply includes the handover recorded
+    /// in the claim, if any.
     fn obey_take_over(&self, s: &mut State, id: VmId, node: NodeId, epoch: Epoch) -> Option<()> {
         let lost = match s.vm(id).place {
             Place::Revoked(lost) => Some(lost.epoch),
@@ -110,8 +109,8 @@ impl Protocol {
         Some(())
     }
 
-    /// What it is to go on from has to be loaded: a guest that booted instead would have lost its
-    /// memory, and nobody would know.
+    /// The state file that the command names must be loaded. Otherwise the guest would boot, and silently lose its
+    /// memory.
     fn obey_activate(
         &self,
         s: &mut State,
@@ -128,7 +127,7 @@ impl Protocol {
                 vmm.may_have_run = true;
             }
             Phase::Running => self.answer(s, id, node, epoch, Answer::Activated),
-            // It ended before it ran, so it never will: the agent makes sure of it.
+            // The VMM exited before the guest ran. The agent releases it, so the guest never will.
             Phase::Ended if !vmm.may_have_run => {
                 s.vm_mut(id).release(node, epoch);
                 self.answer(s, id, node, epoch, Answer::NeverRan);
@@ -170,7 +169,7 @@ impl Protocol {
         Some(())
     }
 
-    /// The seal ends in an error, perhaps after the header was written, and the guest goes on.
+    /// The seal fails, perhaps after the file's header was written, and the guest keeps running.
     pub(crate) fn seal_fails(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         let vm = s.vm_mut(id);
         let epoch = vm.vmm(node).filter(|vmm| vmm.phase == Phase::Running)?.epoch;
@@ -185,7 +184,7 @@ impl Protocol {
         Some(())
     }
 
-    /// The source raises its claim to the new epoch, under which its guest goes on.
+    /// The source raises its claim to the new epoch, and resumes its guest under it.
     fn obey_claim_back(
         &self,
         s: &mut State,
@@ -207,7 +206,7 @@ impl Protocol {
                 vmm.loaded = Some(sealed);
                 (vmm.handing, vmm.promised, vmm.lease) = (false, false, None);
                 if !exact {
-                    // Held until a grant names the new epoch.
+                    // The guest stays paused until a grant names the new epoch.
                     vmm.phase = Phase::Starting;
                     return Some(());
                 }
@@ -221,18 +220,18 @@ impl Protocol {
         Some(())
     }
 
-    /// The agent makes sure that the guest never runs under this epoch, and then says so.
+    /// The agent ensures that the guest never runs under this epoch, and then reports that.
     fn never_ran(&self, s: &mut State, id: VmId, node: NodeId, epoch: Epoch) -> Option<()> {
         s.vm_mut(id).release(node, epoch);
         self.answer(s, id, node, epoch, Answer::NeverRan);
         Some(())
     }
 
-    /// A VMM that was told to start takes its locks and runs the guest.
+    /// A VMM that received a start takes its locks and runs the guest.
     pub(crate) fn start(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         let vm = s.vm_mut(id);
         let vmm = *vm.vmm(node).filter(|vmm| vmm.phase == Phase::Starting)?;
-        // Under the arbiter `lease` the guest is held until a grant names its epoch.
+        // Under the `lease` arbiter the guest stays paused until a grant names its epoch.
         (self.config.arbiter == Arbiter::Storage || vmm.lease.is_some()).then_some(())?;
         if !self.config.has(Flaw::NoClaimLock) {
             self.lock(vm, node)?;
@@ -246,8 +245,8 @@ impl Protocol {
         Some(())
     }
 
-    /// A start that was refused. Only if no earlier one is unaccounted for is it known that the
-    /// guest never ran; then the VMM is released before that is told.
+    /// Handles a refused start. The guest provably never ran only if no earlier start went unanswered. In that case
+    /// the VMM is released before this is reported.
     pub(crate) fn give_up(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         let vm = s.vm_mut(id);
         let vmm = *vm.vmm(node).filter(|vmm| vmm.phase == Phase::Starting)?;
@@ -264,8 +263,8 @@ impl Protocol {
         self.never_ran(s, id, node, vmm.epoch)
     }
 
-    /// Whether a start is refused by the locks: somebody else holds them, a higher epoch did, or
-    /// the storage took them away.
+    /// Whether the locks refuse a start: another VMM holds them, a higher epoch has held them, or the storage has
+    /// revoked them.
     pub(crate) fn is_refused(&self, vm: &Vm, node: NodeId) -> bool {
         self.config.arbiter == Arbiter::Storage && self.lock(&mut vm.clone(), node).is_none()
     }
@@ -290,7 +289,7 @@ impl Protocol {
         Some(())
     }
 
-    /// The guest executes: what was sealed before is not the VM any more.
+    /// Runs the guest, which makes every earlier sealed file stale.
     pub(crate) fn run(&self, vm: &mut Vm, node: NodeId) {
         let Some(vmm) = vm.vmm(node).copied() else { return };
         if let Some(file) = vmm.loaded {
@@ -308,7 +307,7 @@ impl Protocol {
         vm.agent_mut(node).vmm = Some(vmm);
     }
 
-    /// An answer sets out, if the task still stands at the step that asks for it.
+    /// Sends a reply, if the task is still at the step that waits for it.
     pub(crate) fn answer(
         &self,
         s: &mut State,
@@ -324,7 +323,7 @@ impl Protocol {
     }
 }
 
-/// Whether this attempt is to go on from a state file.
+/// Whether this attempt must resume from a state file.
 fn resumes(vm: &Vm, epoch: Epoch) -> bool {
     vm.task.is_some_and(|task| match task.step {
         Step::Resume { attempt, .. } => attempt.epoch == epoch,
@@ -333,14 +332,14 @@ fn resumes(vm: &Vm, epoch: Epoch) -> bool {
     })
 }
 
-/// Seals the guest of a VMM that runs.
+/// Pauses a running guest and seals its state file.
 pub(crate) fn seal(vm: &mut Vm, node: NodeId) {
     if let Some(epoch) = stop(vm, node) {
         vm.files.seal(epoch);
     }
 }
 
-/// The same without a file. Returns the VMM's epoch.
+/// Pauses a running guest as [`seal`] does, but writes no file. Returns the VMM's epoch.
 fn stop(vm: &mut Vm, node: NodeId) -> Option<Epoch> {
     let vmm = vm.vmm_mut(node)?;
     vmm.phase = Phase::Sealed;
@@ -350,7 +349,7 @@ fn stop(vm: &mut Vm, node: NodeId) -> Option<Epoch> {
     Some(epoch)
 }
 
-/// Whether the state says, or said until the revocation, that this incarnation runs the VM.
+/// Whether the replicated state names this incarnation as the runner, or did so until the revocation.
 pub(crate) fn is_named(place: &Place, node: NodeId, epoch: Epoch) -> bool {
     match place {
         Place::Runner(runner) | Place::Revoked(runner) => {

@@ -11,11 +11,13 @@ use crate::marks::Mark;
 use crate::model::Protocol;
 use crate::state::{Answer, Node, Phase, Place, Renewal, State, Step, VMS_MAX, Vm, Vmm};
 
-/// `L/(1-d) + stop + drain`: so long after the stamp a guest may write at the latest.
+/// The latest time after a request's timestamp at which a guest may write: `L/(1-d) + stop + drain`, for the lease L
+/// and the clock drift d.
 const LEASE_TICKS: u8 = 2;
-/// `P/(1-d) + Twd*(1+e) + reset`: so long after the stamp the watchdog has reset the host.
+/// The latest time after a request's timestamp at which the watchdog resets the host: `P/(1-d) + Twd*(1+e) + reset`,
+/// for the pet period P and the watchdog's period Twd.
 const RESET_TICKS: u8 = 3;
-/// `W/(1+d)`: so long the leader waits at the least; the design asks for the larger of the two.
+/// The shortest time that the leader waits, `W/(1+d)`. It must be at least the larger of the two bounds above.
 const WAIT_TICKS: u8 = 3;
 
 impl Protocol {
@@ -35,7 +37,7 @@ impl Protocol {
         Some(())
     }
 
-    /// `reconcile.rs::grants`, by a leader that a quorum has confirmed since the request came in.
+    /// Grants a lease as the core's `grants` does, after a quorum has confirmed the leader since the request arrived.
     pub(crate) fn grant(&self, s: &mut State, id: NodeId) -> Option<()> {
         let Node { renewal: Renewal::Asked { age }, boot, known_boot, .. } = *s.node(id) else {
             return None;
@@ -62,7 +64,7 @@ impl Protocol {
         (runner.node == node && runner.boot == boot).then_some(runner.epoch)
     }
 
-    /// The deadline is the stamp's, however long the answer was under way, and never moves back.
+    /// The deadline counts from the request's timestamp, however long the reply took, and never moves back.
     pub(crate) fn grant_arrives(&self, s: &mut State, id: NodeId) -> Option<()> {
         let Renewal::Granted { age, names } = s.node(id).renewal else { return None };
         let age = if self.config.has(Flaw::LeaseFromArrival) { 0 } else { age };
@@ -79,7 +81,7 @@ impl Protocol {
         Some(())
     }
 
-    /// A tick passes: deadlines and watchdogs that are due come now.
+    /// Advances time by one tick, and fires the deadlines and watchdogs that are due.
     pub(crate) fn tick(&self, s: &mut State) -> Option<()> {
         for id in self.node_ids() {
             let node = s.node_mut(id);
@@ -110,7 +112,7 @@ impl Protocol {
         }
     }
 
-    /// The host stops dead and boots anew, whatever the reason.
+    /// The host stops abruptly, for any reason, and reboots.
     pub(crate) fn reset(&self, s: &mut State, id: NodeId) {
         let node = s.node_mut(id);
         node.boot = Boot(node.boot.0 + 1);
@@ -122,7 +124,7 @@ impl Protocol {
         }
     }
 
-    /// The leader decides that the watchdog's bound has passed. It is committed later.
+    /// The leader decides that its wait for the watchdog is over. The proof is committed later.
     pub(crate) fn fence_by_watchdog(&self, s: &mut State, id: VmId) -> Option<()> {
         let vm = s.vm(id);
         let Place::Revoked(old) = vm.place else { return None };
@@ -133,7 +135,7 @@ impl Protocol {
         Some(())
     }
 
-    /// Another leader: it heard nobody, so it waits from its own election.
+    /// A new leader has no record of earlier contact, so its wait starts at its election.
     pub(crate) fn leader_lost(&self, s: &mut State) -> Option<()> {
         let nodes = self.node_ids();
         for id in nodes {
@@ -147,8 +149,8 @@ impl Protocol {
     }
 }
 
-/// A request, or its grant, that is older than the lease is worth nothing: it pets no watchdog and
-/// moves no deadline.
+/// Ages a renewal by one tick. A request or grant that is older than the lease is dropped, because it can neither pet
+/// the watchdog nor extend a deadline.
 fn older(renewal: Renewal) -> Renewal {
     match renewal {
         Renewal::Asked { age } if age + 1 < LEASE_TICKS => Renewal::Asked { age: age + 1 },

@@ -13,7 +13,7 @@ use crate::state::{
 };
 
 impl Protocol {
-    /// Commits an event, or nothing if it does not fit the state.
+    /// Commits an event. Returns `None` if it does not apply to the state.
     pub(crate) fn commit(&self, s: &mut State, id: VmId, event: Commit) -> Option<()> {
         match event {
             Commit::BeginTask(kind) => return self.begin_task(s, id, kind),
@@ -80,7 +80,7 @@ impl Protocol {
         self.enter(s, id, step)
     }
 
-    /// The revocation: from here on no grant names the runner.
+    /// Commits the revocation. From here on, no grant names the runner.
     fn runner_lost(&self, s: &mut State, id: VmId) -> Option<()> {
         // A deposed leader that has committed a claim may still act on it.
         let _only_in_resume = self.tell(s, id);
@@ -150,7 +150,7 @@ impl Protocol {
         }
     }
 
-    /// The old runner is gone for certain: what follows is an ordinary start.
+    /// The old runner is proven gone, so an ordinary start follows.
     pub(crate) fn proven(&self, s: &mut State, id: VmId, mark: Mark) -> Option<()> {
         self.mark(mark);
         s.vm_mut(id).place = Place::Stopped;
@@ -168,7 +168,7 @@ impl Protocol {
         }
     }
 
-    /// Commits that the attempt, and nobody else, may run the VM.
+    /// Commits the attempt as the VM's only runner.
     fn assign(&self, s: &mut State, id: VmId, attempt: Attempt) -> Option<()> {
         let (from, file) = match s.vm(id).place {
             Place::Sealed { file, sealer } => (sealer, Some(file)),
@@ -183,8 +183,8 @@ impl Protocol {
         s.vm_mut(id).place = Place::Runner(Runner { node, epoch, boot });
     }
 
-    /// The locks are held: the old runner can write no more. If it handed its guest over, that is
-    /// committed as a seal, and the guest goes on from its memory.
+    /// The attempt holds the locks, so the old runner can no longer write. If it handed its guest over, the handover
+    /// is committed as a seal, and the guest resumes with its memory.
     fn held(&self, s: &mut State, id: VmId, attempt: Attempt, handed: Option<Epoch>) -> Option<()> {
         let again = self.config.has(Flaw::ConsumedFileAgain);
         let last = s.vm(id).files.last_sealed().filter(|_| again);
@@ -247,7 +247,7 @@ impl Protocol {
         }
     }
 
-    /// The source goes on, if it still can.
+    /// The destination did not load the state. The guest resumes at the source, if it still can.
     fn not_loaded(&self, s: &mut State, id: VmId, task: Task, attempt: Attempt) -> Option<()> {
         match s.vm(id).place {
             Place::Sealed { sealer: Some(sealer), .. }
@@ -275,7 +275,7 @@ impl Protocol {
         self.end_task(s, id)
     }
 
-    /// A claim that was committed with the seal.
+    /// Handles the `Resume` step, in which the destination was committed as the runner together with the seal.
     fn resumed(&self, s: &mut State, id: VmId, task: Task, event: Commit) -> Option<()> {
         let Step::Resume { attempt, from, file, told } = task.step else { return None };
         match event {
@@ -298,7 +298,7 @@ impl Protocol {
         }
     }
 
-    /// The attempt is told to run, and the source to let go.
+    /// Sends `Activate` to the attempt and `Release` to the source.
     fn tell(&self, s: &mut State, id: VmId) -> Option<()> {
         let task = s.vm(id).task?;
         let Step::Resume { attempt, from, file, .. } = task.step else { return None };
@@ -388,7 +388,7 @@ impl Protocol {
         self.end_task(s, id)
     }
 
-    /// An attempt that never ran is released; whether or not that arrives, the task goes on.
+    /// Releases an attempt that never ran. The task proceeds whether or not the release arrives.
     fn abandon(&self, s: &mut State, id: VmId, attempt: Attempt) -> Option<()> {
         self.order(s, id, attempt, OrderKind::Release);
         match s.vm(id).place {
@@ -397,7 +397,7 @@ impl Protocol {
         }
     }
 
-    /// Consumes an answer that has come.
+    /// Consumes a reply, if it has arrived.
     fn take(&self, s: &mut State, id: VmId, answer: Answer) -> Option<()> {
         s.vm_mut(id).answers.remove(&answer).then_some(())
     }
@@ -405,14 +405,14 @@ impl Protocol {
     fn next_epoch(&self, s: &mut State, id: VmId) -> Option<Epoch> {
         let vm = s.vm_mut(id);
         let next = vm.epoch.next();
-        // The second VM is there for what the two share; it gets fewer attempts.
+        // The second VM exists only to cover what two VMs share, so it gets fewer attempts.
         let most = Epoch(self.config.epoch_max.0 - id.0);
         (next <= most).then_some(())?;
         vm.epoch = next;
         Some(next)
     }
 
-    /// Comes to a step: answers to the one before are late now, and its orders are given.
+    /// Enters a step: discards the replies to the previous step, and sends the new step's commands.
     fn enter(&self, s: &mut State, id: VmId, step: Step) -> Option<()> {
         let vm = s.vm_mut(id);
         vm.answers.clear();
@@ -454,7 +454,7 @@ impl Protocol {
         Some(())
     }
 
-    /// Gives an order. It may arrive at once, late, several times or never.
+    /// Sends a command. It may arrive at once, late, several times or never.
     pub(crate) fn order(&self, s: &mut State, id: VmId, to: Attempt, kind: OrderKind) {
         let boot = match self.config.has(Flaw::OrdersWithoutBoot) {
             true => Boot(0),
@@ -464,7 +464,7 @@ impl Protocol {
         s.vm_mut(id).orders.insert(order);
     }
 
-    /// A VMM that the state has no place for is released: `reconcile.rs::strays`.
+    /// Releases a VMM that the replicated state does not expect, as the core's `strays` does.
     pub(crate) fn release_stray(
         &self,
         s: &mut State,
@@ -487,7 +487,7 @@ pub(crate) fn place_runner(place: &Place) -> Option<&Runner> {
     }
 }
 
-/// `reconcile.rs::is_expected`.
+/// Mirrors the core's `is_expected`.
 pub(crate) fn is_expected(vm: &Vm, node: NodeId, epoch: Epoch) -> bool {
     let here = |runner: &Runner| runner.node == node && runner.epoch == epoch;
     let placed = match &vm.place {

@@ -3,17 +3,17 @@
 
 use crate::ids::Epoch;
 
-/// What a node does that loses its lease; see protocol 1 of the design.
+/// The mechanism that stops a node from writing after it has lost its VM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Arbiter {
     /// The claim's lock and epoch decide.
     Storage,
-    /// The deadline and the watchdog decide; locks are worth nothing.
+    /// The deadline and the watchdog decide; locks guarantee nothing.
     Lease,
 }
 
-/// What may go wrong, besides messages that are late, repeated or lost and nodes that are
-/// suspected wrongly: those cost nothing and happen everywhere.
+/// The faults that a configuration can enable. Delayed, repeated and lost messages and wrongly suspected nodes are
+/// not listed: they occur in every configuration, and do not count towards its limit on faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum FaultKind {
     /// A VMM process dies.
@@ -22,24 +22,24 @@ pub enum FaultKind {
     PowerLoss,
     /// An agent dies, and another adopts its VMMs.
     AgentDies,
-    /// The server gives up the locks of a client that it does not hear.
+    /// The storage server revokes the locks of an unreachable client.
     StorageRevokes,
     /// A node is cut off, and hands a VM over.
     HandOver,
-    /// A person asserts that a node is down, right or wrong.
+    /// An operator asserts that a node is down, rightly or wrongly.
     OperatorAsserts,
-    /// A seal ends in an error, and the guest goes on; the file may look sealed.
+    /// A seal fails and the guest keeps running, although the file may look sealed.
     SealFails,
-    /// A start fails for a reason of the host.
+    /// A start fails because of an error on the host.
     StartFails,
     /// A VMM does not stop at its deadline.
     VmmStuck,
 }
 
-/// A deliberate mistake. Each breaks an invariant, and a test shows how.
+/// A bug that is injected into the protocol. Each breaks an invariant, and a test shows how.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Flaw {
-    /// The old runner is granted its lease while its end is waited for.
+    /// The old runner is still granted leases while the leader waits for it to stop.
     NoRevocation,
     /// A lost VM is started elsewhere without a proof.
     RestartBeforeProof,
@@ -47,39 +47,39 @@ pub enum Flaw {
     NoClaimLock,
     /// The claim's epoch is not compared.
     NoEpochCompare,
-    /// The destination starts when the source says sealed, before that is committed.
+    /// The destination starts as soon as the source reports the seal, before the seal is committed.
     ActivateBeforeSealed,
-    /// The floor is lost with the agent.
+    /// The floor is lost when the agent dies.
     FloorNotDurable,
-    /// An order is obeyed in whatever boot it arrives.
+    /// A command is executed even if it was meant for an earlier boot.
     OrdersWithoutBoot,
-    /// An order to activate does not name the state file from which the guest is to go on.
+    /// `Activate` does not name the state file from which the guest must resume.
     ActivateNamesNoFile,
     /// The watchdog proof is taken a tick too early.
     WaitTooShort,
     /// A new leader does not count its wait from its election.
     WaitIgnoresElection,
-    /// The lease runs from the arrival of the grant, and not from the stamp of the request.
+    /// The lease counts from the arrival of the grant, not from the request's timestamp.
     LeaseFromArrival,
-    /// A silent node that is heard again is taken for rebooted.
+    /// A silent node that regains contact is assumed to have rebooted.
     SilenceIsReboot,
-    /// A start of unknown outcome is taken for one that failed.
+    /// A start with an unknown outcome is treated as failed.
     UnknownIsFailed,
-    /// Who does not know whether the attempt was told to run says that it was not.
+    /// A leader that does not know whether the attempt was sent `Activate` assumes that it was not.
     TakenBackWhenTold,
-    /// The old runner is told released before its process has ended.
+    /// The old runner is reported as released before its process has exited.
     ReleasedTooEarly,
     /// A failover resumes the file from which the lost runner was resumed.
     ConsumedFileAgain,
-    /// The source goes on by itself when it is not told what became of its seal.
+    /// The source resumes by itself when it does not learn the outcome of its seal.
     SourceGoesOn,
     /// A handover leaves no record: any sealed file of the lost runner is taken.
     NoHandoverRecord,
-    /// The handover record outlives the next run.
+    /// The handover record is not erased when the guest next runs.
     RecordKept,
-    /// A handover is called off without erasing its record.
+    /// A handover is cancelled without erasing its record.
     CalledOffWithRecord,
-    /// A handover is called off although a seal of the same guest was promised.
+    /// A handover is cancelled although the same guest may have been reported to the leader as sealed.
     CalledOffAfterPromise,
 }
 
@@ -109,25 +109,25 @@ impl Flaw {
     ];
 }
 
-/// One exploration.
+/// The parameters of one exploration.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: &'static str,
     pub arbiter: Arbiter,
     pub nodes: u8,
     pub vms: u8,
-    /// The highest epoch that is given out: it bounds the attempts.
+    /// The highest epoch that is issued, which bounds the number of attempts.
     pub epoch_max: Epoch,
-    /// How many tasks a person begins: migrations, saves, stops.
+    /// How many tasks an operator may start: migrations, saves and stops.
     pub tasks_max: u8,
     pub faults_max: u8,
-    /// Those tasks are migrations over the network.
+    /// Whether those tasks are migrations over the network.
     pub direct: bool,
     pub faults: &'static [FaultKind],
     /// Which invariants are checked, by their names.
     pub invariants: &'static [&'static str],
     pub flaw: Option<Flaw>,
-    /// Take states for one that differ in nothing that could have an effect.
+    /// Merge states that differ only in details that have no effect.
     pub tidy: bool,
 }
 

@@ -24,8 +24,7 @@ pub const MOVES: Config = Config {
     tidy: true,
 };
 
-/// Failover among three nodes, with two faults, a server that gives locks up and an operator who
-/// may be wrong.
+/// Failover among three nodes, with two faults, a server that revokes locks, and an operator who may be wrong.
 pub const FAILOVER: Config = Config {
     name: "failover",
     arbiter: Arbiter::Storage,
@@ -77,8 +76,8 @@ pub const LEASE: Config = Config {
 pub const LEASE_MOVES: Config =
     Config { name: "lease moves", epoch_max: Epoch(2), tasks_max: 1, faults_max: 0, ..LEASE };
 
-/// Two VMs that share a host, its lease and its watchdog. They are lost and proven gone, and not
-/// started again: what follows a proof is in `LEASE`.
+/// Two VMs that share a host, its lease and its watchdog. They are lost and fenced, but not restarted: `LEASE` covers
+/// what follows a fence proof.
 pub const LEASE_OF_TWO: Config = Config {
     name: "lease of two VMs",
     arbiter: Arbiter::Lease,
@@ -94,7 +93,7 @@ pub const LEASE_OF_TWO: Config = Config {
     tidy: true,
 };
 
-/// Two VMs that share hosts, under the storage.
+/// Two VMs that share hosts, under the storage arbiter.
 pub const STORAGE_OF_TWO: Config = Config {
     name: "storage of two VMs",
     arbiter: Arbiter::Storage,

@@ -12,7 +12,7 @@ use crate::marks::{Mark, Marks};
 use crate::model::Protocol;
 use crate::state::{Phase, State};
 
-/// What an exploration found.
+/// The result of an exploration.
 #[derive(Debug)]
 pub struct Report {
     pub config: Config,
@@ -24,14 +24,14 @@ pub struct Report {
     marks: Arc<Marks>,
 }
 
-/// The shortest way to a state that breaks an invariant.
+/// The shortest trace to a state that breaks an invariant.
 #[derive(Debug)]
 pub struct Counterexample {
     pub invariant: &'static str,
     pub steps: Vec<(Action, State)>,
 }
 
-/// Explores everything that is reachable, or as far as the first broken invariant.
+/// Explores all reachable states, or stops at the first broken invariant.
 pub fn explore(config: Config) -> Report {
     let protocol = Protocol::new(config.clone());
     let marks = protocol.marks();

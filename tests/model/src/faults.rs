@@ -68,8 +68,7 @@ impl Protocol {
         self.proven(s, id, Mark::ProvenOperator)
     }
 
-    /// A node that is cut off seals its guest. One that was sealed on an order is handed over as it
-    /// stands.
+    /// A node that is cut off seals its guest. A guest that a command has already sealed is handed over as it is.
     fn hand_over(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         (self.config.arbiter == Arbiter::Storage).then_some(())?;
         let vm = s.vm_mut(id);
@@ -83,7 +82,7 @@ impl Protocol {
         Some(())
     }
 
-    /// What a VMM, or its agent, does without an order.
+    /// Performs a step that a VMM or its agent takes without a command.
     pub(crate) fn act(&self, s: &mut State, id: VmId, node: NodeId, act: VmmAct) -> Option<()> {
         match act {
             VmmAct::Run => return self.start(s, id, node),
@@ -123,7 +122,7 @@ impl Protocol {
         Some(())
     }
 
-    /// A sealed guest goes on under the same epoch.
+    /// Resumes a sealed guest under the same epoch.
     fn go_on(&self, s: &mut State, id: VmId, node: NodeId, vmm: Vmm) {
         let vm = s.vm_mut(id);
         vm.files.fresh = None;

@@ -38,7 +38,7 @@ word!(
 );
 
 impl NodeId {
-    /// Where this node stands in an array of nodes.
+    /// This node's index in an array of nodes.
     pub fn index(self) -> usize {
         usize::from(self.0) - 1
     }

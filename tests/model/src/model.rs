@@ -15,7 +15,7 @@ use crate::state::{
     Vm, Vmm,
 };
 
-/// The protocol under one configuration.
+/// The model of the protocol under one configuration.
 #[derive(Clone, Debug)]
 pub struct Protocol {
     pub config: Config,
@@ -47,7 +47,7 @@ impl Protocol {
         (1..=self.config.nodes).map(NodeId)
     }
 
-    /// Every VM runs on node 1, under epoch 1.
+    /// The initial state of every VM: running on node 1, under epoch 1.
     fn running_vm(&self) -> Vm {
         let (node, epoch) = (NodeId(1), Epoch(1));
         let exact = self.config.arbiter == Arbiter::Storage;
@@ -74,7 +74,7 @@ impl Protocol {
         vm
     }
 
-    /// The first invariant of those that are checked that a state breaks.
+    /// The first of the checked invariants that a state breaks.
     pub fn broken(&self, s: &State) -> Option<&'static str> {
         self.config.invariants.iter().copied().find(|invariant| match *invariant {
             ONE_WRITER => !has_one_writer(self, s),
@@ -188,7 +188,7 @@ impl Protocol {
         }
         if s.faults_left > 0 {
             for node in self.node_ids() {
-                // A host's loss is everybody's: it is written down once.
+                // A power loss affects every VM on the host, so it is listed only once.
                 let once = |kind: &&FaultKind| **kind != FaultKind::PowerLoss || id == VmId(0);
                 let kinds = self.config.faults.iter().filter(once);
                 actions.extend(kinds.map(|kind| Action::Fault(id, node, *kind)));
@@ -204,7 +204,7 @@ impl Protocol {
                 Some(())
             }
             Action::NodeOnline(node) => {
-                // Only the boot that registered last can be heard again.
+                // A node can come back online only in the boot that registered last.
                 (s.node(node).boot == s.node(node).known_boot).then_some(())?;
                 s.node_mut(node).unknown = false;
                 Some(())
@@ -227,7 +227,7 @@ impl Protocol {
     }
 }
 
-/// Whether the state counts on a node for some VM: only then does its silence matter.
+/// Whether the replicated state refers to a node for any VM. Only then does the node's silence matter.
 pub(crate) fn is_counted_on(s: &State, node: NodeId) -> bool {
     s.vms.iter().any(|vm| match vm.place {
         Place::Runner(runner) | Place::Revoked(runner) => runner.node == node,
@@ -258,7 +258,8 @@ impl Model for Protocol {
         for node in self.node_ids() {
             self.node_actions(s, node, actions);
         }
-        // What a leader knows besides is answers on their way, and those may be late for ever.
+        // Under the storage arbiter, losing the leader would only discard replies, which may already be delayed
+        // indefinitely.
         if self.config.arbiter == Arbiter::Lease {
             actions.extend([Action::LeaderLost, Action::Tick]);
         }
@@ -273,8 +274,8 @@ impl Model for Protocol {
         Some(next)
     }
 
-    /// One property for all: the search ends at the first state that breaks any of them, and so with
-    /// the shortest way to it.
+    /// All invariants form one property, so that the search stops at the first state that breaks any of them, with
+    /// the shortest trace.
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always("the invariants hold", |model, s| model.broken(s).is_none())]
     }
@@ -287,8 +288,8 @@ fn has_one_writer(model: &Protocol, s: &State) -> bool {
     })
 }
 
-/// Wherever a guest writes, the replicated state names it, revoked or not: nobody else was made the
-/// runner without a proof, and no proof was false. An operator's word may be; then the locks hold.
+/// Every guest that writes is named in the replicated state, revoked or not. So no other runner was committed without
+/// a fence proof, and no proof was false. Only an operator's assertion may be false, and the locks cover that case.
 fn writers_are_named(model: &Protocol, s: &State) -> bool {
     s.vms.iter().all(|vm| {
         model.node_ids().all(|node| {

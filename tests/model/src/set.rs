@@ -16,7 +16,7 @@ impl<T: Ord> Set<T> {
         }
     }
 
-    /// Whether it was there.
+    /// Returns whether the item was present.
     pub fn remove(&mut self, item: &T) -> bool {
         let found = self.0.binary_search(item);
         if let Ok(at) = found {
@@ -37,7 +37,7 @@ impl<T: Ord> Set<T> {
         self.0.clear();
     }
 
-    /// Changes every item; they may come to be the same.
+    /// Changes every item, and merges the items that become equal.
     pub fn map(&mut self, change: impl FnMut(&mut T)) {
         self.0.iter_mut().for_each(change);
         self.0.sort_unstable();

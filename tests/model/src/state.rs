@@ -6,64 +6,63 @@ use crate::set::Set;
 
 /// The most nodes that a configuration can have.
 pub const NODES_MAX: usize = 3;
-/// The most VMs.
+/// The most VMs that a configuration can have.
 pub const VMS_MAX: usize = 2;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct State {
     pub nodes: [Node; NODES_MAX],
     pub vms: Vec<Vm>,
-    /// How many tasks a person may still begin, and how many faults may still happen.
+    /// How many tasks an operator may still start, and how many faults may still happen.
     pub tasks_left: u8,
     pub faults_left: u8,
 }
 
-/// A host, and what the controllers hold of it.
+/// A host, and the controllers' state about it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Node {
     pub boot: Boot,
     /// Replicated: the boot that registered last.
     pub known_boot: Boot,
-    /// Replicated: not heard from. It may still be running its VMs.
+    /// Replicated: the node is silent. It may still be running its VMs.
     pub unknown: bool,
     pub renewal: Renewal,
-    /// Ticks since the stamp of the newest grant that arrived; none after the watchdog's bound.
+    /// Ticks since the timestamp of the newest grant that arrived; `None` after the watchdog's bound.
     pub granted: Option<u8>,
-    /// The leader's clock: ticks since it last granted this node anything, or came to lead.
+    /// The leader's clock: ticks since its last grant to this node, or since its election.
     pub quiet: u8,
 }
 
-/// The newest lease request of a node; answers to older ones count for nothing.
+/// The newest lease request of a node. Replies to older ones are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Renewal {
     #[default]
     None,
-    /// Stamped so many ticks ago.
+    /// Sent `age` ticks ago.
     Asked { age: u8 },
-    /// The leader's answer is on its way, and names what the node may run.
+    /// The leader's reply is in flight. It names the epoch of each VM that the node may run.
     Granted { age: u8, names: [Option<Epoch>; VMS_MAX] },
 }
 
 /// Everything about one VM.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Vm {
-    /// Replicated: who may run it, the highest epoch given out, and the task that owns it.
+    /// Replicated: the VM's place, the highest epoch issued, and the task that owns the VM.
     pub place: Place,
     pub epoch: Epoch,
     pub task: Option<Task>,
     pub agents: [Agent; NODES_MAX],
     pub claim: Claim,
     pub files: Files,
-    /// Every order that was ever given and could still be obeyed: each may arrive late, twice or
-    /// never.
+    /// Every command that was ever sent and could still be executed. Each may arrive late, twice or never.
     pub orders: Set<Order>,
-    /// Answers to the task's step, on their way to the leader.
+    /// Replies to the task's current step, in flight to the leader.
     pub answers: Set<Answer>,
-    /// A person asserted that the runner of this epoch is down, and may have been wrong.
+    /// An operator asserted that the runner of this epoch is down, and may have been wrong.
     pub asserted: Option<Epoch>,
-    /// A state file was resumed that was not the VM any more, or before the state said so.
+    /// A state file was resumed although it was stale, or before the replicated state allowed it.
     pub misused: bool,
-    /// A VM that was to go on from a state file booted from its disks.
+    /// A VM that should have resumed from a state file booted from its disks.
     pub cold: bool,
 }
 
@@ -97,7 +96,7 @@ pub enum Step {
     TakeOver(Attempt),
     Seal(Option<Attempt>),
     Load(Attempt),
-    /// `told` is known to who committed the step, and to nobody else.
+    /// `told`: `Activate` has been sent. Only the leader that committed the step knows this.
     Resume {
         attempt: Attempt,
         from: Runner,
@@ -133,7 +132,7 @@ pub struct Task {
     pub step: Step,
 }
 
-/// What a node's agent keeps of one VM.
+/// An agent's state for one VM.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Agent {
     /// The highest epoch that was released in this boot.
@@ -145,7 +144,7 @@ pub struct Agent {
 pub enum Phase {
     /// Prepared; perhaps locked, perhaps loaded.
     Idle,
-    /// Told to start: it takes the locks, and runs.
+    /// It has received a start, and will take the locks and run.
     Starting,
     Running,
     Sealed,
@@ -160,18 +159,18 @@ pub struct Vmm {
     pub phase: Phase,
     /// It holds the claim and the disks.
     pub locked: bool,
-    /// The storage took its locks away: its writes fail. `overtaken`: another guest ran since.
+    /// The storage has revoked its locks, so its writes fail. `overtaken`: another guest has run since.
     pub cut: bool,
     pub overtaken: bool,
     pub loaded: Option<Epoch>,
     pub may_have_run: bool,
     /// A start went unanswered, so that a later refusal proves nothing.
     pub start_lost: bool,
-    /// Its agent was cut off and hands it over.
+    /// Its agent was cut off, and is handing it over.
     pub handing: bool,
     /// The leader was, or may have been, told that it is sealed.
     pub promised: bool,
-    /// Ticks since the stamp of the newest grant that names its epoch; none after the deadline.
+    /// Ticks since the timestamp of the newest grant that names its epoch; `None` after the deadline.
     pub lease: Option<u8>,
     /// It does not stop at the deadline: only the watchdog ends it.
     pub stuck: bool,
@@ -195,7 +194,7 @@ impl Vmm {
         }
     }
 
-    /// The process is gone; what its agent knows of it stays.
+    /// The state after the process has exited. Only the agent's record remains.
     pub fn ended(self) -> Self {
         let Self { epoch, may_have_run, .. } = self;
         Self { phase: Phase::Ended, may_have_run, ..Self::preparing(epoch) }
@@ -208,8 +207,8 @@ pub struct Claim {
     /// The highest epoch that ever held it.
     pub epoch: Epoch,
     pub holder: Option<NodeId>,
-    /// The handover record: the file in which the last guest that ran was sealed. Later claims
-    /// carry it on, until one lets a guest run.
+    /// The handover record: the file in which the last guest that ran was sealed. Later claims preserve it, until one
+    /// starts a guest.
     pub handed: Option<Epoch>,
 }
 
@@ -218,7 +217,7 @@ pub struct Claim {
 pub struct Files {
     /// A bit for each epoch whose file looks sealed.
     sealed: u8,
-    /// The file that still is the VM: no guest has run since it was sealed.
+    /// The file that holds the VM's current state: no guest has run since it was sealed.
     pub fresh: Option<Epoch>,
     /// The epoch whose state went over the network instead of into a file, and the attempt that received it.
     pub sent: Option<(Epoch, Attempt)>,
@@ -255,7 +254,7 @@ pub enum OrderKind {
     Load {
         file: Epoch,
     },
-    /// With the file from which it is to go on.
+    /// `file` is the state file from which the guest must resume.
     Activate {
         file: Option<Epoch>,
     },
@@ -268,7 +267,7 @@ pub enum OrderKind {
     Release,
 }
 
-/// An order to an agent, for one boot of its node.
+/// A command to an agent, for one boot of its node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Order {
     pub node: NodeId,
@@ -277,7 +276,7 @@ pub struct Order {
     pub boot: Boot,
 }
 
-/// An answer to the step at which the task stands; the step gives node and epoch.
+/// A reply to the task's current step, which determines the node and the epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Answer {
     Prepared,
@@ -289,11 +288,11 @@ pub enum Answer {
     Activated,
     ClaimedBack,
     Released,
-    /// The seal failed, and the guest goes on.
+    /// The seal failed, and the guest keeps running.
     NotSealed,
     /// The guest has not run under this epoch, and never will.
     NeverRan,
-    /// The watchdog's bound has passed: decided, not yet committed.
+    /// The leader's wait for the watchdog is over, but the proof is not committed yet.
     Fenced,
 }
 
@@ -318,7 +317,7 @@ impl State {
         (0..u8::try_from(self.vms.len()).unwrap_or(u8::MAX)).map(VmId)
     }
 
-    /// The runner's node is not heard from, or has rebooted since.
+    /// Whether the runner's node is silent, or has rebooted since.
     pub fn is_lost(&self, runner: &Runner) -> bool {
         let node = self.node(runner.node);
         node.unknown || node.known_boot != runner.boot
@@ -342,7 +341,7 @@ impl Vm {
         self.agent_mut(node).vmm.as_mut()
     }
 
-    /// The VMM process on a node ends, however it ends: the kernel frees its locks.
+    /// The VMM process on a node exits, for any reason, and the kernel frees its locks.
     pub fn end_process(&mut self, node: NodeId) {
         if self.claim.holder == Some(node) {
             self.claim.holder = None;
@@ -351,7 +350,7 @@ impl Vm {
         agent.vmm = agent.vmm.map(Vmm::ended);
     }
 
-    /// The VMM is gone, reaped, and its epoch at or below the floor.
+    /// Ends and reaps the VMM, and raises the floor to `up_to`.
     pub fn release(&mut self, node: NodeId, up_to: Epoch) {
         self.end_process(node);
         let agent = self.agent_mut(node);

@@ -22,7 +22,7 @@ impl Protocol {
             self.tidy_orders(vm, &boots);
             self.tidy_agents(vm);
             if !handovers {
-                // Only a handover asks whether a seal was promised.
+                // Only a handover reads `promised`.
                 let vmms = vm.agents.iter_mut().filter_map(|agent| agent.vmm.as_mut());
                 vmms.for_each(|vmm| vmm.promised = false);
             }
@@ -33,7 +33,7 @@ impl Protocol {
         }
     }
 
-    /// Orders that no agent will ever obey.
+    /// Removes the commands that no agent will ever execute.
     fn tidy_orders(&self, vm: &mut Vm, boots: &[Boot]) {
         if self.config.has(Flaw::OrdersWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;
@@ -48,9 +48,9 @@ impl Protocol {
         });
     }
 
-    /// A VMM that has ended and may have run is no more than a floor: no order of its epoch is
-    /// obeyed. And a floor is no more than the orders that it forbids, which are gone: only
-    /// `Prepare` makes a VMM, and none is given twice under one epoch.
+    /// Replaces a VMM that has ended and may have run with a floor, because no command of its epoch is executed. Then
+    /// removes the commands that each floor forbids, and resets the floor. That is safe because only `Prepare`
+    /// creates a VMM, and none is sent twice under one epoch.
     fn tidy_agents(&self, vm: &mut Vm) {
         if self.config.has(Flaw::OrdersWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;
@@ -78,7 +78,7 @@ impl Protocol {
         vm.agents = agents;
     }
 
-    /// Files that nothing names are loaded by nobody.
+    /// Removes the files that nothing refers to, because they can never be loaded.
     fn tidy_files(&self, vm: &mut Vm) {
         if self.config.has(Flaw::NoHandoverRecord) || self.config.has(Flaw::ConsumedFileAgain) {
             return;
@@ -109,7 +109,7 @@ impl Protocol {
     }
 }
 
-/// A lease matters where a guest runs or may begin to, and a grant if it names one that is there.
+/// Removes a node's lease unless a guest runs or is starting there, and the parts of a grant that name no such guest.
 fn tidy_lease(s: &mut State, id: NodeId) {
     let begun = |vm: &Vm| {
         vm.vmm(id).filter(|vmm| !matches!(vmm.phase, Phase::Idle | Phase::Ended)).map(|it| it.epoch)
@@ -126,7 +126,7 @@ fn tidy_lease(s: &mut State, id: NodeId) {
     }
 }
 
-/// Whether the task waits for an answer to this order, so that giving it again has an effect.
+/// Whether the task waits for a reply to this command, so that delivering it again has an effect.
 fn waits_for(step: &Step, place: &Place, order: &Order) -> bool {
     let it = (order.node, order.epoch);
     let of = |runner: &Runner| (runner.node, runner.epoch) == it;
@@ -147,8 +147,8 @@ fn waits_for(step: &Step, place: &Place, order: &Order) -> bool {
     }
 }
 
-/// Whether an order can still change anything on its node, or be answered there where the leader
-/// `waits` for that. `to_come` are the `Prepare`s that may still arrive.
+/// Whether a command can still change anything on its node, or produce a reply for which the leader `waits`.
+/// `to_come` are the `Prepare` commands that may still arrive.
 fn can_act(agent: &Agent, order: &Order, to_come: &[Order], waits: bool) -> bool {
     let here = |other: &&Order| other.node == order.node;
     if order.kind == OrderKind::Release {
@@ -176,7 +176,7 @@ fn can_act(agent: &Agent, order: &Order, to_come: &[Order], waits: bool) -> bool
     }
 }
 
-/// Boots matter by being the same or not: they are numbered anew, in their order.
+/// Renumbers a node's boots consecutively, in order. Only their equality matters.
 fn renumber_boots(s: &mut State, node: NodeId) {
     let mut named = vec![s.node(node).boot, s.node(node).known_boot];
     each_boot(s, node, |boot| named.push(*boot));
@@ -202,7 +202,7 @@ fn renumber_boots(s: &mut State, node: NodeId) {
     }
 }
 
-/// The boots of a node that replicated state names. Orders name the present one only.
+/// Visits the boots of a node that the replicated state refers to. Commands refer only to the current boot.
 fn each_boot(s: &mut State, node: NodeId, mut visit: impl FnMut(&mut Boot)) {
     let mut runner = |runner: &mut Runner| {
         if runner.node == node {

@@ -6,7 +6,7 @@ use bellwether_model::{
     Config, Flaw, MEMORY_KEPT, ONE_WRITER, RESUMED_ONCE, UNKNOWN_IS_NOT_DEAD, configs, explore,
 };
 
-/// The shortest way to break an invariant.
+/// Asserts that a flaw breaks one of the invariants, and prints the shortest trace.
 fn breaks(flaw: Flaw, config: Config, invariants: &'static [&'static str]) {
     let report = explore(Config { invariants, ..config.with(flaw) });
     println!("{report}");
@@ -54,7 +54,7 @@ flaws! {
     called_off_after_promise: CalledOffAfterPromise in HANDOVER breaks UNKNOWN_IS_NOT_DEAD;
 }
 
-/// Under a lease no lock stands behind a false proof: the guest does run twice.
+/// Under the lease arbiter no lock guards against a false proof, so the guest really runs twice.
 #[test]
 fn a_false_proof_under_a_lease_lets_two_guests_write() {
     for flaw in

@@ -3,7 +3,7 @@
 
 use bellwether_model::{Config, Epoch, Flaw, Mark, Report, configs, explore};
 
-/// Small enough to be explored with everything that ever happened in the state.
+/// Shrinks a configuration so that it can be explored without state reduction.
 fn small(config: Config) -> Config {
     Config { nodes: 2, epoch_max: Epoch(3), faults_max: 1, ..config }
 }

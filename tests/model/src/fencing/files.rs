@@ -14,7 +14,7 @@ const LAST: usize = RUNNERS - 1;
 /// A uid that no file or runner has, because [`State::renumber`] keeps all of them lower.
 const FRESH_UID: u8 = u8::MAX;
 
-/// A mistake in the protocol.
+/// A bug that is injected into the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     /// A file gets an owner that it had before.
@@ -37,7 +37,7 @@ struct Files {
     flaw: Option<Flaw>,
 }
 
-/// What a runner, or its agent, does next.
+/// The next step of a runner or its agent.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Next {
     Prepare,
@@ -56,7 +56,7 @@ enum Next {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Runner {
     next: Next,
-    /// It opens files as root, and locks all of each.
+    /// It opens the files as root, and takes whole-file locks.
     is_root: bool,
     /// The owner under which it opened each file.
     opened_as: [Option<u8>; 2],
@@ -109,7 +109,7 @@ impl State {
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Step(usize),
-    /// The runner is of a release, or on a mount, that does not use ownership.
+    /// The runner does not use ownership, because of its release or its mount.
     PrepareAsRoot(usize),
     /// It exits, hands over or is evicted, or its lease at the server expires.
     Leave(usize),

@@ -18,12 +18,12 @@ const PAUSE_MS: u32 = 20_000;
 const NS_PER_MS: u64 = 1_000_000;
 /// A lease of this age counts as none, which keeps the promises finite.
 const LEASE_AGE_MAX: u64 = 6;
-/// No rule looks further back.
+/// The cap on ages in a state's key. No rule looks further back.
 const AGE_MAX: u64 = 9;
 /// Late enough that a timer which began at 0 has run out.
 const FIRST_TICK: u64 = 20;
 
-/// A mistake in the use of the rules.
+/// A bug that is injected into the use of the rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     NoPromiseAtStart,
@@ -80,7 +80,7 @@ struct State {
     written_tick: u64,
     claim: Option<PausePromise>,
     fencer: Fencer,
-    /// What the successor found in the claim, while it holds the locks.
+    /// The promise that the successor found in the claim, while it holds the locks.
     found: Option<Option<PausePromise>>,
     place: Place,
     /// The last renewal or the leader's election, whichever is later.
@@ -91,7 +91,7 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Tick,
-    /// Two ticks pass in which the storage answers nobody.
+    /// Two ticks pass in which the storage answers no host.
     Stall,
     Fail,
     Renew,
@@ -209,7 +209,7 @@ impl Promised {
         Some(())
     }
 
-    /// The fencer's state, with ages in place of the absolute times that would make the states endless.
+    /// The fencer's state, with ages instead of absolute times, which would make the state space infinite.
     fn fencer_key(&self, state: &State) -> [u64; 3] {
         let Fencer::Watching { watch, read_tick, is_written } = state.fencer else {
             return [u64::MAX, u64::from(matches!(state.fencer, Fencer::Decided)), 0];

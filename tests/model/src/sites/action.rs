@@ -1,4 +1,4 @@
-//! The state of two sites, and what can happen at one of them.
+//! The state of two sites, and the actions at one of them.
 
 use super::config::Fault;
 use super::site::{Number, View};
@@ -6,7 +6,7 @@ use super::site::{Number, View};
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct World {
     pub sites: [Side; 2],
-    /// With the site that it is for.
+    /// Delayed messages, each with the site to which it is addressed.
     pub held: [Option<(u8, Message)>; 2],
     pub switchovers: u8,
     pub faults: u8,
@@ -20,14 +20,14 @@ pub struct World {
 pub struct Side {
     pub number: Number,
     pub stage: Stage,
-    /// Whether these have all that the newest generation's guest has written.
+    /// Whether the disk, and the prepared point, contain everything that the newest generation's guest has written.
     pub is_disk_current: bool,
     pub is_prepared_current: bool,
     /// Whether the sealed memory matches the disk.
     pub is_memory_current: bool,
 }
 
-/// How far the leader has come with a switchover. It has this only in its memory.
+/// The leader's progress with a switchover, which it keeps only in memory.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
 pub enum Stage {
     #[default]
@@ -66,12 +66,12 @@ pub enum Call {
     Sync,
     Point,
     Offer,
-    /// An offer for which the other site has no room.
+    /// An offer for which the other site has no capacity.
     RefusedOffer,
     Drop,
 }
 
-/// What becomes of a call. A request that is lost, as on a link that is cut, is the same as no call.
+/// The outcome of a call. A lost request, as on a link that is cut, is the same as no call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
     Answered,

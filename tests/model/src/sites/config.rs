@@ -1,7 +1,7 @@
 //! The bounds of the model of ownership.
 
-/// What goes wrong at one site, or what an operator does there. Lost messages, aborts, refusals and changes of leader
-/// are not listed, because they can happen any number of times.
+/// A failure at one site, or an operator's action there. Lost messages, aborts, refusals and changes of leader are
+/// not listed, because they can happen any number of times.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     SealFails,
@@ -17,7 +17,7 @@ pub enum Fault {
     Confirm,
 }
 
-/// A mistake in the code around the core.
+/// A bug that is injected into the code around the core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     OfferBeforeSurrender,

@@ -20,7 +20,7 @@ pub const ONE_RUNNER: &str = "one runner";
 pub const NEWEST_DATA: &str = "newest data";
 /// No two sites own one generation.
 pub const ONE_OWNER: &str = "one owner";
-/// A site that has heard of a newer generation owns nothing, and only a confirmed owner starts the VM.
+/// A site that knows of a newer generation owns nothing, and only a confirmed owner starts the VM.
 pub const NEWER_WINS: &str = "newer generation";
 
 fn cluster_id(site: usize) -> ClusterId {

@@ -107,7 +107,7 @@ impl Turn<'_> {
             (Action::Abort, Stage::None) if self.has(Flaw::NoAbortByNewLeader) => return None,
             (Action::Abort, _) if is_switching => {
                 self.commit(at, Input::Abort)?;
-                // A surrender may still be on its way to the log.
+                // A surrender may already be proposed and not yet committed.
                 let is_late = matches!(stage, Stage::Read { is_acknowledged: true, .. });
                 if is_late { stage } else { Stage::None }
             }
@@ -116,7 +116,7 @@ impl Turn<'_> {
         Some(())
     }
 
-    /// A new leader knows of no switchover, and has asked for no view.
+    /// A new leader knows of no switchover, and has not requested the other site's view.
     fn elect(&mut self, site: usize) -> Option<()> {
         self.world.sites[site].stage = Stage::None;
         for (to, message) in self.world.held.iter_mut().flatten() {
@@ -181,7 +181,7 @@ impl Turn<'_> {
         self.require(!own.owns || own.view.generation >= view.generation, NEWER_WINS);
     }
 
-    /// Returns the reply.
+    /// Handles a message at a site, and returns the reply.
     fn receive(&mut self, site: usize, message: Message, objects: bool) -> Option<Message> {
         let own = self.facts(site);
         let is_current = |generation| generation == own.view.generation;
@@ -265,7 +265,7 @@ impl Turn<'_> {
         self.elect(site)
     }
 
-    /// The operator gives up what this site does not have.
+    /// The operator accepts the loss of the data that this site lacks.
     fn fail_over(&mut self, site: usize) -> Option<()> {
         self.commit(site, Input::Failover)?;
         if self.is_newest(site) {
@@ -275,7 +275,7 @@ impl Turn<'_> {
         Some(())
     }
 
-    /// Nothing but this site's disk is current any more.
+    /// Marks every copy except this site's disk as out of date.
     fn outdate_copies(&mut self, site: usize) {
         self.world.sites[1 - site].is_disk_current = false;
         for side in &mut self.world.sites {
@@ -291,7 +291,7 @@ impl Turn<'_> {
         }
     }
 
-    /// Checks the new state, in which every guest that may run has written.
+    /// Checks the new state, assuming that every guest that may run has written to its disk.
     fn finish(&mut self) {
         let [one, other] = [0, 1].map(|site| self.facts(site));
         if one.view.generation == other.view.generation {
@@ -309,7 +309,7 @@ impl Turn<'_> {
 }
 
 impl Ownership {
-    /// The owner, if the sites are at rest.
+    /// The owner, if both sites have settled.
     fn settled_owner(&self, world: &World) -> Option<Facts> {
         let [one, other] = world.sites.map(|side| self.table.facts(side.number));
         let is_settled = |(owner, other): &(Facts, Facts)| {

@@ -6,12 +6,12 @@ use std::fmt::{self, Debug};
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-/// From every state, steps that are no faults lead to a state of rest.
+/// From every state, a state of rest is reachable without further faults.
 pub const RECOVERS: &str = "recovery";
 
 pub(crate) trait System {
     type State: Clone;
-    /// States with equal keys have the same futures.
+    /// States with equal keys have the same possible futures.
     type Key: Hash + Eq;
     type Action: Copy + Debug;
 
@@ -24,12 +24,12 @@ pub(crate) trait System {
     /// Whether recovery may depend on this action.
     fn helps(&self, action: Self::Action) -> bool;
     fn is_at_rest(&self, state: &Self::State) -> bool;
-    /// The outcome that a state shows, for the tests of coverage.
+    /// The outcome that a state shows, for the coverage tests.
     fn outcome(&self, state: &Self::State) -> Option<&'static str>;
     fn describe(&self, state: &Self::State) -> String;
 }
 
-/// What a search found.
+/// The result of a search.
 #[derive(Debug, Default)]
 pub struct Findings {
     pub states: usize,
@@ -43,7 +43,7 @@ pub struct Findings {
 struct Node<S: System> {
     state: S::State,
     parent: Option<(usize, S::Action)>,
-    /// The nodes from which an action that helps leads here.
+    /// The nodes that lead here through an action for which [`System::helps`] is true.
     sources: Vec<usize>,
 }
 

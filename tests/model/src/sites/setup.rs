@@ -1,4 +1,4 @@
-//! The commands that make a site: a cluster of one node, paired with the other.
+//! The commands that set up a site: a one-node cluster that is paired with the other site.
 
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::dr::{DrChange, Install, Memory, ReplicaVm, Site};

@@ -16,7 +16,7 @@ use bellwether_types::{Epoch, FenceProof};
 
 use super::setup::{self, ID, NODE, VM};
 
-/// The time between two commands, in which every pause and every limit on restarts runs out.
+/// The time between two commands: long enough for every backoff and restart limit to expire.
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
@@ -28,7 +28,7 @@ pub struct View {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Input {
-    /// The duty that needs no other site.
+    /// Perform the replication's next duty, if it does not involve the other site.
     Duty,
     Plan,
     Step,
@@ -76,11 +76,11 @@ pub enum Part {
     Arriving,
     Disabling,
     Deleting,
-    /// The site keeps what it has, without a replication.
+    /// The site has no replication, and keeps whatever it has.
     Alone,
 }
 
-/// What the rest of the model sees of a site.
+/// The facts about a site that the rest of the model uses.
 #[derive(Clone, Copy)]
 pub struct Facts {
     pub part: Part,
@@ -90,12 +90,12 @@ pub struct Facts {
     pub owns: bool,
     pub is_unconfirmed: bool,
     pub has_vm: bool,
-    /// The state allows a guest on a host that has not rebooted since.
+    /// The replicated state names a runner whose host has not rebooted since.
     pub runs: bool,
     pub is_sealed: bool,
-    /// It is off, and its disks can be read for a point.
+    /// The VM is not running, and its disks can be read for a recovery point.
     pub is_readable: bool,
-    /// It has no task, and no duty but to send or wait.
+    /// It has no task, and no duty other than to send or wait.
     pub is_idle: bool,
 }
 
@@ -105,7 +105,7 @@ struct Site {
     now: u64,
 }
 
-/// The number of a site's state.
+/// The index of a site's state in the table.
 pub type Number = u32;
 
 #[derive(Default)]
@@ -137,7 +137,7 @@ impl Table {
         format!("{part:?} {}{doubt}, {}", view.generation, site.describe_vm())
     }
 
-    /// The next state, and whether the VM still has its epoch.
+    /// Returns the next state, and whether the VM's epoch is unchanged.
     pub fn apply(&mut self, from: Number, input: Input) -> (Number, bool) {
         if let Some(known) = self.moves.get(&(from, input)) {
             return *known;
@@ -184,7 +184,7 @@ impl Site {
         runner.is_some_and(|runner| self.state.nodes[&NODE].boot_id == Some(runner.boot_id))
     }
 
-    /// All that decides the VM's future.
+    /// Describes everything that determines the VM's future behaviour.
     fn describe_vm(&self) -> String {
         let Some(vm) = self.state.vms.get(&VM) else { return "no VM".into() };
         let place = match vm.place {
@@ -241,7 +241,7 @@ impl Site {
         outcome
     }
 
-    /// `None` if the input changes nothing.
+    /// Applies an input. Returns `None` if it changes nothing.
     fn take(&mut self, input: Input) -> Option<()> {
         let is_sealed =
             matches!(self.state.vms.get(&VM), Some(vm) if matches!(vm.place, Place::Sealed { .. }));
@@ -322,7 +322,7 @@ impl Site {
         })
     }
 
-    /// A point is one byte, which says whether it has memory.
+    /// The change for the replication's next duty. A point is modelled as one byte: 1 if it includes memory.
     fn duty(&self) -> Option<Change> {
         let own = self.replication()?;
         let (id, generation) = (own.id.clone(), own.generation);
@@ -341,7 +341,7 @@ impl Site {
         }))
     }
 
-    /// What a node that works answers to a task's next command.
+    /// A healthy node's reply to a task's next command.
     fn result(&self, task: &Task) -> Option<StepEvent> {
         let measures = Measures::new();
         Some(match next_action(&self.state, &Observed::default(), task, self.now) {

@@ -1,6 +1,6 @@
 //! A timed model of one automatic failover, over the product's rules in [`bellwether_core::dr::witness`].
 //!
-//! Time advances in ticks, and the owner's clock is a tenth slower than the others. The owner has one call under way,
+//! Time advances in ticks, and the owner's clock is a tenth slower than the others. The owner has one call in flight,
 //! because a guest depends only on the lease that allowed its last grant.
 
 use bellwether_core::dr::Vote;
@@ -11,12 +11,12 @@ use super::{ONE_RUNNER, cluster_id};
 
 const LEASE_TICKS: u64 = 3;
 const TICK_MS: u64 = EXPIRY_MS / LEASE_TICKS;
-/// One tick on the owner's clock, so the guest stops at the last moment that the replica allows for.
+/// One tick on the owner's clock, so that the guest stops at the last moment that the replica allows for.
 const FENCE_MS: u64 = TICK_MS * 8 / 9;
 /// Late enough that a timer which began at 0 has run out.
 const FIRST_TICK: u64 = 10;
 
-/// A mistake in the use of the rules.
+/// A bug that is injected into the use of the rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     LeaseFromArrival,
@@ -57,7 +57,7 @@ enum Call {
 enum Poll {
     None,
     Takeover,
-    /// It only asks what the witness has committed.
+    /// The poll only asks what the witness has committed.
     Question,
     Voted,
 }
@@ -89,7 +89,7 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Tick,
-    /// The owner calls, and gives its last call up.
+    /// The owner makes a new call, and abandons its previous one.
     Ask(Call),
     Answer,
     Extend,
@@ -192,7 +192,7 @@ impl Witnessed {
         Some(())
     }
 
-    /// In how many ticks each timer runs out. The rules keep absolute times, which would make the states endless.
+    /// The ticks until each timer expires. The rules keep absolute times, which would make the state space infinite.
     fn timers(&self, state: &State) -> [u64; 7] {
         let tick = state.tick;
         let until = |has_run_out: &dyn Fn(u64) -> bool| {
