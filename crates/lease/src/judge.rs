@@ -16,14 +16,14 @@ pub enum Arbiter {
     Storage,
     /// The deadline in the shared page.
     Lease,
-    /// Nobody: a VMM that works alone.
+    /// Nothing: the VMM runs standalone.
     None,
 }
 
 /// Whether the VM may run now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Until this instant, CLOCK_BOOTTIME nanoseconds, if there is an end.
+    /// The VM may run until this time in CLOCK_BOOTTIME nanoseconds, or indefinitely if it is `None`.
     Valid {
         until_ns: Option<u64>,
     },
@@ -31,7 +31,7 @@ pub enum Verdict {
     Superseded,
 }
 
-/// Decides from what the page says; `None` stands for a corrupt page.
+/// Decides whether the VM may run. A `page` of `None` is corrupt.
 pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64) -> Verdict {
     match (arbiter, page) {
         (Arbiter::None, _) => Verdict::Valid { until_ns: None },
@@ -46,18 +46,18 @@ pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64)
     }
 }
 
-/// What becomes of a page that gets a grant.
+/// The effect of a grant on a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grant {
-    /// It says this now.
+    /// The page gets these contents.
     Write(LeaseView),
-    /// It stays: within an epoch the deadline never moves back.
+    /// The page is unchanged, because the deadline never moves back within an epoch.
     Keep,
-    /// The page is for a newer epoch: an older one gets no lease.
+    /// The page is for a newer epoch, so the grant is refused.
     OlderEpoch,
 }
 
-/// Decides what a grant of `epoch` until `deadline_ns` does to a page that says `current`.
+/// Decides the effect of a grant of `epoch` until `deadline_ns` on a page that contains `current`.
 pub fn grant(current: LeaseView, epoch: u64, deadline_ns: u64) -> Grant {
     match epoch.cmp(&current.epoch) {
         std::cmp::Ordering::Less => Grant::OlderEpoch,

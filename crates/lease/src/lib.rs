@@ -43,12 +43,12 @@ use bellwether_broker::is_jailed;
 use page::MappedPage;
 pub use page::{PAGE_BYTES, parse};
 
-/// What a page says.
+/// The grant in a lease page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeaseView {
     /// The epoch of the VM's runner that the lease is for; 0 before the first grant.
     pub epoch: u64,
-    /// Until when it may run, CLOCK_BOOTTIME nanoseconds; 0 for no leave at all.
+    /// The time until which it may run, in CLOCK_BOOTTIME nanoseconds; 0 if it may not run at all.
     pub deadline_ns: u64,
 }
 
@@ -74,7 +74,7 @@ pub struct LeasePage {
 }
 
 impl LeasePage {
-    /// Creates the page, without a grant, for writing. It must not exist; it appears whole.
+    /// Atomically creates a page without a grant, and maps it for writing. Fails if the file exists.
     pub fn create(path: &Path) -> Result<Self, LeaseError> {
         let failed = |operation| {
             move |source| LeaseError::Io { operation, path: path.to_path_buf(), source }
@@ -92,7 +92,7 @@ impl LeasePage {
         Self::map(path, false)
     }
 
-    /// Maps an existing page for writing: the agent that comes back.
+    /// Maps an existing page for writing, as a restarted agent does.
     pub fn open_for_grants(path: &Path) -> Result<Self, LeaseError> {
         Self::map(path, true)
     }
@@ -120,18 +120,18 @@ impl LeasePage {
         &self.path
     }
 
-    /// What the page says now.
+    /// Reads the current grant.
     pub fn read(&self) -> Result<LeaseView, LeaseError> {
         self.page.read().ok_or_else(|| LeaseError::Corrupt { path: self.path.clone() })
     }
 
-    /// The same without a word about why not; allocates nothing.
+    /// Like [`Self::read`], but returns `None` instead of an error, and so never allocates.
     pub fn view(&self) -> Option<LeaseView> {
         self.page.read()
     }
 
-    /// Says for the fencer whether the guest is held. For the VMM, whose page must have been opened
-    /// with [`Self::open_for_runner`].
+    /// Tells the fencer whether the guest is held paused. The VMM calls this, on a page opened with
+    /// [`Self::open_for_runner`].
     pub fn set_held(&self, held: bool) -> Result<(), LeaseError> {
         let written = match self.page.set_held(held) {
             true => Ok(()),
@@ -146,11 +146,10 @@ impl LeasePage {
         })
     }
 
-    /// Grants `epoch` leave until `deadline_ns`. Within an epoch the deadline never moves backwards:
-    /// an earlier one changes nothing. Returns what the page says afterwards.
+    /// Grants `epoch` a lease until `deadline_ns`, and returns the page's contents afterwards. Within an epoch the
+    /// deadline never moves back, so an earlier one changes nothing.
     ///
-    /// There is one writer; threads of one process may share it. The page must have been opened for
-    /// grants.
+    /// Only one process may grant, but its threads may share the page. The page must have been opened for grants.
     pub fn grant(&self, epoch: u64, deadline_ns: u64) -> Result<LeaseView, LeaseError> {
         let _one_at_a_time = self.granting.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.read()?;
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_comes_back_goes_on_where_it_was() {
+    fn restarted_agent_continues_from_the_existing_page() {
         let (_directory, writer) = page();
         writer.grant(3, 100).unwrap();
         assert!(LeasePage::create(writer.path()).is_err(), "an existing page is not replaced");
@@ -225,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_the_bytes_says_the_same() {
+    fn parsing_a_copy_of_the_page_gives_the_same_grant() {
         let (_directory, writer) = page();
         let copy = || parse(&fs::read(writer.path()).unwrap().try_into().unwrap());
         assert_eq!(copy(), Some((LeaseView::default(), false)));
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_page_says_so() {
+    fn corrupt_page_is_reported() {
         let (directory, writer) = page();
         let file = File::options().write(true).open(writer.path()).unwrap();
         file.write_all_at(b"X", 0).unwrap();

@@ -13,9 +13,9 @@ pub const PAGE_BYTES: usize = 4096;
 const MAGIC: u64 = u64::from_le_bytes(*b"BWLEASE\n");
 const VERSION: u64 = 1;
 
-/// The words at which the slots begin.
+/// The word index at which each slot begins.
 const SLOTS: [usize; 2] = [8, 16];
-/// The word in which the VMM says that it holds its guest.
+/// The index of the word in which the VMM reports that it holds its guest paused.
 const HELD: usize = 24;
 const WORDS: usize = PAGE_BYTES / 8;
 
@@ -38,10 +38,10 @@ struct Slot {
 }
 
 impl MappedPage {
-    /// Maps the file, which has at least one page. Whoever truncates it later kills all readers.
+    /// Maps the file, which must be at least one page long. Truncating it later kills all readers with SIGBUS.
     pub fn map(file: &File, writable: bool) -> io::Result<Self> {
         let prot = if writable { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
-        // SAFETY: the kernel chooses a free address, and nobody else knows it.
+        // SAFETY: the kernel chooses an unused address, so no existing memory is affected.
         let page = unsafe {
             rustix::mm::mmap(ptr::null_mut(), PAGE_BYTES, prot, MapFlags::SHARED, file, 0)
         }?;
@@ -50,23 +50,24 @@ impl MappedPage {
     }
 
     fn words(&self) -> &[AtomicU64; WORDS] {
-        // SAFETY: the mapping is a page long, page-aligned, and lives as long as `self`; what other
-        // processes do to it, they do to atomic words.
+        // SAFETY: the mapping is a page long, page-aligned, and lives as long as `self`. Other processes access it
+        // only as atomic words.
         unsafe { self.words.as_ref() }
     }
 
-    /// The grant that counts; `None` if the page is corrupt.
+    /// The current grant; `None` if the page is corrupt.
     pub fn read(&self) -> Option<LeaseView> {
         self.newest().map(|(_, slot)| slot.view)
     }
 
-    /// Puts a grant into the slot that does not count; false if the page is only readable.
+    /// Writes a grant to the slot that is not current. Returns false if the mapping is read-only or the page is
+    /// corrupt.
     pub fn write(&self, view: LeaseView) -> bool {
         let Some((newest, slot)) = self.newest().filter(|_| self.writable) else { return false };
         let serial = slot.serial + 1;
         let at = SLOTS[1 - newest];
         let words = self.words();
-        // First the slot stops counting, so that no mixture of two grants ever counts.
+        // Invalidate the slot first, so that a mixture of two grants is never valid.
         words[at + 3].store(0, Ordering::Relaxed);
         fence(Ordering::Release);
         words[at].store(serial.to_le(), Ordering::Relaxed);
@@ -76,7 +77,7 @@ impl MappedPage {
         true
     }
 
-    /// Says whether the guest is held; false if the page is only readable.
+    /// Records whether the guest is held. Returns false if the mapping is read-only.
     pub fn set_held(&self, held: bool) -> bool {
         if self.writable {
             self.words()[HELD].store(u64::from(held).to_le(), Ordering::SeqCst);
@@ -100,7 +101,7 @@ impl Drop for MappedPage {
     }
 }
 
-/// The slot that counts, with its place.
+/// The current slot and its index.
 fn newest(word: impl Fn(usize) -> u64) -> Option<(usize, Slot)> {
     if [word(0), word(1)] != [MAGIC, VERSION] {
         return None;
@@ -114,7 +115,7 @@ fn newest(word: impl Fn(usize) -> u64) -> Option<(usize, Slot)> {
     valid.max_by_key(|(_, slot)| slot.serial)
 }
 
-/// What a copy of the page's bytes says: the grant that counts, and whether the guest is held.
+/// Parses a copy of the page. Returns the current grant, and whether the guest is held.
 pub fn parse(bytes: &[u8; PAGE_BYTES]) -> Option<(LeaseView, bool)> {
     let word = |index: usize| {
         bytes.as_chunks::<8>().0.get(index).map_or(0, |bytes| u64::from_le_bytes(*bytes))

@@ -30,7 +30,7 @@ pub fn run_until_ns(pause_ms: u32, lease_deadline_ns: u64, written_ns: u64) -> u
     lease_deadline_ns.max(written_ns.saturating_add(ns(pause_ms)))
 }
 
-/// What a write to the claim that starts at `begun_ns` records. A `pause_ms` of 0 promises nothing.
+/// The promise that a claim write starting at `begun_ns` records. `None` if `pause_ms` is 0.
 pub fn promise(pause_ms: u32, lease_deadline_ns: u64, begun_ns: u64) -> Option<PausePromise> {
     let beyond_ns = run_until_ns(pause_ms, lease_deadline_ns, begun_ns) - lease_deadline_ns;
     let beyond_lease_ms = match lease_deadline_ns {
@@ -58,7 +58,7 @@ pub enum Holder {
     Quiet,
 }
 
-/// Tells a holder that has stopped writing its claim from a storage that has stalled.
+/// Distinguishes a holder that has stopped writing its claim from a storage that has stalled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuietWatch {
     pause_ms: u32,
@@ -80,7 +80,7 @@ impl QuietWatch {
         (self.pause_ms / 20).max(1)
     }
 
-    /// Takes a read that ended at `now_ns`. A late one restarts the count: whether the storage or this host was
+    /// Records a read that ended at `now_ns`. A late one restarts the count: whether the storage or this host was
     /// slow, the holder may have been unable to write meanwhile.
     pub fn see(&mut self, serial: u64, now_ns: u64) -> Holder {
         if serial != self.serial {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_records_how_far_it_reaches_beyond_the_lease() {
+    fn promise_records_the_time_beyond_the_lease() {
         let beyond = |deadline_ns, begun_ns| {
             promise(2000, deadline_ns, begun_ns).map(|it| it.beyond_lease_ms)
         };
@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_guest_stops_within_what_was_recorded(
+        fn guest_stops_within_the_recorded_promise(
             pause_ms in 1u32..100_000, deadline_ns in 1u64..1 << 50, begun_ns in 0u64..1 << 50,
         ) {
             let recorded = promise(pause_ms, deadline_ns, begun_ns).unwrap();
