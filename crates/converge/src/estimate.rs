@@ -5,39 +5,39 @@ use std::time::Duration;
 
 use crate::{Convergence, LastRounds, Limits, Round, Verdict, predicted_downtime};
 
-/// How a guest changed its memory while it was watched.
+/// A guest's measured dirty rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirtyRate {
     pub bytes_per_s: u64,
     /// The memory that it rewrote repeatedly; none if it kept dirtying new pages.
     pub working_set_bytes: Option<u64>,
-    /// The memory that it has touched, if its VMM says so: no more is copied once.
+    /// The memory that it has touched, if its VMM reports that. The first round copies no more than this.
     pub in_use_bytes: Option<u64>,
 }
 
-/// A guest and the storage that takes its memory.
+/// Measurements of a guest, and of the storage to which its memory is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measured {
-    /// What there is to write once.
+    /// The memory that the first round writes.
     pub memory_bytes: u64,
     pub dirty_bytes_per_s: u64,
-    /// It changes these again and again, and no others.
+    /// The guest repeatedly dirties this much memory, and no more.
     pub working_set_bytes: u64,
     pub bandwidth_bytes_per_s: u64,
-    /// The most that may be written a second while the guest runs; none: what the storage takes.
+    /// The limit on the write rate while the guest runs. `None` leaves only the storage's bandwidth.
     pub rate_bytes_per_s: Option<u64>,
     /// How long data takes to become durable.
     pub sync: Duration,
 }
 
-/// What comes of it.
+/// The predicted result of a pre-copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
     /// [`Verdict::Converged`] or [`Verdict::Stuck`].
     pub verdict: Verdict,
     /// Rounds in which memory is written while the guest runs, the first one included.
     pub rounds: u32,
-    /// What they write.
+    /// The bytes that those rounds write.
     pub bytes: u64,
     pub took: Duration,
     /// The downtime, until the guest's state file is sealed.
@@ -68,7 +68,7 @@ impl Measured {
         }
     }
 
-    /// All memory is written with the guest stopped.
+    /// The estimate without a pre-copy: all memory is written while the guest is paused.
     pub fn stop_and_copy(&self) -> Estimate {
         let outage =
             predicted_downtime(self.memory_bytes, self.bandwidth_bytes_per_s as f64, self.sync);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_guest_takes_longer_and_one_that_is_too_busy_stands_still_for_it() {
+    fn higher_dirty_rate_lengthens_the_pre_copy_and_then_the_downtime() {
         let limits = Limits::usual(Duration::from_millis(50));
         let (calm, busy) = (guest(0).pre_copy(limits), guest(500).pre_copy(limits));
         assert_eq!((calm.verdict, calm.rounds, calm.bytes), (Verdict::Converged, 1, 1_000 * MIB));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_the_rate_gives_the_guest_more_time_to_change_memory() {
+    fn rate_limit_lets_the_guest_dirty_more_memory() {
         let limits = Limits::usual(Duration::from_millis(50));
         let slow = Measured { rate_bytes_per_s: Some(100 * MIB), ..guest(50) };
         let slow = slow.pre_copy(limits);

@@ -8,15 +8,15 @@
 
 use crate::PROGRESS_RATIO;
 
-/// There are this many on a storage that is busy again and again. Usually they take a few milliseconds
-/// together for an idle guest, and 100 to 200 for a busy one, which runs meanwhile.
+/// The most final rounds, reached only if the storage is repeatedly busy. Usually they take a few milliseconds in
+/// total for an idle guest, and 100 to 200 ms for a busy one, which keeps running meanwhile.
 pub(crate) const ROUNDS_MAX: u32 = 24;
-/// Rounds in a row that may leave hardly less than the least so far.
+/// How many consecutive rounds may fail to improve noticeably on the smallest dirty size so far.
 const MISSED_MAX: u32 = 2;
-/// So much is written in less time than a round costs, bytes.
+/// Writing this little takes less time than the overhead of a round.
 const NEGLIGIBLE_BYTES: u64 = 96 << 10;
 
-/// Decides after each round whether there is another one.
+/// Decides after each round whether to run another one.
 #[derive(Clone, Copy, Debug)]
 pub struct LastRounds {
     made: u32,
@@ -31,7 +31,7 @@ impl Default for LastRounds {
 }
 
 impl LastRounds {
-    /// Whether so much, in bytes, is to be written in another round before the guest stops.
+    /// Whether to write the remaining `residue` bytes in another round before the guest is paused.
     pub fn go_on(&mut self, residue: u64) -> bool {
         let has_shrunk = residue as f64 <= self.least as f64 * PROGRESS_RATIO;
         self.missed = if has_shrunk { 0 } else { self.missed + 1 };
@@ -48,14 +48,14 @@ impl LastRounds {
 mod tests {
     use super::*;
 
-    /// The rounds that are made when they leave these KiB, one after the other.
+    /// The number of rounds that run if they leave these amounts of dirty memory, in KiB.
     fn rounds(residues: &[u64]) -> usize {
         let mut last = LastRounds::default();
         residues.iter().take_while(|residue| last.go_on(**residue << 10)).count()
     }
 
     #[test]
-    fn rounds_are_made_until_they_leave_no_less() {
+    fn rounds_continue_until_dirty_memory_stops_shrinking() {
         assert_eq!(rounds(&[2000, 900, 500, 400, 390, 380]), 5);
         assert_eq!(rounds(&[7000, 6000, 4300, 3400, 2500, 1000, 980, 990]), 7);
         assert_eq!(rounds(&[2000, 300, 90, 10]), 2);
@@ -63,13 +63,13 @@ mod tests {
     }
 
     #[test]
-    fn a_storage_that_was_busy_for_a_moment_does_not_end_them() {
+    fn briefly_busy_storage_does_not_end_the_rounds() {
         assert_eq!(rounds(&[1600, 5900, 8700, 2800, 1200, 600, 550, 560]), 7);
         assert_eq!(rounds(&[3000; 20]), 2);
     }
 
     #[test]
-    fn they_end_on_a_storage_that_gets_slower_and_slower() {
+    fn rounds_are_bounded_on_a_storage_that_keeps_slowing() {
         let residues: Vec<u64> = (0..40).map(|round| 1000 + 4000 * (round % 2)).collect();
         assert!(rounds(&residues) <= ROUNDS_MAX as usize);
         let growing: Vec<u64> = (0..40).map(|round| 1000 << (round / 2)).collect();

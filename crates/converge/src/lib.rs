@@ -24,17 +24,17 @@ use std::time::Duration;
 pub use estimate::{DirtyRate, Estimate, Measured};
 pub use last::LastRounds;
 
-/// What a pre-copy may take.
+/// The limits of a pre-copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The downtime budget.
     pub downtime: Duration,
     /// The most rounds after round 0.
     pub rounds_max: u32,
-    /// Later rounds may append so many times the memory, and at any rate so many bytes.
+    /// Later rounds may append this multiple of the memory size, but at least `append_bytes_min`.
     pub append_factor: u64,
     pub append_bytes_min: u64,
-    /// The longest time for all rounds; but they may take so many times as long as round 0.
+    /// The time limit for all rounds. It is raised to `time_factor` times the duration of round 0 if that is longer.
     pub time_max: Duration,
     pub time_factor: u32,
     /// The most that the vCPUs of a guest with a high dirty rate may be throttled, in percent of the time; 0: never.
@@ -70,22 +70,22 @@ impl Limits {
     }
 }
 
-/// What one round has measured.
+/// The measurements of one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Round {
-    /// What was written.
+    /// The bytes written.
     pub bytes: u64,
     /// Its duration, including waits for a rate limit and for the destination. `residue` was dirtied in this time.
     pub took: Duration,
-    /// How long the threads were busy with it, on average.
+    /// The average time that each thread was busy with it.
     pub busy: Duration,
-    /// What was dirty at its end.
+    /// The bytes that were dirty at its end.
     pub residue: u64,
     /// How long the data took to become durable.
     pub sync: Duration,
 }
 
-/// What follows.
+/// The decision after a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     GoOn,
@@ -93,7 +93,7 @@ pub enum Verdict {
     Stuck,
 }
 
-/// What the rounds so far tell.
+/// The state of a pre-copy, accumulated over its rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Convergence {
     limits: Limits,
@@ -101,9 +101,9 @@ pub struct Convergence {
     rounds: u32,
     bytes: u64,
     elapsed: Duration,
-    /// Bytes a second that the storage takes.
+    /// The storage's bandwidth, in bytes per second.
     bandwidth: f64,
-    /// Bytes a second that become dirty.
+    /// The guest's dirty rate, in bytes per second.
     dirty_rate: f64,
     sync: Duration,
     residue: u64,
@@ -116,32 +116,34 @@ pub struct Convergence {
     braked: u8,
 }
 
-/// What a stop costs besides writing and syncing: the vCPUs, the disks, the device state.
+/// The fixed part of the downtime: stopping the vCPUs and disks, and saving the device state.
 const STOP_COST: Duration = Duration::from_millis(5);
 /// A seal syncs the data and then the header.
 const SYNCS: u32 = 2;
-/// A residue that is at least this part of the one before is no progress.
+/// A round makes no progress if it leaves at least this fraction of the previous round's dirty memory.
 const PROGRESS_RATIO: f64 = 0.9;
-/// Within the budget, a round that leaves more than this part of the one before is the last.
+/// Once the downtime fits the budget, a round that leaves more than this fraction of the previous round's dirty
+/// memory is the last.
 const WORTHWHILE_RATIO: f64 = 0.7;
-/// A residue that is written in this time need not be smaller yet: the last rounds see to that.
+/// Dirty memory that can be written in this time is small enough; the final rounds shrink it further.
 const SMALL_WRITE_TIME: Duration = Duration::from_millis(16);
-/// A destination that keeps up is behind by what is written in this time: it hears of pieces, reads them, and
-/// says so.
+/// A destination that keeps up lags by the data written in this time, which it needs to learn of new pieces, read
+/// them and acknowledge them.
 const WINDOW: Duration = Duration::from_millis(60);
-/// A residue that is written in this time is as good as none.
+/// Dirty memory that can be written in this time is negligible.
 const NEGLIGIBLE_WRITE_TIME: Duration = Duration::from_micros(500);
-/// A guest is slowed down by this more at a time, percent.
+/// The step by which the throttle is raised.
 const THROTTLE_STEP_PERCENT: u8 = 25;
-/// A few rounds without progress can be chance, and to believe them costs the guest a long outage.
+/// The consecutive rounds without progress after which the pre-copy gives up. A few can be noise, and giving up too
+/// early costs the guest a long downtime.
 const STALLED_MAX: u32 = 4;
 /// Rounds smaller than this say more about latency than about bandwidth.
 const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
 
-/// How far the source may be ahead within round 0, bytes, of a destination that has `read` so many in the time
-/// `elapsed`. It grows with the destination's mean speed, so that a fast one has enough to read.
+/// How many bytes the source may be ahead in round 0, if the destination has `read` this many in `elapsed`. The
+/// window grows with the destination's mean speed, so that a fast one has enough to read.
 pub fn window_in_round_zero(read: u64, elapsed: Duration) -> u64 {
-    /// Two orders of the leader: one is read while the next is written.
+    /// Enough for two of the leader's prefetch commands: one is read while the next is written.
     const LEAST: u64 = 64 << 20;
     let lead = 3 * WINDOW;
     LEAST.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
@@ -167,7 +169,7 @@ impl Convergence {
         }
     }
 
-    /// Round 0 counts neither as a round nor for its bytes: it is the memory itself.
+    /// Round 0 is the initial copy of the memory, so it counts towards neither the round limit nor the byte limit.
     pub fn after_round_zero(&mut self, round: &Round) -> Verdict {
         let Limits { time_max, time_factor, .. } = &mut self.limits;
         *time_max = round.took.saturating_mul(*time_factor).max(*time_max);
@@ -189,7 +191,7 @@ impl Convergence {
         self.verdict()
     }
 
-    /// Has the guest slowed down by another step; false if it is as slow as it may be.
+    /// Raises the throttle by one step. Returns false if it is already at its maximum.
     fn press(&mut self) -> bool {
         let next = self.brake.saturating_add(THROTTLE_STEP_PERCENT).min(self.limits.brake_max);
         next > std::mem::replace(&mut self.brake, next)
@@ -229,20 +231,20 @@ impl Convergence {
         }
     }
 
-    /// Whether so much is written in a moment.
+    /// Whether `residue` bytes can be written quickly enough to count as small.
     pub fn is_small(&self, residue: u64) -> bool {
         self.writing(residue) <= SMALL_WRITE_TIME
     }
 
-    /// Whether a round that writes so much, which is more than nothing, would leave clearly less, going by
-    /// the last one.
+    /// Whether `residue` is more than negligible, and a round that writes it would leave clearly less at the last
+    /// round's rates.
     pub fn is_worth_a_round(&self, residue: u64) -> bool {
         let took = self.writing(residue) + self.sync;
         let left = self.dirty_rate * took.as_secs_f64();
         self.writing(residue) > NEGLIGIBLE_WRITE_TIME && left < residue as f64 * WORTHWHILE_RATIO
     }
 
-    /// How far the destination may be behind at the end of a round, bytes. Of round 0 it has to read all.
+    /// How many bytes the destination may be behind at the end of a round. It must read all of round 0.
     pub fn window(&self) -> u64 {
         (self.bandwidth * WINDOW.as_secs_f64()) as u64
     }
@@ -252,13 +254,13 @@ impl Convergence {
         residue >= BANDWIDTH_SAMPLE_BYTES_MIN && self.writing(residue) > self.limits.downtime
     }
 
-    /// Whether a waiting pre-copy may append so much more.
+    /// Whether the byte limit allows an ordinary round to append `bytes` more.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.bytes.saturating_add(bytes) <= self.bytes_max
     }
 
-    /// The same for the last rounds, whose limit is 50 % higher: they do not wait for the destination, and may
-    /// converge after the other rounds have used up theirs.
+    /// Like [`Self::has_room`], for the final rounds. Their limit is 50 % higher: they do not wait for the
+    /// destination, and may converge after the other rounds have used up theirs.
     pub fn has_room_at_last(&self, bytes: u64) -> bool {
         self.bytes.saturating_add(bytes) <= self.bytes_max.saturating_add(self.bytes_max / 2)
     }
@@ -276,13 +278,13 @@ impl Convergence {
         self.bandwidth as u64
     }
 
-    /// What the guest changes a second if nobody slows it down.
+    /// The dirty rate that the guest would have without throttling, in bytes per second.
     pub fn dirty_rate(&self) -> u64 {
         (self.dirty_rate / f64::from(100 - self.braked.min(99)) * 100.0) as u64
     }
 }
 
-/// How long a guest stands still while so much is written and sealed.
+/// How long a guest is paused while `bytes` are written and sealed.
 fn predicted_downtime(bytes: u64, bandwidth: f64, sync: Duration) -> Duration {
     STOP_COST + sync * SYNCS + writing(bytes, bandwidth)
 }
@@ -315,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_window_of_round_zero_opens_for_a_fast_destination() {
-        // Each window is acknowledged after the usual delay, or when the destination is through with it.
+        // Each window is acknowledged after the usual delay, or when the destination has read it, if that is later.
         let speed = |destination: u64| {
             let (mut read, mut elapsed) = (0, Duration::ZERO);
             while elapsed < 3000 * MS {
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storage_that_is_slow_for_three_rounds_does_not_end_them() {
+    fn three_slow_rounds_do_not_prevent_convergence() {
         let mut convergence = Convergence::new(limits(), 1024 * MIB);
         // The guest rewrites 512 MiB at 300 MiB/s.
         let round = |bytes: u64, storage_mib_s: u64| {
@@ -391,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_may_be_slowed_down_is_so_only_as_far_as_it_takes() {
+    fn guest_is_throttled_only_as_much_as_needed() {
         let slowed = |dirty| {
             let measured = measured(1024 * MIB, dirty * MIB, 800 * MIB, 1000 * MIB);
             let Estimate { verdict, brake, .. } = measured.pre_copy(limits().slowing());
@@ -404,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_slowed_guest_changes_is_counted_as_if_it_were_not() {
+    fn reported_dirty_rate_compensates_for_throttling() {
         let mut convergence = Convergence::new(limits().slowing(), 800 * MIB);
         let round = |residue| Round {
             bytes: 800 * MIB,
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limits_end_what_converges_too_slowly() {
+    fn limits_end_a_pre_copy_that_converges_too_slowly() {
         let slow = |limits| simulate(limits, 4096 * MIB, 850 * MIB, 4096 * MIB, 1000 * MIB);
         assert_eq!(slow(Limits { rounds_max: 4, ..limits() }), (4, Verdict::Stuck));
         assert_eq!(
@@ -445,7 +447,8 @@ mod tests {
         assert_eq!(convergence.after_round_zero(&round), Verdict::GoOn);
         assert_eq!(convergence.outage(30 * MIB), 5 * MS + 8 * MS + 30 * MS);
         assert_eq!((convergence.bandwidth(), convergence.dirty_rate()), (1000 * MIB, 75 * MIB));
-        // It fits, and the next round makes it small, or shows that it does not get smaller.
+        // The downtime fits the budget. The next round converges if it leaves little, or shows that the dirty memory
+        // no longer shrinks.
         let next = |residue| {
             let mut next = convergence;
             next.after_round(&Round { residue, ..round })
@@ -456,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_round_is_made_where_it_leaves_clearly_less() {
+    fn final_round_runs_only_if_it_leaves_clearly_less_dirty_memory() {
         let after = |dirty_mib_s: u64| {
             let mut convergence = Convergence::new(limits(), 100 * MIB);
             let residue = dirty_mib_s * MIB / 10;
@@ -465,17 +468,17 @@ mod tests {
             convergence.after_round_zero(&round);
             convergence
         };
-        // The storage takes 1,000 MiB/s: 4 MiB are written and durable after 6 ms.
+        // At 1,000 MiB/s, 4 MiB are written and durable after 6 ms.
         assert!(after(100).is_worth_a_round(4 * MIB));
         assert!(!after(600).is_worth_a_round(4 * MIB));
-        // Less than a sync is worth.
+        // Too little to be worth another sync.
         assert!(!after(100).is_worth_a_round(MIB / 4));
     }
 
     #[test]
-    fn rounds_that_a_slow_destination_drew_out_leave_room_for_the_last_ones() {
+    fn final_rounds_have_a_byte_budget_after_a_slow_destination() {
         let mut convergence = Convergence::new(limits(), 10_000 * MIB);
-        // The source takes 1,000 MiB/s, the destination 300, and the guest dirties 255.
+        // The source writes 1,000 MiB/s, the destination reads 300, and the guest dirties 255.
         let round = |bytes: u64| {
             let busy = MS * (bytes / MIB) as u32;
             Round { bytes, took: busy * 10 / 3, busy, residue: bytes / 100 * 85, sync: MS }
@@ -492,7 +495,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_always_ends(
+        fn pre_copy_always_terminates(
             memory in 1u64..1 << 42, dirty in 0u64..1 << 36, set in 0u64..1 << 42, disk in 1u64..1 << 34,
         ) {
             let (rounds, verdict) = simulate(limits(), memory, dirty, set, disk);
