@@ -22,7 +22,7 @@ codes! {
     Unimplemented = 12, Internal = 13, Unavailable = 14, DataLoss = 15, Unauthenticated = 16,
 }
 
-/// An answer that is an error.
+/// An error reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
     pub code: Code,
@@ -46,21 +46,21 @@ impl From<Refusal> for Status {
     }
 }
 
-/// An execution that did not succeed.
+/// The error of a command that was admitted.
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub status: Status,
-    /// It may have happened, or may still happen.
+    /// The command may have taken effect, or may still.
     pub unknown: bool,
 }
 
 impl Failure {
-    /// It did not happen.
+    /// A failure after which the command has had no effect.
     pub fn failed(code: Code, text: impl Into<String>) -> Self {
         Self { status: Status::new(code, text), unknown: false }
     }
 
-    /// It may have happened.
+    /// A failure after which the command may have taken effect.
     pub fn unknown(code: Code, text: impl Into<String>) -> Self {
         Self { status: Status::new(code, text), unknown: true }
     }
@@ -70,7 +70,7 @@ impl Failure {
     }
 
     /// The command is known to have had no effect. The controller must not get a code that leaves the outcome open,
-    /// or it would retry for ever.
+    /// or it would retry indefinitely.
     pub fn definite(status: Status) -> Self {
         match status.code {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
@@ -88,7 +88,7 @@ impl Failure {
 /// Why a call to a VMM has no result.
 #[derive(Debug)]
 pub enum VmmError {
-    /// The VMM says that nothing has changed.
+    /// The VMM refused the call, and changed nothing.
     Refused(Status),
     /// There is no connection, so nothing was sent.
     Unreachable(String),
@@ -99,7 +99,7 @@ pub enum VmmError {
 }
 
 impl VmmError {
-    /// After a call that takes the locks: who holds the claim or a disk, if that is the reason.
+    /// For a call that takes the locks: the description of the holder, if the claim or a disk was locked.
     pub fn holder(&self) -> Option<&str> {
         match self {
             Self::Refused(Status { code: Code::FailedPrecondition | Code::Aborted, message }) => {

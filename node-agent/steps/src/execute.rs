@@ -9,20 +9,21 @@ use bellwether_types::{Arbiter, Epoch};
 use crate::owner::Executed;
 use crate::{Code, Command, Done, Failure, Host, Owner, Status, Verb, VmmError};
 
-/// What taking the locks takes besides waiting for their holder.
+/// The timeout for taking the locks, in addition to the wait for their holder.
 const LOCK_MAX: Duration = Duration::from_secs(10);
-/// Without userfaultfd a load reads all memory, and a VMM refuses a second one behind it. So the leader says
-/// how long is too long: its release calls the wait off.
+/// Practically no timeout. Without userfaultfd a load reads all memory, and the VMM refuses a second load meanwhile.
+/// So the leader decides when to give up, and its release cancels the wait.
 const LOAD_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The first instruction after the locks are held.
+/// The timeout from holding the locks to the guest's first instruction.
 const START_MAX: Duration = Duration::from_secs(30);
-/// Writing all memory of a large guest to slow storage.
+/// The timeout for a save, which may write all memory of a large guest to slow storage.
 const SAVE_MAX: Duration = Duration::from_secs(1800);
-/// A handover writes the claim. The end of a pre-copy waits up to ten seconds for the writes under way.
+/// The timeout for a handover, which writes the claim, and for ending a pre-copy, which waits up to ten seconds for
+/// writes in flight.
 const WRITE_MAX: Duration = Duration::from_secs(15);
-/// Pause, resume and shutdown only reach for the vCPUs.
+/// The timeout for pause, resume and shutdown, which only signal the vCPUs.
 const SHORT_MAX: Duration = Duration::from_secs(10);
-/// From the end of a VMM's connection to the end of its process.
+/// The timeout from the close of a VMM's connection to the exit of its process.
 const EXIT_MAX: Duration = Duration::from_secs(2);
 /// How long a start under the lease arbiter waits for the grant of its epoch.
 const GRANT_MAX: Duration = Duration::from_secs(3);
@@ -76,7 +77,7 @@ impl<H: Host> Owner<H> {
             Action::Connect => return self.host.pass_on(command).await,
             Action::Adjust => {
                 let done = self.host.pass_on(command).await?;
-                // The change may have ended a warning.
+                // Refresh the status, because the change may have cleared a warning.
                 self.look().await;
                 return Ok(done);
             }
@@ -95,7 +96,7 @@ impl<H: Host> Owner<H> {
         self.show_page(command.stamped().epoch).await?;
         let at_most = self.host.allow(START_MAX).saturating_add(command.lock_wait());
         match self.host.start(command, consume_state_file, at_most).await {
-            // To the leader ABORTED promises that the guest never ran. Only `give_up` can know that.
+            // ABORTED promises the leader that the guest never ran, and only `give_up` can know that.
             Err(VmmError::Refused(Status { code: Code::Aborted, message })) => {
                 Err(Failure::failed(Code::FailedPrecondition, message))
             }
@@ -103,15 +104,16 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// The lease page comes before the start, because the VMM reads it before its first instruction.
+    /// Ensures that the lease page has the epoch before the start, because the VMM reads the page before it runs the
+    /// guest.
     async fn show_page(&self, epoch: Epoch) -> Result<(), Failure> {
         if self.machine.current().is_some_and(|current| current.arbiter == Arbiter::Storage) {
             self.host.show_epoch(epoch);
             return Ok(());
         }
-        // The lease may be older than this epoch: only an answer that names it allows it to run.
-        // That must also answer a request made after the record said that this VM may run:
-        // such a request told of a watchdog that could not be disarmed any more.
+        // The node's lease may predate this epoch, and only a grant that names the epoch lets it run. The grant must
+        // also answer a request sent after the record said that this VM may run: by then, the watchdog that the
+        // request reported could no longer be disarmed.
         let wait = self.host.allow(GRANT_MAX);
         if self.host.await_grant(epoch, wait).await {
             return Ok(());
@@ -127,19 +129,19 @@ impl<H: Host> Owner<H> {
 
     async fn claim_back(&self, command: &H::Command) -> Result<Answer, Failure> {
         let timings = self.start(command, true).await?;
-        // The guest has gone on, so the file must never be restored. The replicated state forbids that
-        // already; a file that cannot be removed only takes up space.
+        // The guest has resumed, so the file must never be restored. The replicated state already forbids that, so a
+        // file that cannot be removed only wastes space.
         if let Some(file) = command.state_file().filter(|file| !file.is_direct()) {
             self.host.remove_claimed(file).await;
         }
         Ok(Answer::ClaimedBack(timings))
     }
 
-    /// Records the handover in the claim, and ends the VMM, whose locks go with it. What was sealed is still
-    /// told to whoever asks.
+    /// Records the handover in the claim and stops the VMM, which releases its locks. The sealed file is still
+    /// reported afterwards.
     async fn hand_over(&mut self, order: &Stamped) -> Result<Answer, Failure> {
         let sealed = self.machine.current().and_then(|current| current.sealed.as_ref());
-        // State that was sent over the network is written to a file first, and that is what counts from then on.
+        // State that was sent over the network is first written to a file, which replaces it as the sealed state.
         let is_direct = sealed.is_some_and(|sealed| sealed.file.is_direct());
         self.host.ask(order, Verb::HandOver, if is_direct { SAVE_MAX } else { WRITE_MAX }).await?;
         if is_direct {
@@ -152,7 +154,7 @@ impl<H: Host> Owner<H> {
 
     async fn end_pre_copy(&self, order: &Stamped) -> Result<Answer, Failure> {
         match self.host.ask(order, Verb::EndPreCopy, WRITE_MAX).await {
-            // A VMM that knows no pre-copy has none to end.
+            // A VMM that does not support pre-copy has none to end.
             Ok(()) | Err(VmmError::Refused(Status { code: Code::Unimplemented, .. })) => {
                 Ok(Answer::Done)
             }
@@ -160,7 +162,8 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// The VMM refuses an order that was carried out before; it is still answered as before.
+    /// Brings the VMM to the state `goal`. The VMM refuses a repeated command, but the agent reports success if the
+    /// state has been reached.
     async fn reach(
         &mut self,
         order: &Stamped,
@@ -182,7 +185,7 @@ impl<H: Host> Owner<H> {
 
     async fn shut_down(&self, order: &Stamped) -> Result<Answer, Failure> {
         match self.host.ask(order, Verb::Shutdown, self.host.allow(SHORT_MAX)).await {
-            // A quick guest ends its VMM before the answer is out.
+            // The guest may shut down so quickly that the VMM exits before it replies.
             Err(VmmError::Lost(_)) if self.host.ends_within(EXIT_MAX).await => {}
             other => other?,
         }

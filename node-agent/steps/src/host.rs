@@ -16,15 +16,15 @@ pub trait Command {
     fn stamped(&self) -> &Stamped;
     /// How long a takeover or a start may wait for the locks.
     fn lock_wait(&self) -> Duration;
-    /// What is to be loaded, or is claimed back.
+    /// The state file to load or to claim back.
     fn state_file(&self) -> Option<&StateFileRef>;
 }
 
 /// The result of a command.
 pub enum Done<R> {
-    /// It may change the VM's phase, and is given again if the command is repeated.
+    /// A result that may change the VM's phase, and is returned again if the command is repeated.
     Answer(Answer),
-    /// Only for the caller.
+    /// A result that is only passed on to the caller.
     Other(R),
 }
 
@@ -38,7 +38,7 @@ pub enum Verb {
     Shutdown,
 }
 
-/// What the simulator's oracle and coverage are told.
+/// Events for the simulator's oracle and coverage counters.
 pub enum Witnessed<'a> {
     Refused(&'a Refusal),
     Admitted(&'a Stamped),
@@ -47,19 +47,19 @@ pub enum Witnessed<'a> {
     GivingUp,
 }
 
-/// One VM's part of a node: its VMM process, its files and its lease page.
+/// One VM's resources on a node: its VMM process, its files and its lease page.
 ///
-/// A call to the VMM waits for `at_most`, and no longer than until a release of its command's epoch arrives.
+/// A call to the VMM times out after `at_most`, and is cancelled if a release of its command's epoch arrives.
 pub trait Host {
     type Command: Command;
     type Reply;
 
     fn standing(&self) -> Standing;
-    /// Posts what the controllers are told of the VM.
+    /// Sets the observation of the VM that is reported to the controllers.
     fn publish(&self, observation: Option<Observation>);
     /// A monotonic clock.
     fn now(&self) -> Duration;
-    /// How long something may take on this node that usually takes at most `usual`.
+    /// The timeout on this node for an operation that normally takes at most `usual`.
     fn allow(&self, usual: Duration) -> Duration;
     fn witness(&self, _event: Witnessed<'_>) {}
 
@@ -67,7 +67,7 @@ pub trait Host {
     async fn save_floor(&self, durable: &Durable) -> Result<(), String>;
     /// Writes the VMM's record for a later agent, if it has changed.
     fn save_record(&mut self, current: &Incarnation) -> Result<(), String>;
-    /// The state file that the guest comes from. It is part of the record.
+    /// The state file from which the guest is restored. It is part of the record.
     fn loaded_file(&self) -> Option<&Path>;
     fn set_loaded_file(&mut self, path: &Path);
 
@@ -76,9 +76,9 @@ pub trait Host {
     /// Waits until a controller grants the epoch, in answer to a request that is made after this call.
     async fn await_grant(&self, epoch: Epoch, at_most: Duration) -> bool;
 
-    /// Checks that the command's storage is mounted. A failure leaves nothing open.
+    /// Checks that the command's storage is mounted. A failure is definite: the command has had no effect.
     async fn check_storage(&self, command: &Self::Command) -> Result<(), Failure>;
-    /// Removes the file that a guest was claimed back from, if it can.
+    /// Removes the state file of a guest that was claimed back. Errors are ignored.
     async fn remove_claimed(&self, file: &StateFileRef);
     async fn remove_state(
         &self,
@@ -89,15 +89,15 @@ pub trait Host {
     /// Whether there is a VMM's directory, with or without a process.
     fn has_vmm(&self) -> bool;
     fn has_process(&self) -> bool;
-    /// Makes the directory, starts the process, and has it create the VM.
+    /// Creates the directory, starts the process, and has it create the VM.
     async fn create(&mut self, command: &Self::Command, arbiter: Arbiter) -> Result<(), Failure>;
-    /// Asks the VMM to stop. False if there is no connection.
+    /// Asks the VMM to stop. Returns false if there is no connection.
     async fn stop(&self, at_most: Duration) -> bool;
-    /// Whether the process ends within this time.
+    /// Waits up to `at_most` for the process to exit, and returns whether it did.
     async fn ends_within(&self, at_most: Duration) -> bool;
-    /// Waits for the process for `grace`, then kills it, and returns when it is gone.
+    /// Waits up to `grace` for the process to exit, then kills it. Returns when it is gone.
     async fn reap(&self, grace: Duration) -> Result<(), Failure>;
-    /// Forgets the process, which has ended, and says why it has.
+    /// Forgets a process that has exited, and returns its exit reason.
     fn forget_process(&mut self) -> String;
     /// Removes the directory and the lease page.
     fn clean_up(&mut self);
@@ -109,7 +109,7 @@ pub trait Host {
         command: &Self::Command,
         at_most: Duration,
     ) -> Result<Done<Self::Reply>, Failure>;
-    /// Returns the microseconds that it took.
+    /// Returns the duration of the load in microseconds.
     async fn load(
         &self,
         order: &Stamped,
@@ -128,6 +128,6 @@ pub trait Host {
         at_most: Duration,
     ) -> Result<SealedState, Failure>;
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError>;
-    /// Carries out an admitted command that changes no phase: a pre-copy, a console, a change of devices.
+    /// Executes an admitted command that changes no phase, such as a pre-copy, a console or a hotplug.
     async fn pass_on(&self, command: &Self::Command) -> Result<Done<Self::Reply>, Failure>;
 }

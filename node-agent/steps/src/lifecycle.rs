@@ -7,18 +7,18 @@ use bellwether_types::Arbiter;
 
 use crate::{Code, Failure, Host, Owner, Status, Witnessed};
 
-/// What a VMM gets to drain its I/O and end by itself.
+/// The time that a VMM gets to drain its I/O and exit by itself.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
 impl<H: Host> Owner<H> {
-    /// Creates the whole VMM. Whatever fails, it is killed again, so that the outcome is known.
+    /// Creates the VMM. On any failure the process is killed, so that the outcome is known.
     pub(crate) async fn prepare(&mut self, command: &H::Command) -> Result<Answer, Failure> {
         let begun = self.host.now();
         self.demolish().await?;
         self.host.check_storage(command).await?;
         let arbiter = self.machine.current().map_or(Arbiter::Storage, |current| current.arbiter);
         if let Err(failure) = self.host.create(command, arbiter).await {
-            // If even this fails, the process is still there, and the outcome is unknown.
+            // If the kill fails too, the process still exists, and the outcome is unknown.
             self.demolish().await?;
             return Err(Failure::definite(failure.status));
         }
@@ -36,7 +36,7 @@ impl<H: Host> Owner<H> {
         Ok(())
     }
 
-    /// Ends the VMM and removes its directory. Says how it ended.
+    /// Stops the VMM and removes its directory. Returns its exit reason.
     pub(crate) async fn release(&mut self) -> Result<String, Failure> {
         let reason = self.end_process().await?;
         if self.host.has_vmm() {
@@ -45,14 +45,14 @@ impl<H: Host> Owner<H> {
         Ok(reason)
     }
 
-    /// Stops the VMM, kills it if it does not stop, and reaps it. Says how it ended.
+    /// Stops the VMM, kills it if it does not stop, and reaps it. Returns its exit reason.
     pub(crate) async fn end_process(&mut self) -> Result<String, Failure> {
         if !self.host.has_vmm() {
             return Ok("none".to_owned());
         }
         let stop_grace = self.host.allow(STOP_GRACE);
         let deadline = self.host.now() + stop_grace;
-        // Without a connection nothing could make it stop by itself.
+        // Without a connection the VMM cannot be asked to stop, so it is killed at once.
         let grace = match self.host.stop(stop_grace).await {
             true => deadline.saturating_sub(self.host.now()),
             false => Duration::ZERO,
@@ -61,15 +61,15 @@ impl<H: Host> Owner<H> {
         Ok(self.host.forget_process())
     }
 
-    /// After a start that failed: if it is proven that the guest has not run, makes sure that it never will.
-    /// The controller can then start it elsewhere at once. None if nothing is proven.
+    /// After a failed start: if the guest provably has not run, ensures that it never will, so that the controller
+    /// can start it elsewhere at once. Returns `None` if that is not proven.
     pub(crate) async fn maybe_give_up(
         &mut self,
         order: &Stamped,
         failure: &Failure,
     ) -> Option<Status> {
         let starts = matches!(order.order, Order::Activate { .. } | Order::ClaimBack { .. });
-        // What may succeed when asked again is not given up.
+        // A start that may succeed on a retry is not given up.
         let passes = failure.unknown || failure.status.code == Code::Unavailable;
         if !starts || passes || !self.machine.give_up(order) {
             return None;
@@ -77,7 +77,7 @@ impl<H: Host> Owner<H> {
         Some(self.give_up(order, &failure.status.message).await.status)
     }
 
-    /// Releases a VMM whose guest never ran. Returns the failure of the order.
+    /// Releases a VMM whose guest never ran. Returns the command's failure.
     pub(crate) async fn give_up(&mut self, order: &Stamped, why: &str) -> Failure {
         self.host.witness(Witnessed::GivingUp);
         if let Err(failure) = self.release_unstarted(order).await {
@@ -104,12 +104,12 @@ impl<H: Host> Owner<H> {
         self.silence = 0;
     }
 
-    /// The process has ended by itself.
+    /// Handles a process that has exited by itself.
     pub async fn exited(&mut self) {
         let reason = self.host.forget_process();
         tracing::warn!(vm_id = %self.vm, reason, "the VMM exited");
-        // What was released and would not end in time has ended now. While the floor cannot be made
-        // durable it is only a VMM that has ended; the release is to be ordered again.
+        // A VMM that outlived its release has now exited. If the floor cannot be persisted, it is only recorded as
+        // ended, and the release must be sent again.
         match self.machine.is_releasing() && self.save_floor().await.is_ok() {
             true => {
                 self.clean_up();
@@ -119,10 +119,11 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// Takes up the VMM that an earlier agent left and the host now has, before any command is served.
+    /// Adopts the VMM that an earlier agent left, which the host must already have attached. Call it before serving
+    /// any command.
     pub async fn adopt(&mut self, found: Incarnation) {
         if !self.machine.adopt(found) {
-            // That agent died within a release: the floor says that this VMM has to go.
+            // The earlier agent died during a release: the floor shows that this VMM must be stopped.
             match self.release().await {
                 Ok(reason) => self.complete_release(&reason).await,
                 Err(Failure { status, .. }) => {
@@ -133,11 +134,11 @@ impl<H: Host> Owner<H> {
         } else if self.host.has_process() {
             self.look().await;
         }
-        // Before the node registers: a registration without this VM would say that it is gone.
+        // Publish before the node registers, because a registration without this VM would report it as gone.
         self.publish();
     }
 
-    /// The process is gone, and the floor was durable before, so how it ended may be written later.
+    /// The process is gone and the floor is already durable, so the exit reason may be persisted later.
     async fn complete_release(&mut self, reason: &str) {
         self.machine.finish_release(reason);
         let _logged_there = self.save_floor().await;

@@ -7,7 +7,7 @@ use bellwether_types::{VmId, VmState};
 
 use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
 
-/// After so many unanswered status calls in a row a VMM is reported as unknown.
+/// After this many consecutive unanswered status calls, a VMM is reported as unknown.
 const SILENCE_MAX: u32 = 4;
 
 /// Executes one command at a time. Its caller also has it [`look`](Self::look) at intervals, tells it when the VMM has
@@ -16,10 +16,10 @@ pub struct Owner<H> {
     pub host: H,
     pub machine: Machine,
     pub(crate) vm: VmId,
-    /// What of the machine is on the disk.
+    /// The part of the state machine that has been persisted.
     saved: Saved,
     pub(crate) sight: Option<VmmSight>,
-    /// Status calls in a row that had no answer.
+    /// The number of consecutive unanswered status calls.
     pub(crate) silence: u32,
 }
 
@@ -42,7 +42,7 @@ impl<H: Host> Owner<H> {
         if self.saved.is_due_before(self.machine.durable(), &action)
             && let Err(status) = self.save_floor().await
         {
-            // Nothing was done yet, and without the floor nothing may be.
+            // Nothing has been done yet, and nothing may be done until the floor is durable.
             self.call_off(order).await;
             return Err(status);
         }
@@ -54,8 +54,8 @@ impl<H: Host> Owner<H> {
         self.settle(order, result).await
     }
 
-    /// An admitted order cannot begin. What a prepare was to replace goes nevertheless: the machine has given
-    /// it up, and it never ran.
+    /// Cancels an admitted command that cannot begin. The VMM that a Prepare was to replace is still removed: the
+    /// state machine has already dropped it, and it never ran.
     async fn call_off(&mut self, order: &Stamped) {
         let outcome = match order.order {
             Order::Prepare { .. } => {
@@ -66,7 +66,7 @@ impl<H: Host> Owner<H> {
         self.machine.complete(order, &outcome);
     }
 
-    /// Takes the result of an execution into the machine, and makes it durable before it is told.
+    /// Applies a command's result to the state machine, and persists it before the reply.
     async fn settle(
         &mut self,
         order: &Stamped,
@@ -86,7 +86,7 @@ impl<H: Host> Owner<H> {
                 if let Some(given_up) = self.maybe_give_up(order, &failure).await {
                     return Err(given_up);
                 }
-                // The VMM's status is better than a guess about what it did.
+                // Read the VMM's status instead of guessing what it did.
                 self.look().await;
                 self.note_record();
                 match self.machine.started_before(order) {
@@ -97,7 +97,7 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// Adds to the error of a seal what became of the guest.
+    /// Adds the guest's state to the error of a failed seal.
     fn explain(&self, order: &Stamped, mut status: Status) -> Status {
         let active = self.machine.current().is_some_and(|current| current.phase == Phase::Active);
         if order.order == Order::Seal && active && self.silence == 0 {
@@ -135,7 +135,7 @@ impl<H: Host> Owner<H> {
         self.note_record();
     }
 
-    /// Posts what is seen now.
+    /// Publishes the current observation.
     pub fn publish(&self) {
         self.host.publish(self.observation());
     }
@@ -158,7 +158,7 @@ impl<H: Host> Owner<H> {
         })
     }
 
-    /// For what the VMM can tell again, so that it may be written later or never.
+    /// Saves the record and ignores errors. Only for changes that the VMM can report again.
     fn note_record(&mut self) {
         let _tried_again_after_the_next_status = self.save_record();
     }
