@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-/// What `--help` says first.
+/// The introduction in `--help`.
 const ABOUT: &str = "\
 The Bellwether fencer. It fences this node when the agent, the controllers or the network fail.
 

@@ -11,22 +11,23 @@ use serde::Deserialize;
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FencerConfig {
-    /// The agent's.
+    /// The agent's runtime directory.
     pub runtime_dir: PathBuf,
-    /// What outlives a boot: how the last fire drill ended.
+    /// The directory for state that survives a reboot: the result of the last drill.
     pub state_dir: PathBuf,
-    /// Whether the watchdog is armed. It resets the host when VMs under the lease arbiter run on
-    /// though the node lost its lease; VMs under the storage arbiter need none.
+    /// Whether to arm the watchdog. It resets the host if VMs under the lease arbiter keep running after the node has
+    /// lost its lease. VMs under the storage arbiter do not need it.
     pub watchdog: bool,
     pub watchdog_device: PathBuf,
-    /// Twd, the period. The watchdog may choose another, which is read back and told.
+    /// The watchdog's timeout, Twd. The watchdog may choose a different one, which is read back and reported.
     pub watchdog_s: u32,
     /// Whether to accept the kernel's software watchdog. It cannot reset the host if the kernel hangs, so it never
     /// provides a fence proof.
     pub software_watchdog: bool,
-    /// Whether a watchdog yields a fence proof before it has reset this host in a fire drill.
+    /// Whether a watchdog provides a fence proof before it has reset this host in a drill.
     pub untried_watchdog: bool,
-    /// P: the longest age of a grant that still pets; no grant may end further ahead.
+    /// The pet period, P: the maximum age of a grant under which the watchdog is petted. A grant whose deadline is
+    /// more than P ahead is invalid.
     pub pet_ms: u64,
     /// How long a VMM may take to stop after its deadline, before it is killed.
     pub stop_ms: u64,
@@ -51,7 +52,6 @@ impl Default for FencerConfig {
     }
 }
 
-/// What is wrong with the settings.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("read `{}`: {source}", path.display())]
@@ -113,7 +113,7 @@ impl FencerConfig {
         Ok(())
     }
 
-    /// Between two looks: often enough that a grant of age P is noticed while it is fresh.
+    /// The interval between two steps: short enough that a grant, which lasts for P, is seen while it is fresh.
     pub fn tick(&self) -> Duration {
         Duration::from_millis((self.pet_ms / 4).clamp(25, 250))
     }
@@ -139,8 +139,7 @@ mod tests {
         assert!(!config.watchdog && !config.software_watchdog);
     }
 
-    /// The file that is installed shows the defaults, commented out: with the marks taken away it
-    /// says the same.
+    /// The installed file lists the defaults as comments. Uncommenting them must give the same configuration.
     #[test]
     fn the_installed_file_shows_the_defaults() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/config/fencer.toml");
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_is_named_with_its_remedy() {
+    fn invalid_value_error_names_the_setting_and_the_fix() {
         for (text, part) in [
             ("watchdog_s = 0", "`watchdog_s` is 0; use a value from 1"),
             ("pet_ms = 5000", "`pet_ms` is 5000; use a value shorter than watchdog_s"),

@@ -17,27 +17,27 @@ use crate::facts::Facts;
 
 /// The FIFO's name in the fencer's directory.
 pub const CONTROL_FILE: &str = "control";
-/// A fencer looks at its FIFO at once; this is for a machine under load.
+/// A fencer reads its FIFO at once; the timeout allows for a loaded host.
 const REPLY_TIMEOUT_S: i64 = 10;
 /// How often the result of a request is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is written into it, a byte each.
+/// A request, written to the FIFO as one byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Request {
-    /// As the watchdog's own magic close.
+    /// The same byte as the watchdog's magic close.
     Disarm = b'V' as isize,
     Drill = b'D' as isize,
 }
 
-/// The fencer's end.
+/// The fencer's end of the FIFO.
 #[derive(Debug)]
 pub struct Control {
     fifo: OwnedFd,
 }
 
 impl Control {
-    /// Makes the FIFO. Open for both directions, it never comes to an end.
+    /// Creates the FIFO. It is opened for reading and writing, so reads never return end of file.
     pub fn create(directory: &Path) -> io::Result<Self> {
         let path = directory.join(CONTROL_FILE);
         match mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0) {
@@ -52,7 +52,7 @@ impl Control {
         &self.fifo
     }
 
-    /// What somebody asked for since the last look.
+    /// Returns the request that has arrived since the last call, if any.
     pub fn request(&self) -> Option<Request> {
         let mut bytes = [0; 64];
         let count = rustix::io::read(&self.fifo, &mut bytes).unwrap_or(0);
@@ -61,7 +61,7 @@ impl Control {
     }
 }
 
-/// How a request to disarm ended.
+/// Why a request to disarm failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StopError {
     #[error("no fencer is running in `{0}`")]
@@ -75,7 +75,7 @@ pub enum StopError {
     Io(#[from] io::Error),
 }
 
-/// Why a fire drill did not reset the host.
+/// Why a drill did not reset the host.
 #[derive(Debug, thiserror::Error)]
 pub enum DrillError {
     #[error("no fencer is running in `{0}`")]
@@ -98,8 +98,8 @@ pub enum DrillError {
     Io(#[from] io::Error),
 }
 
-/// Has the watchdog reset this host. Returns only if it does not; `begun` hears of the beginning, with
-/// the watchdog's period in ms.
+/// Asks the fencer to let the watchdog reset this host, and returns only if that fails. `begun` is called when the
+/// drill starts, with the watchdog's timeout in milliseconds.
 pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> {
     let directory = runtime.join("fencer");
     let absent = || DrillError::NotRunning(directory.display().to_string());
@@ -109,7 +109,7 @@ pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> 
         return Err(DrillError::HasVms);
     }
     ask(&directory, Request::Drill)?.ok_or_else(absent)?;
-    // It takes its promise back first.
+    // The fencer starts a drill by removing its status file.
     if !wait_for(REPLY_TIMEOUT_S as u64 * 1000, || Ok(Facts::read(&directory)?.is_none()))? {
         return Err(DrillError::Refused);
     }
@@ -119,12 +119,13 @@ pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> 
     Err(DrillError::DidNotFire(survival_ms(period_ms)))
 }
 
-/// So long after its last pet a watchdog of this period has failed: a tenth late, and time for the reset.
+/// How long after the last pet a watchdog with this timeout counts as failed: the timeout plus 10 %, plus time for
+/// the reset.
 pub const fn survival_ms(period_ms: u64) -> u64 {
     period_ms + period_ms / 10 + 2_000
 }
 
-/// Looks until it is so; false after `longest_ms`.
+/// Polls until `is_so` returns true. Returns false after `longest_ms`.
 fn wait_for(longest_ms: u64, is_so: impl Fn() -> io::Result<bool>) -> io::Result<bool> {
     let begun = Instant::now();
     loop {
@@ -138,7 +139,7 @@ fn wait_for(longest_ms: u64, is_so: impl Fn() -> io::Result<bool>) -> io::Result
     }
 }
 
-/// Writes a request; none if nobody would read it.
+/// Writes a request. Returns `None` if no fencer has the FIFO open.
 fn ask(directory: &Path, request: Request) -> io::Result<Option<()>> {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let fifo = match open(directory.join(CONTROL_FILE), flags, Mode::empty()) {
@@ -149,7 +150,7 @@ fn ask(directory: &Path, request: Request) -> io::Result<Option<()>> {
     Ok(Some(()))
 }
 
-/// Asks the fencer of a directory to disarm and end, and waits until it has.
+/// Asks the fencer in `directory` to disarm and exit, and waits until it has.
 pub fn stop(directory: &Path) -> Result<(), StopError> {
     let absent = || StopError::NotRunning(directory.display().to_string());
     let facts = Facts::read(directory)?.ok_or_else(absent)?;

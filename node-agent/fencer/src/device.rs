@@ -21,23 +21,23 @@ use serde::{Deserialize, Serialize};
 use crate::driver::{Behaviour, Unopened};
 use crate::journal::{Level, log};
 
-/// What the kernel's own watchdog calls itself (`softdog`).
+/// The identity of the kernel's software watchdog (`softdog`).
 const SOFTWARE: &str = "Software Watchdog";
 const SYSFS: &str = "/sys";
 
-/// What is known of a watchdog.
+/// The properties of a watchdog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WatchdogFacts {
     pub device: PathBuf,
     pub identity: String,
     pub firmware_version: u32,
-    /// Twd, as it was read back.
+    /// The timeout, Twd, as read back from the device.
     pub timeout_ms: u64,
-    /// Nothing can disarm it; `None` if the kernel does not say.
+    /// Whether it can never be disarmed; `None` if the kernel does not say.
     pub nowayout: Option<bool>,
     /// It resets the host even if the kernel hangs.
     pub hardware: bool,
-    /// The kernel disarms it when the fencer ends, however that ends.
+    /// The kernel disarms it when the fencer exits, for any reason.
     #[serde(default)]
     pub ends_with_fencer: bool,
     /// It raises an alarm or does nothing when it expires; the host keeps running.
@@ -45,7 +45,7 @@ pub struct WatchdogFacts {
     pub alarm_only: bool,
 }
 
-/// Why there is no watchdog.
+/// Why a watchdog cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchdogError {
     #[error("{operation} watchdog `{}`: {source}", path.display())]
@@ -106,7 +106,7 @@ pub fn look_up(path: &Path) -> Result<Unopened, WatchdogError> {
 }
 
 impl Watchdog {
-    /// Arms a watchdog with this period, or with the one that it chooses instead.
+    /// Arms a watchdog with this timeout, or with the one that it chooses instead.
     pub fn arm(path: &Path, timeout_s: u32, software: bool) -> Result<Self, WatchdogError> {
         let unopened = look_up(path)?;
         if let Some(identity) = unopened.identity.filter(|it| it == SOFTWARE && !software) {
@@ -127,7 +127,7 @@ impl Watchdog {
         let behaviour = Behaviour::of(&info, Path::new(SYSFS));
         if behaviour.can_set_timeout {
             let seconds = i32::try_from(timeout_s).unwrap_or(i32::MAX);
-            // It is armed by now: one that refuses this period keeps its own, which is read back.
+            // The watchdog is already armed. If it refuses this timeout it keeps its own, which is read back below.
             if let Err(error) = set_timeout_s(&file, seconds) {
                 log(
                     Level::Warn,
@@ -157,7 +157,7 @@ impl Watchdog {
         Ok(Self { file, facts })
     }
 
-    /// Over a file that is open already and takes the bytes of the protocol.
+    /// Wraps an open file that accepts the watchdog's writes.
     pub fn over(file: File, facts: WatchdogFacts) -> Self {
         Self { file, facts }
     }
@@ -171,7 +171,7 @@ impl Watchdog {
         rustix::io::write(&self.file, b".").map(drop)
     }
 
-    /// Whether it can be disarmed at all.
+    /// Fails if the watchdog can never be disarmed.
     pub fn may_disarm(&self) -> Result<(), WatchdogError> {
         match self.facts.nowayout {
             Some(true) => Err(WatchdogError::NoWayOut { path: self.facts.device.clone() }),
@@ -179,7 +179,8 @@ impl Watchdog {
         }
     }
 
-    /// Disarms it: the magic close. After an error it is armed still, and has to be petted.
+    /// Writes the magic character, so that closing the device disarms it. After an error it is still armed, and must
+    /// be petted.
     pub fn disarm(&self) -> Result<(), WatchdogError> {
         self.may_disarm()?;
         rustix::io::write(&self.file, b"V").map(drop).map_err(|error| {
@@ -194,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_watchdog_is_never_opened_as_one() {
+    fn file_that_is_not_a_watchdog_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();

@@ -18,32 +18,32 @@ use std::path::Path;
 use bellwether_broker::fs::{Open, replace_durably};
 use serde::{Deserialize, Serialize};
 
-/// In the directory that outlives a boot.
+/// The record's name in the state directory, which survives a reboot.
 const RECORD_FILE: &str = "drill.json";
 
-/// How the last drill of a watchdog ended.
+/// The result of a watchdog's last drill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Drill {
     /// The host was reset.
     Fired,
-    /// It was not.
+    /// The host was not reset.
     Failed,
 }
 
-/// What is known of a drill over a boot.
+/// The record of a drill, which survives a reboot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
     /// The boot in which it began.
     pub boot_id: String,
-    /// The watchdog: another one has not been tried.
+    /// The watchdog's identity. The result does not apply to a different watchdog.
     pub identity: String,
-    /// None while it is under way.
+    /// `None` while the drill is in progress.
     pub ended: Option<Drill>,
 }
 
 impl Record {
-    /// Durable when it returns: the host may be reset at any moment.
+    /// Writes the record durably, because the host may be reset at any moment.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let new = directory.join(".drill.json.tmp");
         let (how, bytes) = (Open::write().create(0o666).truncate(), serde_json::to_vec(self)?);
@@ -60,7 +60,7 @@ impl Record {
         }
     }
 
-    /// What a fencer that starts in this boot makes of it.
+    /// The drill's result as seen by a fencer that starts in this boot, with this watchdog.
     fn outcome(&self, boot_id: &str, identity: &str) -> Option<Drill> {
         match self.ended {
             _ if self.identity != identity => None,
@@ -70,8 +70,8 @@ impl Record {
     }
 }
 
-/// How the last drill of this watchdog ended. Called once at the start of a fencer, which writes down what
-/// it makes of one that was under way: a later boot must not be taken for its end.
+/// Returns the result of this watchdog's last drill. A fencer calls this once at startup. It records the result of an
+/// unfinished drill, or removes its record, so that a later reboot is not mistaken for the watchdog's reset.
 pub fn conclude(directory: &Path, boot_id: &str, identity: &str) -> io::Result<Option<Drill>> {
     let Some(record) = Record::read(directory)? else { return Ok(None) };
     let ended = record.outcome(boot_id, identity);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_boot_tells_that_it_fired_and_so_do_later_ones() {
+    fn reboot_during_a_drill_counts_as_fired_from_then_on() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(conclude(dir.path(), "one", WATCHDOG).unwrap(), None);
         began(dir.path());
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drill_that_was_broken_off_says_nothing_even_after_a_boot() {
+    fn interrupted_drill_has_no_result_even_after_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
         began(dir.path());
         assert_eq!(conclude(dir.path(), "one", WATCHDOG).unwrap(), None);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_stays() {
+    fn failed_drill_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let failed = Some(Drill::Failed);
         let record = Record { boot_id: "one".into(), identity: WATCHDOG.into(), ended: failed };

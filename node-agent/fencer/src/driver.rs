@@ -13,7 +13,7 @@ use bellwether_fencer_kernel::Support;
 /// The identity that `ipmi_watchdog` reports.
 const IPMI: &str = "IPMI";
 
-/// What sysfs says about a watchdog that nobody has opened.
+/// A watchdog's attributes in sysfs, which can be read without opening it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Unopened {
     pub identity: Option<String>,
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ipmi_driver_does_more_than_it_reports_and_others_do_not() {
+    fn only_the_ipmi_driver_gets_capabilities_it_does_not_report() {
         let root = sysfs(&[("module/ipmi_watchdog/parameters/action", "reset")]);
         for (identity, does) in [("IPMI", true), ("tqmx86 Watchdog", false)] {
             let expected = Behaviour {

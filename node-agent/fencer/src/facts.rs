@@ -17,14 +17,14 @@ use crate::drill::Drill;
 /// The file's name in the fencer's directory.
 pub const FACTS_FILE: &str = "facts.json";
 
-/// What the running fencer is and has.
+/// The status of the running fencer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Facts {
     pub pid: u32,
     pub start_ticks: u64,
     /// The armed watchdog; `None` where none is configured.
     pub watchdog: Option<WatchdogFacts>,
-    /// P, as this fencer enforces it.
+    /// The pet period, P, that this fencer enforces.
     pub pet_ms: u64,
     /// How long a VMM may take to stop.
     pub stop_ms: u64,
@@ -32,7 +32,7 @@ pub struct Facts {
     pub realtime: bool,
     /// It is locked into memory.
     pub locked: bool,
-    /// How the last fire drill of this watchdog ended, if there was one.
+    /// The result of this watchdog's last drill, if there was one.
     #[serde(default)]
     pub drill: Option<Drill>,
     /// Whether an untested watchdog is trusted.
@@ -40,7 +40,7 @@ pub struct Facts {
     pub untried_watchdog: bool,
 }
 
-/// Why a node yields no fence proof by watchdog.
+/// Why a node cannot provide the `watchdog` fence proof.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoProof {
     #[error("no watchdog is armed (set `watchdog = true` in fencer.toml)")]
@@ -76,17 +76,17 @@ pub enum NoProof {
     NotLocked,
 }
 
-/// The numbers for the inequality of the proof.
+/// The times from which the leader computes its wait for the `watchdog` proof.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bound {
-    /// Twd, read back.
+    /// The watchdog's timeout, Twd, as read back from the device.
     pub watchdog_ms: u64,
-    /// P.
+    /// The pet period, P.
     pub pet_ms: u64,
 }
 
 impl Facts {
-    /// For which bound the node can yield the proof `watchdog`, or why it cannot.
+    /// Returns the bound with which this node can provide the `watchdog` proof, or why it cannot.
     pub fn proof(&self) -> Result<Bound, NoProof> {
         match &self.watchdog {
             None => Err(NoProof::NotArmed),
@@ -101,14 +101,13 @@ impl Facts {
         }
     }
 
-    /// Writes the facts: a reader sees all of them or none.
+    /// Writes the status file atomically.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let new = directory.join(".facts.json.tmp");
         replace_with(&directory.join(FACTS_FILE), &new, 0o666, &serde_json::to_vec(self)?)
     }
 
-    /// Reads the facts of a fencer's directory; `None` where no fencer has been, or the last one has
-    /// disarmed its watchdog.
+    /// Reads the status file. Returns `None` if no fencer has run, or the last one has disarmed its watchdog.
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
         match std::fs::read(directory.join(FACTS_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -117,7 +116,7 @@ impl Facts {
         }
     }
 
-    /// Takes the facts back.
+    /// Removes the status file.
     pub fn remove(directory: &Path) -> io::Result<()> {
         match std::fs::remove_file(directory.join(FACTS_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_until_it_is_taken_back() {
+    fn status_file_is_readable_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Facts::read(dir.path()).unwrap(), None);
         facts().write(dir.path()).unwrap();
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_armed_hardware_watchdog_under_a_punctual_fencer_proves_anything() {
+    fn proof_requires_a_hardware_watchdog_and_a_real_time_fencer() {
         assert_eq!(facts().proof(), Ok(Bound { watchdog_ms: 6_000, pet_ms: 1_000 }));
         assert_eq!(Facts { watchdog: None, ..facts() }.proof(), Err(NoProof::NotArmed));
         assert_eq!(Facts { realtime: false, ..facts() }.proof(), Err(NoProof::NotRealTime));

@@ -28,10 +28,10 @@ use crate::roster::{Found, Roster};
 
 /// The grant page's name in the fencer's directory.
 pub const GRANT_FILE: &str = "grant";
-/// So many killed VMMs are remembered, so that each is logged once.
+/// How many killed VMMs are remembered, so that each is logged only once.
 const KILLED_MAX: usize = 64;
 
-/// Why a fencer does not start, or ends.
+/// Why a fencer fails to start, or exits.
 #[derive(Debug, thiserror::Error)]
 pub enum FencerError {
     #[error("{operation} `{}`: {source}", path.display())]
@@ -48,14 +48,14 @@ pub enum FencerError {
     NoDrill(&'static str),
 }
 
-/// How punctual this process is.
+/// Whether this process is scheduled in real time and locked into memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Punctual {
     pub realtime: bool,
     pub locked: bool,
 }
 
-/// Locks this process into memory and takes a real-time priority, or says what it goes without.
+/// Locks this process into memory and takes a real-time priority. Logs a warning for each that fails.
 pub fn make_punctual(priority: u8) -> Punctual {
     let locked = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE);
     if let Err(error) = locked {
@@ -99,15 +99,15 @@ pub struct Fencer {
     pet_ns: u64,
     stop_ns: u64,
     state_dir: PathBuf,
-    /// What the agent was told last.
+    /// The status last reported to the agent.
     facts: Option<Facts>,
-    /// A fire drill: when the watchdog must have reset this host.
+    /// During a drill, the time by which the watchdog must have reset this host.
     drill_ends_ns: Option<u64>,
     seen: Seen,
     _lock: File,
 }
 
-/// What was logged last, so that changes are logged and nothing else.
+/// The state that was logged last, so that only changes are logged.
 #[derive(Debug)]
 struct Seen {
     petting: Option<Petting>,
@@ -123,7 +123,7 @@ impl Seen {
 }
 
 impl Fencer {
-    /// Makes everything ready but the watchdog, which [`Self::arm`] adds last.
+    /// Sets up everything except the watchdog, which [`Self::arm`] adds last.
     pub fn prepare(config: &FencerConfig) -> Result<Self, FencerError> {
         let directory = config.directory();
         for path in [&config.runtime_dir.join("vms"), &directory] {
@@ -150,9 +150,9 @@ impl Fencer {
         })
     }
 
-    /// Steps until this process may pet, which it does by arming: it may follow one that has armed the
-    /// watchdog and died, and whoever waits for the reset must not wait in vain. False if it was asked
-    /// to end, and may.
+    /// Steps until the watchdog may be petted. Arming it also pets it, and that must not postpone a reset that the
+    /// leader is waiting for after an earlier fencer died. Calls `waits` once if it has to wait. Returns false if a
+    /// stop was requested and is allowed.
     pub fn await_leave(&mut self, waits: impl FnOnce()) -> Result<bool, FencerError> {
         let mut waits = Some(waits);
         loop {
@@ -169,7 +169,7 @@ impl Fencer {
         }
     }
 
-    /// From now on the host is reset if this process does not pet.
+    /// Takes over an armed watchdog. From now on the host is reset unless this process pets it.
     pub fn arm(&mut self, watchdog: Watchdog) {
         let facts = watchdog.facts();
         log(
@@ -186,12 +186,12 @@ impl Fencer {
         self.watchdog = Some(watchdog);
     }
 
-    /// Whether an earlier fencer of this boot has told the agent of a watchdog.
+    /// Whether the status file of an earlier fencer of this boot may still exist.
     pub fn is_believed(&self) -> bool {
         !matches!(Facts::read(&self.directory), Ok(None))
     }
 
-    /// Tells the agent.
+    /// Writes the status file for the agent.
     pub fn publish(
         &mut self,
         config: &FencerConfig,
@@ -224,7 +224,7 @@ impl Fencer {
             .map_err(at("read the last drill result in", &self.state_dir))
     }
 
-    /// Steps until it is asked to disarm and may.
+    /// Steps until a request to disarm arrives and is allowed.
     pub fn run(mut self) -> Result<(), FencerError> {
         loop {
             self.step();
@@ -236,7 +236,7 @@ impl Fencer {
         }
     }
 
-    /// Stops petting, if nothing on this host would be lost.
+    /// Starts a drill by no longer petting the watchdog. Refused while a VM on this host depends on the lease.
     pub fn begin_drill(&mut self) {
         match self.try_drill() {
             Ok(period_ms) => log(
@@ -259,7 +259,7 @@ impl Fencer {
             return Err(FencerError::NoDrill("VMs on this host depend on the lease"));
         }
         let record = Record { boot_id: boot_id()?, identity, ended: None };
-        // From here on nobody may believe in the watchdog.
+        // Withdraw the status first: during the drill the cluster must not rely on the watchdog.
         Facts::remove(&self.directory).map_err(at("remove facts.json from", &self.directory))?;
         if let Err(error) = record.write(&self.state_dir) {
             self.facts.take().map_or(Ok(()), |facts| self.tell(facts))?;
@@ -269,7 +269,8 @@ impl Fencer {
         Ok(period_ms)
     }
 
-    /// The host should be gone by now. It goes on, with a watchdog that proves nothing.
+    /// Handles a drill in which the host was not reset. The fencer keeps running, and its watchdog provides no fence
+    /// proof.
     fn survive_drill(&mut self) {
         self.drill_ends_ns = None;
         self.pet(u64::MAX);
@@ -288,7 +289,7 @@ impl Fencer {
         self.tell(Facts { drill: ended, ..facts })
     }
 
-    /// One look at everything, with what follows from it. Allocates nothing.
+    /// Checks the grant and all VMMs once, and pets or kills accordingly. Does not allocate.
     pub fn step(&mut self) {
         let now = now_ns();
         if let Some(ends_ns) = self.drill_ends_ns {
@@ -300,7 +301,7 @@ impl Fencer {
         }
         let page = self.grants.view();
         let grant = grant(page.map(|view| view.deadline_ns), now, self.pet_ns);
-        // A fresh grant needs no look at the VMMs, and should not wait for one.
+        // With a fresh grant, pet before scanning the VMMs, so that the scan cannot delay it.
         let petted_before = grant == Grant::Fresh;
         if petted_before {
             self.pet(page.map_or(0, |view| view.deadline_ns));
@@ -313,7 +314,7 @@ impl Fencer {
         self.report(grant, petting, dependents);
     }
 
-    /// Looks at all VMMs, and ends those that are overdue.
+    /// Scans all VMMs, and kills those that are overdue.
     fn look(&mut self, now: u64) -> Dependents {
         let (seen, stop_ns) = (&mut self.seen, self.stop_ns);
         self.roster.scan(|found| {
@@ -335,7 +336,7 @@ impl Fencer {
             );
         }
         self.seen.pet_failed = failed.is_some();
-        // Between the look at the clock and the write anything may have passed: the host was frozen.
+        // Any amount of time may pass between reading the clock and the write, if the host is frozen.
         let late_ns = now_ns().saturating_sub(deadline_ns);
         if late_ns > 0 {
             let late_ms = late_ns / 1_000_000;
@@ -387,7 +388,7 @@ impl Fencer {
         Ok(self.control.request())
     }
 
-    /// Disarms the watchdog, unless something on this host depends on it; false if it did not.
+    /// Disarms the watchdog unless a VM on this host depends on it. Returns whether it did.
     pub fn disarm(&mut self) -> bool {
         let refused = match self.look(now_ns()) {
             Dependents::None => self.withdraw().err(),
@@ -403,7 +404,7 @@ impl Fencer {
         refused.is_none()
     }
 
-    /// Nobody may believe in the watchdog any more when it is disarmed: first the facts go.
+    /// Removes the status file before disarming, so that the cluster never relies on a disarmed watchdog.
     fn withdraw(&mut self) -> Result<(), FencerError> {
         if let Some(watchdog) = &self.watchdog {
             watchdog.may_disarm()?;
@@ -412,7 +413,7 @@ impl Fencer {
         if let Some(watchdog) = &self.watchdog {
             watchdog.disarm()?;
         }
-        // Closing it is the other half.
+        // Closing the device completes the magic close.
         self.watchdog = None;
         Ok(())
     }
@@ -441,7 +442,7 @@ fn boot_id() -> Result<String, FencerError> {
     Ok(text.trim().to_owned())
 }
 
-/// Turns an I/O error into one that names what was done to what.
+/// Adds the operation and the path to an I/O error.
 fn at(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FencerError {
     move |source| FencerError::Io { operation, path: path.into(), source }
 }
@@ -457,7 +458,7 @@ fn take_lock(directory: &Path) -> Result<File, FencerError> {
     }
 }
 
-/// The page that the agent writes; whoever comes first makes it.
+/// Opens the grant page, which the agent writes. Whichever of the two starts first creates it.
 fn grant_page(path: &Path) -> Result<LeasePage, LeaseError> {
     if !path.exists() {
         match LeasePage::create(path) {

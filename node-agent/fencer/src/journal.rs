@@ -7,7 +7,7 @@ use bellwether_types::text::Escaped;
 
 use crate::text::Text;
 
-/// As syslog has them.
+/// The syslog priorities.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
     /// An operator must act.

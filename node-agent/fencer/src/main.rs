@@ -47,7 +47,7 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
     let mut fencer = Fencer::prepare(config)?;
     let punctual = make_punctual(config.priority);
     if config.watchdog {
-        // An agent, whose grants may be what is missing, starts after this.
+        // Notify systemd before waiting: the agent starts only after that, and its grants may be what is missing.
         if !fencer.await_leave(notify_ready)? {
             return Ok(());
         }
@@ -55,7 +55,7 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
         fencer.arm(Watchdog::arm(device, config.watchdog_s, config.software_watchdog)?);
     }
     if let Err(error) = fencer.publish(config, punctual) {
-        // Ended and started again with the watchdog armed, it would pet each time and look after nothing.
+        // If it exited with the watchdog armed, each restart would pet the watchdog without supervising any VMM.
         if !fencer.is_believed() && fencer.disarm() {
             return Err(error.into());
         }
@@ -80,14 +80,14 @@ fn drill(config: &FencerConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whoever waits for it in vain starts another fencer; that is no reason to end this one.
+/// A failure is only logged: at worst systemd times out and starts another fencer.
 fn notify_ready() {
     if let Err(error) = tell_systemd() {
         log(Level::Error, format_args!("cannot notify systemd that the fencer is ready: {error}"));
     }
 }
 
-/// The one message of sd_notify(3) that matters here.
+/// Sends `READY=1`, as sd_notify(3) does.
 fn tell_systemd() -> std::io::Result<()> {
     let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match place.as_bytes().strip_prefix(b"@") {

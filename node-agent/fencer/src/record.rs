@@ -3,12 +3,12 @@
 //! The agent writes the file with one serializer, in compact form, without nested objects or externally supplied
 //! text. A field can therefore be found by its quoted name and colon, which no value can contain.
 
-/// What matters of one incarnation.
+/// The fields of an incarnation that the fencer needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Process number and start time, which together name one process; `None` before its start.
+    /// The VMM's PID and start time, which together identify one process; `None` before it is started.
     pub process: Option<(u32, u64)>,
-    /// The same of its jailer; `None` unless it is jailed.
+    /// The jailer's PID and start time; `None` unless the VMM is jailed.
     pub jailer: Option<(u32, u64)>,
     /// Its arbiter is the lease.
     pub lease: bool,
@@ -16,7 +16,7 @@ pub struct Record {
     pub may_have_run: bool,
 }
 
-/// Reads a record; `None` if it is not one.
+/// Parses a record. Returns `None` if it is malformed.
 pub fn parse(json: &[u8]) -> Option<Record> {
     if json.first() != Some(&b'{') || json.last() != Some(&b'}') {
         return None;
@@ -54,8 +54,8 @@ fn number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Field 22 of `/proc/<pid>/stat`, when the process started. The fields are counted behind the name,
-/// which may hold anything.
+/// A process's start time: field 22 of `/proc/<pid>/stat`. Fields are counted from the end of the command name, which
+/// may contain any character.
 pub fn start_ticks(stat: &[u8]) -> Option<u64> {
     let behind = stat.iter().rposition(|byte| *byte == b')')?;
     let mut fields = stat[behind + 1..].split(u8::is_ascii_whitespace).filter(|f| !f.is_empty());
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_agent_writes_is_read() {
+    fn record_written_by_the_agent_is_parsed() {
         let json = written(&incarnation(Arbiter::Lease, Some(4711)));
         let (process, jailer) = (Some((4711, 987_654)), Some((4710, 987_653)));
         assert_eq!(parse(&json), Some(Record { process, jailer, lease: true, may_have_run: true }));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_record_is_none() {
+    fn malformed_record_is_rejected() {
         let json = written(&incarnation(Arbiter::Lease, Some(1)));
         let text = String::from_utf8(json.clone()).unwrap();
         for broken in [
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_start_of_this_process_is_found() {
+    fn start_time_of_this_process_is_parsed() {
         let stat = std::fs::read("/proc/self/stat").unwrap();
         assert!(start_ticks(&stat).unwrap() > 0);
         assert_eq!(start_ticks(b"1 (a) b) S 1 2"), None);
@@ -137,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = (parse(&bytes), start_ticks(&bytes));
         }
     }

@@ -15,12 +15,12 @@ use crate::record::{self, Record};
 use crate::text::Text;
 use crate::victim::Victim;
 
-/// Longer than any record: two hashes of 32 numbers, and some more.
+/// Larger than any record, which holds two hashes of 32 numbers each and a few other fields.
 const RECORD_MAX: usize = 4096;
-/// How often a page is read whose writer is at work.
+/// How many times to read a lease page, which the agent may be writing concurrently.
 const PAGE_TRIES: usize = 3;
 
-/// The directory of the VMMs, and all the memory that reading it takes.
+/// The directory of the VMMs, and preallocated buffers for reading it.
 #[derive(Debug)]
 pub struct Roster {
     path: CString,
@@ -29,7 +29,7 @@ pub struct Roster {
     page: Box<[u8; PAGE_BYTES]>,
 }
 
-/// A VMM that depends on the lease and lives.
+/// A live VMM under the lease arbiter.
 #[derive(Debug)]
 pub struct Found {
     pub pid: u32,
@@ -38,7 +38,7 @@ pub struct Found {
 }
 
 impl Roster {
-    /// Of a runtime directory.
+    /// `runtime` is the agent's runtime directory.
     pub fn new(runtime: &Path) -> std::io::Result<Self> {
         let path = runtime.join("vms");
         Ok(Self {
@@ -49,8 +49,8 @@ impl Roster {
         })
     }
 
-    /// Looks at all VMMs. `each` sees those under the lease arbiter that may have let a guest run and
-    /// whose process is not gone, and says who of them depends on the lease.
+    /// Scans all VMMs. `each` is called for every live one under the lease arbiter that may have run its guest, and
+    /// returns whether it depends on the lease.
     pub fn scan(&mut self, mut each: impl FnMut(&Found) -> Dependents) -> Dependents {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let Ok(directory) = openat(CWD, self.path.as_c_str(), flags, Mode::empty()) else {
@@ -97,7 +97,7 @@ impl Reader<'_> {
         if !lease || !may_have_run {
             return Ok(None);
         }
-        // The agent notes the process before it sends a start.
+        // The agent records the process before it sends a start.
         let process = process.ok_or(Errno::INVAL)?;
         // A jailer writes to the storage for its VMM, and may still be doing so when the VMM is gone.
         for (pid, started) in std::iter::once(process).chain(jailer) {
@@ -108,7 +108,7 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// A page that nobody can read says nothing in favour of its VMM.
+    /// Reads the VMM's lease page. An unreadable page counts as expired and not held.
     fn lease(&self, page: &mut [u8; PAGE_BYTES]) -> Vmm {
         for _ in 0..PAGE_TRIES {
             let whole =
@@ -120,7 +120,7 @@ impl Reader<'_> {
         Vmm { deadline_ns: None, held: false }
     }
 
-    /// A file of this VMM; `None` if it is not there.
+    /// Reads one of this VMM's files. Returns `None` if it does not exist.
     fn read<'b>(&self, file: &str, into: &'b mut [u8]) -> Result<Option<&'b [u8]>, Errno> {
         let name = self.name.to_str().map_err(|_| Errno::ILSEQ)?;
         let path = Text::<160>::new(format_args!("{name}/{file}"));

@@ -11,7 +11,7 @@ pub struct Text<const N: usize> {
 }
 
 impl<const N: usize> Text<N> {
-    /// Formats; what does not fit is left out, and [`Self::is_whole`] says so.
+    /// Formats the arguments, truncating what does not fit; [`Self::is_whole`] then returns false.
     pub fn new(arguments: fmt::Arguments<'_>) -> Self {
         let mut text = Self { bytes: [0; N], len: 0 };
         if fmt::write(&mut text, arguments).is_err() {
@@ -24,7 +24,7 @@ impl<const N: usize> Text<N> {
         self.len < N
     }
 
-    /// What fits.
+    /// The text, possibly truncated.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.len.min(N.saturating_sub(1))]
     }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_is_not_a_path() {
+    fn truncated_text_is_not_a_path() {
         let text = Text::<8>::new(format_args!("{}-{}", 123, 456));
         assert_eq!(text.as_c_str(), Some(c"123-456"));
         let text = Text::<8>::new(format_args!("{}-{}", 123, 4567));

@@ -14,14 +14,14 @@ use crate::text::Text;
 /// Longer than any `stat`: a name of 64 bytes and 51 numbers.
 const STAT_MAX: usize = 2048;
 
-/// A process that lives, or whose last threads are still ending.
+/// A process that is alive, or whose last threads are still exiting.
 #[derive(Debug)]
 pub struct Victim {
     fd: OwnedFd,
 }
 
 impl Victim {
-    /// Takes hold of the process with this number and start time; `None` if it is gone.
+    /// Opens a pidfd for the process with this PID and start time. Returns `None` if it is gone.
     pub fn find(pid: u32, started: u64) -> Result<Option<Self>, Errno> {
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(Errno::INVAL)?;
         let fd = match pidfd_open(pid, PidfdFlags::empty()) {
@@ -31,7 +31,7 @@ impl Victim {
         };
         let victim = Self { fd };
         match process_start(pid) {
-            // Another process has the number now.
+            // The PID has been reused.
             Ok(ticks) if ticks != started => Ok(None),
             Ok(_) if victim.has_ended()? => Ok(None),
             Ok(_) => Ok(Some(victim)),
@@ -40,7 +40,8 @@ impl Victim {
         }
     }
 
-    /// SIGKILL. It may take its time: a thread that waits for dead storage ends when that answers.
+    /// Sends SIGKILL. The exit may be slow: a thread that is blocked on unreachable storage exits only when the
+    /// storage answers.
     pub fn kill(&self) -> Result<(), Errno> {
         match pidfd_send_signal(self.fd.as_fd(), Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
@@ -48,7 +49,7 @@ impl Victim {
         }
     }
 
-    /// Whether its last thread has ended: a pidfd is readable then, and not before.
+    /// Whether its last thread has exited, which is exactly when a pidfd becomes readable.
     pub fn has_ended(&self) -> Result<bool, Errno> {
         let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -83,7 +84,7 @@ mod tests {
         let victim = Victim::find(child.id(), started).unwrap().unwrap();
         assert!(!victim.has_ended().unwrap());
         victim.kill().unwrap();
-        // `wait` would close its input, and so end it in any case.
+        // `wait` would close the child's standard input, and so end it even without the kill.
         let input = child.stdin.take();
         assert_eq!(child.wait().unwrap().signal(), Some(9));
         drop(input);
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn another_process_with_the_number_is_left_alone() {
+    fn process_with_a_reused_pid_is_ignored() {
         let (mut child, started) = child();
         assert!(Victim::find(child.id(), started + 1).unwrap().is_none());
         assert!(child.try_wait().unwrap().is_none());

@@ -12,7 +12,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Steps, and counts what they allocate.
+/// Runs `steps` steps, and counts their allocations.
 fn allocations(fencer: &mut Fencer, steps: usize) -> usize {
     let region = Region::new(ALLOCATOR);
     (0..steps).for_each(|_| fencer.step());
@@ -33,9 +33,9 @@ fn no_step_allocates_whatever_it_finds() {
 
     let region = Region::new(ALLOCATOR);
     drop(std::hint::black_box(vec![1]));
-    assert_eq!(region.change().allocations, 1, "the counter counts");
+    assert_eq!(region.change().allocations, 1, "the allocator counts allocations");
 
-    // Granted; then the grant is over, a VMM is killed, a record and the grant page are damaged.
+    // First a valid grant. Then a VMM is overdue and killed, and a record and the grant page are corrupted.
     let deadline = now_ns() + 10_000 * MS;
     for vmm in &vmms {
         vmm.page.grant(7, deadline).unwrap();
@@ -49,5 +49,5 @@ fn no_step_allocates_whatever_it_finds() {
     std::fs::write(corrupt.home().join("incarnation.json"), "{").unwrap();
     std::fs::write(node.dir.path().join("fencer/grant"), vec![0; 4096]).unwrap();
     assert_eq!(allocations(&mut fencer, 20), 0);
-    assert!(wire.bytes().starts_with('.'), "it did its work meanwhile");
+    assert!(wire.bytes().starts_with('.'), "the fencer petted the watchdog meanwhile");
 }

@@ -33,7 +33,7 @@ fn output(node: &Node, words: &[&str]) -> Output {
     command(node, words[0]).args(&words[1..]).output().unwrap()
 }
 
-/// Starts a fencer, and waits until it says to systemd that it is ready.
+/// Starts a fencer, and waits for its readiness notification to systemd.
 fn start(node: &Node) -> Child {
     let socket = node.dir.path().join("notify");
     let _ = std::fs::remove_file(&socket);
@@ -47,7 +47,7 @@ fn start(node: &Node) -> Child {
 }
 
 #[test]
-fn it_kills_what_is_overdue_without_any_agent() {
+fn overdue_vmm_is_killed_without_an_agent() {
     let node = Node::new();
     let mut fencer = start(&node);
     let mut overdue = node.vmm(1, "lease");
@@ -69,7 +69,7 @@ fn it_kills_what_is_overdue_without_any_agent() {
 }
 
 #[test]
-fn it_ends_when_asked_to_and_only_when_nobody_depends_on_it() {
+fn stop_succeeds_only_when_no_vm_depends_on_the_lease() {
     let node = Node::new();
     let mut fencer = start(&node);
     let status: serde_json::Value =
@@ -91,7 +91,7 @@ fn it_ends_when_asked_to_and_only_when_nobody_depends_on_it() {
 }
 
 #[test]
-fn a_killed_fencer_is_followed_by_another() {
+fn new_fencer_starts_after_one_is_killed() {
     let node = Node::new();
     let mut first = start(&node);
     first.kill().unwrap();
@@ -104,9 +104,9 @@ fn a_killed_fencer_is_followed_by_another() {
     second.wait().unwrap();
 }
 
-/// Ended and started again for ever it would pet the watchdog each time, and look after nothing.
+/// If it exited instead, each restart would pet the watchdog without supervising any VMM.
 #[test]
-fn one_that_cannot_tell_the_agent_goes_on_if_an_earlier_one_has() {
+fn fencer_that_cannot_publish_keeps_running_if_an_earlier_status_exists() {
     let node = Node::new();
     let mut first = start(&node);
     first.kill().unwrap();
@@ -124,7 +124,7 @@ fn one_that_cannot_tell_the_agent_goes_on_if_an_earlier_one_has() {
 }
 
 #[test]
-fn check_arms_nothing_and_says_what_is_missing() {
+fn check_arms_nothing_and_reports_what_is_missing() {
     let node = Node::new();
     let path = settings(&node);
     let text = std::fs::read_to_string(&path).unwrap() + "watchdog_device = \"/dev/null/none\"\n";

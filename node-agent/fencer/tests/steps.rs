@@ -24,7 +24,7 @@ fn step_until(fencer: &mut Fencer, end_ns: u64) {
 }
 
 #[test]
-fn it_pets_under_a_fresh_grant_and_not_after_it() {
+fn watchdog_is_petted_only_while_the_grant_is_fresh() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);
     let vmm = node.vmm(1, "lease");
@@ -42,7 +42,7 @@ fn it_pets_under_a_fresh_grant_and_not_after_it() {
     assert_eq!(wire.bytes(), ".", "a new grant came before the period was over");
 }
 
-/// To arm is to pet, and somebody may wait for the reset that the fencer before this one had begun.
+/// Arming also pets, and the leader may be waiting for the reset that the previous fencer allowed to happen.
 #[test]
 fn a_watchdog_is_armed_only_when_it_may_be_petted() {
     let node = Node::new();
@@ -61,7 +61,7 @@ fn a_watchdog_is_armed_only_when_it_may_be_petted() {
 }
 
 #[test]
-fn a_grant_that_ends_too_far_ahead_is_nobodys() {
+fn grant_with_a_deadline_too_far_ahead_is_invalid() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);
     let vmm = node.vmm(1, "lease");
@@ -72,7 +72,7 @@ fn a_grant_that_ends_too_far_ahead_is_nobodys() {
 }
 
 #[test]
-fn vms_under_the_storage_arbiter_keep_the_host_from_nothing() {
+fn vms_under_the_storage_arbiter_never_stop_the_petting() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);
     let mut storage = node.vmm(1, "storage");
@@ -131,7 +131,7 @@ fn a_jailer_that_outlives_its_overdue_vmm_is_killed() {
 }
 
 #[test]
-fn another_process_with_the_number_is_not_killed() {
+fn process_with_a_reused_pid_is_not_killed() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);
     let mut stranger = node.vmm(1, "lease");
@@ -160,7 +160,7 @@ fn disarming_is_refused_while_a_vm_depends_on_it() {
 }
 
 #[test]
-fn a_watchdog_that_does_not_fire_in_a_drill_proves_nothing_from_then_on() {
+fn watchdog_that_fails_a_drill_provides_no_proof() {
     let node = Node::new();
     let config = node.config();
     let start = || {
@@ -202,7 +202,7 @@ fn a_fencer_that_dies_leaves_the_watchdog_armed() {
 }
 
 #[test]
-fn one_node_has_one_fencer() {
+fn second_fencer_on_a_node_is_refused() {
     let node = Node::new();
     let _first = Fencer::prepare(&node.config()).unwrap();
     let second = Fencer::prepare(&node.config()).unwrap_err();

@@ -12,7 +12,7 @@ use rustix::ioctl::{Getter, Opcode, Updater, ioctl};
 const WDIOF_SETTIMEOUT: u32 = 0x0080;
 /// Closing the device stops the timer only after the letter V was written.
 const WDIOF_MAGICCLOSE: u32 = 0x0100;
-/// It raises an alarm instead of resetting the host.
+/// The watchdog raises an alarm instead of resetting the host.
 const WDIOF_ALARMONLY: u32 = 0x0400;
 
 /// `struct watchdog_info`.
@@ -24,7 +24,7 @@ struct Info {
     identity: [__u8; 32],
 }
 
-/// What a watchdog says about itself.
+/// The identity and capabilities that a watchdog reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Support {
     pub identity: String,
@@ -34,11 +34,11 @@ pub struct Support {
     pub is_alarm_only: bool,
 }
 
-/// Asks a watchdog what it is. Fails with ENOTTY on anything else.
+/// Queries a watchdog's identity and capabilities. Fails with ENOTTY if the file is not a watchdog.
 pub fn support(watchdog: impl AsFd) -> io::Result<Support> {
     const OPCODE: Opcode = WDIOC_GETSUPPORT;
-    // SAFETY: the request fills one `watchdog_info`, which `Info` lays out as the kernel does; any
-    // bytes are a valid one.
+    // SAFETY: the request fills one `watchdog_info`, which `Info` lays out as the kernel does. Any bytes are a valid
+    // `Info`.
     let info: Info = unsafe { ioctl(watchdog, Getter::<OPCODE, Info>::new()) }?;
     let identity = CStr::from_bytes_until_nul(&info.identity)
         .map_or_else(|_| &info.identity[..], CStr::to_bytes);
@@ -51,7 +51,7 @@ pub fn support(watchdog: impl AsFd) -> io::Result<Support> {
     })
 }
 
-/// Asks for a period, seconds. The watchdog may choose another: read it back.
+/// Requests a timeout. The watchdog may choose a different one, so read it back.
 pub fn set_timeout_s(watchdog: impl AsFd, seconds: c_int) -> io::Result<()> {
     const OPCODE: Opcode = WDIOC_SETTIMEOUT;
     let mut seconds = seconds;
@@ -60,7 +60,7 @@ pub fn set_timeout_s(watchdog: impl AsFd, seconds: c_int) -> io::Result<()> {
     Ok(())
 }
 
-/// The period that holds, seconds.
+/// The timeout that is in effect.
 pub fn get_timeout_s(watchdog: impl AsFd) -> io::Result<c_int> {
     const OPCODE: Opcode = WDIOC_GETTIMEOUT;
     // SAFETY: the request fills one int.
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_watchdog_says_so() {
+    fn watchdog_ioctls_fail_with_enotty_on_other_files() {
         let file = std::fs::File::open("/dev/null").unwrap();
         for error in [
             support(&file).unwrap_err(),
@@ -83,7 +83,7 @@ mod tests {
         }
     }
 
-    /// The numbers encode direction and size: a wrong size of `Info` would be another request.
+    /// An ioctl number encodes the size of its argument, so `Info` must have exactly that size.
     #[test]
     fn the_structure_has_the_size_that_its_request_encodes() {
         assert_eq!((WDIOC_GETSUPPORT as usize >> 16) & 0x3fff, size_of::<Info>());

@@ -26,15 +26,14 @@ pub fn now_ns() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// A node.
 pub struct Node {
     pub dir: tempfile::TempDir,
 }
 
-/// A process that the node takes for a VMM.
+/// A process that stands in for a VMM.
 pub struct Vmm {
     child: Child,
-    /// Closed, it would end the process.
+    /// Kept open, because closing it would end the process.
     _stdin: Option<ChildStdin>,
     pub page: LeasePage,
     home: PathBuf,
@@ -45,7 +44,7 @@ impl Node {
         Self { dir: tempfile::tempdir().unwrap() }
     }
 
-    /// Times that a machine under load keeps.
+    /// A configuration with timeouts that a loaded machine can meet.
     pub fn config(&self) -> FencerConfig {
         let runtime_dir = self.dir.path().to_owned();
         let state_dir = runtime_dir.clone();
@@ -63,7 +62,7 @@ impl Node {
         LeasePage::open_for_grants(&self.dir.path().join("fencer/grant")).unwrap()
     }
 
-    /// Starts a process and writes it down as the agent does.
+    /// Starts a process, and records it as the agent does.
     pub fn vmm(&self, number: u32, arbiter: &str) -> Vmm {
         let home = self.dir.path().join(format!("vms/{number:036}.7"));
         std::fs::create_dir_all(&home).unwrap();
@@ -106,7 +105,7 @@ impl Vmm {
         self.child.id()
     }
 
-    /// Waits for its end, and says whether it was SIGKILL.
+    /// Waits for it to exit, and returns whether SIGKILL ended it.
     pub fn was_killed(&mut self) -> bool {
         self.child.wait().unwrap().signal() == Some(9)
     }
@@ -123,8 +122,8 @@ impl Drop for Vmm {
     }
 }
 
-/// A pipe in the place of a watchdog: it shows which bytes would reach one, and nothing else. What a
-/// real one makes of them is the lab's to show.
+/// A pipe in place of a watchdog. It only shows which bytes a watchdog would receive; the lab tests how a real one
+/// reacts.
 pub struct Wire {
     reader: File,
 }
@@ -150,7 +149,7 @@ impl Wire {
         (Self { reader: file(reader) }, Watchdog::over(file(writer), facts))
     }
 
-    /// What came since the last call.
+    /// The bytes written since the last call.
     pub fn bytes(&mut self) -> String {
         let mut bytes = Vec::new();
         let _would_block = self.reader.read_to_end(&mut bytes);
