@@ -22,7 +22,7 @@ const RECORD_HEADER: usize = 1 + 8;
 const SNAPSHOT_MAGIC: [u8; 8] = *b"BWRAFTSN";
 const SNAPSHOT_HEADER: usize = 8 + 1 + 8 + 16;
 
-/// Why bytes were not what they should be.
+/// Why bytes could not be decoded.
 #[derive(Debug, Error)]
 pub enum CodecError {
     #[error("{found} bytes are too short: the header needs {needed}")]
@@ -39,7 +39,7 @@ pub enum CodecError {
     Decode(#[from] DecodeError),
 }
 
-/// Encodes a record for the place that `seed` names. Returns the encoding that it took.
+/// Encodes a record for the location that `seed` identifies. Also returns the encoding that was used.
 pub(crate) fn encode_record(
     seed: u64,
     value: &impl Message,
@@ -50,7 +50,7 @@ pub(crate) fn encode_record(
     (encoding, [&[encoding as u8][..], &checksum, &body].concat())
 }
 
-/// Decodes a record from the place that `seed` names.
+/// Decodes a record from the location that `seed` identifies.
 pub(crate) fn decode_record<T: Message>(seed: u64, bytes: &[u8]) -> Result<T, CodecError> {
     let (encoding, rest) = split_encoding(bytes)?;
     let Some((checksum, body)) = rest.split_first_chunk::<8>() else {
@@ -68,7 +68,7 @@ pub(crate) fn encode_envelope(value: &impl Message, wanted: Encoding) -> Vec<u8>
     [&[encoding as u8][..], &body].concat()
 }
 
-/// Decodes an RPC payload, and says in which encoding it came.
+/// Decodes an RPC payload, and also returns its encoding.
 pub(crate) fn decode_envelope<T: Message>(bytes: &[u8]) -> Result<(Encoding, T), CodecError> {
     let (encoding, body) = split_encoding(bytes)?;
     Ok((encoding, T::from_wire(bellwether_encoding::decode(encoding, body)?)?))
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_of_a_record_is_an_error() {
+    fn every_bit_flip_and_truncation_of_a_record_is_an_error() {
         for wanted in [Encoding::Postcard, Encoding::Protobuf] {
             let (encoding, bytes) = encode_record(9, &normal(1, 9), wanted);
             assert_eq!(
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_of_a_snapshot_is_an_error() {
+    fn every_bit_flip_and_truncation_of_a_snapshot_is_an_error() {
         for version in [version::FIRST, version::LATEST] {
             let mut state = State { version, ..State::default() };
             state.apply(command(1));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_encoding_is_named() {
+    fn error_names_an_unknown_encoding() {
         let mut bytes = encode_envelope(&normal(1, 9), Encoding::Protobuf);
         bytes[0] = 3;
         let error = decode_envelope::<Entry>(&bytes).unwrap_err();

@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::error::StartError;
 use crate::store::FatalHook;
 
-/// Everything that one controller's Raft needs to know before it starts.
+/// The configuration of one controller's Raft.
 #[derive(Clone)]
 pub struct RaftConfig {
-    /// The number of this controller; the database remembers it and refuses another.
+    /// This controller's ID. The database stores it, and refuses to open under another.
     pub node_id: u64,
     /// The name of the cluster, for logs.
     pub cluster_name: String,
@@ -48,8 +48,8 @@ impl RaftConfig {
             install_snapshot_timeout: millis(self.timers.snapshot_timeout),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.limits.snapshot_entries),
             max_in_snapshot_log_to_keep: self.limits.kept_entries,
-            // A follower within this distance is fed from the log. More than what a snapshot
-            // leaves behind, or one snapshot would call for the next.
+            // A follower that lags by less than this is replicated from the log. It must exceed the entries kept
+            // after a snapshot, or each snapshot transfer would make another one necessary.
             replication_lag_threshold: self.limits.snapshot_entries + self.limits.kept_entries,
             max_payload_entries: self.limits.append_entries_max,
             purge_batch_size: 64,
@@ -58,8 +58,8 @@ impl RaftConfig {
             // Followers are sent an entry while the leader's own disk still writes it.
             broadcast_submitted_on_append: Some(true),
             enable_pre_vote: Some(true),
-            // Whoever led before a restart has lost what it knew in memory (leases granted, clocks),
-            // so it must be elected again: one term is one uninterrupted leadership.
+            // A restarted leader has lost its volatile state (granted leases, timers), so it must be elected again.
+            // One term is then one uninterrupted leadership.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };
@@ -67,8 +67,7 @@ impl RaftConfig {
     }
 }
 
-/// How long things may take. The defaults suit machines that are shared with virtual machines;
-/// openraft's own (50 ms, 150-300 ms) do not.
+/// Timeouts and intervals. The defaults suit hosts that also run VMs; openraft's own (50 ms, 150-300 ms) do not.
 #[derive(Clone, Debug)]
 pub struct Timers {
     pub heartbeat_interval: Duration,
@@ -76,9 +75,9 @@ pub struct Timers {
     pub election_timeout_max: Duration,
     /// How long one `AppendEntries` that carries entries may take, the peer's disk included.
     pub append_timeout: Duration,
-    /// How long making a connection may take; an RPC may give up earlier without ending it.
+    /// How long connecting may take. An RPC may time out earlier without cancelling the attempt.
     pub connect_timeout: Duration,
-    /// How long a whole snapshot may take, and how long its stream may stand still.
+    /// How long a whole snapshot may take, and how long its stream may stall.
     pub snapshot_timeout: Duration,
     pub snapshot_idle_timeout: Duration,
     /// How long a proposal waits for its outcome before it is unknown.
@@ -87,7 +86,7 @@ pub struct Timers {
     pub confirm_timeout: Duration,
     /// How long a change of membership or a transfer of leadership is waited for.
     pub admin_timeout: Duration,
-    /// The least time between small transactions of the log under a steady load from several proposers.
+    /// The minimum time between small log transactions, under a steady load from several proposers.
     pub commit_gap: Duration,
 }
 
@@ -109,14 +108,14 @@ impl Default for Timers {
     }
 }
 
-/// How much things may be.
+/// Size limits.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// A snapshot is taken every so many entries. A cluster with more VMs than that skips some.
+    /// The number of entries between snapshots. A cluster with more VMs than that skips some snapshots.
     pub snapshot_entries: u64,
-    /// So many entries stay in the log although a snapshot covers them, for followers that lag a little.
+    /// The number of entries that stay in the log although a snapshot covers them, for followers that lag a little.
     pub kept_entries: u64,
-    /// Entries in one `AppendEntries`; its bytes are bounded by `message_bytes` besides.
+    /// The most entries in one `AppendEntries`. Its size is also bounded by `message_bytes`.
     pub append_entries_max: u64,
     /// The largest RPC message, sent or received.
     pub message_bytes: usize,

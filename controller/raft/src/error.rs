@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::store::StoreError;
 use crate::types::{ControllerNode, TypeConfig};
 
-/// A controller that leads, as far as is known.
+/// The ID and addresses of the leader, if one is known.
 pub type LeaderHint = Option<(u64, ControllerNode)>;
 
 /// Why Raft did not start.
@@ -25,7 +25,7 @@ pub enum StartError {
     Raft(String),
 }
 
-/// Why a new cluster was not made here.
+/// Why a new cluster could not be initialized.
 #[derive(Debug, Error)]
 pub enum InitializeError {
     #[error("this controller belongs to a cluster already")]
@@ -45,13 +45,13 @@ pub enum ProposeError {
     /// The command may or may not be applied, now or later. Never report it as a failure.
     #[error("propose: the outcome is unknown: {reason}")]
     OutcomeUnknown { reason: String },
-    /// Nothing was written: no message could carry it.
+    /// Nothing was written: the command does not fit into a message.
     #[error("propose: the command has {bytes} bytes, but the limit is {max}")]
     TooLarge { bytes: usize, max: usize },
     /// Nothing was written: a controller at the present cluster version might not understand it.
     #[error("propose: the command needs cluster version {0}")]
     NeedsVersion(u32),
-    /// Raft has stopped; the outcome is unknown here too, and this process must end.
+    /// Raft has stopped. The outcome is unknown, and this process must exit.
     #[error("propose: raft has stopped: {0}")]
     Fatal(String),
 }
@@ -79,7 +79,7 @@ pub enum ConfirmError {
 pub enum MembershipError {
     #[error("change the membership: this controller is not the leader{}", hint(.leader))]
     NotLeader { leader: LeaderHint },
-    /// Another change has not ended yet; nothing was written.
+    /// Another change is still in progress; nothing was written.
     #[error("change the membership: {0}")]
     Busy(String),
     #[error("change the membership: {0}")]
@@ -90,7 +90,7 @@ pub enum MembershipError {
     Fatal(String),
 }
 
-/// Why another controller does not lead.
+/// Why a transfer of leadership failed.
 #[derive(Debug, Error)]
 pub enum TransferError {
     #[error("transfer leadership to {to}: this controller is not the leader{}", hint(.leader))]

@@ -26,20 +26,19 @@ use crate::store::{Store, StoreOptions};
 use crate::types::{Applied, ControllerNode, Proposal, TypeConfig};
 use crate::versions::Release;
 
-/// What goes around a command in a message, generously.
+/// A generous bound on the bytes that a message adds to a command.
 const ENTRY_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// A quorum has said, after the question was asked, that this controller leads.
+/// Evidence that a quorum confirmed this controller as the leader after the confirmation was requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfirmedLeadership {
-    /// The term names the leadership: no other controller ever leads in it.
+    /// The term identifies the leadership: no other controller ever leads in it.
     pub term: u64,
-    /// The state here has applied at least this index, and so everything that was acknowledged to
-    /// anyone before the question.
+    /// The local state has applied at least this index, and so every write that was acknowledged before the request.
     pub read_index: u64,
 }
 
-/// One controller's Raft. Clones are the same Raft.
+/// One controller's Raft. Clones share the same instance.
 #[derive(Clone)]
 pub struct RaftHandle {
     pub(crate) raft: openraft::Raft<TypeConfig, StateMachine>,
@@ -50,9 +49,8 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
-    /// Opens the database, recovers the state, and takes part in the group that the database
-    /// remembers. A new database belongs to none: it waits for [`Self::initialize_single`], or for
-    /// a leader that adds it.
+    /// Opens the database, recovers the state, and rejoins the Raft group stored in it. A new database belongs to no
+    /// group: it waits for [`Self::initialize_single`], or for a leader that adds it.
     pub async fn start(config: RaftConfig, connector: impl Connect) -> Result<Self, StartError> {
         let options = StoreOptions {
             node_id: config.node_id,
@@ -68,7 +66,7 @@ impl RaftHandle {
         Self::start_on(config, connector, store).await
     }
 
-    /// The same on a database that is open already.
+    /// Like [`Self::start`], on a database that is already open.
     pub(crate) async fn start_on(
         config: RaftConfig,
         connector: impl Connect,
@@ -108,14 +106,15 @@ impl RaftHandle {
         Release::own(self.config.max_cluster_version)
     }
 
-    /// What this controller runs, and each that has answered it: ever, or to a call sent at `since` or later.
+    /// The releases of this controller and of each peer that has replied to it. With `since`, only replies to calls
+    /// sent at or after that time count.
     pub fn releases(&self, since: Option<Instant>) -> BTreeMap<u64, Release> {
         let mut releases = self.store.versions().peers(since);
         releases.insert(self.config.node_id, self.own_release());
         releases
     }
 
-    /// Makes a cluster whose only controller is this one.
+    /// Creates a cluster whose only controller is this one.
     pub async fn initialize_single(&self, node: ControllerNode) -> Result<(), InitializeError> {
         let members = BTreeMap::from([(self.config.node_id, node)]);
         self.raft.initialize(members).await.map_err(|error| match error {
@@ -133,8 +132,8 @@ impl RaftHandle {
         known.map_err(|fatal| InitializeError::Fatal(fatal_text(&fatal)))
     }
 
-    /// Commits a command and returns what applying it gave. When this returns, [`Self::view`] shows
-    /// the effect. If the future is dropped, the outcome is unknown.
+    /// Commits a command and returns the outcome of applying it. When this returns, [`Self::view`] shows the effect.
+    /// If the future is dropped, the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.check(&command)?;
         let begun = Instant::now();
@@ -160,14 +159,15 @@ impl RaftHandle {
         }
     }
 
-    /// An entry that a follower cannot read, or that fits into no message, would stop replication for good.
+    /// Refuses a command that a follower could not decode, or that fits into no message. Either would stop
+    /// replication permanently.
     fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let cluster_version = self.view.borrow().state.version;
         let wanted = Encoding::of_version(cluster_version);
         let (encoding, body) =
             bellwether_encoding::encode::<pb::Command>(&command.to_wire(), wanted);
         let needed = match command.change {
-            // All controllers have said that they can read it.
+            // All controllers have reported that they support the new version.
             Change::RaiseVersion { .. } => version::FIRST,
             _ if encoding != wanted => command.change.min_version().max(version::PROTOBUF),
             _ => command.change.min_version(),
@@ -182,8 +182,8 @@ impl RaftHandle {
         }
     }
 
-    /// Whether a refusal to write may end soon: nobody else is known to lead, so either this leader
-    /// waits for its (first) quorum, or an election is on.
+    /// Whether a refused write is worth retrying. If no other leader is known, either this leader is waiting for its
+    /// first quorum, or an election is in progress.
     pub(crate) fn may_lead(&self, leader: &LeaderHint) -> bool {
         leader.as_ref().is_none_or(|(id, _)| *id == self.config.node_id)
     }
@@ -194,8 +194,8 @@ impl RaftHandle {
         sleep(self.config.timers.heartbeat_interval / 4).await;
     }
 
-    /// Asks a quorum, after this call began, whether this controller still leads, and waits until
-    /// the state here is as new as the answer. Clock-based lease reads are never used for this.
+    /// Confirms with a quorum, after this call began, that this controller still leads, and waits until the local
+    /// state has caught up with the read index. Clock-based lease reads are never used for this.
     pub async fn confirm_leadership(&self) -> Result<ConfirmedLeadership, ConfirmError> {
         let waited = self.config.timers.confirm_timeout;
         let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(waited);
@@ -210,12 +210,12 @@ impl RaftHandle {
         self.status().leader
     }
 
-    /// What this controller knows of the group.
+    /// This controller's view of the Raft group.
     pub fn status(&self) -> RaftStatus {
         self.watch_status().current()
     }
 
-    /// Follows the status.
+    /// Subscribes to changes of the status.
     pub fn watch_status(&self) -> StatusWatch {
         StatusWatch::new(self.raft.metrics())
     }
@@ -225,7 +225,7 @@ impl RaftHandle {
         self.view.borrow().clone()
     }
 
-    /// Follows the state. Hold no view for longer than needed: it is a whole state.
+    /// Subscribes to changes of the state. Drop each view promptly, because it keeps a whole state in memory.
     pub fn watch_state(&self) -> watch::Receiver<StateView> {
         self.view.clone()
     }
@@ -261,7 +261,7 @@ impl RaftHandle {
         self.raft.trigger().snapshot().await.map_err(|fatal| fatal_text(&fatal))
     }
 
-    /// Returns when Raft has stopped, and says why. A controller without Raft must end.
+    /// Waits until Raft has stopped, and returns the reason. The controller must then exit.
     pub async fn stopped(&self) -> String {
         // The status changes at every message. These metrics seldom do, and their channel closes when Raft stops.
         let mut server = self.raft.server_metrics();
@@ -272,7 +272,7 @@ impl RaftHandle {
         }
     }
 
-    /// Stops Raft, writes what waits, and closes the database.
+    /// Stops Raft, flushes pending writes, and closes the database.
     pub async fn shutdown(&self) -> Result<(), StartError> {
         self.raft.shutdown().await.map_err(|error| StartError::Raft(error.to_string()))?;
         match self.store.close().await {
@@ -291,7 +291,7 @@ fn outcome(applied: Applied) -> Result<Outcome, ProposeError> {
     }
 }
 
-/// Frees the database's lock before a start that failed is reported.
+/// Closes the database, to release its lock, before a failed start is reported.
 async fn give_up(store: &Store, error: StartError) -> StartError {
     if let Err(close) = store.close().await {
         tracing::warn!(error = %close, "cannot close the raft database");

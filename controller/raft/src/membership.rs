@@ -14,12 +14,12 @@ use crate::types::{ControllerNode, TypeConfig};
 
 type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
-/// One try of a change.
+/// One attempt at a change.
 type Change = BoxFuture<'static, Result<(), WriteError>>;
 
 impl RaftHandle {
-    /// Adds a controller that receives the log and does not vote, and waits until it has nearly all
-    /// of it. A controller that belongs to the group already stays what it is.
+    /// Adds a learner, which receives the log but does not vote, and waits until it has nearly caught up. An existing
+    /// member keeps its role.
     pub async fn add_learner(&self, id: u64, node: ControllerNode) -> Result<(), MembershipError> {
         let add = |raft: Raft| -> Change {
             let node = node.clone();
@@ -28,12 +28,11 @@ impl RaftHandle {
         self.bounded(add).await
     }
 
-    /// Adds a controller that votes. It is a learner first, so that the quorum never waits for one
-    /// that has nothing.
+    /// Adds a voter. It becomes a learner first, so that the quorum never waits for a controller with an empty log.
     pub async fn add_voter(&self, id: u64, node: ControllerNode) -> Result<(), MembershipError> {
         self.add_learner(id, node).await?;
-        // openraft takes a learner that has never answered for up to date while the log is short. As the second
-        // voter, it would cost the cluster its quorum.
+        // While the log is short, openraft treats a learner that has never replied as up to date. As the second
+        // voter, such a learner would cost the cluster its quorum.
         let (mut watch, known) = (self.watch_status(), self.status().last_applied);
         let has_log = watch.wait_for(|status| {
             status.node_id == id || status.replicated.get(&id).copied().flatten() >= known
@@ -47,7 +46,7 @@ impl RaftHandle {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// Removes a controller, whether it votes or not. A leader that is removed hands over.
+    /// Removes a voter or a learner. A leader that is removed gives up its leadership.
     pub async fn remove_member(&self, id: u64) -> Result<(), MembershipError> {
         let is_learner = self.status().learners.contains_key(&id);
         // A learner may be half-way to being a voter.
@@ -58,7 +57,7 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Records other addresses of a member, for instance after its host was renumbered.
+    /// Updates a member's addresses, for instance after its host was renumbered.
     pub async fn update_member(
         &self,
         id: u64,
@@ -78,12 +77,11 @@ impl RaftHandle {
         self.bounded(apply).await
     }
 
-    /// Tries a change, and again while this leader cannot write for a moment, or while the entries
-    /// of an election or of another change are not committed: each change says what shall be, so a
-    /// second try of one that came half way completes it.
+    /// Attempts a change, and retries while this leader briefly cannot write, or while the entries of an election or
+    /// of another change are uncommitted. Each change states its target, so a retry completes one that was half done.
     ///
-    /// A try is boxed, because the compiler cannot prove openraft's bare futures `Send` in a task
-    /// that the caller spawns.
+    /// An attempt is boxed, because the compiler cannot prove openraft's bare futures `Send` in a task that the
+    /// caller spawns.
     async fn bounded(&self, change: impl Fn(Raft) -> Change) -> Result<(), MembershipError> {
         let waited = self.config.timers.admin_timeout;
         let deadline = Instant::now() + waited;

@@ -20,14 +20,14 @@ use crate::types::{
 type Membership = openraft::Membership<u64, ControllerNode>;
 type Decoded<T> = Result<T, DecodeError>;
 
-/// Something that is stored or sent by itself.
+/// A value that is stored or sent on its own.
 pub(crate) trait Message: Sized {
     type Wire: Stored;
     fn to_wire(&self) -> Self::Wire;
     fn from_wire(wire: Self::Wire) -> Decoded<Self>;
 }
 
-/// A field that must be there.
+/// Decodes a required field.
 pub(crate) fn required<T: Message>(wire: Option<T::Wire>) -> Decoded<T> {
     T::from_wire(wire.ok_or(DecodeError::Invalid("Raft message"))?)
 }
@@ -81,7 +81,7 @@ fn membership_to_wire(membership: &Membership) -> pb::Membership {
 }
 
 fn membership_from_wire(wire: pb::Membership) -> Decoded<Membership> {
-    // What a snapshot has before the first entry. openraft's constructor refuses it.
+    // A snapshot has an empty membership before the first entry, and openraft's constructor refuses that.
     if wire == pb::Membership::default() {
         return Ok(Membership::default());
     }
@@ -121,7 +121,8 @@ impl Message for Entry {
             Kind::Blank(_) => EntryPayload::Blank,
             Kind::Command(command) => {
                 let command = Command::from_wire(command)?;
-                // Whatever is new in a later version follows this entry in the log.
+                // Stop here if the new version is unsupported: everything that needs it follows this entry in the
+                // log.
                 if let Change::RaiseVersion { to, .. } = command.change {
                     check_version(to)?;
                 }

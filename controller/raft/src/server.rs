@@ -50,7 +50,7 @@ impl RaftService {
         RaftServer::new(self).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
     }
 
-    /// openraft's answer in the encoding of the request, or the reason why it can give none: it has stopped.
+    /// Encodes openraft's reply in the request's encoding. An error means that Raft has stopped.
     fn answer<E: Display>(
         &self,
         what: &str,
@@ -67,7 +67,7 @@ fn decode<T: Message>(what: &str, payload: &[u8]) -> Result<(Encoding, T), Statu
         .map_err(|error| Status::invalid_argument(format!("decode {what}: {error}")))
 }
 
-/// openraft trusts that entries follow each other; a log with a hole would be the price.
+/// openraft assumes that entries are consecutive, and would otherwise leave a gap in the log.
 fn check_consecutive(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Status> {
     let mut previous: Option<LogId> = request.prev_log_id;
     for entry in &request.entries {
@@ -124,7 +124,7 @@ impl RaftApi for RaftService {
     }
 }
 
-/// Gathers a snapshot: bounded in size, and in how long the stream may stand still.
+/// Receives a snapshot, with limits on its size and on how long the stream may stall.
 async fn receive(
     stream: impl Stream<Item = Result<SnapshotChunk, Status>>,
     max_bytes: usize,

@@ -9,10 +9,10 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use crate::error::LeaderHint;
 use crate::types::{ControllerNode, TypeConfig};
 
-/// What a controller is at the moment, in its own opinion.
+/// A controller's current role, as it sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Receives the log and does not vote: it joins, or was removed.
+    /// Receives the log and does not vote: it is joining, or was removed.
     Learner,
     Follower,
     Candidate,
@@ -21,29 +21,29 @@ pub enum Role {
     Stopped,
 }
 
-/// A picture of the group as one controller sees it. Nothing here is proof of anything.
+/// One controller's view of the group. It may be stale, and proves nothing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RaftStatus {
     pub node_id: u64,
     pub term: u64,
     pub role: Role,
     pub leader: LeaderHint,
-    /// The index of the last entry in the log here.
+    /// The index of the last entry in the local log.
     pub last_log: Option<u64>,
-    /// The index of the last entry applied here.
+    /// The index of the last entry applied locally.
     pub last_applied: Option<u64>,
-    /// The last index that the snapshot here covers.
+    /// The last index that the local snapshot covers.
     pub snapshot: Option<u64>,
-    /// The last index that was removed from the log here.
+    /// The last index that was purged from the local log.
     pub purged: Option<u64>,
-    /// While a change of voters is half done (joint consensus), the earlier ones: a quorum still needs their majority.
-    /// So a change that was interrupted shows as not made, and is repeated.
+    /// During a change of voters (joint consensus) these are the old ones, whose majority a quorum still needs. So an
+    /// interrupted change appears as not made, and is repeated.
     pub voters: BTreeMap<u64, ControllerNode>,
     pub learners: BTreeMap<u64, ControllerNode>,
     /// On the leader: the last index that each other controller is known to have.
     pub replicated: BTreeMap<u64, Option<u64>>,
-    /// On the leader: how long ago it sent what each other controller answered last. Whoever has not
-    /// answered this leader yet is not in it.
+    /// On the leader: for each other controller, the age of the last request that it answered. A controller that has
+    /// not answered this leader yet is absent.
     pub heard_ago: BTreeMap<u64, Duration>,
     /// Why Raft has stopped, if it has.
     pub stopped: Option<String>,
@@ -113,7 +113,6 @@ impl StatusWatch {
         Self { metrics }
     }
 
-    /// The status now.
     pub fn current(&self) -> RaftStatus {
         RaftStatus::new(&self.metrics.borrow_watched())
     }

@@ -68,7 +68,7 @@ pub fn open_store(dir: &Path) -> Store {
     Store::open(dir, store_options(1)).unwrap()
 }
 
-/// Waits for something that must happen.
+/// Waits for a future, and panics if it times out.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(value) => value,

@@ -4,19 +4,19 @@ use std::fmt;
 
 use bellwether_core::{Command, Outcome};
 
-/// Where one controller is reached. It is part of the replicated membership, so every controller
-/// can name the leader's addresses to whoever asks the wrong one.
+/// The addresses of one controller. They are part of the replicated membership, so any controller can redirect a
+/// client to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ControllerNode {
     /// The name of the host, as the administrator knows it.
     pub name: String,
     /// A host name or an IP address, without port and without brackets.
     pub address: String,
-    /// Where agents and administrators are served.
+    /// The port for agents and administrators.
     pub api_port: u16,
-    /// Where other controllers are served.
+    /// The port for other controllers.
     pub raft_port: u16,
-    /// Where hosts that have no certificate yet ask to join.
+    /// The port on which hosts without a certificate ask to join.
     pub join_port: u16,
 }
 
@@ -42,8 +42,7 @@ impl fmt::Display for ControllerNode {
     }
 }
 
-/// A command on its way through the log. openraft wants to print what it replicates, and a
-/// command of the core has no reason to be printable otherwise.
+/// A command in the log. The wrapper adds `Display`, which openraft requires and the core's commands do not need.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal(pub Command);
 
@@ -53,17 +52,17 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What applying one log entry gives back.
+/// The result of applying one log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
-    /// A command was applied, and this is what the core made of it.
+    /// The outcome of a command.
     Outcome(Outcome),
     /// An entry of Raft itself (a new leader's blank entry, a change of membership).
     Internal,
 }
 
 openraft::declare_raft_types!(
-    /// One leader per term (`leader_id_std`), so that a term names a leadership.
+    /// One leader per term (`leader_id_std`), so that a term identifies a leadership.
     pub TypeConfig:
         D = Proposal,
         R = Applied,
@@ -82,7 +81,7 @@ pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 /// A membership, with the log id of the entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// What is known of a snapshot besides its bytes.
+/// The metadata of a snapshot.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot with its bytes.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Vec<u8>>;

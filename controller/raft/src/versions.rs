@@ -11,10 +11,10 @@ use bellwether_encoding::Encoding;
 use bellwether_proto::v1::RaftEnvelope;
 use tokio::time::Instant;
 
-/// What a controller runs.
+/// The release that a controller runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
-    /// Empty for the first release, which does not say.
+    /// Empty for the first release, which does not report it.
     pub name: String,
     pub max_cluster_version: u32,
 }
@@ -34,7 +34,7 @@ impl Release {
 pub(crate) struct Versions {
     /// The highest cluster version that this controller has applied.
     cluster: AtomicU32,
-    /// With the time at which the answered call was sent.
+    /// Each peer's release, with the time at which the call that it answered was sent.
     peers: Mutex<BTreeMap<u64, (Instant, Release)>>,
 }
 
@@ -43,7 +43,8 @@ impl Versions {
         self.cluster.fetch_max(version, Ordering::Relaxed);
     }
 
-    /// What to write and send. Just after a start this lags behind the log, which does no harm: both encodings are read.
+    /// The encoding in which to write and send. Just after a start it lags behind the log, which is harmless because
+    /// both encodings can be read.
     pub fn encoding(&self) -> Encoding {
         Encoding::of_version(self.cluster.load(Ordering::Relaxed))
     }

@@ -21,12 +21,12 @@ use crate::codec;
 use crate::store::{Store, StoreError};
 use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// So many entries are applied between two publications at most.
+/// The most entries that are applied between two publications of the state.
 const PUBLISH_ENTRIES: usize = 1024;
-/// Bounds what a restart replays, and what is purged at once.
+/// Bounds the entries that a restart replays, and that are purged at once.
 const SNAPSHOT_GAP_MAX: u64 = 50_000;
 
-/// A consistent state, and the place in the log that it is the state of.
+/// A consistent state, and its position in the log.
 #[derive(Clone, Debug, Default)]
 pub struct StateView {
     /// The index and the term of the last entry applied; `None` before the first.
@@ -36,7 +36,7 @@ pub struct StateView {
     pub changes: u64,
 }
 
-/// The place of the last entry applied.
+/// The log position of the last applied entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AppliedAt {
     pub index: u64,
@@ -56,7 +56,7 @@ impl StateView {
     }
 }
 
-/// What openraft applies entries to.
+/// The state machine to which openraft applies entries.
 pub struct StateMachine {
     store: Store,
     replica: Replica,
@@ -69,7 +69,7 @@ pub struct StateMachine {
     is_snapshot_requested: Arc<AtomicBool>,
 }
 
-/// An entry whose turn has come, and who waits for it.
+/// An entry that is being applied, with the responder of its proposer, if there is one.
 enum Step {
     Command(Option<ApplyResponder<TypeConfig>>),
     Internal(Option<ApplyResponder<TypeConfig>>),
@@ -95,12 +95,12 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// Every published state from now on.
+    /// Subscribes to the published states.
     pub(crate) fn watch(&self) -> watch::Receiver<StateView> {
         self.view.subscribe()
     }
 
-    /// While this flag is set, the next snapshot is not put off.
+    /// While this flag is set, the next snapshot is not skipped.
     pub(crate) fn snapshot_request(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_snapshot_requested)
     }
@@ -130,8 +130,7 @@ impl StateMachine {
         self.view.send_replace(StateView::new(self.applied, state, self.changes));
     }
 
-    /// Applies what has gathered, publishes, and only then answers: whoever proposed finds the
-    /// effect in the view.
+    /// Applies a batch, publishes the state, and only then replies, so that a proposer sees its effect in the view.
     fn apply_batch(&mut self, commands: &mut Vec<Command>, steps: &mut Vec<Step>) {
         if steps.is_empty() {
             return;
@@ -169,7 +168,7 @@ fn answer(responder: Option<ApplyResponder<TypeConfig>>, outcome: Option<Outcome
     }
 }
 
-/// Decodes a state away from the tasks that must not wait.
+/// Decodes a snapshot on a blocking thread.
 async fn decode(image: Vec<u8>) -> Result<(State, Vec<u8>), StoreError> {
     let decoded =
         tokio::task::spawn_blocking(move || codec::decode_snapshot(&image).map(|s| (s, image)));
@@ -179,7 +178,7 @@ async fn decode(image: Vec<u8>) -> Result<(State, Vec<u8>), StoreError> {
         .map_err(|source| StoreError::Corrupt { subject: "the snapshot".into(), source })
 }
 
-/// The state, the membership and the place that a snapshot is made of.
+/// The state, membership and log position from which a snapshot is built.
 pub struct SnapshotBuilder {
     store: Store,
     state: Arc<State>,
@@ -249,8 +248,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Vec<u8>,
     ) -> Result<(), io::Error> {
-        // Decoded before it is stored: an image that nobody can read must not replace a good one.
-        // Stored before it is taken over: a crash in between leaves the old state, and its log.
+        // Decode before storing, so that an unreadable image never replaces a good one. Store before installing, so
+        // that a crash in between leaves the old state and its log.
         let (state, image) = decode(snapshot).await?;
         self.store.write_snapshot(meta, &image).await?;
         self.replace(meta, state);

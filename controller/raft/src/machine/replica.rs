@@ -61,7 +61,7 @@ impl Replica {
         let missed_max = MISSED_COMMANDS_MIN.max(self.front.vms.len());
         self.drop_surplus(commands.len(), missed_max * SURPLUS_FACTOR);
         let mut next = self.take_spare().unwrap_or_else(|| self.copy());
-        // Nobody else has `next`, so this never clones.
+        // `next` has no other references, so this never clones.
         let state = Arc::make_mut(&mut next);
         let outcomes = commands.iter().map(|command| state.apply(command.clone())).collect();
 
@@ -98,7 +98,7 @@ impl Replica {
         Arc::new(State::clone(&self.front))
     }
 
-    /// Each spare takes memory, and has every command applied to it.
+    /// Drops a spare that has long been unneeded. Each spare takes memory, and has every command applied to it.
     fn drop_surplus(&mut self, commands: usize, after_commands: usize) {
         let has_surplus = self.spares.iter().filter(|spare| spare.is_free()).count() > 1;
         self.surplus_commands = if has_surplus { self.surplus_commands + commands } else { 0 };
@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn without_readers_two_copies_take_turns() {
+    fn without_readers_two_copies_alternate() {
         let mut replica = Replica::default();
         (0..100).for_each(|number| drop(replica.apply(vec![command(number)])));
         assert_eq!((replica.copies_made, replica.spares.len()), (1, 1));
     }
 
     #[test]
-    fn a_reader_that_is_slow_again_and_again_costs_one_copy() {
+    fn repeatedly_slow_reader_costs_only_one_extra_copy() {
         let mut replica = Replica::default();
         for round in 0..50 {
             let _reader = replica.front();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_extra_copy_goes_when_readers_are_quick_again() {
+    fn extra_copy_is_dropped_when_readers_are_fast_again() {
         let mut replica = Replica::default();
         let reader = replica.front();
         (0..2).for_each(|number| drop(replica.apply(vec![command(number)])));

@@ -13,16 +13,15 @@ use tonic::transport::Channel;
 
 use crate::types::ControllerNode;
 
-/// So many calls in a row may time out before the connection is taken for dead. One slow disk must
-/// not cost a TLS handshake per heartbeat; a black hole must not be believed in for ever.
+/// The number of consecutive timeouts after which a connection counts as dead. One slow disk must not cost a TLS
+/// handshake per heartbeat, but a connection that silently drops everything must eventually be replaced.
 const TIMEOUTS_MAX: u32 = 3;
 
-/// Why no connection was made.
+/// Why connecting failed.
 pub type ConnectError = Box<dyn Error + Send + Sync>;
 
-/// Makes the connection to a controller. TLS, and the proof that the peer is that controller,
-/// belong to whoever implements this. HTTP/2 keep-alive is worth setting there: it finds a dead
-/// connection sooner than calls that time out.
+/// Connects to a controller. The implementer is responsible for TLS and for authenticating the peer as that
+/// controller. It should enable HTTP/2 keep-alive, which detects a dead connection sooner than timeouts of calls do.
 pub trait Connect: Send + Sync + 'static {
     /// Connects to controller `id`. The caller bounds the time that this takes.
     fn connect(
@@ -62,8 +61,8 @@ enum State {
     Ready { generation: u64, channel: Channel },
 }
 
-/// A connection in the making. It outlives the RPC that asked for it, whose time may be shorter
-/// than a handshake; the next RPC finds it further on.
+/// A connection attempt. It outlives the RPC that started it, whose timeout may be shorter than a handshake, and the
+/// next RPC continues to wait for it.
 struct Attempt {
     generation: u64,
     task: JoinHandle<Result<Channel, String>>,
@@ -75,7 +74,7 @@ impl Drop for Attempt {
     }
 }
 
-/// A channel, and the connection that it belongs to.
+/// A channel, and the generation of the connection that it belongs to.
 #[derive(Clone)]
 pub(super) struct Lease {
     generation: u64,
@@ -93,7 +92,7 @@ impl Link {
         Self { id, node, connector, connect_timeout, state, timeouts: AtomicU32::new(0) }
     }
 
-    /// The connection, made now if there is none.
+    /// Returns the connection, connecting first if there is none.
     pub async fn lease(&self) -> Result<Lease, String> {
         let mut state = self.state.lock().await;
         if let State::Idle = *state {
@@ -131,22 +130,22 @@ impl Link {
         Attempt { generation: GENERATION.fetch_add(1, Ordering::Relaxed), task }
     }
 
-    /// A call was answered.
+    /// Records that a call was answered.
     pub fn succeeded(&self) {
         self.timeouts.store(0, Ordering::Relaxed);
     }
 
-    /// A call was not answered in time.
+    /// Records that a call timed out.
     pub fn timed_out(&self, lease: &Lease) {
         if self.timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= TIMEOUTS_MAX {
             self.broken(lease);
         }
     }
 
-    /// The connection does not work; the next call makes another.
+    /// Discards a broken connection, so that the next call reconnects.
     pub fn broken(&self, lease: &Lease) {
         self.timeouts.store(0, Ordering::Relaxed);
-        // Whoever holds the lock is making another connection already.
+        // If the lock is held, another call is already reconnecting.
         let Ok(mut state) = self.state.try_lock() else { return };
         if matches!(&*state, State::Ready { generation, .. } if *generation == lease.generation) {
             *state = State::Idle;

@@ -31,7 +31,7 @@ use crate::status::MetricsReceiver;
 use crate::types::{ControllerNode, Snapshot, TypeConfig, Vote};
 use crate::versions::Versions;
 
-/// What protobuf and HTTP/2 put around a payload, generously.
+/// A generous bound on the bytes that protobuf and HTTP/2 add to a payload.
 const FRAME_BYTES: usize = 4096;
 
 /// Each lane is a TCP connection of its own: entries must not wait behind a snapshot, and a
@@ -43,7 +43,7 @@ enum Lane {
     Snapshot,
 }
 
-/// What this controller's Raft tells about itself, once it runs.
+/// This controller's Raft metrics, which hold the members' addresses. Set once Raft is running.
 pub(crate) type Directory = Arc<OnceLock<MetricsReceiver>>;
 
 /// The connections of one controller.
@@ -56,8 +56,8 @@ struct Links {
 }
 
 impl Links {
-    /// The connection to a controller, at the address that the membership gives it now. openraft
-    /// keeps the clients that it made when a member moves.
+    /// The connection to a controller, at its address in the current membership. openraft does not recreate its
+    /// clients when a member's address changes.
     fn link(&self, target: u64, known: &ControllerNode, lane: Lane) -> Arc<Link> {
         let metrics = self.directory.get().map(WatchReceiver::borrow_watched);
         let membership = metrics.as_ref().map(|metrics| metrics.membership_config.membership());
@@ -101,7 +101,7 @@ impl NetworkFactory {
         Self { id, links: Arc::new(links), timers, limits }
     }
 
-    /// Where to put what Raft tells about itself.
+    /// The cell in which to store Raft's metrics once it is running.
     pub fn directory(&self) -> Directory {
         Arc::clone(&self.links.directory)
     }
@@ -135,11 +135,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// The way to one controller.
+/// The client for one controller.
 pub(crate) struct Network {
     id: u64,
     target: u64,
-    /// Where the controller was when openraft asked for this.
+    /// The controller's address when openraft created this client.
     node: ControllerNode,
     lane: Lane,
     links: Arc<Links>,
@@ -147,7 +147,7 @@ pub(crate) struct Network {
     limits: Limits,
 }
 
-/// The calls that are one message each way.
+/// The unary RPCs.
 #[derive(Clone, Copy)]
 enum Method {
     AppendEntries,
@@ -254,7 +254,7 @@ impl Network {
     }
 }
 
-/// What an error of the transport, or an answer that is an error, means to openraft.
+/// Converts a transport error or an error reply to openraft's error.
 fn refused(link: &Link, lease: &Lease, status: &Status) -> RPCError<TypeConfig> {
     let (id, node, code) = (link.id, &link.node, status.code());
     let text = format!("raft call to {id} {node}: {code:?}: {}", status.message());
@@ -282,7 +282,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let wanted = request.entries.len();
         let payload = self.fit(&mut request)?;
-        // openraft allows one heartbeat interval, which a disk may need for itself.
+        // openraft's timeout is one heartbeat interval, which the peer's disk alone may need.
         let ttl = if wanted == 0 { option.soft_ttl() } else { self.timers.append_timeout };
         let answer = self.call(Method::AppendEntries, payload, ttl).await?;
         match (answer, request.entries.last()) {

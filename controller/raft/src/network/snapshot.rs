@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{Network, decode, refused};
 use crate::types::{Snapshot, TypeConfig, Vote};
 
-/// The size of a piece, and how many may wait for the peer.
+/// The size of a chunk, and how many may be queued for the peer.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 const CHUNKS_WAITING: usize = 2;
 
@@ -87,7 +87,7 @@ impl Network {
         {
             match tokio::time::timeout(idle, sender.send(chunk)).await {
                 Ok(Ok(())) => {}
-                // The call has ended, and its answer says why.
+                // The call has ended, and its reply gives the reason.
                 Ok(Err(_)) => return Ok(()),
                 Err(_) => return Err(self.timeout(RPCTypes::InstallSnapshot, idle).into()),
             }

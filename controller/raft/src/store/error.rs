@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::codec::CodecError;
 
-/// Why the database of one controller cannot be used, or a part of it not read or written.
+/// Why a controller's database cannot be opened, read or written.
 #[derive(Debug, Error)]
 pub enum StoreError {
     #[error("{operation} {path}: {source}", path = path.display())]
@@ -27,7 +27,7 @@ pub enum StoreError {
          {supported} at most; start the newer program"
     )]
     NewerFormat { found: u32, supported: u32 },
-    /// Whoever forgets his vote could give it twice in one term.
+    /// A controller that has lost its vote could vote twice in one term.
     #[error(
         "open raft database {path}: it is missing or empty, but this controller may already have \
          taken part in its cluster (a complete database or {marker} existed). Restore the data \

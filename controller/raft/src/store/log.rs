@@ -13,13 +13,13 @@ use super::writer::Job;
 use super::{Store, lock};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// What replication reads at once. It leaves room in a message of 16 MiB.
+/// The most bytes that replication reads at once. This leaves headroom in a message of 16 MiB.
 const READ_BYTES: usize = 4 << 20;
 
 impl Store {
-    /// Reads entries without a hole: those in memory from there, older ones from disk.
+    /// Reads consecutive entries: recent ones from memory, and older ones from disk.
     async fn entries(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, StoreError> {
-        // Memory first: what it has forgotten by the time of the read from disk was on disk before.
+        // Read memory first: any entry that it evicts before the disk is read is already on disk.
         let (recent, disk_end) = {
             let memory = lock(&self.shared.memory);
             let first = memory.recent.first().unwrap_or(range.end);
@@ -39,7 +39,7 @@ impl Store {
     }
 }
 
-/// Cuts entries to a number of bytes, but leaves one at least, and refuses a hole.
+/// Truncates entries to `max_bytes`, keeping at least one. Fails if there is a gap.
 fn limit(found: Vec<(Entry, usize)>, max_bytes: usize) -> Result<Vec<Entry>, StoreError> {
     let (mut entries, mut total) = (Vec::<Entry>::with_capacity(found.len()), 0_usize);
     for (entry, size) in found {
@@ -114,7 +114,7 @@ impl RaftLogStorage<TypeConfig> for Store {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         lock(&self.shared.memory).committed = committed;
         if let Some(id) = committed {
-            // In the queue behind the entries it covers, so it is never on disk before them.
+            // Queued behind the entries that it covers, so it is never on disk before them.
             self.jobs.send(Job::Committed(id)).await.map_err(|_| StoreError::Closed)?;
         }
         Ok(())
@@ -151,7 +151,7 @@ impl RaftLogStorage<TypeConfig> for Store {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let first = last.next_index();
         self.ask(|done| Job::Truncate(first, done)).await?;
-        // Only now: an append that was still in the queue marks its entries durable until here.
+        // Update memory only now, because until here a queued append may still mark its entries as durable.
         let mut memory = lock(&self.shared.memory);
         memory.recent.truncate(first);
         if memory.last.next_index() > first {

@@ -48,19 +48,19 @@ use crate::versions::Versions;
 /// The name of the database file in the data directory.
 pub const DATABASE_FILE: &str = "raft.redb";
 
-/// The name of a file that lies beside the database from its first use on. A controller whose
-/// database is gone does not vote any more, because it has forgotten its vote.
+/// The name of a marker file that is created next to the database on its first use. If the marker exists without the
+/// database, the controller has lost its vote and must not vote again.
 pub const MARKER_FILE: &str = "raft.began";
 
 /// Called when a commit has failed. The disk's contents are unknown from then on.
 pub type FatalHook = Arc<dyn Fn(&StoreError) + Send + Sync>;
 
-/// The hook for a real controller: no flush, no destructor, nothing that could still answer anyone.
+/// The fatal hook of a real controller. It aborts without flushes or destructors, so that nothing can still send a
+/// reply.
 pub fn abort_process(_error: &StoreError) {
     std::process::abort();
 }
 
-/// How a database is opened.
 #[derive(Clone)]
 pub struct StoreOptions {
     pub node_id: u64,
@@ -71,7 +71,7 @@ pub struct StoreOptions {
     pub on_fatal: FatalHook,
 }
 
-/// What readers find in memory.
+/// The state that readers get from memory.
 #[derive(Debug, Default)]
 struct Memory {
     vote: Option<Vote>,
@@ -91,7 +91,7 @@ struct Shared {
     snapshot_turn: tokio::sync::Mutex<u64>,
     on_fatal: FatalHook,
     versions: Arc<Versions>,
-    /// Something in Protocol Buffers is on its way to the disk, so each commit also writes [`FORMAT`].
+    /// A record in Protocol Buffers has been queued for writing, so each commit also writes [`FORMAT`].
     has_protobuf: AtomicBool,
 }
 
@@ -123,12 +123,12 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens `raft.redb` in a directory, or makes it, and checks everything that it holds.
+    /// Opens or creates `raft.redb` in a directory, and verifies its contents.
     pub fn open(data_dir: &Path, options: StoreOptions) -> Result<Self, StoreError> {
         let path = data_dir.join(DATABASE_FILE);
         make_directory(data_dir)?;
         let marker = Marker::beside(&path);
-        // A database has its name only once it is complete, so an empty one was lost.
+        // A database gets its name only once it is complete, so an empty file means that it was lost.
         match fs::metadata(&path).map(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 marker.require_absent(&path)?;
@@ -139,12 +139,12 @@ impl Store {
         }
         let db = builder(&options).open(&path).map_err(|error| open_error(path.clone(), error))?;
         let store = Self::from_database(db, options)?;
-        // Before anything can be promised to anybody, and after the database is whole.
+        // Set the marker after the database is complete, and before this controller can vote or acknowledge anything.
         marker.set()?;
         Ok(store)
     }
 
-    /// Opens a database on any storage: tests bring one that fails.
+    /// Opens a database on any backend, so that tests can inject failures.
     #[cfg(test)]
     pub(crate) fn open_backend(
         backend: impl redb::StorageBackend,
@@ -202,16 +202,16 @@ impl Store {
         Arc::clone(&self.shared.versions)
     }
 
-    /// Writes what still waits and closes the database; every later use is an error.
+    /// Flushes pending writes and closes the database. Every later use is an error.
     pub async fn close(&self) -> Result<(), StoreError> {
         self.ask(Job::Stop).await
     }
 
-    /// Blocks until everything that was asked of the writer before is done.
+    /// Blocks until the writer has finished all earlier jobs.
     #[cfg(test)]
     pub(crate) fn settle(&self) {
         let (done, answer) = oneshot::channel();
-        // A writer that has ended has nothing left to do.
+        // A writer that has exited has nothing left to do.
         if self.jobs.blocking_send(Job::Settle(done)).is_ok() {
             let _ = answer.blocking_recv();
         }
@@ -224,7 +224,7 @@ impl Store {
         answer.await.map_err(|_| StoreError::Closed)?
     }
 
-    /// Reads from disk, away from the tasks that must not wait for one.
+    /// Reads from disk on a blocking thread.
     async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&redb::ReadTransaction) -> Result<T, StoreError> + Send + 'static,
@@ -236,7 +236,7 @@ impl Store {
     }
 }
 
-/// The sign that a database has been made here.
+/// The marker file, which shows that a database has been created here.
 struct Marker(PathBuf);
 
 impl Marker {
@@ -244,7 +244,7 @@ impl Marker {
         Self(database.with_file_name(MARKER_FILE))
     }
 
-    /// For a database that is not there, or has never been written.
+    /// Fails if the marker exists. Called when the database is missing.
     fn require_absent(&self, path: &Path) -> Result<(), StoreError> {
         if self.0.exists() { Err(self.lost(path)) } else { Ok(()) }
     }
@@ -268,16 +268,16 @@ impl Marker {
     }
 }
 
-/// Every page is compared with its checksum before anything is believed. redb by itself trusts a
-/// file that was closed well: one flipped bit in the name of a record hid the vote.
+/// Verifies every page's checksum on open. By default redb trusts a file that was closed cleanly, and one flipped bit
+/// in a record's key could then hide the vote.
 fn builder(options: &StoreOptions) -> Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(options.cache_bytes).set_check_integrity_on_open(true);
     builder
 }
 
-/// Makes a database under another name, and gives it its own when it is complete: a crash in
-/// between leaves nothing that the next start would have to refuse.
+/// Creates a database under a temporary name, and links it under its own when it is complete. A crash in between
+/// leaves nothing that the next start would have to refuse.
 fn make_database(data_dir: &Path, path: &Path, options: &StoreOptions) -> Result<(), StoreError> {
     let scratch = path.with_extension("redb.new");
     let io = |operation, path: &Path| {
@@ -293,7 +293,7 @@ fn make_database(data_dir: &Path, path: &Path, options: &StoreOptions) -> Result
     let db = builder(options).create(&scratch).map_err(|e| open_error(scratch.clone(), e))?;
     prepare(&db, options.node_id)?;
     db.close().map_err(|error| open_error(scratch.clone(), error))?;
-    // A link, unlike a rename, never replaces what another process was faster to make.
+    // A link, unlike a rename, never replaces a database that another process created first.
     match fs::hard_link(&scratch, path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             return Err(io("link the new database to", path)(error));
@@ -305,7 +305,7 @@ fn make_database(data_dir: &Path, path: &Path, options: &StoreOptions) -> Result
     sync_directory(data_dir)
 }
 
-/// Makes the directory if it is not there. What the cluster agrees upon is nobody else's business.
+/// Creates the directory if necessary, with mode 0700, because the cluster's state is confidential.
 fn make_directory(path: &Path) -> Result<(), StoreError> {
     if path.is_dir() {
         return Ok(());
@@ -345,7 +345,7 @@ fn open_error(path: PathBuf, error: DatabaseError) -> StoreError {
     }
 }
 
-/// Refuses a database of a newer program or of another controller; marks a new one.
+/// Refuses a database of a newer program or of another controller. Writes the format and the owner into a new one.
 fn prepare(db: &Database, node_id: u64) -> Result<(), StoreError> {
     match read(db, tables::read_format)? {
         Some(found) if found > FORMAT => Err(StoreError::NewerFormat { found, supported: FORMAT }),
@@ -364,7 +364,7 @@ fn prepare(db: &Database, node_id: u64) -> Result<(), StoreError> {
     }
 }
 
-/// Removes what a crash left of a snapshot that never became the current one.
+/// Removes the pieces of snapshots that a crash left unfinished.
 fn sweep_snapshots(db: &Database, current: u64) -> Result<(), StoreError> {
     writer::commit(db, |tables| {
         let swept = tables.snapshot.retain(|key, _| key.0 == current);

@@ -27,14 +27,14 @@ use crate::types::{ControllerNode, LogId, SnapshotMeta, StoredMembership, Vote};
 pub struct OfflineDatabase {
     _lock: Database,
     path: PathBuf,
-    /// With the whole log applied, committed or not: the lost controllers may have committed it.
+    /// The state with the whole log applied, committed or not, because the lost controllers may have committed it.
     pub state: State,
     /// The highest term that it has seen.
     pub term: u64,
     pub last_index: u64,
 }
 
-/// The only voter of a new group, and the place in the log at which that begins.
+/// The only voter of a new group, and the log position at which the group begins.
 pub struct SoleVoter {
     pub id: u64,
     pub node: ControllerNode,
@@ -75,8 +75,8 @@ impl OfflineDatabase {
         Ok(Self { _lock: db, path, state, term, last_index: last.map_or(0, |id| id.index) })
     }
 
-    /// Puts a database of one voter in the place of this one, which stays as `kept`. A crash leaves the old or the
-    /// new one under the usual name.
+    /// Replaces this database with one that has a single voter, and keeps the old one as `kept`. A crash leaves
+    /// either the old or the new one under the usual name.
     pub fn replace(self, state: &State, voter: &SoleVoter, kept: &Path) -> Result<(), StoreError> {
         let old = fs::metadata(&self.path).map_err(io_error("read", &self.path))?;
         let scratch = write_scratch(&self.path, state, voter)?;
@@ -95,7 +95,7 @@ pub fn create_database(dir: &Path, state: &State, voter: &SoleVoter) -> Result<(
     Marker::beside(&path).set()
 }
 
-/// A state as a backup holds it: the byte of its encoding, and the body.
+/// Encodes a state for a backup: the encoding byte, then the body.
 pub fn pack_state(state: &State) -> Vec<u8> {
     let (encoding, body) = bellwether_encoding::encode_state(state);
     [&[encoding as u8][..], &body].concat()
@@ -120,7 +120,7 @@ fn write_scratch(path: &Path, state: &State, voter: &SoleVoter) -> Result<PathBu
     Ok(scratch)
 }
 
-/// A snapshot and an empty log, so that a controller which joins later is sent the snapshot.
+/// Writes a snapshot and an empty log, so that a controller that joins later is sent the snapshot.
 fn fill(tables: &mut Tables<'_>, state: &State, voter: &SoleVoter) -> Result<(), StoreError> {
     let SoleVoter { id, term, index, .. } = *voter;
     let last = LogId::new(LeaderId { term, voted_for: id }.to_committed(), index);

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 /// A load is steady after this many transactions without a break.
 const STEADY_TRANSACTIONS: u32 = 32;
-/// A break is this many gaps long.
+/// A pause of this many gaps ends a steady load.
 const BREAK_GAPS: u32 = 4;
-/// The transactions that a gap follows, by their entries. One entry may be all there is, and many are worth their cost.
+/// The sizes of transactions, in entries, that are followed by a gap. A single entry may mean a single proposer, and
+/// a large transaction already amortises its cost.
 const SMALL_ENTRIES: Range<usize> = 2..64;
 
 pub(crate) struct Pace {
@@ -26,7 +27,7 @@ impl Pace {
         Self { gap, last: None, in_a_row: 0 }
     }
 
-    /// A transaction begins.
+    /// Records the start of a transaction.
     pub fn note(&mut self, entries: usize, now: Instant) {
         if entries == 0 {
             return;
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_load_waits_for_the_rest_of_the_gap_until_it_has_a_break() {
+    fn steady_load_is_paced_until_it_pauses() {
         let now = Instant::now();
         let mut pace = after(STEADY_TRANSACTIONS, 2, now);
         assert_eq!(pace.delay(now + GAP / 4), GAP * 3 / 4);

@@ -5,16 +5,16 @@ use std::ops::Range;
 
 use crate::types::Entry;
 
-/// How much of what is on disk stays in memory, for replication and for applying.
+/// How many durable entries, and bytes of them, stay in memory for replication and for applying.
 const KEPT_ENTRIES: usize = 2048;
 const KEPT_BYTES: usize = 8 << 20;
 
-/// Entries by index, without a hole, up to the last entry of the log.
+/// Consecutive entries by index, up to the last entry of the log.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     entries: BTreeMap<u64, (Entry, usize)>,
     bytes: usize,
-    /// Entries below this index are on disk, so they may be forgotten.
+    /// Entries below this index are on disk, so they may be evicted.
     durable_end: u64,
 }
 
@@ -26,7 +26,7 @@ impl Recent {
         }
     }
 
-    /// The entries up to `last` are on disk.
+    /// Records that the entries up to `last` are on disk, and evicts those beyond the limits.
     pub fn mark_durable(&mut self, last: u64) {
         self.durable_end = self.durable_end.max(last + 1);
         while self.entries.len() > KEPT_ENTRIES || self.bytes > KEPT_BYTES {
@@ -58,7 +58,7 @@ impl Recent {
         }
     }
 
-    /// Where this memory begins; entries below are on disk alone.
+    /// The first index in memory. Earlier entries are only on disk.
     pub fn first(&self) -> Option<u64> {
         self.entries.first_key_value().map(|(index, _)| *index)
     }
@@ -78,7 +78,7 @@ mod tests {
     use crate::testing::blank;
 
     #[test]
-    fn what_is_not_on_disk_is_never_forgotten() {
+    fn unflushed_entries_are_never_evicted() {
         let mut recent = Recent::default();
         let end = 3 * KEPT_ENTRIES as u64;
         for index in 0..end {

@@ -14,8 +14,8 @@ pub(super) const PIECE_BYTES: usize = 1 << 20;
 const PIECES_PER_JOB: usize = 4;
 
 impl Store {
-    /// Makes an image the current snapshot. When this returns it is on disk; until then, whatever
-    /// happens, the previous one is the current one. An older image than the current is dropped.
+    /// Durably makes an image the current snapshot. Until it is on disk, the previous snapshot stays current, even
+    /// after a crash. An image that is not newer than the current one is ignored.
     pub(crate) async fn write_snapshot(
         &self,
         meta: &SnapshotMeta,
@@ -43,7 +43,7 @@ impl Store {
         Ok(())
     }
 
-    /// The current snapshot, checked.
+    /// Reads and verifies the current snapshot.
     pub(crate) async fn read_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
         let found = self.read(tables::read_snapshot).await?;
         Ok(found.map(|(record, image)| Snapshot { meta: record.meta, snapshot: image }))

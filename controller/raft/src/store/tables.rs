@@ -13,7 +13,7 @@ use crate::types::{Entry, LogId, SnapshotMeta, Vote};
 
 /// A database has this format while everything in it is in postcard, so that the first release can open it.
 pub(crate) const FIRST_FORMAT: u32 = 1;
-/// The format from its first record in Protocol Buffers on.
+/// The format of a database once it has a record in Protocol Buffers.
 pub(crate) const FORMAT: u32 = 2;
 
 /// Log index -> record of the entry.
@@ -30,7 +30,7 @@ pub(crate) const KEY_COMMITTED: &str = "committed";
 pub(crate) const KEY_PURGED: &str = "purged";
 pub(crate) const KEY_SNAPSHOT: &str = "snapshot";
 
-/// Which pieces make the current snapshot.
+/// Identifies the pieces of the current snapshot.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SnapshotRecord {
     pub generation: u64,
@@ -68,7 +68,7 @@ impl Message for Owner {
     }
 }
 
-/// What the database says when it is opened.
+/// The contents that are loaded when the database is opened.
 #[derive(Debug, Default)]
 pub(crate) struct Loaded {
     pub vote: Option<Vote>,
@@ -78,7 +78,7 @@ pub(crate) struct Loaded {
     pub entries: Vec<(Entry, usize)>,
 }
 
-/// Opens a table to read; a table that nobody has written yet does not exist.
+/// Opens a table for reading. Returns `None` for a table that has never been written.
 fn open_read<K: redb::Key + 'static, V: redb::Value + 'static>(
     tx: &ReadTransaction,
     table: TableDefinition<K, V>,
@@ -116,8 +116,7 @@ pub(crate) fn read_meta<T: Message>(
         .map_err(|source| StoreError::Corrupt { subject: key.into(), source })
 }
 
-/// Reads entries of the log with the sizes of their records, at most `max_bytes` of them but one
-/// at least. The answer has no hole.
+/// Reads consecutive log entries with the sizes of their records, up to `max_bytes` but at least one entry.
 pub(crate) fn read_entries(
     tx: &ReadTransaction,
     range: Range<u64>,
@@ -149,8 +148,8 @@ fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, StoreError> {
     if entry.log_id.index == index { Ok(entry) } else { Err(corrupt(codec::CodecError::Checksum)) }
 }
 
-/// Reads everything that is kept in memory. Every log record is checked now: a controller that
-/// cannot read its log must not take part in an election first.
+/// Reads everything that is kept in memory. Every log record is verified now, so that a controller with an unreadable
+/// log fails before it takes part in an election.
 pub(crate) fn load(tx: &ReadTransaction) -> Result<Loaded, StoreError> {
     let purged: Option<LogId> = read_meta(tx, KEY_PURGED)?;
     let entries = read_entries(tx, 0..u64::MAX, usize::MAX)?;

@@ -53,7 +53,7 @@ fn refused(dir: &Path) -> String {
     }
 }
 
-/// Such a controller once started empty under its old number, and could have voted twice.
+/// If such a controller started empty under its old ID, it could vote twice.
 #[tokio::test]
 async fn a_controller_that_lost_its_database_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -76,9 +76,9 @@ async fn a_controller_that_lost_its_database_does_not_start() {
 }
 
 #[tokio::test]
-async fn a_start_that_was_cut_short_is_no_lost_database() {
+async fn interrupted_first_start_is_not_a_lost_database() {
     let dir = tempfile::tempdir().unwrap();
-    // Before the database had its name, and before the marker was set.
+    // A crash before the database got its name, and one before the marker was set.
     std::fs::write(dir.path().join("raft.redb.new"), "half").unwrap();
     open_store(dir.path()).close().await.unwrap();
     std::fs::remove_file(dir.path().join(MARKER_FILE)).unwrap();
@@ -137,7 +137,7 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
     assert!(!generations.is_empty() && generations.iter().all(|g| *g == 2), "{generations:?}");
 }
 
-/// Changes the database behind the store's back.
+/// Modifies the database directly, bypassing the store.
 fn tamper(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
     let db = Database::open(dir.join(DATABASE_FILE)).unwrap();
     let tx = db.begin_write().unwrap();
@@ -190,7 +190,7 @@ async fn a_database_in_use_is_refused() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_no_database_is_refused() {
+async fn file_that_is_not_a_database_is_refused() {
     let dir = filled().await;
     let path = dir.path().join(DATABASE_FILE);
     let bytes = std::fs::read(&path).unwrap();
@@ -201,7 +201,7 @@ async fn a_file_that_is_no_database_is_refused() {
 }
 
 #[tokio::test]
-async fn a_database_that_was_never_finished_is_made_anew() {
+async fn unfinished_database_is_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let unfinished = dir.path().join("raft.redb.new");
     std::fs::write(&unfinished, [0; 4096]).unwrap();
@@ -248,7 +248,7 @@ async fn a_corrupt_snapshot_is_an_error_when_it_is_loaded() {
 }
 
 #[tokio::test]
-async fn what_memory_has_forgotten_is_read_from_disk() {
+async fn evicted_entries_are_read_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     for start in (0..6000).step_by(1000) {
@@ -289,7 +289,7 @@ async fn a_failed_flush_is_fatal_reported_once_and_never_retried() {
     disk.fail(true);
     let error = store.blocking_append([blank(1, 1)]).await.unwrap_err();
     assert!(error.to_string().contains("commit to the raft database"), "{error}");
-    // The disk works again, but what it holds is unknown.
+    // The disk works again, but its contents are unknown.
     disk.fail(false);
     let syncs = disk.syncs();
     assert!(store.save_vote(&Vote::new(9, 1)).await.is_err());
@@ -330,7 +330,7 @@ async fn a_power_failure_loses_nothing_that_was_acknowledged() {
 }
 
 #[tokio::test]
-async fn appends_that_gather_share_a_flush() {
+async fn queued_appends_share_a_flush() {
     let disk = Disk::default();
     let mut store = Store::from_database(disk.open(), store_options(1)).unwrap();
     let before = disk.syncs();

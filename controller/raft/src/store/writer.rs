@@ -23,17 +23,17 @@ use super::{Shared, lock};
 use crate::messages::Message;
 use crate::types::{LogId, TypeConfig, Vote};
 
-/// One transaction takes so many jobs and about so many bytes at most.
+/// The most jobs, and roughly the most bytes, in one transaction.
 const BATCH_JOBS: usize = 256;
 const BATCH_BYTES: usize = 16 << 20;
 
 pub(crate) type Done = oneshot::Sender<Result<(), StoreError>>;
 pub(crate) type AppendDone = openraft::storage::IOFlushed<TypeConfig>;
 
-/// What the writer is asked to do.
+/// A request to the writer.
 pub(crate) enum Job {
     Vote(Vote, Done),
-    /// Rides along with the next commit: a lost one only makes a restart wait for the leader.
+    /// Written with the next commit. Losing it only makes a restart wait for the leader.
     Committed(LogId),
     Append {
         records: Vec<(u64, Vec<u8>)>,
@@ -50,7 +50,7 @@ pub(crate) enum Job {
     },
     SnapshotCommit(SnapshotRecord, Done),
     Stop(Done),
-    /// Only asks to be answered in its turn.
+    /// Writes nothing, and is acknowledged after all earlier jobs.
     #[cfg(test)]
     Settle(Done),
 }
@@ -105,7 +105,7 @@ impl Job {
         }
     }
 
-    /// Tells whoever waits.
+    /// Sends the job's result to its requester.
     fn answer(self, shared: &Shared, result: Result<(), &StoreError>) {
         let result = result.map_err(|error| StoreError::Failed(error.to_string()));
         match self {
@@ -121,7 +121,7 @@ impl Job {
             | Self::SnapshotPieces { done, .. }
             | Self::SnapshotCommit(_, done)
             | Self::Stop(done) => {
-                // Whoever asked may have gone; the write stands nevertheless.
+                // The requester may be gone; the write takes effect anyway.
                 let _ = done.send(result);
             }
             #[cfg(test)]
@@ -157,13 +157,14 @@ pub(crate) fn commit(
     let mut tx = db.begin_write().map_err(|e| StoreError::database("begin a raft write", e))?;
     tx.set_durability(Durability::Immediate)
         .map_err(|e| StoreError::database("make a raft write durable", e))?;
-    // Two phases: after a crash the last commit is whole, and is never given up for the one before.
+    // This enables two-phase commit: after a crash the last commit is complete, and is never rolled back to the
+    // previous one.
     tx.set_quick_repair(true);
     write(&mut Tables::open(&tx)?)?;
     tx.commit().map_err(|e| StoreError::database("commit to the raft database", e))
 }
 
-/// The state of the thread.
+/// The state of the writer thread.
 pub(crate) struct Writer {
     pub shared: Arc<Shared>,
     pub jobs: mpsc::Receiver<Job>,
@@ -172,7 +173,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Works until it is stopped, or until nobody is left who could ask.
+    /// Runs until it is stopped, or until all senders are dropped.
     pub fn run(mut self, mut pace: Pace) {
         be_prompt();
         while let Some(first) = self.jobs.blocking_recv() {
@@ -188,7 +189,7 @@ impl Writer {
         }
     }
 
-    /// Takes what waits already, up to the bounds of one transaction. Returns a stop separately.
+    /// Collects the queued jobs, up to the limits of one transaction. Returns a stop separately.
     fn gather(&mut self, first: Job) -> (Vec<Job>, Option<Job>) {
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(job) = next.take() {

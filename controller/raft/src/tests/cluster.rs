@@ -50,14 +50,14 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a controller, on a new port, with what its directory holds.
+    /// Starts a controller from its data directory, on a new port.
     pub async fn start(&mut self, id: u64) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         self.start_on(id, listener, port).await;
     }
 
-    /// Starts a controller again where the others know it.
+    /// Restarts a controller on its previous port.
     pub async fn restart(&mut self, id: u64, node: &ControllerNode) {
         let address = SocketAddr::from(([127, 0, 0, 1], node.raft_port));
         let listener = TcpListener::bind(address).await.unwrap();
@@ -92,12 +92,12 @@ impl Cluster {
         self.dirs[&id].path().to_owned()
     }
 
-    /// Cuts a controller off from all the others, or lets it back.
+    /// Cuts a controller off from all the others, or reconnects it.
     pub fn isolate(&self, id: u64, cut: bool) {
         gate(&self.gates, id).store(cut, Ordering::SeqCst);
     }
 
-    /// Ends a controller without a word to the others.
+    /// Stops a controller without notifying the others.
     pub async fn kill(&mut self, id: u64) -> ControllerNode {
         self.isolate(id, true);
         let member = self.members.remove(&id).unwrap();

@@ -7,11 +7,11 @@ use std::process::{Command as Process, Stdio};
 use crate::testing::{command, first_missing, soon};
 use crate::{ConnectError, ControllerNode, RaftConfig, RaftHandle};
 
-/// Where the child works; without it, the child's test is no test.
+/// The variable that names the child's data directory. Without it, the child's test returns at once.
 const DIRECTORY: &str = "BELLWETHER_RAFT_CRASH_DIR";
 const ROUNDS: u64 = 3;
 const PER_ROUND: usize = 60;
-/// Commands that are on their way at the same time.
+/// The number of commands in flight.
 const LANES: u64 = 4;
 
 async fn alone(dir: PathBuf) -> RaftHandle {
@@ -26,7 +26,7 @@ async fn lead(handle: &RaftHandle) {
     soon("the election", status.wait_for(|status| status.is_leader())).await.unwrap();
 }
 
-/// Proposes for ever and prints what was acknowledged.
+/// Proposes until it is killed, and prints each acknowledged command.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child of another test"]
 async fn child() {

@@ -15,7 +15,7 @@ use tower::service_fn;
 
 use crate::ConnectError;
 
-/// Whether packets vanish.
+/// True while packets are dropped.
 pub type Gate = Arc<AtomicBool>;
 
 struct Gated {

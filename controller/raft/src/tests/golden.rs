@@ -85,7 +85,7 @@ async fn every_released_entry_survives_both_encodings() {
 
 /// Fails if a field number changes, or if either encoding puts a value into another field.
 #[tokio::test]
-async fn the_same_data_in_protocol_buffers_means_the_same() {
+async fn stored_protobuf_data_decodes_to_the_released_state() {
     let (snapshot, entries) = released_database().await;
     let state =
         State { version: version::PROTOBUF, ..decode_snapshot(&snapshot.snapshot).unwrap() };

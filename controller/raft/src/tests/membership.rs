@@ -7,7 +7,7 @@ use super::cluster::Cluster;
 use crate::RaftStatus;
 use crate::testing::soon;
 
-/// Two voters, and a third whose promotion has ended after the first of its two entries.
+/// Two voters, and a third whose promotion was interrupted after the first of its two entries.
 async fn half_promoted() -> Cluster {
     let mut cluster = Cluster::of(2, |_| {}).await;
     cluster.start(3).await;

@@ -31,7 +31,7 @@ fn impatient(config: &mut RaftConfig) {
     config.timers.propose_timeout = Duration::from_secs(3);
 }
 
-/// Handlers of the API run as tasks, so they may call only what can be sent.
+/// API handlers run as tasks, so every future of the handle must be `Send`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_can_be_made_from_a_task() {
     let cluster = Cluster::of(1, plain).await;
@@ -68,7 +68,7 @@ async fn one_controller_commits_and_shows_what_it_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_keeps_what_was_acknowledged_and_is_another_leadership() {
+async fn restart_keeps_acknowledged_writes_and_starts_a_new_term() {
     let mut cluster = Cluster::of(1, snapshots_every_40).await;
     cluster.propose(1, 0..100).await;
     let term = cluster[1].confirm_leadership().await.unwrap().term;
@@ -100,7 +100,7 @@ async fn three_controllers_replicate_and_a_follower_names_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_dies_and_writes_go_on() {
+async fn writes_continue_after_the_leader_dies() {
     let mut cluster = Cluster::of(3, plain).await;
     cluster.propose(1, 0..30).await;
     let term = cluster[1].status().term;
@@ -146,7 +146,7 @@ async fn an_isolated_leader_confirms_nothing_and_its_writes_are_unknown() {
     let new = cluster[leader].confirm_leadership().await.unwrap();
     assert!(new.term > old.term);
     assert!(cluster[1].confirm_leadership().await.is_err());
-    // The write is refused and repeated for an election timeout, with pauses.
+    // The write is refused, and retried with pauses for one election timeout.
     let (mut write, mut polls) = (Box::pin(cluster[1].propose(command(99))), 0);
     let counted = std::future::poll_fn(|context| {
         polls += 1;
@@ -160,10 +160,10 @@ async fn an_isolated_leader_confirms_nothing_and_its_writes_are_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_a_cut_leader_took_is_unknown() {
+async fn write_accepted_by_an_isolated_leader_has_an_unknown_outcome() {
     let cluster = Cluster::of(3, impatient).await;
     cluster.propose(1, 0..5).await;
-    // At once after the cut its lease still holds, so it takes the write and cannot commit it.
+    // Just after the cut, the leader's lease is still valid, so it accepts the write but cannot commit it.
     cluster.isolate(1, true);
     let error = cluster[1].propose(command(5)).await.unwrap_err();
     assert!(matches!(error, ProposeError::OutcomeUnknown { .. }), "{error}");
@@ -171,7 +171,7 @@ async fn a_write_that_a_cut_leader_took_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_knows_how_long_it_has_not_heard_a_controller() {
+async fn leader_reports_the_time_since_each_controllers_last_reply() {
     let cluster = Cluster::of(3, plain).await;
     let long = Duration::from_secs(1);
     let heard = |status: &RaftStatus, id| status.heard_ago.get(&id).is_some_and(|ago| *ago < long);
@@ -190,7 +190,7 @@ async fn a_cut_off_follower_does_not_raise_the_term() {
     let term = cluster[1].confirm_leadership().await.unwrap().term;
     cluster.isolate(3, true);
     let mut status = cluster[3].watch_status();
-    // It misses heartbeats for several election timeouts, asks around, and gets no answer.
+    // It misses heartbeats for several election timeouts, and its pre-votes get no reply.
     let asked = status.wait_for(|status| status.role == Role::Candidate || status.term > term);
     assert!(tokio::time::timeout(Duration::from_secs(6), asked).await.is_err());
     cluster.isolate(3, false);
@@ -215,9 +215,9 @@ async fn leadership_is_handed_over() {
     assert!(matches!(error, TransferError::NotLeader { leader: Some((3, _)), .. }), "{error}");
 }
 
-/// While it hands over, a leader takes no writes; it must not stay so.
+/// A leader accepts no writes during a transfer, and must not stay in that state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handover_to_nobody_ends_in_an_election() {
+async fn transfer_to_an_unreachable_controller_ends_in_an_election() {
     let cluster = Cluster::of(3, impatient).await;
     cluster.propose(1, 0..5).await;
     cluster.isolate(3, true);
@@ -259,7 +259,7 @@ async fn a_controller_that_moved_is_found_at_its_new_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_controller_that_never_answers_gets_no_vote() {
+async fn unreachable_controller_is_not_promoted_to_voter() {
     let mut cluster =
         Cluster::of(1, |config| config.timers.admin_timeout = std::time::Duration::from_secs(2))
             .await;
@@ -272,7 +272,7 @@ async fn a_controller_that_never_answers_gets_no_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_controller_votes_no_more() {
+async fn removed_controller_no_longer_counts_for_the_quorum() {
     let cluster = Cluster::of(3, plain).await;
     cluster[1].remove_member(3).await.unwrap();
     let status = cluster[1].status();
@@ -284,7 +284,7 @@ async fn a_removed_controller_votes_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_no_message_carries_is_refused() {
+async fn command_too_large_for_a_message_is_refused() {
     let cluster = Cluster::of(1, |config| config.limits.message_bytes = (64 << 10) + 16).await;
     let error = cluster[1].propose(command(1)).await.unwrap_err();
     assert!(matches!(error, ProposeError::TooLarge { max: 16, .. }), "{error}");

@@ -75,7 +75,7 @@ async fn entries_with_a_hole_are_refused() {
     client.append_entries(envelope(&request)).await.unwrap();
 }
 
-/// The messages of a snapshot, with the image cut into small pieces.
+/// The messages of a snapshot, with the image split into small chunks.
 fn messages(image: &[u8]) -> Vec<SnapshotChunk> {
     let meta = SnapshotMeta { last_log_id: Some(log_id(1, 7)), ..SnapshotMeta::default() };
     let first = SnapshotChunk {
@@ -127,7 +127,7 @@ async fn a_bad_snapshot_is_refused_and_changes_nothing() {
     assert_eq!(cluster[1].view().last_applied, None);
 }
 
-/// A part of the entries is sent, and the answer says which part.
+/// Only some of the entries are sent, and the reply identifies them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_that_exceed_a_message_are_sent_in_part() {
     let (cluster, _) = lonely(plain).await;
@@ -173,7 +173,7 @@ async fn many_entries_are_split_over_messages() {
     for result in futures::future::join_all(together).await {
         result.unwrap();
     }
-    // All that it lacks is offered to it at once.
+    // The leader offers it all the missing entries at once.
     cluster.restart(3, &node).await;
     cluster.applied(3, 0..2500).await;
 }

@@ -11,26 +11,26 @@ use redb::StorageBackend;
 
 use super::disk::{Change, SECTOR, apply, random};
 
-/// What goes wrong at the chosen operation.
+/// The failure at the chosen operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// It fails without an effect, and everything after it succeeds.
     Once,
-    /// A write arrives in part and is reported as failed.
+    /// A write is partly applied, and reported as failed.
     Torn,
-    /// The device is gone from there on: a power failure, as the process sees it.
+    /// Every operation fails from then on, as a power failure appears to the process.
     Forever,
-    /// From there on every read fails, and nothing else.
+    /// Every read fails from then on, and nothing else does.
     Reads,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// What a flush has confirmed.
+    /// The contents that a flush has confirmed.
     durable: Vec<u8>,
-    /// What a read sees.
+    /// The contents that a read returns.
     current: Vec<u8>,
-    /// Written since the last flush that succeeded, or part of a flush that failed.
+    /// The changes since the last successful flush, and those that a failed flush lost.
     unflushed: Vec<Change>,
     lost: Vec<Change>,
     operations: u64,
@@ -49,7 +49,7 @@ impl Device {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// The device fails at an operation from now.
+    /// Injects a fault `operation` operations from now.
     pub fn fail_at(&self, operation: u64, fault: Fault) {
         let mut inner = self.inner();
         inner.fault = Some((inner.operations + operation, fault));
@@ -59,13 +59,13 @@ impl Device {
         self.inner().operations
     }
 
-    /// Whether the chosen operation has come.
+    /// Whether the fault has occurred.
     pub fn has_failed(&self) -> bool {
         self.inner().failed
     }
 
-    /// What the device may hold after a power failure now: what was flushed, with nothing, all, or
-    /// some sectors of the rest.
+    /// The possible contents after a power failure now: the flushed data, with none, all or some of the unflushed
+    /// sectors.
     pub fn after_power_failure(&self, seed: u64) -> Vec<Vec<u8>> {
         let inner = self.inner();
         let rest: Vec<&Change> = inner.lost.iter().chain(&inner.unflushed).collect();
@@ -110,7 +110,7 @@ fn sectors(change: &Change) -> Vec<Change> {
 }
 
 impl Inner {
-    /// Counts an operation, and says how it fails.
+    /// Counts an operation, and returns its fault, if any.
     fn operate(&mut self) -> Option<Fault> {
         let number = self.operations;
         self.operations += 1;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use redb::{Database, StorageBackend};
 
-/// A crash image is taken at every so many-th write.
+/// A crash image is taken at every this many writes.
 const CRASH_EVERY: u64 = 3;
 pub const SECTOR: usize = 512;
 
@@ -25,7 +25,7 @@ struct Contents {
     random: u64,
 }
 
-/// What a power failure left, and what had been acknowledged before it.
+/// The disk after a power failure, and what had been acknowledged before it.
 #[derive(Debug)]
 pub struct Crash {
     pub disk: Disk,
@@ -71,7 +71,7 @@ impl Disk {
         self.0.syncs.load(Ordering::SeqCst)
     }
 
-    /// So many entries were acknowledged.
+    /// Records that `count` entries have been acknowledged.
     pub fn acknowledge_entry(&self, count: u64) {
         self.0.entries.store(count, Ordering::SeqCst);
     }
@@ -90,7 +90,7 @@ impl Disk {
             match change {
                 Change::Length(length) => apply(&mut image, &Change::Length(length)),
                 Change::Write(offset, bytes) => {
-                    // Each sector arrived or did not.
+                    // Each sector survives or is lost independently.
                     for (number, sector) in bytes.chunks(SECTOR).enumerate() {
                         if random(&mut contents.random) & 1 == 0 {
                             let at = offset + (number * SECTOR) as u64;
@@ -113,7 +113,7 @@ impl Disk {
         apply(&mut contents.current, &change);
         contents.unflushed.push(change);
         let writes = self.0.writes.fetch_add(1, Ordering::SeqCst);
-        // Only a disk with a workload on it acknowledges anything.
+        // Take crash images only once the workload has had something acknowledged.
         if self.0.entries.load(Ordering::SeqCst) > 0 && writes.is_multiple_of(CRASH_EVERY) {
             self.crash(&mut contents);
         }

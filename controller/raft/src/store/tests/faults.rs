@@ -11,7 +11,7 @@ use super::device::{Device, Fault};
 use super::disk::random;
 use super::*;
 
-/// One thing that openraft asks of the store.
+/// One request from openraft to the store.
 #[derive(Clone, Debug)]
 enum Step {
     Vote(u64),
@@ -23,7 +23,7 @@ enum Step {
     Snapshot(u64),
 }
 
-/// What the store holds after some steps.
+/// The expected contents of the store after some steps.
 #[derive(Clone, PartialEq, Default, Debug)]
 struct Contents {
     vote: Option<Vote>,
@@ -102,19 +102,19 @@ fn open(device: &Device) -> Result<Store, StoreError> {
     Store::open_backend(device.clone(), store_options(1))
 }
 
-/// How a script fared on a device.
+/// The result of running a script on a device.
 struct Run {
-    /// What the store holds after each number of steps.
+    /// The expected contents after each number of steps.
     history: Vec<Contents>,
     acknowledged: usize,
     started: usize,
 }
 
-/// Carries a script out. After the first error nothing may succeed any more.
+/// Runs a script. After the first error, no step may succeed.
 async fn run(device: &Device, script: &[Step]) -> Run {
     let mut run = Run { history: vec![Contents::default()], acknowledged: 0, started: 0 };
     let Ok(mut store) = open(device) else {
-        assert!(device.has_failed(), "a sound device is opened");
+        assert!(device.has_failed(), "opening fails only on a faulty device");
         return run;
     };
     let mut broken = false;
@@ -136,13 +136,13 @@ async fn run(device: &Device, script: &[Step]) -> Run {
         run.history.push(before.after(step));
     }
     let closed = store.close().await;
-    assert!(closed.is_err() || !broken, "a failed database was closed as if it were well");
+    assert!(closed.is_err() || !broken, "a failed database was closed without an error");
     run
 }
 
-/// Opens what a power failure left, and compares it with what was promised.
+/// Opens each image that a power failure could leave, and compares it with the acknowledged steps.
 ///
-/// A database that was still being made has no name yet: see `make_database`.
+/// A database that was still being created has no name yet: see `make_database`.
 async fn check(device: &Device, run: &Run, seed: u64, what: &str) {
     if run.started == 0 {
         return;
@@ -159,7 +159,7 @@ async fn check(device: &Device, run: &Run, seed: u64, what: &str) {
             run.started
         );
         if number == 0 {
-            // It goes on from there.
+            // The recovered store accepts new writes.
             let went_on = store.save_vote(&Vote::new(1_000, 1)).await;
             went_on.unwrap_or_else(|error| panic!("{what}: {error}"));
         }
@@ -206,7 +206,7 @@ async fn a_fault_at_any_operation_loses_nothing_acknowledged() {
     assert!(refused > 100, "{refused} faults were noticed");
 }
 
-/// A fault while a database that has something in it is opened.
+/// A fault while a database with contents is opened.
 #[tokio::test]
 async fn a_fault_while_opening_is_an_error_and_loses_nothing() {
     let script = short_script();
@@ -289,11 +289,10 @@ async fn random_scripts_on_a_failing_device() {
     }
 }
 
-/// One bit in so many bytes is flipped.
+/// One bit is flipped in each run of this many bytes.
 const CELL: usize = 32;
 
-/// One flipped bit anywhere in what is in use: the database is refused, or it was a bit that
-/// nothing reads.
+/// Flips one bit anywhere in the used part of the database. Either the database is refused, or the bit has no effect.
 #[tokio::test]
 async fn a_flipped_bit_anywhere_is_refused_or_without_effect() {
     let device = Device::default();

@@ -11,7 +11,7 @@ use crate::StateView;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Told {
     Nothing,
-    /// It was acknowledged; the clock of that moment.
+    /// The write was acknowledged at this time.
     Done(u64),
     /// It was refused, and nothing was done.
     Refused,
@@ -22,14 +22,14 @@ struct Write {
     told: Told,
 }
 
-/// Times here are a counter that grows with every call and every answer.
+/// The history of calls. Time is a counter that advances with every call and every reply.
 #[derive(Default)]
 pub struct History {
     clock: u64,
     writes: BTreeMap<u64, Write>,
-    /// Who confirmed a leadership, by its term.
+    /// The controller whose leadership was confirmed in each term.
     leaders: BTreeMap<u64, u64>,
-    /// The state as of each entry, by the first view of it.
+    /// A digest of the state at each log index, from the first view that showed it.
     states: BTreeMap<u64, u64>,
     pub acknowledged: u64,
     pub unknown: u64,
@@ -43,7 +43,7 @@ impl History {
         self.clock
     }
 
-    /// A write begins; its number.
+    /// Records the start of a write, and returns its number.
     pub fn called(&mut self) -> u64 {
         let (called, number) = (self.now(), self.writes.len() as u64 + 1);
         self.writes.insert(number, Write { called, told: Told::Nothing });
@@ -61,13 +61,13 @@ impl History {
         self.writes.get_mut(&number).unwrap().told = Told::Refused;
     }
 
-    /// A quorum confirmed a leadership to this controller.
+    /// Records that a quorum confirmed this controller's leadership.
     pub fn led(&mut self, term: u64, controller: u64) {
         let first = *self.leaders.entry(term).or_insert(controller);
         assert_eq!(first, controller, "two controllers lead in term {term}");
     }
 
-    /// A read that was asked at this time has seen a view.
+    /// Checks the view returned by a read that began at `asked`.
     pub fn read(&mut self, asked: u64, view: &StateView) {
         self.reads += 1;
         self.look(view);
@@ -85,7 +85,7 @@ impl History {
         }
     }
 
-    /// Whatever a controller shows, stale or not, is a state that the log had.
+    /// Checks that a controller's view, stale or not, is a state that the log really had.
     pub fn look(&mut self, view: &StateView) {
         let order = order(view);
         let digest = order.keys().chain(order.values()).fold(7, |digest: u64, number| {
@@ -96,29 +96,29 @@ impl History {
         assert_eq!(known, digest, "two controllers have different states as of entry {index}");
         for number in order.keys() {
             let told = self.writes[number].told;
-            assert_ne!(told, Told::Refused, "write {number} was told not to be done, and was");
+            assert_ne!(told, Told::Refused, "write {number} was refused, but applied");
         }
     }
 
-    /// The last view of all: everything acknowledged is in it, in an order that agrees with time.
+    /// Checks the final view: it contains every acknowledged write, in an order that is consistent with real time.
     pub fn finish(&mut self, view: &StateView) {
         let asked = self.now();
         self.read(asked, view);
         let by_place: BTreeMap<u64, u64> =
             order(view).into_iter().map(|(number, place)| (place, number)).collect();
-        // No write may stand before one that had been acknowledged when it was called.
+        // No write may precede one that had already been acknowledged when it was called.
         let mut called_last = 0;
         for number in by_place.values() {
             let write = &self.writes[number];
             if let Told::Done(at) = write.told {
-                assert!(at > called_last, "write {number} stands behind one that was called later");
+                assert!(at > called_last, "write {number} follows one that was called later");
             }
             called_last = called_last.max(write.called);
         }
     }
 }
 
-/// The numbers that a state has applied, each with its place in the log's order.
+/// The numbers of the writes that a state has applied, each with its position in the log's order.
 fn order(view: &StateView) -> BTreeMap<u64, u64> {
     let events = view.state.events.iter();
     let order: BTreeMap<u64, u64> = events.map(|event| (event.at, event.seq)).collect();

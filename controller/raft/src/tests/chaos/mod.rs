@@ -29,13 +29,13 @@ use crate::testing::command;
 use crate::{ControllerNode, RaftConfig, RaftHandle};
 
 const STEP: Duration = Duration::from_millis(10);
-/// Every controller's first number; numbers are never given twice.
+/// The number of initial controllers, whose IDs start at 1. IDs are never reused.
 const FOUNDERS: u64 = 3;
 const MEMBERS_MAX: usize = 5;
 const WRITERS: u64 = 3;
 const READERS: u64 = 1;
 
-/// A small generator (SplitMix64).
+/// A small RNG (SplitMix64).
 pub struct Chance(u64);
 
 impl Chance {
@@ -52,7 +52,6 @@ impl Chance {
     }
 }
 
-/// A controller that runs.
 struct Running {
     handle: RaftHandle,
     store: Store,
@@ -63,7 +62,7 @@ struct Running {
 #[derive(Default)]
 struct World {
     running: BTreeMap<u64, Running>,
-    /// What the disks of those that are down hold.
+    /// The disk images of the controllers that are down.
     down: BTreeMap<u64, Vec<u8>>,
     history: History,
     next_id: u64,
@@ -91,7 +90,7 @@ impl Group {
         self.world.lock().unwrap()
     }
 
-    /// Starts a controller on what its device holds.
+    /// Starts a controller from a disk image.
     async fn start(&self, id: u64, image: Vec<u8>) {
         let device = Device::holding(&image);
         let options = StoreOptions {
@@ -114,22 +113,22 @@ impl Group {
         let service = handle.service().into_server();
         let server = tokio::spawn(async move {
             let incoming = incoming.map(Ok::<_, std::io::Error>);
-            // It ends with the controller.
+            // The server ends with the controller.
             let _ = Server::builder().add_service(service).serve_with_incoming(incoming).await;
         });
         self.world().running.insert(id, Running { handle, store, device, server });
     }
 
-    /// Power is lost: what was flushed stays, and any part of the rest.
+    /// Simulates a power failure: flushed data survives, and so does an arbitrary part of the rest.
     async fn crash(&self, id: u64, chance: &mut Chance) {
         let Some(running) = self.world().running.remove(&id) else { return };
-        // First the device ends, so that nothing is flushed behind the picture that is taken of it.
+        // Fail the device first, so that nothing is flushed after its image is taken.
         running.device.fail_at(0, Fault::Forever);
         self.net.close(id);
         let mut images = running.device.after_power_failure(chance.below(u64::MAX));
         let taken = images.swap_remove(chance.below(images.len() as u64) as usize);
         running.server.abort();
-        // Its end is awaited, whatever it says: its disk is gone.
+        // Wait for the shutdown, and ignore its error: the disk is gone.
         let _ = running.handle.shutdown().await;
         let mut world = self.world();
         world.down.insert(id, taken);
@@ -143,7 +142,7 @@ impl Group {
         }
     }
 
-    /// One of those that run.
+    /// A random running controller.
     fn any(&self, chance: &mut Chance) -> Option<(u64, RaftHandle)> {
         let world = self.world();
         let at = chance.below(world.running.len() as u64) as usize;
@@ -161,7 +160,7 @@ impl Group {
         self.world().over
     }
 
-    /// Moves time on for so long, as described at the module.
+    /// Advances the virtual time by `time`, as the module's documentation describes.
     async fn pass(&self, time: Duration) {
         let end = tokio::time::Instant::now() + time;
         while tokio::time::Instant::now() < end {
@@ -170,7 +169,7 @@ impl Group {
         }
     }
 
-    /// Until no task runs and no writer has anything to do.
+    /// Waits until all tasks and writers are idle.
     async fn settle(&self) {
         let mut before = u64::MAX;
         loop {
@@ -182,7 +181,7 @@ impl Group {
                 let running = world.running.values();
                 running.map(|it| (it.store.clone(), it.device.clone())).collect()
             };
-            // While this thread blocks, the paused clock stands still.
+            // The paused clock does not advance while this thread blocks.
             let operations = tokio::task::spawn_blocking(move || {
                 let settle = |(store, device): &(Store, Device)| {
                     store.settle();
@@ -199,7 +198,7 @@ impl Group {
     }
 }
 
-/// Asks controllers to write, as fast as answers come and a little slower.
+/// Proposes writes one after another, with a short random pause after each.
 async fn write(group: Group, mut chance: Chance) {
     while !group.is_over() {
         let target = if chance.below(4) == 0 { group.any(&mut chance) } else { group.leader() };
@@ -222,7 +221,7 @@ async fn write(group: Group, mut chance: Chance) {
     }
 }
 
-/// Asks controllers to confirm that they lead, and looks at what they show.
+/// Confirms the leadership of random controllers, and checks their views.
 async fn read(group: Group, mut chance: Chance) {
     while !group.is_over() {
         if let Some((id, handle)) = group.any(&mut chance) {
@@ -243,7 +242,7 @@ async fn read(group: Group, mut chance: Chance) {
     }
 }
 
-/// One fault after the other; each ends by itself.
+/// Injects one temporary fault after another.
 async fn break_things(group: Group, mut chance: Chance) {
     while !group.is_over() {
         tokio::time::sleep(chance.ms(300, 3_000)).await;
@@ -268,7 +267,7 @@ fn count(group: &Group, what: &'static str) {
     *group.world().faults.entry(what).or_default() += 1;
 }
 
-/// One, two or all lose power, and come back one after the other.
+/// One, two or all controllers lose power, and restart one after another.
 async fn crash_some(group: &Group, chance: &mut Chance, lasts: Duration) {
     let many = [1, 1, 1, 2, 9][chance.below(5) as usize];
     let ids: Vec<u64> = group.world().running.keys().copied().collect();
@@ -285,7 +284,7 @@ async fn crash_some(group: &Group, chance: &mut Chance, lasts: Duration) {
     }
 }
 
-/// One is cut off from the others, both ways or one.
+/// Cuts one controller off from the others, in one direction or both.
 async fn cut_some(group: &Group, chance: &mut Chance, lasts: Duration) {
     let Some((id, _)) = group.any(chance) else { return };
     let id = group.leader().filter(|_| chance.below(2) == 0).map_or(id, |(leader, _)| leader);
@@ -305,13 +304,13 @@ async fn cut_some(group: &Group, chance: &mut Chance, lasts: Duration) {
 
 async fn hand_over(group: &Group, chance: &mut Chance) {
     let (Some((_, leader)), Some((to, _))) = (group.leader(), group.any(chance)) else { return };
-    // It may fail as anything may here.
+    // Failures are expected here.
     let _ = leader.transfer_leadership(to).await;
     let _ = leader.trigger_snapshot().await;
     count(group, "handover");
 }
 
-/// A new controller joins, or one that is there leaves for good.
+/// Adds a new controller, or removes one permanently.
 async fn change_members(group: &Group, chance: &mut Chance) {
     let Some((_, leader)) = group.leader() else { return };
     let voters: Vec<u64> = leader.status().voters.keys().copied().collect();
@@ -332,7 +331,7 @@ async fn change_members(group: &Group, chance: &mut Chance) {
     }
 }
 
-/// What a run met.
+/// The statistics of a run.
 #[derive(Debug)]
 struct Met {
     acknowledged: u64,
@@ -343,7 +342,8 @@ struct Met {
     faults: BTreeMap<&'static str, u64>,
 }
 
-/// One seed: so many seconds of virtual time with faults, then peace, then all must be there.
+/// Runs one seed: `seconds` of virtual time with faults, then heals everything and checks that no acknowledged write
+/// was lost.
 fn run(seed: u64, seconds: u64) -> Met {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -369,7 +369,7 @@ async fn live(seed: u64, time: Duration) -> Met {
     finish(&group, tasks).await
 }
 
-/// Runs something of the group's while time goes on.
+/// Runs `work` while advancing the virtual time.
 async fn while_time_passes<T: Send + 'static>(
     group: &Group,
     what: &str,
@@ -400,7 +400,7 @@ async fn found(group: &Group) {
     while_time_passes(group, "the founding", founding).await;
 }
 
-/// All faults are over: a leader is found, and has everything that anybody was told.
+/// Ends all faults, waits for a leader, and checks that it has every acknowledged write.
 async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> Met {
     let there = group.clone();
     let ending = async move {
@@ -438,7 +438,7 @@ async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> Met {
 }
 
 #[test]
-fn a_group_keeps_its_word_while_everything_goes_wrong() {
+fn acknowledged_writes_survive_random_faults() {
     // Short, because openraft and gRPC are not optimised in tests.
     let met = run(1, 10);
     assert!(met.acknowledged > 30 && met.reads > 3, "{met:?}");

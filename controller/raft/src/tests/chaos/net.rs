@@ -15,12 +15,12 @@ use super::Chance;
 use crate::ConnectError;
 
 const PIPE_BYTES: usize = 64 << 10;
-/// What waits for a way to open looks again after this.
+/// How often a sender that is blocked by a cut checks again.
 const LOOK: Duration = Duration::from_millis(20);
 
 struct Inner {
     inboxes: BTreeMap<u64, mpsc::UnboundedSender<DuplexStream>>,
-    /// How often each has been started: a connection of an earlier life is gone.
+    /// Each controller's incarnation number. A connection to an earlier incarnation is dead.
     lives: BTreeMap<u64, u64>,
     cut: BTreeSet<(u64, u64)>,
     delay_ms_max: u64,
@@ -41,7 +41,7 @@ impl Net {
         self.0.lock().unwrap()
     }
 
-    /// A controller listens; what listened before under its number does not any more.
+    /// Registers a controller's listener, replacing any earlier one.
     pub fn listen(&self, id: u64) -> mpsc::UnboundedReceiver<DuplexStream> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut inner = self.inner();
@@ -50,14 +50,14 @@ impl Net {
         receiver
     }
 
-    /// The controller is gone, and its connections with it.
+    /// Removes a controller's listener, and ends its connections.
     pub fn close(&self, id: u64) {
         let mut inner = self.inner();
         inner.inboxes.remove(&id);
         *inner.lives.entry(id).or_default() += 1;
     }
 
-    /// Nothing goes from one to the other any more.
+    /// Blocks the traffic in one direction.
     pub fn cut(&self, from: u64, to: u64) {
         self.inner().cut.insert((from, to));
     }
@@ -132,7 +132,7 @@ impl Net {
         while let Ok(length @ 1..) = reader.read(&mut buffer).await {
             tokio::time::sleep(self.delay()).await;
             while self.is_cut(from, to) {
-                // A connection that is cut for long is torn at some time.
+                // A connection that stays cut eventually breaks.
                 if self.inner().chance.below(100) == 0 {
                     return;
                 }
