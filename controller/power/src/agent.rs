@@ -20,14 +20,14 @@ use crate::metadata::{Metadata, MetadataError, Problem};
 use crate::outcome::{Ended, Failure, PowerState, done, state};
 use crate::process::{self, Finished};
 
-/// Metadata is only printed: an agent that takes longer is broken.
+/// The timeout for the `metadata` action. It only prints text, so an agent that takes longer is broken.
 const METADATA_MAX: Duration = Duration::from_secs(20);
-/// Between two looks whether a host has gone off.
+/// The interval between two status checks while waiting for a host to power off.
 const STATUS_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
-/// So much of what an agent printed goes into an error.
+/// How much of an agent's output an error quotes.
 const OUTPUT_EXCERPT_MAX: usize = 400;
 
-/// Why there is no proof.
+/// Why a power operation failed, and so gave no fence proof.
 #[derive(Debug, thiserror::Error)]
 pub enum PowerError {
     #[error("run fence agent `{}`: {source}; install fence-agents, or give its path", agent.display())]
@@ -54,7 +54,7 @@ fn in_its_words(said: &str) -> String {
     if said.is_empty() { String::new() } else { format!("; agent output: {said}") }
 }
 
-/// The evidence that a host has no power. Only [`Switch::off`] makes one.
+/// The evidence that a host is powered off. Only [`Switch::off`] creates one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PowerProof {
     agent: PathBuf,
@@ -70,7 +70,7 @@ impl PowerProof {
     pub fn off(&self) -> Duration {
         self.off
     }
-    /// How long it took until the status said off.
+    /// How long it took until the status reported off.
     pub fn confirmed(&self) -> Duration {
         self.confirmed
     }
@@ -84,7 +84,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Asks the agent what it takes, and checks the settings against it.
+    /// Reads the agent's metadata, and validates the settings against it.
     pub fn new(mut config: SwitchConfig) -> Result<(Self, Metadata), PowerError> {
         let agent = config.program();
         let metadata = describe(&agent)?;
@@ -96,14 +96,14 @@ impl Switch {
         Ok((Self { agent, config }, metadata))
     }
 
-    /// Whether the host has power. For the hourly test: it changes nothing.
+    /// Queries the host's power state without changing it. The hourly test uses this.
     pub fn status(&self) -> Result<PowerState, PowerError> {
         let finished = self.run("status", self.config.status_timeout())?;
         state(finished.ended, &finished.output)
             .map_err(|source| self.failed("status", source, &finished))
     }
 
-    /// Powers the host off and verifies it. An error says nothing about the host: it may be off.
+    /// Powers the host off and verifies it. After an error the host's state is unknown: it may be off.
     pub fn off(&self) -> Result<PowerProof, PowerError> {
         let started = Instant::now();
         let finished = self.run("off", self.config.off_timeout())?;
@@ -118,7 +118,7 @@ impl Switch {
                 }
                 SwitchStep::StillOn => return Err(PowerError::StillOn { agent, after }),
                 SwitchStep::AskStatus => {}
-                // There is nothing to wait for but another answer.
+                // There is no event to wait for, so sleep and ask again.
                 SwitchStep::AskAgain => {
                     let _timed_out = poll(&mut [], Some(&STATUS_PAUSE));
                 }
@@ -151,7 +151,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Asks an agent what it is.
+/// Runs an agent's `metadata` action, and parses the output.
 pub fn describe(agent: &Path) -> Result<Metadata, PowerError> {
     let finished = run(agent, "action=metadata\n", METADATA_MAX)?;
     if finished.ended != Ended::Code(0) {

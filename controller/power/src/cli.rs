@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
-/// What `--help` says first.
+/// The introduction in `--help`.
 const ABOUT: &str = "\
 Tests a host's fence device the way the cluster uses it, through any ClusterLabs fence agent.
 
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_not_switched_off_by_a_slip() {
+    fn off_requires_the_yes_flag() {
         assert!(Cli::try_parse_from(["bellwether-power", "off", "n2.toml"]).is_err());
         assert!(Cli::try_parse_from(["bellwether-power", "off", "n2.toml", "--yes"]).is_ok());
     }

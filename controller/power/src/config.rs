@@ -10,25 +10,25 @@ use serde::Deserialize;
 
 use crate::parameters::Parameters;
 
-/// Where the package fence-agents puts them.
+/// The directory in which the fence-agents package installs its agents.
 const AGENTS: &str = "/usr/sbin";
 
 /// The settings of one host's fence device.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SwitchConfig {
-    /// `fence_ipmilan`, say, in /usr/sbin, or an absolute path.
+    /// The name of an agent in /usr/sbin, such as `fence_ipmilan`, or an absolute path.
     pub agent: String,
-    /// How long `off` may take. Agents wait themselves until the host is off.
+    /// How long `off` may take. Agents themselves wait until the host is off.
     #[serde(default = "off_ms")]
     pub off_ms: u64,
     /// How long one `status` may take.
     #[serde(default = "status_ms")]
     pub status_ms: u64,
-    /// How long a status may say *on* after an `off` that succeeded.
+    /// How long the status may still be *on* after a successful `off`.
     #[serde(default = "confirm_ms")]
     pub confirm_ms: u64,
-    /// What the agent is told.
+    /// The parameters that are passed to the agent.
     #[serde(default)]
     pub parameters: Parameters,
 }
@@ -43,7 +43,6 @@ fn confirm_ms() -> u64 {
     5_000
 }
 
-/// What is wrong with a settings file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("read `{}`: {source}", path.display())]
@@ -62,7 +61,7 @@ pub enum ConfigError {
 impl SwitchConfig {
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let read = |source| ConfigError::Read { path: path.into(), source };
-        // Read first: the remedy for a directory or a device is not to change its mode.
+        // Read before checking the mode, so that the error for a directory or a device does not suggest `chmod`.
         let text = read_text(path).map_err(read)?;
         let mode = std::fs::metadata(path).map_err(read)?.mode() & 0o777;
         if mode & 0o077 != 0 {
@@ -91,7 +90,7 @@ impl SwitchConfig {
         }
     }
 
-    /// The agent's program. A path stays what it is.
+    /// The path of the agent's program. An absolute `agent` is used unchanged.
     pub fn program(&self) -> PathBuf {
         Path::new(AGENTS).join(&self.agent)
     }
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_looked_for_where_agents_are() {
+    fn agent_name_resolves_to_the_agents_directory() {
         let config = parse("agent = \"fence_ipmilan\"\n[parameters]\nip = \"10.0.9.2\"\n").unwrap();
         assert_eq!(config.program(), Path::new("/usr/sbin/fence_ipmilan"));
         assert_eq!(parse("agent = \"/opt/it\"").unwrap().program(), Path::new("/opt/it"));

@@ -56,7 +56,7 @@ fn run(command: &Command) -> anyhow::Result<Value> {
     }
 }
 
-/// For a person one line for each key.
+/// Prints JSON, or one line per key.
 fn print(as_json: bool, report: &Value) {
     match report.as_object().filter(|_| !as_json) {
         None => println!("{report}"),

@@ -6,14 +6,14 @@ use serde::Serialize;
 
 use crate::parameters::{Parameters, boolean};
 
-/// The longest metadata that is read; the longest of fence-agents has 20 KiB.
+/// The size limit for metadata. The largest in fence-agents is 20 KiB.
 const XML_MAX: usize = 1 << 20;
-/// What power fencing needs.
+/// The actions that power fencing needs.
 const NEEDED: [&str; 2] = ["off", "status"];
 /// The flag that makes an agent report a plug that it cannot find as off.
 const MISSING_AS_OFF: &str = "missing_as_off";
 
-/// An agent, as it describes itself.
+/// A fence agent's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Metadata {
     pub name: String,
@@ -22,26 +22,25 @@ pub struct Metadata {
     pub actions: BTreeSet<String>,
 }
 
-/// One parameter.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Parameter {
     pub name: String,
     pub about: String,
     pub required: bool,
     pub deprecated: bool,
-    /// The older name that it replaces; both are understood.
+    /// The older name that it replaces. The agent accepts both.
     pub obsoletes: Option<String>,
     pub kind: Kind,
     pub default: Option<String>,
 }
 
-/// What values a parameter takes.
+/// The type of a parameter's value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     Text,
     Boolean,
-    /// Also seconds.
+    /// An integer, or a number of seconds.
     Number,
     OneOf(Vec<String>),
 }
@@ -57,7 +56,7 @@ pub enum MetadataError {
     Missing(&'static str),
 }
 
-/// What is wrong with the settings.
+/// A problem with the settings.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Problem {
     #[error(
@@ -82,7 +81,7 @@ pub enum Problem {
 }
 
 impl Metadata {
-    /// Reads what an agent printed.
+    /// Parses the output of an agent's `metadata` action.
     pub fn parse(xml: &str) -> Result<Self, MetadataError> {
         if xml.len() > XML_MAX {
             return Err(MetadataError::TooLong(xml.len()));
@@ -112,7 +111,7 @@ impl Metadata {
         })
     }
 
-    /// Whether a host can be switched off, and proven off, with these settings. Finds all problems.
+    /// Returns every problem that prevents these settings from powering a host off and proving it.
     pub fn check(&self, settings: &Parameters) -> Vec<Problem> {
         let agent = || self.name.clone();
         let lacks = NEEDED.into_iter().filter(|action| !self.actions.contains(*action));
@@ -163,12 +162,12 @@ impl Metadata {
         Some(Problem::Value { agent, name: name.to_owned(), expected })
     }
 
-    /// Agents take `-` and `_` for the same.
+    /// Agents treat `-` and `_` in names as equal.
     fn find(&self, name: &str) -> Option<&Parameter> {
         self.parameters.iter().find(|parameter| alike(&parameter.name, name))
     }
 
-    /// Under its own name, or the one that it obsoletes, or the one that obsoletes it.
+    /// Whether the parameter is set under its own name, an older name or a newer one.
     fn is_given(&self, parameter: &Parameter, settings: &Parameters) -> bool {
         let given = |name: &str| settings.names().any(|given| alike(given, name));
         let newer = |other: &&Parameter| other.obsoletes.as_ref() == Some(&parameter.name);
@@ -177,7 +176,7 @@ impl Metadata {
             || self.parameters.iter().filter(newer).any(|other| given(&other.name))
     }
 
-    /// A name that contains this one, or the other way round.
+    /// Suggests a parameter whose name contains `name`, or is contained in it.
     fn nearest(&self, name: &str) -> Option<String> {
         let near = |other: &&Parameter| other.name.contains(name) || name.contains(&other.name);
         self.parameters.iter().find(near).map(|parameter| parameter.name.clone())
@@ -225,7 +224,7 @@ impl Kind {
         }
     }
 
-    /// What would be taken, if this is not.
+    /// If `value` is invalid, returns a description of the valid values.
     fn refuses(&self, value: &str) -> Option<String> {
         match self {
             Self::Text => None,
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_fit_have_no_problem() {
+    fn valid_settings_have_no_problems() {
         let none: Vec<String> = Vec::new();
         assert_eq!(problems(&[("ip", "10.0.0.9"), ("lanplus", "1"), ("power-wait", "4")]), none);
         assert_eq!(problems(&[("ipaddr", "10.0.0.9"), ("method", "cycle")]), none, "the old name");
@@ -291,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn false_is_sent_only_where_leaving_it_out_would_mean_something_else() {
+    fn false_is_sent_only_for_flags_that_default_to_true() {
         for (setting, sent) in [
             ("lanplus = false", ""),
             ("lanplus = 0", ""),
@@ -315,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_cannot_say_whether_a_host_is_off_proves_nothing() {
+    fn agent_without_a_status_action_is_refused() {
         let mut metadata = Metadata::parse(XML).unwrap();
         metadata.actions.remove("status");
         let problems = metadata.check(&Parameters::new([("ip", "10.0.0.9")]));
@@ -326,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_metadata_is_refused() {
+    fn invalid_metadata_is_refused() {
         assert!(matches!(Metadata::parse("usage: it"), Err(MetadataError::Xml(_))));
         assert_eq!(Metadata::parse("<html/>"), Err(MetadataError::Missing("resource-agent")));
         let cut = Metadata::parse("<resource-agent name='x'><parameters/></resource-agent>");
@@ -339,7 +338,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in ".{0,200}", at in 0usize..1000) {
+        fn arbitrary_text_never_panics(text in ".{0,200}", at in 0usize..1000) {
             let _ = Metadata::parse(&text);
             let cut: String = XML.chars().take(at).collect();
             let _ = Metadata::parse(&cut);

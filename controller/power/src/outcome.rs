@@ -90,7 +90,7 @@ fn failure(ended: Ended) -> Failure {
     }
 }
 
-/// The word behind `Status:`, if a line begins so.
+/// The text after `Status:` in the last line that begins with it.
 fn printed(output: &str) -> Option<&str> {
     let line = output.lines().rev().find_map(|line| line.trim().strip_prefix("Status:"));
     line.map(str::trim).filter(|word| !word.is_empty())
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_is_off_for_status_and_an_error_for_everything_else() {
+    fn exit_status_2_means_off_for_status_and_an_error_otherwise() {
         assert_eq!(state(Ended::Code(2), "Status: OFF\n"), Ok(PowerState::Off));
         assert_eq!(state(Ended::Code(2), ""), Ok(PowerState::Off));
         assert_eq!(state(Ended::Code(0), "Status: ON"), Ok(PowerState::On));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_two_is_ever_off() {
+    fn only_exit_status_2_means_off() {
         let endings = (-1..=255).filter(|code| *code != 2).map(Ended::Code);
         for ended in endings.chain([Ended::Timeout, Ended::Signal(9)]) {
             assert_ne!(state(ended, ""), Ok(PowerState::Off), "{ended:?}");

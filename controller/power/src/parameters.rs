@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde::Deserialize;
 
-/// A value that is shorter is not looked for in an agent's output: it would be everywhere.
+/// Shorter secrets are not redacted from an agent's output, because they would match everywhere.
 const SECRET_MIN: usize = 4;
 
 /// Names and values, as the agent's metadata names them.
@@ -34,7 +34,6 @@ impl Value {
 }
 
 impl Parameters {
-    /// From names and values.
     pub fn new<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let own = |(name, value): (&str, &str)| (name.to_owned(), Value::Text(value.to_owned()));
         Self(pairs.into_iter().map(own).collect())
@@ -53,14 +52,14 @@ impl Parameters {
         self.0.retain(|name, value| keep(name, &value.text()));
     }
 
-    /// What an agent reads: the action first, so that no parameter can be taken for it.
+    /// The agent's standard input. The action comes first, and no parameter can override it.
     pub(crate) fn input(&self, action: &str) -> String {
         let lines = self.0.iter().filter(|(name, _)| *name != "action");
         let lines = lines.map(|(name, value)| format!("{name}={}\n", value.text()));
         std::iter::once(format!("action={action}\n")).chain(lines).collect()
     }
 
-    /// A name or a value that would be two lines, and so another parameter.
+    /// The first parameter whose name or value would inject another parameter, for example with a line break.
     pub(crate) fn broken(&self) -> Option<&str> {
         let has_break = |text: &str| text.contains(['\n', '\r', '\0']);
         let broken = |(name, value): &(&String, &Value)| {
@@ -69,7 +68,7 @@ impl Parameters {
         self.0.iter().find(broken).map(|(name, _)| name.as_str())
     }
 
-    /// The text with all values of secret parameters taken out.
+    /// Replaces the values of secret parameters in `text`.
     pub(crate) fn redact(&self, text: &str) -> String {
         let secrets =
             self.0.iter().filter(|(name, _)| is_secret(name)).map(|(_, value)| value.text());
@@ -79,7 +78,7 @@ impl Parameters {
     }
 }
 
-/// A value as fence agents read a boolean, or `None` if they do not take it for one.
+/// Parses a boolean as fence agents do. Returns `None` for any other value.
 pub(crate) fn boolean(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().as_str() {
         "1" | "true" | "yes" | "on" => Some(true),
@@ -88,7 +87,7 @@ pub(crate) fn boolean(value: &str) -> Option<bool> {
     }
 }
 
-/// Whether a parameter is one that nobody may see. The names are those of the agents of fence-agents.
+/// Whether a parameter holds a secret, going by the names that the agents of fence-agents use.
 pub fn is_secret(name: &str) -> bool {
     const PARTS: [&str; 7] =
         ["passw", "passphrase", "secret", "token", "apikey", "api_key", "community"];

@@ -18,12 +18,12 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 
 use crate::outcome::Ended;
 
-/// So much of each output is kept; the rest is read and dropped.
+/// How much of each output stream is kept. The rest is read and discarded.
 const OUTPUT_MAX: usize = 1 << 20;
-/// It has to fit into a pipe, so that writing never waits.
+/// The input must fit into a pipe's buffer, so that writing it never blocks.
 const INPUT_MAX: usize = 32 << 10;
 
-/// What a program did.
+/// The result of running a program.
 #[derive(Debug)]
 pub struct Finished {
     pub ended: Ended,
@@ -32,8 +32,8 @@ pub struct Finished {
     pub took: Duration,
 }
 
-/// Runs a program with this input, for no longer than `at_most`. It inherits nothing of the
-/// environment but a PATH: an agent's settings are its input.
+/// Runs a program with this input, for at most `at_most`. It inherits no environment variables, because an agent's
+/// settings come only from its input.
 pub fn run(program: &Path, input: &str, at_most: Duration) -> io::Result<Finished> {
     if input.len() > INPUT_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the parameters are too long"));
@@ -50,7 +50,8 @@ pub fn run(program: &Path, input: &str, at_most: Duration) -> io::Result<Finishe
         .stderr(Stdio::piped())
         .spawn()?;
     let followed = follow(&mut child, input, started, at_most);
-    // Also after an error: nothing of it may go on. Only then is the number free for others.
+    // Kill the group even after an error, so that none of its processes survives. Reap only afterwards, because that
+    // frees the PID for reuse.
     kill_group(&child);
     let status = child.wait()?;
     let (in_time, output, errors) = followed?;
@@ -62,7 +63,7 @@ pub fn run(program: &Path, input: &str, at_most: Duration) -> io::Result<Finishe
     Ok(Finished { ended, output, errors, took: started.elapsed() })
 }
 
-/// Feeds the program and reads what it says until it ends; false if its time was over first.
+/// Writes the program's input and collects its output until it exits. The flag is false if it timed out.
 fn follow(
     child: &mut Child,
     input: &str,
@@ -72,7 +73,7 @@ fn follow(
     let number = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(Errno::INVAL)?;
     let process = pidfd_open(number, PidfdFlags::empty())?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that does not read its input says so by what it does.
+        // If the program does not read its input, its result shows that.
         let _broken_pipe = stdin.write_all(input.as_bytes());
     }
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
@@ -90,7 +91,7 @@ fn follow(
         let ended = !fds[0].revents().is_empty();
         output.drain()?;
         errors.drain()?;
-        // A child that it left behind may hold the pipes open for ever: they end with the program.
+        // Do not wait for the pipes to close: a leftover child process may hold them open indefinitely.
         if ended {
             break true;
         }
@@ -98,7 +99,7 @@ fn follow(
     Ok((in_time, output.text(), errors.text()))
 }
 
-/// SIGKILL to all of them. The program is not reaped yet, so that its number means nobody else.
+/// Sends SIGKILL to the process group. The program is not reaped yet, so its PID cannot have been reused.
 fn kill_group(child: &Child) {
     let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     if let Some(group) = group {
@@ -106,7 +107,7 @@ fn kill_group(child: &Child) {
     }
 }
 
-/// One of the outputs.
+/// Standard output or standard error.
 struct Stream {
     pipe: File,
     bytes: Vec<u8>,
@@ -123,8 +124,8 @@ impl Stream {
         PollFd::new(&self.pipe, PollFlags::IN)
     }
 
-    /// Reads what is there, but not without end: whoever writes faster than this reads is read on
-    /// after the next look at the clock.
+    /// Reads a bounded amount of the available output, so that a fast writer cannot keep the caller from checking its
+    /// timeout.
     fn drain(&mut self) -> io::Result<()> {
         let mut buffer = [0; 16 << 10];
         for _ in 0..16 {

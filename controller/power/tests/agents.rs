@@ -86,7 +86,7 @@ fn a_plug_that_does_not_exist_is_not_off_when_missing_as_off_is_false() {
 }
 
 #[test]
-fn a_host_that_takes_a_moment_is_waited_for() {
+fn off_waits_for_a_host_that_powers_off_slowly() {
     let host = Host::running();
     host.switch("slow").off().unwrap();
     assert!(host.is_off());
@@ -125,7 +125,7 @@ fn ends(pid: i32) -> bool {
 }
 
 #[test]
-fn whatever_an_agent_started_ends_with_it() {
+fn child_processes_are_killed_with_the_agent() {
     for manner in ["hang-in-child", "leave-child"] {
         let host = Host::running();
         let _ = host.switch(manner).off();
@@ -135,7 +135,7 @@ fn whatever_an_agent_started_ends_with_it() {
 }
 
 #[test]
-fn an_agent_that_never_stops_talking_is_stopped() {
+fn agent_with_endless_output_is_stopped() {
     let host = Host::running();
     assert_eq!(host.failure("shout").1, Failure::Timeout);
 }
@@ -166,7 +166,7 @@ fn a_secret_goes_to_standard_input_only() {
 }
 
 #[test]
-fn settings_that_the_agent_does_not_take_are_refused_before_anything_runs() {
+fn unsupported_settings_are_refused_before_any_action() {
     let host = Host::running();
     let mut config = host.config("well");
     config.parameters = Parameters::new([("plugg", "1")]);
@@ -178,7 +178,7 @@ fn settings_that_the_agent_does_not_take_are_refused_before_anything_runs() {
 }
 
 #[test]
-fn what_is_no_agent_is_named() {
+fn program_that_is_not_a_fence_agent_is_reported() {
     let host = Host::running();
     for (agent, part) in [
         ("/nowhere/fence_none", "install fence-agents"),
@@ -191,7 +191,7 @@ fn what_is_no_agent_is_named() {
     }
 }
 
-/// The package's own agent, in Python, over the library that nearly all agents share.
+/// Tests the package's own Python agent, which uses the library that nearly all agents share.
 #[test]
 #[ignore = "needs the package fence-agents"]
 fn fence_dummy_of_the_distribution() {
@@ -210,7 +210,7 @@ fn fence_dummy_of_the_distribution() {
     switch.off().unwrap();
     assert!(host.is_off());
 
-    // It fails on purpose.
+    // This configuration makes the agent fail.
     config.parameters = Parameters::new([("type", "fail"), ("plug", "1")]);
     let failed = Switch::new(config.clone()).and_then(|(switch, _)| switch.off());
     assert!(failed.is_err(), "{failed:?}");
@@ -230,7 +230,7 @@ fn the_metadata_of_installed_agents_is_read() {
 }
 
 #[test]
-fn the_command_tells_a_proof_from_a_failure() {
+fn command_distinguishes_a_proof_from_a_failure() {
     let host = Host::running();
     let settings = host.dir.path().join("n2.toml");
     let agent = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agents/fence_test");

@@ -11,7 +11,7 @@ struct Server {
 }
 
 impl Server {
-    /// With lines of `exportfs -s`.
+    /// `lines` are in the format of `exportfs -s`.
     fn exporting(lines: &str) -> Self {
         let server = Self { dir: tempfile::tempdir().unwrap() };
         for table in ["exports", "etab"] {
@@ -21,7 +21,7 @@ impl Server {
         server
     }
 
-    /// How the script ends.
+    /// Runs the script, and returns its exit status.
     fn revoke(&self, arguments: &str) -> i32 {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let script = here.join("../../deploy/nfs/bellwether-nfs-revoke");
@@ -40,7 +40,7 @@ impl Server {
         self.revoke(&format!("-s {host}")) == 3
     }
 
-    /// What is exported now, sorted.
+    /// The current exports, sorted.
     fn exports(&self) -> Vec<String> {
         let table = std::fs::read_to_string(self.dir.path().join("etab")).unwrap();
         let mut lines: Vec<String> = table.lines().map(str::to_owned).collect();
@@ -48,12 +48,12 @@ impl Server {
         lines
     }
 
-    /// Changes what is exported, but not /etc/exports.
+    /// Changes the current exports, but not /etc/exports.
     fn export_by_hand(&self, lines: &str) {
         std::fs::write(self.dir.path().join("etab"), lines).unwrap();
     }
 
-    /// Shuts a host out and lets it in again. Returns the entries that were new in between.
+    /// Shuts a host out and readmits it. Returns the export entries that were added in between.
     fn entries_that_shut_out(&self, host: &str) -> Vec<String> {
         let before = self.exports();
         assert_eq!(self.revoke(host), 0);
@@ -65,7 +65,7 @@ impl Server {
     }
 }
 
-/// To a network and to single hosts: /etc/exports can have both.
+/// /etc/exports can have exports both to a network and to single hosts.
 #[test]
 fn a_host_stays_shut_out_when_others_are_shut_out_and_let_in() {
     let server = Server::exporting(
@@ -84,7 +84,7 @@ fn a_path_that_a_host_could_only_ever_read_does_not_shut_it_out() {
     let server = Server::exporting("/iso  10.0.0.2(sync,ro)\n/srv  10.0.0.0/24(sync,rw)\n");
     assert!(!server.shuts_out("10.0.0.2"));
     assert_eq!(server.revoke("10.0.0.2"), 0);
-    // Its address ends like that of another one.
+    // An address that is a suffix of the revoked one must not match.
     assert!(server.shuts_out("10.0.0.2") && !server.shuts_out("0.0.0.2"));
 }
 
@@ -153,7 +153,7 @@ fn only_the_locks_of_that_host_are_dropped() {
     assert_eq!([0, 1, 2].map(|number| client(number).join("ctl").exists()), [true, true, false]);
 }
 
-/// It replaced the host's name with the address, on every path, and kept no record.
+/// The earlier version replaced the host's name with its address on every path, and kept no record.
 #[test]
 fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
     let server =
