@@ -26,16 +26,16 @@ use crate::identity::{
 };
 use crate::trust::TrustedCas;
 
-/// Ten years: a rotation needs an operator, and new trust in every browser.
+/// Ten years, because a rotation needs an operator, and every browser must then trust the new CA.
 const CA_DAYS: u64 = 3650;
 /// Operators are warned this long before a certificate expires, because its automatic renewal has failed.
 const RENEWAL_DAYS: u64 = 90;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The block after the private key of a successor, with the key of state files in base 64.
+/// The PEM block that follows a successor CA's private key. It holds the key of state files, in base64.
 const BEGIN_STATE_KEY: &str = "-----BEGIN BELLWETHER STATE KEY-----";
 const END_STATE_KEY: &str = "-----END BELLWETHER STATE KEY-----";
 
-/// Why a CA cannot be made, read or used.
+/// Why a CA cannot be created, read or used.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     #[error("{operation}: {source}")]
@@ -58,7 +58,7 @@ pub enum CaError {
     Random,
 }
 
-/// From when until when a certificate is good.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
     pub not_before: SystemTime,
@@ -66,8 +66,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Good for so many days from `now`, and for one day before it: a host whose clock is slow by
-    /// hours must still be able to join and to find its time server.
+    /// Valid for `days` days from `now`, and backdated by one day: a host whose clock is hours slow must still be
+    /// able to join and to find its time server.
     pub fn days(now: SystemTime, days: u64) -> Self {
         let length = DAY.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX));
         Self {
@@ -77,7 +77,7 @@ impl Validity {
     }
 }
 
-/// In how many days a certificate ends, when it is time to renew it.
+/// The days until a certificate expires, if it is close enough to expiry for a warning.
 pub fn days_to_renewal(not_after: SystemTime, now: SystemTime) -> Option<u64> {
     let days = not_after.duration_since(now).unwrap_or_default().as_secs() / DAY.as_secs();
     (days < RENEWAL_DAYS).then_some(days)
@@ -87,7 +87,7 @@ pub fn days_to_renewal(not_after: SystemTime, now: SystemTime) -> Option<u64> {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CaPin([u8; 32]);
 
-/// Why a text is not a pin.
+/// The error for a string that is not a valid pin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a CA pin has 64 hexadecimal digits")]
 pub struct PinParseError;
@@ -101,7 +101,7 @@ impl CaPin {
         &self.0
     }
 
-    /// The pin of a CA's certificate. Only the key counts, so that a renewed CA keeps its pin.
+    /// The pin of a CA's certificate. It covers only the key, so that a renewed CA keeps its pin.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, PeerError> {
         Ok(Self(sha256(&spki_of(certificate)?)))
     }
@@ -165,12 +165,12 @@ impl fmt::Debug for Ca {
 }
 
 impl Ca {
-    /// Makes the CA of a new cluster, good for ten years from now.
+    /// Creates the CA of a new cluster, valid for ten years from now.
     pub fn create(cluster: ClusterId, name: &str) -> Result<Self, CaError> {
         Self::create_at(cluster, name, SystemTime::now())
     }
 
-    /// Like [`Ca::create`], at another time.
+    /// Like [`Ca::create`], with a given current time.
     pub fn create_at(cluster: ClusterId, name: &str, now: SystemTime) -> Result<Self, CaError> {
         check_name(name)?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
@@ -180,7 +180,7 @@ impl Ca {
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// Makes the CA that replaces this one. It has a new private key, and the same key of state files.
+    /// Creates the CA that replaces this one. It has a new private key, and the same key of state files.
     pub fn successor(&self, now: SystemTime) -> Result<Self, CaError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
             .map_err(make("generate the CA's key"))?;
@@ -199,7 +199,7 @@ impl Ca {
         Ok(signed.map_err(make("sign the next CA's key"))?.der().clone())
     }
 
-    /// Takes a CA from its two PEM texts, as the join reply carries them to a controller.
+    /// Parses a CA from its certificate and key, as a join reply carries them to a controller.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, CaError> {
         let certificate = disk::one_certificate(certificate_pem).map_err(CaError::NotCa)?;
         let (cluster, name) = check_ca(&certificate)?;
@@ -227,7 +227,8 @@ impl Ca {
         })
     }
 
-    /// Reads `ca.pem` and `ca-key.pem` of a directory. During a rotation it is the CA of the directory's certificate.
+    /// Reads `ca.pem` and `ca-key.pem` from a directory. During a rotation, returns the CA that issued the
+    /// directory's certificate.
     pub fn load(dir: &Path) -> Result<Self, FilesError> {
         if let Some(trusted) = TrustedCas::of_rotation(dir)? {
             let issuer = trusted.require_issuer(dir, &disk::read_text(dir, disk::CERT)?)?;
@@ -239,9 +240,9 @@ impl Ca {
             .map_err(|source| FilesError::Ca { path: dir.join(CA_KEY), source })
     }
 
-    /// Writes `ca-key.pem` (0600) and then `ca.pem`, each whole or not at all.
+    /// Atomically writes `ca-key.pem` (0600), and then `ca.pem`.
     ///
-    /// A directory that holds another CA is left alone: overwriting its key would end that cluster.
+    /// Fails if the directory holds another CA, because overwriting its key would destroy that cluster.
     pub fn save(&self, dir: &Path) -> Result<(), FilesError> {
         disk::ensure_dir(dir)?;
         disk::refuse_other(dir, CA_CERT, self.certificate_pem())?;
@@ -249,7 +250,7 @@ impl Ca {
         disk::write_public(dir, CA_CERT, self.certificate_pem())
     }
 
-    /// Signs a certificate that says `identity` for the key of a request.
+    /// Issues a certificate with `identity` for the key of a request.
     pub fn issue(
         &self,
         identity: &Identity,
@@ -268,8 +269,8 @@ impl Ca {
 
     /// Signs a new certificate for the identity and the key of one that this CA issued before.
     ///
-    /// It keeps the start of its validity. The revocation of an administrator goes by that, so a renewal does not undo
-    /// it. And a leader whose clock is ahead does not make certificates that are not valid yet.
+    /// The start of the validity is kept. An administrator's revocation is based on that time, so a renewal does not
+    /// undo it. It also keeps a leader whose clock is ahead from issuing certificates that are not valid yet.
     pub fn renew(
         &self,
         certificate_pem: &str,
@@ -317,7 +318,7 @@ impl Ca {
         validity: Validity,
     ) -> Result<CertificateParams, CaError> {
         let mut params = named_params(common_name, &self.pin.0[..4])?;
-        // A certificate that outlives its CA would fail without its own date saying why.
+        // A certificate that outlived its CA would be rejected although its own dates look valid.
         let not_after = validity.not_after.min(self.not_after);
         set_validity(&mut params, Validity { not_after, ..validity })?;
         params.is_ca = IsCa::ExplicitNoCa;
@@ -326,7 +327,7 @@ impl Ca {
         Ok(params)
     }
 
-    /// Makes a key, and signs a certificate for it that has no identity and is good only for a server.
+    /// Generates a key, and issues a certificate for it that has no identity and is valid only for a server.
     pub(crate) fn issue_web(
         &self,
         names: Vec<SanType>,
@@ -350,7 +351,7 @@ impl Ca {
         &self.name
     }
 
-    /// What join tokens pin.
+    /// The pin that join tokens carry.
     pub fn pin(&self) -> CaPin {
         self.pin
     }
@@ -375,8 +376,8 @@ impl Ca {
         )
     }
 
-    /// The secret from which the keys of the cluster's state files come. It is derived from the private key of the
-    /// cluster's first CA, and each successor inherits it.
+    /// The secret from which the keys of the cluster's state files are derived. It is itself derived from the private
+    /// key of the cluster's first CA, and each successor inherits it.
     pub fn state_key(&self) -> Zeroizing<[u8; 32]> {
         if let Some(inherited) = &self.inherited_state_key {
             return inherited.clone();
@@ -418,7 +419,7 @@ fn ca_params(
     params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
     set_validity(&mut params, Validity::days(now, CA_DAYS))?;
     params.subject_alt_names = vec![SanType::URI(ia5(ca_uri(cluster, name))?)];
-    // Path length 0: what the CA signs can never sign further certificates.
+    // Path length 0: certificates that the CA issues cannot issue further ones.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -444,12 +445,12 @@ pub(crate) fn verify_issued(
     signed.map_err(|_| PeerError::OtherCa)
 }
 
-/// When a certificate ends.
+/// When a certificate expires.
 pub(crate) fn not_after(certificate: &CertificateDer<'_>) -> Result<SystemTime, PeerError> {
     Ok(system_time(parse(certificate)?.validity().not_after.timestamp()))
 }
 
-/// When a certificate begins.
+/// When a certificate becomes valid.
 pub(crate) fn not_before(certificate: &CertificateDer<'_>) -> Result<SystemTime, PeerError> {
     Ok(system_time(parse(certificate)?.validity().not_before.timestamp()))
 }
@@ -459,14 +460,14 @@ fn system_time(seconds: i64) -> SystemTime {
     UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)
 }
 
-/// `mark` follows the first byte of the serial number. The start of the issuer's pin there tells the cluster, which
-/// records only serial numbers, whose certificates are still from the old CA.
+/// `mark` is placed after the first byte of the serial number. It holds the start of the issuer's pin, so that the
+/// cluster, which records only serial numbers, can tell which certificates are still from the old CA.
 fn named_params(common_name: &str, mark: &[u8]) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "Bellwether");
     params.distinguished_name.push(DnType::CommonName, common_name);
-    // By default rcgen derives the number from the key, and a renewed certificate would repeat it.
+    // By default rcgen derives the serial number from the key, so a renewed certificate would repeat it.
     let mut serial = [0u8; 16];
     crate::token::fill_random(&mut serial).map_err(|_| CaError::Random)?;
     serial[0] = (serial[0] & 0x7f) | 0x40;

@@ -38,11 +38,11 @@ pub const SITE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// How soon a channel notices that its peer is gone.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelTimes {
-    /// TCP and TLS together.
+    /// The timeout for TCP and TLS together.
     pub connect_timeout: Duration,
-    /// An HTTP/2 ping is sent after so much silence.
+    /// An HTTP/2 ping is sent after the connection has been idle for this long.
     pub keep_alive_interval: Duration,
-    /// A peer that does not answer a ping within this is gone.
+    /// A peer that does not answer a ping within this time counts as gone.
     pub keep_alive_timeout: Duration,
 }
 
@@ -72,7 +72,7 @@ pub fn connect_channel(
     connect_channel_with(addr, tls, server, ChannelTimes::default())
 }
 
-/// Like [`connect_channel`], with other times.
+/// Like [`connect_channel`], with custom timeouts.
 pub fn connect_channel_with(
     addr: SocketAddr,
     tls: impl Into<Reloadable<Arc<ClientConfig>>>,
@@ -116,8 +116,8 @@ fn endpoint(times: ChannelTimes) -> Endpoint {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
-/// tonic's own `connect_timeout` would not do: its error is no [`tonic::ConnectError`], so that a
-/// caller could not tell that nothing was sent.
+/// Connects with a timeout. tonic's own `connect_timeout` is unsuitable: its error is not a [`tonic::ConnectError`],
+/// so a caller could not tell that nothing was sent.
 async fn connect_within(
     patience: Duration,
     connecting: impl Future<Output = io::Result<TokioIo<Explained>>>,
@@ -152,7 +152,7 @@ async fn handshake(
     TlsConnector::from(tls).connect(name, stream).await
 }
 
-/// When the certificate ends that a server shows now, or when it ended.
+/// The expiry time of the certificate that a server presents, even if it has already expired.
 pub async fn certificate_end(
     addr: SocketAddr,
     tls: Arc<ClientConfig>,
@@ -168,7 +168,7 @@ pub async fn certificate_end(
         .map_err(io::Error::other)
 }
 
-/// When the certificate ended that we refused for that reason.
+/// The certificate's expiry time, if the error is that it has expired.
 fn ended(error: &io::Error) -> Option<SystemTime> {
     let refusal = error.get_ref()?.downcast_ref::<rustls::Error>()?;
     match refusal {
@@ -179,13 +179,13 @@ fn ended(error: &io::Error) -> Option<SystemTime> {
     }
 }
 
-/// What an error of a call says about TLS, as a sentence for a person; none if TLS is not the cause.
+/// Explains a call's TLS error in a sentence for the operator. Returns `None` if TLS is not the cause.
 ///
-/// tonic shows such a refusal as "transport error" only; the cause lies deep in the sources.
+/// tonic shows such a refusal only as "transport error"; the cause is deep in the chain of sources.
 pub fn refusal_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
-        // An `io::Error` gives the *source* of what it wraps; what it wraps must be asked for.
+        // `io::Error::source` skips the wrapped error and returns its source, so use `get_ref`.
         if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref)
             && let Some(sentence) = inner.to_string().strip_prefix(MARK)
         {
@@ -196,13 +196,13 @@ pub fn refusal_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
     None
 }
 
-/// Begins the text of every error that TLS caused.
+/// The prefix of every error message that TLS caused.
 const MARK: &str = "TLS: ";
 
-/// A TLS connection whose errors are sentences.
+/// A TLS connection with readable error messages.
 ///
-/// In TLS 1.3 a client is ready before the server has judged its certificate: a refusal is the
-/// error of the first read. HTTP/2 then keeps only the text of an error, so the text must say it.
+/// In TLS 1.3 the client finishes its handshake before the server has verified its certificate, so a refusal appears
+/// as the error of the first read. HTTP/2 keeps only an error's text, so the text must explain it.
 struct Explained {
     stream: TlsStream<TcpStream>,
     cutoff: Cutoff,

@@ -17,10 +17,10 @@ use zeroize::Zeroizing;
 use crate::identity::{IdentityError, PeerError, check_name, parse, spki_of};
 use crate::serve::ConnectInfo;
 
-/// No request that we make is larger than a fraction of this.
+/// The size limit for a request. Ours are far smaller.
 const CSR_LEN_MAX: usize = 16 * 1024;
 
-/// Why a request for a certificate cannot be made or is refused.
+/// Why a certificate request cannot be created, or is refused.
 #[derive(Debug, thiserror::Error)]
 pub enum CsrError {
     #[error("the certificate request is not a PEM `CERTIFICATE REQUEST`")]
@@ -41,9 +41,9 @@ pub enum CsrError {
     Key(#[source] rcgen::Error),
 }
 
-/// A new private key with the request for its certificate and a self-signed certificate.
+/// A new private key, with a certificate request and a self-signed certificate for it.
 ///
-/// The self-signed certificate speaks on the join port, before the cluster has given one.
+/// The self-signed certificate is used on the join port, before the cluster has issued one.
 pub struct KeyAndCsr {
     key: KeyPair,
     csr_pem: String,
@@ -51,13 +51,13 @@ pub struct KeyAndCsr {
 }
 
 impl KeyAndCsr {
-    /// Makes an ECDSA P-256 key for a host or administrator of this name.
+    /// Generates an ECDSA P-256 key for a host or administrator of this name.
     pub fn generate(name: &str) -> Result<Self, CsrError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CsrError::Make)?;
         Self::for_key(key, name)
     }
 
-    /// Takes up a key that was generated earlier, so that an interrupted join goes on with it.
+    /// Reuses a key that was generated earlier, so that an interrupted join can continue with it.
     pub fn from_key_pem(key_pem: &str, name: &str) -> Result<Self, CsrError> {
         Self::for_key(parse_key(key_pem)?, name)
     }
@@ -83,7 +83,7 @@ impl KeyAndCsr {
         Zeroizing::new(self.key.serialize_pem())
     }
 
-    /// The secret with which a host's controller proves that it joins beside the agent with this key.
+    /// The secret with which a host's controller proves that it is on the same host as the agent with this key.
     pub fn host_secret(&self) -> crate::JoinSecret {
         crate::JoinSecret::of_key(&self.key_pem())
     }
@@ -108,9 +108,9 @@ impl fmt::Debug for KeyAndCsr {
     }
 }
 
-/// A request whose sender has proven to hold its key. Only such a one can be issued for.
+/// A request whose sender has proven that it holds the key. The CA issues certificates only for these.
 ///
-/// Names and extensions of the request are dropped here: the CA decides what a certificate says.
+/// The request's names and extensions are dropped: the CA decides what a certificate contains.
 #[derive(Clone)]
 pub struct VerifiedCsr {
     spki: Vec<u8>,
@@ -136,7 +136,7 @@ impl VerifiedCsr {
         Ok(Self { spki })
     }
 
-    /// Takes the key of a certificate that exists, to renew it.
+    /// Takes the key of an existing certificate, to renew it.
     pub(crate) fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, PeerError> {
         parse(certificate)?;
         Ok(Self { spki: spki_of(certificate)? })
@@ -147,8 +147,8 @@ impl VerifiedCsr {
         &self.spki
     }
 
-    /// Refuses a request that was not made by the peer of this connection: a stolen request would
-    /// otherwise spend somebody's token on a key that nobody at the other end has.
+    /// Refuses a request whose key is not that of this connection's peer. Otherwise a stolen request could use up a
+    /// token for a key that the peer does not hold.
     pub fn check_peer(&self, peer: &ConnectInfo) -> Result<(), PeerError> {
         if peer.peer_spki()? == self.spki { Ok(()) } else { Err(PeerError::OtherKey) }
     }
@@ -160,7 +160,7 @@ impl fmt::Debug for VerifiedCsr {
     }
 }
 
-/// Reads a private key; other algorithms than ours are refused.
+/// Parses a private key. Only ECDSA P-256 is accepted.
 pub(crate) fn parse_key(pem: &str) -> Result<KeyPair, CsrError> {
     KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256).map_err(CsrError::Key)
 }

@@ -16,7 +16,7 @@ impl Cutoff {
         Self(Some(end.boxed().fuse()))
     }
 
-    /// Fails once the connection has to end. Reads and writes ask, since a peer may hold up either.
+    /// Fails once the connection must end. Both reads and writes call this, because a peer can stall either.
     pub(crate) fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self
             .0

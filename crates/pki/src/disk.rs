@@ -20,11 +20,11 @@ pub(crate) const CERT: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
 pub(crate) const ROTATION: &str = "rotation.pem";
 
-/// No file of ours has more; a device or a log file given by mistake must not fill the memory.
+/// Larger than any of our files. A device or a log file given by mistake must not fill the memory.
 const FILE_LEN_MAX: u64 = 64 * 1024;
 
-/// Makes the directory, closed to others. One that exists keeps its mode: it may be an
-/// administrator's, and the keys are guarded by their own modes.
+/// Creates the directory with mode 0700. An existing one keeps its mode: it may be an administrator's, and the keys
+/// are protected by their own modes.
 pub(crate) fn ensure_dir(dir: &Path) -> Result<(), FilesError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|source| FilesError::io("create the directory", dir, source))
@@ -34,13 +34,13 @@ pub(crate) fn exists(dir: &Path, name: &str) -> bool {
     dir.join(name).symlink_metadata().is_ok()
 }
 
-/// Reads a file that anybody may read.
+/// Reads a file that need not be private.
 pub(crate) fn read_text(dir: &Path, name: &'static str) -> Result<String, FilesError> {
     let (file, _) = open(dir, name)?;
     Ok(std::mem::take(&mut *read_bounded(dir, name, file)?))
 }
 
-/// Reads a key, and refuses one that anybody but its owner could have read.
+/// Reads a key, and refuses it if the file is accessible to anyone but its owner.
 pub(crate) fn read_secret(dir: &Path, name: &'static str) -> Result<Zeroizing<String>, FilesError> {
     let (file, mode) = open(dir, name)?;
     if mode & 0o077 != 0 {
@@ -55,14 +55,14 @@ fn open(dir: &Path, name: &str) -> Result<(File, u32), FilesError> {
         ErrorKind::NotFound => FilesError::Missing { path: path.clone() },
         _ => FilesError::io("open", &path, source),
     })?;
-    // The open file is asked, not the path: the path may mean another file by now.
+    // Examine the open file, because the path may name another file by now.
     let meta = file.metadata().map_err(|source| FilesError::io("examine", &path, source))?;
     Ok((file, meta.mode()))
 }
 
 fn read_bounded(dir: &Path, name: &str, file: File) -> Result<Zeroizing<String>, FilesError> {
     let path = dir.join(name);
-    // The room is reserved at once, because growing would leave copies of a key behind.
+    // Allocate up front, because growing the buffer would leave copies of a key in memory.
     let mut text = Zeroizing::new(String::with_capacity(8 * 1024));
     file.take(FILE_LEN_MAX + 1)
         .read_to_string(&mut text)
@@ -101,7 +101,7 @@ pub(crate) fn remove(dir: &Path, name: &str) -> Result<(), FilesError> {
     sync_dir(dir).map_err(|source| FilesError::io("sync the directory", dir, source))
 }
 
-/// Keeps other writers out until the result is dropped: several commands may renew one identity at once.
+/// Locks the directory until the result is dropped, because several commands may renew one identity at once.
 pub(crate) fn lock(dir: &Path) -> Result<File, FilesError> {
     let locked = File::open(dir).and_then(|file| file.lock().map(|()| file));
     locked.map_err(|source| FilesError::io("lock", dir, source))
@@ -117,7 +117,7 @@ fn write_atomic(dir: &Path, name: &str, contents: &[u8], mode: u32) -> Result<()
         return Err(FilesError::io("remove", &tmp, source));
     }
     let written = replace_durably(&target, &tmp, Open::write().create_new(mode), |file| {
-        // Whatever the umask: root writes for the user of a unit, too.
+        // Set the mode regardless of the umask, because root also writes these files for a service's user.
         file.set_permissions(Permissions::from_mode(mode))?;
         file.write_all(contents)
     });
@@ -134,7 +134,7 @@ pub(crate) fn one_certificate(pem: &str) -> Result<CertificateDer<'static>, Peer
     }
 }
 
-/// Writes a certificate as RFC 7468 wants it: base64 in lines of 64.
+/// Encodes a certificate as RFC 7468 specifies: base64 in lines of 64 characters.
 pub(crate) fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);

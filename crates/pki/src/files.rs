@@ -28,7 +28,7 @@ use crate::disk::{self, CA_CERT, CA_KEY, CERT, KEY, ROTATION};
 use crate::identity::{Identity, PeerError, Role, parse, peer_identity, spki_of};
 use crate::trust::{TrustedCa, TrustedCas};
 
-/// What is wrong with which file, and what to do about it.
+/// A problem with an identity file. Each message names the file and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
     #[error("{operation} `{}`: {source}", path.display())]
@@ -76,8 +76,7 @@ impl FilesError {
     }
 }
 
-/// A checked identity: the CA's certificate, the own certificate and its key, and on controllers
-/// the CA itself.
+/// A verified identity: the CA's certificate, this process's certificate and key, and on controllers the CA itself.
 pub struct IdentityFiles {
     ca_certificate: CertificateDer<'static>,
     certificate: CertificateDer<'static>,
@@ -96,7 +95,7 @@ impl fmt::Debug for IdentityFiles {
     }
 }
 
-/// The texts of the files, before any of them is believed.
+/// The contents of the files, before verification.
 struct Texts<'a> {
     ca: &'a str,
     certificate: &'a str,
@@ -110,9 +109,9 @@ impl IdentityFiles {
         Self::load_at(dir, SystemTime::now())
     }
 
-    /// Like [`IdentityFiles::load`], at another time.
+    /// Like [`IdentityFiles::load`], with a given current time.
     pub fn load_at(dir: &Path, now: SystemTime) -> Result<Self, FilesError> {
-        // First the file that is written last, so that an interrupted set-up is called by its name.
+        // Read the last-written file first, so that an interrupted set-up is reported as such.
         let certificate = disk::read_text(dir, CERT)?;
         if let Some(trusted) = TrustedCas::of_rotation(dir)? {
             let key = disk::read_secret(dir, KEY)?;
@@ -128,8 +127,8 @@ impl IdentityFiles {
         Self::check(dir, Texts { ca: &ca, certificate: &certificate, key: &key, ca_key }, now)
     }
 
-    /// Takes the texts of a join reply (or of a fresh CA), with the same checks as for files.
-    /// Errors name the files that the texts would become.
+    /// Builds an identity from the PEM texts of a join reply or a new CA, with the same checks as for files. Errors
+    /// name the files in which the texts would be stored.
     pub fn from_pem(
         ca_pem: &str,
         certificate_pem: &str,
@@ -243,7 +242,7 @@ impl IdentityFiles {
         Err(FilesError::Pin { expected, actual: self.pin })
     }
 
-    /// Who this process is.
+    /// The identity of this process.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -268,7 +267,7 @@ impl IdentityFiles {
         self.pin
     }
 
-    /// The CA, where this process may issue certificates.
+    /// The CA, if this process may issue certificates.
     pub fn ca(&self) -> Option<&Ca> {
         self.ca.as_ref()
     }
@@ -278,7 +277,7 @@ impl IdentityFiles {
         &self.trusted
     }
 
-    /// When the certificate ends.
+    /// When the certificate expires.
     pub fn expires_at(&self) -> Result<SystemTime, PeerError> {
         not_after(&self.certificate)
     }

@@ -17,7 +17,7 @@ const NAME_LEN_MAX: usize = 63;
 /// The name in the certificates of all controllers.
 const ANY_CONTROLLER: &str = "controller.bellwether.internal";
 
-/// What a certificate's holder may do.
+/// The role of a certificate's holder, which decides what it may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// A member of the Raft group.
@@ -29,7 +29,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The role as certificates, tokens and the wire write it.
+    /// The role's name in certificates, in tokens and on the wire.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Controller => "controller",
@@ -67,14 +67,13 @@ impl FromStr for Role {
     }
 }
 
-/// Who the holder of a certificate is.
+/// The identity of a certificate's holder.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Identity {
     /// The cluster whose CA issued the certificate.
     pub cluster: ClusterId,
-    /// What the holder may do.
     pub role: Role,
-    /// The number of the node; 0 for administrators, who are no nodes.
+    /// The node's ID; 0 for administrators.
     pub id: u64,
     /// The name of the host or the administrator.
     pub name: String,
@@ -86,7 +85,7 @@ impl fmt::Display for Identity {
     }
 }
 
-/// Why a text is not an identity.
+/// Why a string is not a valid identity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     #[error("`{0}` is not a role; give controller, agent or admin")]
@@ -102,7 +101,7 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Checks that the parts fit each other and can be written into a certificate.
+    /// Checks that the fields are consistent, and can be written into a certificate.
     pub fn validate(&self) -> Result<(), IdentityError> {
         check_name(&self.name)?;
         if (self.role == Role::Admin) != (self.id == 0) {
@@ -116,7 +115,7 @@ impl Identity {
         format!("{SCHEME}{}/{}/{}/{}", self.cluster, self.role, self.id, self.name)
     }
 
-    /// Reads the URI of a certificate; only the one spelling that [`Identity::uri`] writes is taken.
+    /// Parses a certificate's URI. Only the exact spelling that [`Identity::uri`] writes is accepted.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let bad = || IdentityError::Uri(shorten(uri));
         let rest = uri.strip_prefix(SCHEME).ok_or_else(bad)?;
@@ -150,14 +149,14 @@ impl Identity {
     }
 }
 
-/// Whom a client means to talk to. The address is not part of it: hosts may move.
+/// The server that a client expects. It excludes the address, because hosts may be renumbered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ServerIdentity {
     /// Any controller of the cluster.
     AnyController,
-    /// The controller with this number.
+    /// The controller with this ID.
     Controller(u64),
-    /// The agent of the node with this number.
+    /// The agent of the node with this ID.
     Agent(u64),
 }
 
@@ -172,7 +171,7 @@ impl ServerIdentity {
     }
 }
 
-/// Why a peer's certificate does not say who the peer is.
+/// Why a peer's certificate does not identify the peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     #[error("the peer presented no certificate")]
@@ -191,9 +190,9 @@ pub enum PeerError {
     OtherKey,
 }
 
-/// Reads who the peer is from a chain that TLS has verified already, and checks the cluster.
+/// Reads the peer's identity from a chain that TLS has already verified, and checks the cluster.
 ///
-/// The chain's signatures are not checked here: never give it an unverified chain.
+/// The chain's signatures are not checked here: never pass an unverified chain.
 pub fn peer_identity(
     chain: &[CertificateDer<'_>],
     cluster: ClusterId,
@@ -228,7 +227,7 @@ pub(crate) fn spki_of(certificate: &CertificateDer<'_>) -> Result<Vec<u8>, PeerE
     Ok(parse(certificate)?.public_key().raw.to_vec())
 }
 
-/// Parses a certificate and refuses anything that follows it.
+/// Parses a certificate, and refuses trailing bytes.
 pub(crate) fn parse<'a>(
     certificate: &'a CertificateDer<'_>,
 ) -> Result<X509Certificate<'a>, PeerError> {
@@ -265,7 +264,7 @@ fn only_uri(certificate: &CertificateDer<'_>) -> Result<String, PeerError> {
     }
 }
 
-/// A stranger's text goes into messages and logs: cut, and with nothing that moves a cursor.
+/// Truncates untrusted text and escapes its control characters, for use in messages and logs.
 fn shorten(text: &str) -> String {
     let mut short: String = text.chars().take(80).flat_map(char::escape_default).collect();
     if text.chars().nth(80).is_some() {

@@ -1,8 +1,7 @@
 //! Certificates, roles and TLS configuration of a cluster.
 //!
-//! A cluster has one certificate authority ([`Ca`]), or two during a rotation ([`TrustedCas`]).
-//! Each certificate says in its URI SAN who its holder
-//! is ([`Identity`]): the cluster, the role, the number and the name. Only the web port
+//! A cluster has one certificate authority ([`Ca`]), or two during a rotation ([`TrustedCas`]). Each certificate
+//! names its holder in its URI SAN ([`Identity`]): the cluster, the role, the ID and the name. Only the web port
 //! listens without mutual TLS, and each port knows the roles it serves:
 //!
 //! ```text

@@ -14,9 +14,9 @@ use tower::{Layer, Service};
 use crate::identity::{Identity, Role};
 use crate::serve::ConnectInfo;
 
-/// Lets only callers of these roles pass, and says to the others why not.
+/// Admits only callers with one of these roles, and gives the others the reason for the refusal.
 ///
-/// As a [`tower::Layer`] it guards a whole server, as an [`Interceptor`] one service of it.
+/// As a [`tower::Layer`] it guards a whole server, and as an [`Interceptor`] a single service.
 #[derive(Clone, Debug)]
 pub struct RequireRole {
     allowed: Box<[Role]>,
@@ -38,7 +38,7 @@ impl RequireRole {
     }
 }
 
-/// Who calls. A handler uses it to compare the caller with what the request says.
+/// The caller's identity. Handlers compare it with the contents of the request.
 pub fn caller<T>(request: &tonic::Request<T>) -> Result<&Identity, Status> {
     let info = request.extensions().get::<ConnectInfo>();
     info.and_then(|info| info.identity.as_ref()).ok_or_else(unauthenticated)
@@ -48,7 +48,7 @@ fn unauthenticated() -> Status {
     Status::unauthenticated("the client presented no certificate of this cluster")
 }
 
-/// The sentence for a caller of the wrong role.
+/// The error message for a caller with the wrong role.
 pub(crate) fn wrong_role(allowed: &[Role], identity: &Identity) -> String {
     let served: Vec<String> = allowed.iter().map(|role| format!("{role}s")).collect();
     let served = served.join(" and ");

@@ -39,18 +39,18 @@ use crate::tls::{Reloadable, ServerTls};
 pub struct ServeLimits {
     /// A handshake that takes longer is dropped.
     pub handshake_timeout: Duration,
-    /// Handshakes at one time.
+    /// The most concurrent handshakes.
     pub handshakes_max: usize,
-    /// For a port that takes any key; members stay for as long as they like.
+    /// Limits for a port that accepts any key. `None` for ports of members, whose connections are not limited.
     pub stay: Option<StayLimits>,
 }
 
-/// What a connection may cost whose peer nobody knows. File descriptors are shared with the ports of members.
+/// Limits on the connections of unauthenticated peers, which share file descriptors with the ports of members.
 #[derive(Clone, Copy, Debug)]
 pub struct StayLimits {
-    /// A connection ends after this time, whatever it does.
+    /// A connection is closed after this time, even if it is active.
     pub time: Duration,
-    /// So many of the latest connections stay. The oldest goes first: whoever wants something has got it by then.
+    /// The most open connections. The oldest is closed first, because a legitimate peer has finished by then.
     pub connections_max: usize,
 }
 
@@ -60,15 +60,15 @@ impl Default for ServeLimits {
     }
 }
 
-/// How long to leave the listener alone when the process has no file descriptor left.
+/// How long to pause accepting when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long and how much a refused client may still send.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const DRAIN_LEN_MAX: u64 = 64 * 1024;
 
-/// Accepted connections for tonic's `serve_with_incoming`. It never ends and yields no errors: what
-/// is wrong with one connection, or with accepting for a while, is no reason to stop serving.
+/// A stream of accepted connections for tonic's `serve_with_incoming`. It never ends and yields no errors, because
+/// neither a bad connection nor a temporary failure to accept should stop the server.
 pub fn serve_tls(
     listener: TcpListener,
     tls: impl Into<Reloadable<ServerTls>>,
@@ -82,15 +82,15 @@ pub fn serve_tls(
 
 type Exemption = Box<dyn Fn(&ConnectInfo) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
-/// A listener whose connections have passed their handshakes. Dropping it drops those under way.
+/// A listener that yields connections after their handshakes. Dropping it aborts the handshakes in progress.
 pub struct TlsIncoming {
     listener: TcpListener,
     tls: Reloadable<ServerTls>,
     limits: ServeLimits,
     handshakes: JoinSet<Option<TlsConnection>>,
-    /// The handshakes under way, the oldest first.
+    /// The handshakes in progress, oldest first.
     oldest: VecDeque<(Id, AbortHandle)>,
-    /// What ends the latest connections, the oldest first, where their number is limited.
+    /// Handles that close the latest connections, oldest first, if their number is limited.
     staying: VecDeque<future::AbortHandle>,
     exemption: Option<Exemption>,
 }
@@ -113,7 +113,7 @@ impl TlsIncoming {
         Self { exemption: Some(Box::new(until)), ..self }
     }
 
-    /// The next connection. It may be cancelled without losing one.
+    /// Accepts the next connection. This is cancel-safe.
     pub async fn accept(&mut self) -> TlsConnection {
         loop {
             tokio::select! {
@@ -170,8 +170,8 @@ impl TlsIncoming {
         self.oldest.push_back((handle.id(), handle));
     }
 
-    /// Some errors belong to the one connection that was reset before we took it. The others mean
-    /// that no file descriptor or memory is left; accepting again at once would only spin.
+    /// Some errors only concern one connection, which was reset before it was accepted. The others mean that file
+    /// descriptors or memory have run out, so accepting again at once would spin.
     async fn accept_failed(&mut self, error: &io::Error) {
         use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
         if matches!(
@@ -212,7 +212,7 @@ async fn handshake(
         }
         Ok(Err((error, stream))) => {
             tracing::debug!(%remote_addr, %error, "the TLS handshake failed");
-            // Whoever is refused by mistake should learn why; whoever does not listen is left.
+            // Let a refused client receive the reason, but do not wait long for it.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain_and_close(stream)).await;
             None
         }
@@ -223,19 +223,19 @@ async fn handshake(
     }
 }
 
-/// Closes after a refusal. A socket that is closed with unread bytes is reset, and the reset can
-/// overtake the alert that says why; so what the client had sent already is read first.
+/// Closes a connection after a refusal. Closing a socket with unread bytes resets it, and the client may then lose
+/// the alert that gives the reason. So this first reads what the client has already sent.
 async fn drain_and_close(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     tokio::io::copy(&mut stream.take(DRAIN_LEN_MAX), &mut tokio::io::sink()).await?;
     Ok(())
 }
 
-/// What a handler learns of its peer, from the extensions of the request.
+/// Information about the peer, which a handler finds in the request's extensions.
 #[derive(Clone, Debug)]
 pub struct ConnectInfo {
     pub remote_addr: SocketAddr,
-    /// Who the peer is, proven by the cluster's CA; always none on the join port.
+    /// The peer's identity, as certified by the cluster's CA. Always `None` on the join port.
     pub identity: Option<Identity>,
     /// The peer's certificates, its own first.
     pub peer_certs: Arc<[CertificateDer<'static>]>,
@@ -261,8 +261,8 @@ impl TlsConnection {
     fn new(stream: TlsStream<TcpStream>, remote_addr: SocketAddr, tls: &ServerTls) -> Option<Self> {
         let peer_certs: Arc<[_]> = stream.get_ref().1.peer_certificates().unwrap_or(&[]).into();
         let identity = match tls.proven_cluster() {
-            // The verifier has read the same certificate already; a failure here is a bug, and
-            // the connection is refused rather than served without a name.
+            // The verifier has already parsed this certificate, so a failure here is a bug. Refuse the connection
+            // rather than serve it without an identity.
             Some(cluster) => Some(peer_identity(&peer_certs, cluster).ok()?),
             None => None,
         };
@@ -270,12 +270,11 @@ impl TlsConnection {
         Some(Self { stream, info, cutoff: Cutoff::default(), is_exempt: false })
     }
 
-    /// What is known of the peer.
     pub fn info(&self) -> &ConnectInfo {
         &self.info
     }
 
-    /// Whether [`TlsIncoming::exempting`] has lifted the limits for strangers.
+    /// Whether [`TlsIncoming::exempting`] has lifted the limits for unauthenticated peers.
     pub fn is_exempt(&self) -> bool {
         self.is_exempt
     }

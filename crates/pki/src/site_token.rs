@@ -21,7 +21,7 @@ const ADDRESSES_MAX: usize = 32;
 const HOST_LEN_MAX: usize = 253;
 const TEXT_LEN_MAX: usize = 16 * 1024;
 
-/// Why a text is not a site token. No variant repeats the text.
+/// Why a string is not a valid site token. No variant quotes the string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SiteTokenError {
     #[error("this is not a site token; run `bell site invite` at the other site to get one")]
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_token_is_damaged_and_other_text_is_no_token() {
+    fn truncated_token_is_damaged_and_other_text_is_not_a_token() {
         let text = token().to_text();
         for len in PREFIX.len()..text.len() {
             assert_eq!(text[..len].parse::<SiteToken>().unwrap_err(), SiteTokenError::Damaged);

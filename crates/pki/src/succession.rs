@@ -1,4 +1,4 @@
-//! What clients and the leader need to know about a certificate during a rotation of the CA.
+//! Certificate helpers that clients and the leader need during a rotation of the CA.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +26,7 @@ pub fn is_renewal_due(certificate_pem: &str, ca_pem: &str, now: SystemTime) -> b
     ends.is_some_and(|(own, ca)| own < now + RENEW_BEFORE && own < ca)
 }
 
-/// Whom a certificate names. Its signature is not checked.
+/// The identity in a certificate. Its signature is not checked.
 pub fn identity_of(certificate_pem: &str, cluster: ClusterId) -> Result<Identity, PeerError> {
     peer_identity(&[disk::one_certificate(certificate_pem)?], cluster)
 }
@@ -38,7 +38,8 @@ pub fn serial_of(certificate_pem: &str) -> Result<String, PeerError> {
     Ok(hex::encode(&bytes))
 }
 
-/// Like [`client_config`]. It sets `has_successor` when a server proves itself through a successor of the client's CA.
+/// Like [`client_config`], but sets `has_successor` when a server's certificate comes from a successor of the
+/// client's CA.
 pub fn observing_client_config(
     files: &IdentityFiles,
     has_successor: Arc<AtomicBool>,
@@ -51,7 +52,7 @@ pub fn observing_client_config(
     Ok(Arc::new(config))
 }
 
-/// Leaves every decision to `inner`.
+/// A verifier that only observes, and leaves every decision to `inner`.
 #[derive(Debug)]
 struct Observer {
     inner: Arc<WebPkiServerVerifier>,

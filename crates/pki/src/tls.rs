@@ -21,9 +21,9 @@ use crate::verify::{AnyKeyVerifier, PinVerifier, RoleVerifier};
 
 /// The Raft port serves the other controllers.
 pub const RAFT_PORT_ROLES: &[Role] = &[Role::Controller];
-/// The agent's port takes commands of controllers.
+/// The agent's port serves controllers.
 pub const AGENT_PORT_ROLES: &[Role] = &[Role::Controller];
-/// The API port serves all; [`crate::RequireRole`] divides its services.
+/// The API port serves all roles; [`crate::RequireRole`] restricts each service.
 pub const API_PORT_ROLES: &[Role] = &[Role::Admin, Role::Agent, Role::Controller];
 
 /// Why a TLS configuration cannot be built.
@@ -39,16 +39,16 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
-/// Makes ring the process's provider. Call it first in every `main`; more calls do no harm.
+/// Installs ring as the process's crypto provider. Call it first in every `main`; further calls are harmless.
 pub fn install_crypto_provider() {
-    // An error says that a provider is installed already, which is what is wanted.
+    // An error only means that a provider is already installed.
     let _ = Arc::unwrap_or_clone(provider()).install_default();
 }
 
-/// A server's configuration, and whether the identities that its clients claim are proven.
+/// A server's configuration, and whether it verifies the identities that its clients claim.
 ///
-/// The two belong together: on the join port anybody may write any identity into a self-signed
-/// certificate, and a connection there must never show one.
+/// The two belong together: on the join port any client can put any identity into a self-signed certificate, so a
+/// connection there must never report one.
 #[derive(Clone)]
 pub struct ServerTls {
     config: Arc<ServerConfig>,
@@ -75,8 +75,8 @@ impl fmt::Debug for ServerTls {
     }
 }
 
-/// A value that can be replaced while it is in use, so that a renewed certificate needs no restart.
-/// New connections take the new value; those that stand keep what they were made with.
+/// A value that can be replaced while it is in use, so that a renewed certificate needs no restart. New connections
+/// use the new value, and established ones keep theirs.
 pub struct Reloadable<T> {
     current: Arc<watch::Sender<T>>,
 }
@@ -86,7 +86,7 @@ impl<T: Clone> Reloadable<T> {
         Self { current: Arc::new(watch::Sender::new(value)) }
     }
 
-    /// What new connections use.
+    /// The value for new connections.
     pub fn current(&self) -> T {
         self.current.borrow().clone()
     }
@@ -134,8 +134,8 @@ pub fn server_config(files: &IdentityFiles, allowed: &[Role]) -> Result<ServerTl
     Ok(ServerTls { config: Arc::new(config), proven: Some(files.cluster()), cas })
 }
 
-/// The configuration of the join port: any client certificate, and the own chain with the CA in it,
-/// by which the newcomer checks the pin.
+/// The configuration of the join port. It accepts any client certificate, and includes the CA in its own chain so
+/// that the joining host can check the pin.
 pub fn join_server_config(files: &IdentityFiles) -> Result<ServerTls, TlsError> {
     if files.role() != Role::Controller {
         return Err(TlsError::JoinRole(files.role()));
@@ -146,7 +146,8 @@ pub fn join_server_config(files: &IdentityFiles) -> Result<ServerTls, TlsError> 
     Ok(ServerTls { config: Arc::new(config), proven: None, cas: Arc::new([]) })
 }
 
-/// A controller with a certificate of the new CA adds a link to the old one, for clients that know only that.
+/// The chain that a server presents. A controller with a certificate of the new CA adds a cross-signature by the old
+/// one, for clients that trust only the old CA.
 fn own_chain(files: &IdentityFiles) -> Vec<CertificateDer<'static>> {
     let cas = files.trusted().oldest_signer().zip(files.ca());
     let link = cas.filter(|(old, own)| old.pin() != own.pin());
@@ -164,7 +165,7 @@ pub fn client_config(files: &IdentityFiles) -> Result<Arc<ClientConfig>, TlsErro
     Ok(Arc::new(harden_client(config)))
 }
 
-/// The configuration of a newcomer that knows nothing but the pin of its token.
+/// The configuration of a joining host, which trusts only the pin in its token.
 pub fn join_client_config(pin: CaPin, key: &KeyAndCsr) -> Result<Arc<ClientConfig>, TlsError> {
     let verifier = PinVerifier { provider: provider(), pin };
     let config = ClientConfig::builder_with_provider(provider())
@@ -185,7 +186,7 @@ fn build_server(
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, files.key_der())?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    // A resumed session skips the verifier: an expired certificate would live on in its tickets.
+    // A resumed session skips the verifier, so its tickets would keep an expired certificate usable.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(config)
@@ -205,7 +206,7 @@ pub(crate) fn roots_of(files: &IdentityFiles) -> Result<RootCertStore, TlsError>
     Ok(roots)
 }
 
-/// The cryptography that all of our TLS uses.
+/// The crypto provider for all TLS in Bellwether.
 #[allow(
     deprecated,
     reason = "ring has no post-quantum algorithms, and is the only provider that we link"

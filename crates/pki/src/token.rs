@@ -30,7 +30,7 @@ const ENDPOINTS_MAX: usize = 32;
 /// The longest token has about 900 characters.
 const TEXT_LEN_MAX: usize = 4096;
 
-/// Why a text is not a join token, or a token cannot be made.
+/// Why a string is not a valid join token, or a token cannot be created.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error("this is not a join token: it must begin with `bw1.` and have three parts")]
@@ -82,7 +82,7 @@ impl JoinSecret {
         }
     }
 
-    /// What the cluster keeps. A secret of 256 random bits needs no slow hash.
+    /// The hash that the cluster stores. A secret of 256 random bits needs no slow hash.
     pub fn hash(&self) -> SecretHash {
         SecretHash(sha256(self.0.as_ref()))
     }
@@ -94,7 +94,7 @@ impl fmt::Debug for JoinSecret {
     }
 }
 
-/// The hash of a token's secret: all that replicated state holds of it. Compared in constant time.
+/// The hash of a token's secret, which is all that the replicated state stores. Compared in constant time.
 #[derive(Clone, Copy, Debug, Eq)]
 pub struct SecretHash([u8; 32]);
 
@@ -128,7 +128,7 @@ impl FromStr for SecretHash {
     }
 }
 
-/// A join token: what for, which CA, the secret, and where to go.
+/// A join token: the role to join as, the CA's pin, the secret, and the controllers to contact.
 #[derive(Clone, Debug)]
 pub struct JoinToken {
     pub role: Role,
@@ -149,12 +149,12 @@ impl JoinToken {
         Ok(Self { role, ca_pin, secret: JoinSecret::generate()?, endpoints })
     }
 
-    /// What the cluster keeps of the secret.
+    /// The hash of the secret, which the cluster stores.
     pub fn secret_hash(&self) -> SecretHash {
         self.secret.hash()
     }
 
-    /// The text that an administrator copies. It contains the secret: show it once, log it never.
+    /// The text that an administrator copies. It contains the secret: show it once, and never log it.
     pub fn to_text(&self) -> Result<Zeroizing<String>, TokenError> {
         let body = self.encode_body()?;
         let text =
@@ -164,7 +164,7 @@ impl JoinToken {
 
     fn encode_body(&self) -> Result<Zeroizing<Vec<u8>>, TokenError> {
         let count = check_count(self.endpoints.len())?;
-        // All the room at once, because growing would leave copies of the secret behind.
+        // Allocate up front, because growing the buffer would leave copies of the secret in memory.
         let mut body = Zeroizing::new(Vec::with_capacity(66 + 19 * ENDPOINTS_MAX));
         body.push(role_byte(self.role));
         body.extend_from_slice(self.ca_pin.as_bytes());
@@ -226,7 +226,7 @@ impl FromStr for JoinToken {
     }
 }
 
-/// A text that does not even begin like a token is more likely something else than a damaged one.
+/// The error for a checksum mismatch. Without a token's prefix, the text is probably not a token at all.
 fn misread(prefix: &str) -> TokenError {
     if prefix == PREFIX { TokenError::Checksum } else { TokenError::Form }
 }

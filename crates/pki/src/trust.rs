@@ -112,17 +112,17 @@ impl TrustedCas {
         self.0.iter().map(|ca| ca.pin).collect()
     }
 
-    /// The CA with this pin, if its key is here.
+    /// The CA with this pin, if its key is available.
     pub fn signer(&self, pin: CaPin) -> Option<Ca> {
         self.0.iter().find(|ca| ca.pin == pin)?.signer()
     }
 
-    /// The oldest CA, if its key is here. Clients that know nothing of a rotation trust this one.
+    /// The oldest CA, if its key is available. Clients that are unaware of a rotation trust this one.
     pub fn oldest_signer(&self) -> Option<Ca> {
         self.0.first()?.signer()
     }
 
-    /// The CA that has issued a certificate, if its key is here.
+    /// The CA that issued a certificate, if its key is available.
     pub fn signer_of(&self, certificate_pem: &str) -> Option<Ca> {
         self.issuer_of(certificate_pem)?.signer()
     }

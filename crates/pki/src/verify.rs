@@ -17,9 +17,9 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::ca::CaPin;
 use crate::identity::{Role, peer_identity};
 
-/// Takes client certificates of the cluster's CA whose role the port serves.
+/// Accepts client certificates of the cluster's CA whose role the port serves.
 ///
-/// The wrong role ends the handshake with the alert `access_denied`, before a byte of HTTP is read.
+/// A wrong role ends the handshake with the alert `access_denied`, before any HTTP is read.
 #[derive(Debug)]
 pub(crate) struct RoleVerifier {
     pub(crate) chain: Arc<dyn ClientCertVerifier>,
@@ -35,7 +35,7 @@ impl RoleVerifier {
             Ok(identity) => crate::require_role::wrong_role(&self.allowed, &identity),
             Err(error) => error.to_string(),
         };
-        // Only holders of a certificate of our CA get here, so that strangers cannot fill the log.
+        // Only holders of a certificate of our CA get here, so outsiders cannot flood the log.
         tracing::warn!(%reason, "refused a client in the handshake");
         Err(CertificateError::ApplicationVerificationFailure.into())
     }
@@ -52,7 +52,7 @@ impl ClientCertVerifier for RoleVerifier {
         _intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // The CA signs members directly, so whatever else the client sends is not looked at.
+        // The CA signs members directly, so any intermediates that the client sends are ignored.
         let verified = self.chain.verify_client_cert(end_entity, &[], now)?;
         self.check_role(end_entity)?;
         Ok(verified)
@@ -81,10 +81,10 @@ impl ClientCertVerifier for RoleVerifier {
     }
 }
 
-/// Takes any client certificate, for the join port: the newcomer has none of ours yet.
+/// Accepts any client certificate. This is for the join port, where the joining host has none of ours yet.
 ///
-/// The handshake's signature still proves that the client holds the certificate's key, and that is
-/// all: nothing that such a certificate says may be believed.
+/// The handshake's signature proves only that the client holds the certificate's key. Nothing in such a certificate
+/// may be trusted.
 #[derive(Debug)]
 pub(crate) struct AnyKeyVerifier {
     pub(crate) provider: Arc<CryptoProvider>,
@@ -129,7 +129,7 @@ impl ClientCertVerifier for AnyKeyVerifier {
     }
 }
 
-/// Takes a server whose chain contains the CA that a join token pins.
+/// Accepts a server whose chain contains the CA that a join token pins.
 #[derive(Debug)]
 pub(crate) struct PinVerifier {
     pub(crate) provider: Arc<CryptoProvider>,

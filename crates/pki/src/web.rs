@@ -12,9 +12,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Server
 use crate::ca::{Ca, CaError, Validity, not_after};
 use crate::tls::provider;
 
-/// With the day before it was issued, this is within the 398 days that all browsers accept.
+/// With the day of backdating, this is within the 398 days that all browsers accept.
 pub const WEB_CERTIFICATE_DAYS: u64 = 365;
-/// The names by which members verify each other end so.
+/// The suffix of the DNS names by which members verify each other.
 const MEMBER_DOMAIN: &str = ".bellwether.internal";
 
 /// Why there is no certificate for the web port.
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_is_good_for_its_names_and_for_no_other_port() {
+    fn web_certificate_is_valid_only_for_its_names_and_the_web_port() {
         let (ca, certificate, _) = issue(&["10.0.0.1", "Console.Example.com."]);
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate().clone()).unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn own_files_are_checked() {
+    fn operator_supplied_files_are_validated() {
         let ((_, certificate, key), (_, _, other_key)) = (issue(&["a"]), issue(&["b"]));
         let chain = certificate_to_pem(&certificate);
         let problem = |chain, key| WebCertificate::from_pem(chain, key).err();

@@ -44,7 +44,7 @@ fn what_is_saved_is_loaded() {
     assert_eq!((mode(&dir, "key.pem"), mode(&dir, "ca-key.pem")), (0o600, 0o600));
     assert_eq!((mode(&dir, "cert.pem"), mode(&dir, "ca.pem")), (0o644, 0o644));
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 4, "a temporary file stayed");
-    // The loaded CA issues as the first one did.
+    // The loaded CA can still issue certificates.
     member(loaded.ca().unwrap(), Role::Agent);
 }
 
@@ -74,7 +74,7 @@ fn keys_that_others_can_read_are_refused() {
 }
 
 #[test]
-fn an_interrupted_set_up_is_not_taken_and_can_be_repeated() {
+fn interrupted_set_up_is_refused_and_can_be_repeated() {
     let (ca, dir) = (new_ca(), tempfile::tempdir().unwrap());
     let member = controller(&ca);
     member.save(dir.path()).unwrap();
@@ -87,7 +87,7 @@ fn an_interrupted_set_up_is_not_taken_and_can_be_repeated() {
 }
 
 #[test]
-fn a_torn_file_is_refused_by_its_name() {
+fn torn_file_is_refused_and_named_in_the_error() {
     let ca = new_ca();
     for file in ["ca.pem", "cert.pem", "key.pem", "ca-key.pem"] {
         for keep in [0, 1, 40, 150] {
@@ -137,7 +137,7 @@ fn a_directory_that_holds_an_identity_is_not_overwritten() {
 }
 
 #[test]
-fn a_certificate_out_of_its_time_is_refused() {
+fn certificate_outside_its_validity_is_refused() {
     let cluster = new_ca().cluster();
     let ca = Ca::create_at(cluster, "lab", validity_at(-30).0).unwrap();
     for (days, remedy) in [(-10, "renew"), (10, "clock")] {
@@ -165,7 +165,7 @@ fn a_renewed_certificate_replaces_the_old_one() {
     assert_eq!(renewed.identity(), member.identity());
     assert!(renewed.expires_at().unwrap() > member.expires_at().unwrap());
 
-    // A certificate for another identity, or for another key, is no renewal.
+    // A certificate for another identity or another key is refused as a renewal.
     let csr = VerifiedCsr::parse(KeyAndCsr::generate("x").unwrap().csr_pem()).unwrap();
     let other = ca.issue(&identity(&ca, Role::Controller, 1), &csr, validity).unwrap();
     IdentityFiles::renew(dir.path(), other.pem()).unwrap_err();
@@ -177,7 +177,7 @@ fn a_renewed_certificate_replaces_the_old_one() {
 }
 
 #[test]
-fn the_ca_issues_only_for_its_own_cluster_and_for_good_names() {
+fn ca_issues_only_for_its_own_cluster_and_for_valid_names() {
     let ca = new_ca();
     let key = KeyAndCsr::generate("x").unwrap();
     let csr = VerifiedCsr::parse(key.csr_pem()).unwrap();
@@ -199,7 +199,7 @@ fn the_ca_issues_only_for_its_own_cluster_and_for_good_names() {
 }
 
 #[test]
-fn a_ca_survives_its_files() {
+fn saved_ca_loads_again() {
     let (ca, dir) = (new_ca(), tempfile::tempdir().unwrap());
     ca.save(dir.path()).unwrap();
     let loaded = Ca::load(dir.path()).unwrap();
@@ -210,7 +210,7 @@ fn a_ca_survives_its_files() {
 }
 
 #[test]
-fn nothing_that_is_printed_holds_a_key() {
+fn debug_output_contains_no_key() {
     let ca = new_ca();
     let member = controller(&ca);
     let key = KeyAndCsr::generate("x").unwrap();

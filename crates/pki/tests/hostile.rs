@@ -17,7 +17,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use uuid::Uuid;
 
-/// A certificate with these URIs that our CA's key has signed, as a bug of ours would.
+/// A certificate with these URIs that is signed by our CA's key, as a bug in the issuer could produce.
 fn signed(ca: &Ca, uris: &[String]) -> (CertificateDer<'static>, KeyPair) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
@@ -46,7 +46,7 @@ fn hostile_client(ca: &Ca, uris: &[String]) -> Arc<ClientConfig> {
 }
 
 #[tokio::test]
-async fn one_clear_identity_of_this_cluster_or_none() {
+async fn certificate_needs_exactly_one_identity_of_this_cluster() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
     let addr = serve(tls).await;
@@ -68,7 +68,7 @@ async fn one_clear_identity_of_this_cluster_or_none() {
         let refused = call(addr, client, ServerIdentity::AnyController).await.unwrap_err();
         assert!(refused.contains("refused the role"), "{uris:?}: {refused}");
     }
-    // The same client with the one good URI passes: it is the URIs that were refused.
+    // The same client passes with the one valid URI, so the URIs caused the refusals.
     call(addr, hostile_client(&ca, &[good]), ServerIdentity::AnyController).await.unwrap();
 }
 
@@ -114,7 +114,7 @@ fn token() -> JoinToken {
 }
 
 #[test]
-fn every_change_of_one_character_is_found() {
+fn every_single_character_change_in_a_token_is_detected() {
     let text = token().to_text().unwrap().to_string();
     text.parse::<JoinToken>().unwrap();
     let alphabet = (' '..='~').chain(['ä', '\n']);
@@ -128,7 +128,7 @@ fn every_change_of_one_character_is_found() {
 }
 
 #[test]
-fn lost_doubled_and_swapped_characters_are_found() {
+fn lost_doubled_and_swapped_characters_are_detected() {
     let text = token().to_text().unwrap().to_string();
     for at in 0..text.len() {
         let (head, tail) = text.split_at(at);
@@ -145,7 +145,7 @@ fn lost_doubled_and_swapped_characters_are_found() {
 }
 
 #[test]
-fn a_token_survives_a_broken_line_and_says_what_is_wrong() {
+fn token_tolerates_line_breaks_and_reports_other_damage() {
     let token = token();
     let text = token.to_text().unwrap();
     let broken = format!("  {}\r\n{} \n", &text[..60], &text[60..]);
@@ -204,20 +204,20 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_certificate_never_panics_or_changes_the_reader(at in 0usize..2000, bit in 0u8..8) {
+    fn damaged_certificate_gives_an_error_or_a_valid_identity(at in 0usize..2000, bit in 0u8..8) {
         let ca = new_ca();
         let (certificate, _) = signed(&ca, &[identity(&ca, Role::Agent, 2).uri()]);
         let mut bytes = certificate.to_vec();
         let at = at % bytes.len();
         bytes[at] ^= 1 << bit;
-        // It may be read (the signature is not checked here), but only as an identity in full.
+        // Parsing may succeed, because the signature is not checked here, but only with a valid identity.
         if let Ok(identity) = peer_identity(&[CertificateDer::from(bytes)], ca.cluster()) {
             prop_assert!(identity.validate().is_ok());
         }
     }
 
     #[test]
-    fn identities_survive_their_uri(
+    fn identity_round_trips_through_its_uri(
         raw in any::<u128>(), number in 1u64.., name in "[a-zA-Z0-9][a-zA-Z0-9-]{0,62}", pick in 0usize..3,
     ) {
         let role = ROLES[pick];

@@ -24,7 +24,7 @@ async fn join_port(ca: &Ca) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_newcomer_with_a_token_joins_and_is_a_member_then() {
+async fn host_with_a_token_joins_and_becomes_a_member() {
     let ca = new_ca();
     let addr = join_port(&ca).await;
     let text = JoinToken::generate(Role::Agent, ca.pin(), vec![addr]).unwrap().to_text().unwrap();
@@ -49,7 +49,7 @@ async fn a_newcomer_with_a_token_joins_and_is_a_member_then() {
 }
 
 #[tokio::test]
-async fn the_pin_must_be_the_one_of_the_servers_ca() {
+async fn pin_must_match_the_servers_ca() {
     let ca = new_ca();
     let addr = join_port(&ca).await;
     let key = KeyAndCsr::generate("node5").unwrap();
@@ -59,7 +59,7 @@ async fn the_pin_must_be_the_one_of_the_servers_ca() {
     }
 }
 
-/// A server that shows a chain of our choice, as an impostor between the two would.
+/// A server that presents an arbitrary chain, as a man in the middle would.
 async fn impostor(chain: Vec<CertificateDer<'static>>, key: &KeyAndCsr) -> SocketAddr {
     let provider = bellwether_pki::provider();
     let key = rustls_pki_types::pem::PemObject::from_pem_slice(key.key_pem().as_bytes()).unwrap();
@@ -89,7 +89,7 @@ async fn an_impostor_who_shows_the_real_ca_certificate_is_refused() {
     let key = KeyAndCsr::generate("evil").unwrap();
     let csr = VerifiedCsr::parse(key.csr_pem()).unwrap();
     let by_evil = evil.issue(&identity(&evil, Role::Controller, 1), &csr, validity).unwrap();
-    // An agent of the right cluster has a real certificate, but it is no controller's.
+    // An agent of the right cluster has a real certificate, but not a controller's.
     let by_ca = ca.issue(&identity(&ca, Role::Agent, 2), &csr, validity).unwrap();
     let admin = ca.issue(&identity(&ca, Role::Admin, 0), &csr, validity).unwrap();
     let real = ca.certificate().clone();
@@ -109,7 +109,7 @@ async fn an_impostor_who_shows_the_real_ca_certificate_is_refused() {
     }
 }
 
-/// Connects with a client configuration and gives what a handler on the join port would see.
+/// Connects with a client configuration, and returns what a handler on the join port would see.
 async fn seen_by_join_port(ca: &Ca, tls: Arc<rustls::ClientConfig>) -> ConnectInfo {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -133,7 +133,7 @@ async fn a_request_for_another_key_is_refused() {
 }
 
 #[tokio::test]
-async fn the_join_port_believes_no_identity() {
+async fn join_port_reports_no_identity() {
     let ca = new_ca();
     // Even a real member's certificate proves nothing there, as no chain is checked.
     let member = client_config(&member(&ca, Role::Controller)).unwrap();

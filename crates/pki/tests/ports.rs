@@ -40,8 +40,8 @@ async fn each_port_serves_its_roles_and_refuses_the_others() {
 }
 
 #[tokio::test]
-async fn strangers_get_through_no_port() {
-    // A CA that was good ten days ago, so that only the leaf is out of its time.
+async fn every_port_refuses_clients_without_a_valid_certificate() {
+    // The CA was already valid ten days ago, so that only the leaf is outside its validity.
     let before = validity_at(-30).0;
     let cluster = bellwether_types::ClusterId::from_uuid(uuid::Uuid::now_v7());
     let ca = Ca::create_at(cluster, "lab", before).unwrap();
@@ -55,7 +55,7 @@ async fn strangers_get_through_no_port() {
     }
 }
 
-/// Clients that trust our CA but have no good certificate of it.
+/// Clients that trust our CA but have no valid certificate from it.
 fn strangers(ca: &Ca) -> Vec<(&'static str, Arc<ClientConfig>, &'static str)> {
     let key = KeyAndCsr::generate("node2").unwrap();
     let expired = shown_outside_its_time(ca, -10);
@@ -69,7 +69,7 @@ fn strangers(ca: &Ca) -> Vec<(&'static str, Arc<ClientConfig>, &'static str)> {
     ]
 }
 
-/// A controller that loads its identity with a clock of its own, as a broken one would.
+/// A controller whose certificate is valid `days` days from now, loaded with a correspondingly wrong clock.
 fn shown_outside_its_time(ca: &Ca, days: i64) -> IdentityFiles {
     let dir = tempfile::tempdir().unwrap();
     let key = KeyAndCsr::generate("node2").unwrap();
@@ -102,7 +102,7 @@ fn no_certificate(ca: &Ca) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Trusts one CA and shows the certificate of another.
+/// Trusts one CA and presents a certificate of another.
 fn mixed(trusted: &Ca, shown: &IdentityFiles) -> Arc<ClientConfig> {
     let mut config = builder(trusted).with_no_client_auth();
     let theirs = client_config(shown).unwrap();
@@ -112,7 +112,7 @@ fn mixed(trusted: &Ca, shown: &IdentityFiles) -> Arc<ClientConfig> {
 }
 
 #[tokio::test]
-async fn a_client_talks_only_to_whom_it_means() {
+async fn client_accepts_only_the_expected_server() {
     let ca = new_ca();
     let client = client_config(&member(&ca, Role::Controller)).unwrap();
     let agent = serve(server_config(&member_at(&ca, Role::Agent, 2), AGENT_PORT_ROLES).unwrap());
@@ -151,7 +151,7 @@ fn an_admin_cannot_serve_and_an_agent_cannot_take_joins() {
 }
 
 #[tokio::test]
-async fn a_service_refuses_other_roles_with_a_sentence() {
+async fn service_refuses_other_roles_with_an_explanation() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), API_PORT_ROLES).unwrap();
     let addr = serve_for(tls, &[Role::Controller]).await;
@@ -165,10 +165,10 @@ async fn a_service_refuses_other_roles_with_a_sentence() {
 }
 
 #[tokio::test]
-async fn idle_connections_keep_nobody_out() {
+async fn idle_connections_do_not_lock_out_members() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
-    // The timeout is longer than the test may last: it is not what saves the good client.
+    // The timeout exceeds the test's duration, so it cannot be what admits the legitimate client.
     let handshake_timeout = Duration::from_secs(600);
     let limits = ServeLimits { handshakes_max: 4, handshake_timeout, ..Default::default() };
     let addr = serve_limited(tls, limits).await;
@@ -178,13 +178,13 @@ async fn idle_connections_keep_nobody_out() {
     }
     let client = client_config(&member(&ca, Role::Controller)).unwrap();
     call(addr, client, ANY).await.unwrap();
-    // The bound is kept by dropping the oldest, not by serving without a bound.
+    // The limit is enforced by dropping the oldest handshake.
     let read = tokio::time::timeout(Duration::from_secs(20), idle[0].read(&mut [0; 16])).await;
     assert!(matches!(read.unwrap(), Ok(0) | Err(_)));
 }
 
 #[tokio::test]
-async fn a_handshake_that_does_not_go_on_is_dropped() {
+async fn stalled_handshake_is_dropped() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
     let limits = ServeLimits { handshake_timeout: Duration::from_millis(50), ..Default::default() };
@@ -194,7 +194,7 @@ async fn a_handshake_that_does_not_go_on_is_dropped() {
     assert!(matches!(read.unwrap(), Ok(0) | Err(_)));
 }
 
-/// Connects to the join port with a key that nobody knows, and does nothing.
+/// Connects to the join port with an unknown key, and stays idle.
 async fn visit(addr: SocketAddr, ca: &Ca) -> TlsStream<TcpStream> {
     let stranger = KeyAndCsr::generate("stranger").unwrap();
     let connector = TlsConnector::from(join_client_config(ca.pin(), &stranger).unwrap());
@@ -205,7 +205,7 @@ async fn visit(addr: SocketAddr, ca: &Ca) -> TlsStream<TcpStream> {
         .unwrap()
 }
 
-/// A join port where strangers may stay within these limits.
+/// A join port with these limits for unauthenticated peers.
 async fn join_port(ca: &Ca, stay: StayLimits) -> SocketAddr {
     let tls = join_server_config(&member_at(ca, Role::Controller, 1)).unwrap();
     serve_limited(tls, ServeLimits { stay: Some(stay), ..Default::default() }).await
@@ -218,7 +218,7 @@ async fn until_it_ends(mut stream: TlsStream<TcpStream>) {
 }
 
 #[tokio::test]
-async fn strangers_stay_for_a_limited_time() {
+async fn unauthenticated_connection_is_closed_after_the_time_limit() {
     let ca = new_ca();
     let stay = StayLimits { time: Duration::from_millis(50), connections_max: 4 };
     let addr = join_port(&ca, stay).await;
@@ -226,7 +226,7 @@ async fn strangers_stay_for_a_limited_time() {
 }
 
 #[tokio::test]
-async fn a_known_peer_outstays_strangers_until_its_exemption_ends() {
+async fn known_peer_stays_connected_until_its_exemption_ends() {
     use futures::FutureExt;
 
     let ca = new_ca();
@@ -249,15 +249,15 @@ async fn a_known_peer_outstays_strangers_until_its_exemption_ends() {
 }
 
 #[tokio::test]
-async fn the_latest_strangers_push_the_oldest_out() {
+async fn connection_limit_closes_the_oldest_unauthenticated_connection() {
     let ca = new_ca();
-    // The time is longer than the test may last: it is not what ends the first one.
+    // The time limit exceeds the test's duration, so it cannot be what closes the first connection.
     let stay = StayLimits { time: Duration::from_secs(600), connections_max: 2 };
     let addr = join_port(&ca, stay).await;
     let mut visits = Vec::new();
     for _ in 0..3 {
         let mut stream = visit(addr, &ca).await;
-        // The server speaks first, and it has taken the connection by then.
+        // The server sends the first byte, by which time it has accepted the connection.
         stream.read_u8().await.unwrap();
         visits.push(stream);
     }
@@ -279,7 +279,7 @@ async fn a_replaced_configuration_serves_the_next_connection() {
 }
 
 #[tokio::test]
-async fn a_server_shows_when_its_certificate_ends() {
+async fn server_certificates_expiry_can_be_queried() {
     let ca = new_ca();
     let server = member_at(&ca, Role::Controller, 1);
     let addr = serve(server_config(&server, API_PORT_ROLES).unwrap()).await;
@@ -290,7 +290,7 @@ async fn a_server_shows_when_its_certificate_ends() {
 }
 
 #[tokio::test]
-async fn no_session_is_resumed_past_the_verifier() {
+async fn tls_sessions_are_never_resumed() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
     let addr = serve(tls).await;
@@ -304,7 +304,7 @@ async fn no_session_is_resumed_past_the_verifier() {
         let name = ServerName::try_from("controller.bellwether.internal").unwrap();
         let tcp = TcpStream::connect(addr).await.unwrap();
         let mut stream = connector.connect(name, tcp).await.unwrap();
-        // The server's first HTTP/2 frame comes after all that TLS has to say.
+        // The server's first HTTP/2 frame follows all its TLS messages.
         stream.read_exact(&mut [0; 9]).await.unwrap();
         assert_eq!(stream.get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
     }

@@ -1,4 +1,4 @@
-//! Who can connect while a controller changes to a new CA, and afterwards.
+//! Tests which clients can connect during and after a controller's change to a new CA.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;

@@ -45,7 +45,7 @@ pub fn issue(ca: &Ca, identity: &Identity, key: &KeyAndCsr, validity: Validity) 
     ca.issue(identity, &csr, validity).unwrap().pem().to_owned()
 }
 
-/// A validity around a moment that is so many days from now.
+/// A time `days` days from now, and a validity period around it.
 pub fn validity_at(days: i64) -> (SystemTime, Validity) {
     let span = Duration::from_secs(24 * 3600 * days.unsigned_abs());
     let now = SystemTime::now();
@@ -64,7 +64,7 @@ pub fn write_raw(dir: &Path, files: &[(&str, &str)]) {
     }
 }
 
-/// A server that answers every call with what it knows of the caller.
+/// A server that answers every call with the caller's identity.
 pub async fn serve(tls: impl Into<Reloadable<ServerTls>>) -> SocketAddr {
     serve_limited(tls, ServeLimits::default()).await
 }
@@ -81,7 +81,7 @@ pub async fn serve_limited(
     addr
 }
 
-/// The same behind a role check for the whole server.
+/// Like `serve`, with a role check for the whole server.
 pub async fn serve_for(tls: ServerTls, roles: &[Role]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -104,7 +104,7 @@ async fn who(request: Request<Body>) -> Result<Response<Body>, std::convert::Inf
     Ok(response.unwrap())
 }
 
-/// One call; a refusal is the sentence that a person would see.
+/// Makes one call. A refusal is returned as the message that an operator would see.
 pub async fn call(
     addr: SocketAddr,
     tls: Arc<ClientConfig>,
