@@ -67,7 +67,7 @@ impl<'a> Attachment<'a> {
         port::set_alias(index, &self.to_string()).map_err(TapError::call(tap, "set its alias"))
     }
 
-    /// After a failure the tap stays dormant, so it passes nothing and is tried again.
+    /// After a failure the tap stays dormant, so it passes no frames and is retried.
     fn reattach(self, tap: &str) -> Result<(), TapError> {
         self.check_bridge()?;
         let (index, failed) = (index(tap)?, TapError::call(tap, "set its operational state"));
@@ -92,9 +92,9 @@ pub fn reattach() -> Vec<(String, Result<(), TapError>)> {
     names.filter_map(repair).collect()
 }
 
-/// Has the bridge carry nothing between this port and others that are isolated.
+/// Makes the bridge forward nothing between this port and other isolated ports.
 pub fn isolate(tap: &str) -> Result<(), TapError> {
-    // A kernel that does not know the flag takes the request all the same.
+    // A kernel that does not support the flag would accept the request anyway.
     if setting(tap, "brport/isolated").is_none() {
         return Err(TapError::NoIsolation);
     }

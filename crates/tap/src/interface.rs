@@ -13,7 +13,7 @@ const SIOCBRADDIF: c_ulong = 0x89a2;
 /// ports, so a tap with this one never replaces that of the host's NIC.
 const PORT_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
 /// Guests assume Ethernet's MTU even on a bridge with a smaller one, unless DHCP tells them otherwise, and a larger
-/// tap does not raise its bridge's MTU. The most is that of the tun driver.
+/// tap does not raise its bridge's MTU. The maximum is the tun driver's.
 const MTU_MIN: c_int = 1_500;
 const MTU_MAX: c_int = 65_521;
 /// `BR_STATE_FORWARDING` and `BR_KERNEL_STP`
@@ -67,7 +67,7 @@ pub fn runs_stp(bridge: &str) -> bool {
     setting(bridge, "bridge/stp_state") == Some(KERNEL_STP)
 }
 
-/// Makes a request whose argument is one `ifreq`. Any socket will do for that.
+/// Issues an ioctl whose argument is one `ifreq`. Any socket can be used for that.
 fn ask(operation: c_ulong, mut request: ifreq) -> io::Result<ifreq> {
     let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     // SAFETY: for each operation of this module, the kernel reads and writes at most one ifreq.
@@ -75,12 +75,12 @@ fn ask(operation: c_ulong, mut request: ifreq) -> io::Result<ifreq> {
     Ok(request)
 }
 
-/// A number that a bridge shows of itself or of one of its ports.
+/// A numeric sysfs attribute of a bridge or of one of its ports.
 pub fn setting(interface: &str, name: &str) -> Option<u16> {
     attribute(interface, name)?.parse().ok()
 }
 
-/// A file of an interface in sysfs.
+/// Reads a sysfs attribute of an interface.
 pub fn attribute(interface: &str, name: &str) -> Option<String> {
     let text = std::fs::read_to_string(format!("/sys/class/net/{interface}/{name}")).ok()?;
     Some(text.trim().to_owned())
@@ -90,7 +90,7 @@ pub fn check(result: c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A request about the interface with this name, which is at most 15 bytes long.
+/// An `ifreq` for the interface with this name, which is at most 15 bytes long.
 pub fn named(name: &str) -> ifreq {
     // SAFETY: all zeros are a valid ifreq.
     let mut request: ifreq = unsafe { std::mem::zeroed() };

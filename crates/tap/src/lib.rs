@@ -27,12 +27,12 @@ pub const HEADER_BYTES: usize = 12;
 /// A tap has at most this many queues.
 pub const ENDS_MAX: usize = 4;
 
-/// What the host may leave undone in packets for the guest.
+/// The offloads for packets to the guest: work that the host may leave to it.
 pub const TUN_F_CSUM: u32 = 1;
 pub const TUN_F_TSO4: u32 = 2;
 pub const TUN_F_TSO6: u32 = 4;
 
-/// Why a NIC has no end on the host.
+/// Why a NIC's tap cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
     #[error("open a tap device: {0}; this needs the tun module and CAP_NET_ADMIN")]
@@ -63,7 +63,7 @@ pub enum TapError {
     Plug { tap: String, bridge: String, source: io::Error },
     #[error("tap {tap}: {what}: {source}")]
     Call { tap: String, what: &'static str, source: io::Error },
-    /// One of the others, or a refusal, as the jailer has reported it.
+    /// One of the other errors, or a refusal, as reported by the jailer.
     #[error(transparent)]
     Jailer(io::Error),
 }
@@ -73,7 +73,7 @@ impl TapError {
         move |source| Self::Call { tap: tap.to_owned(), what, source }
     }
 
-    /// `NotFound` if the host lacks the bridge or tap, and `AlreadyExists` if what it has does not suit the NIC.
+    /// `NotFound` if the host lacks the bridge or tap, and `AlreadyExists` if it exists but does not suit the NIC.
     pub fn kind(&self) -> io::ErrorKind {
         match self {
             Self::NoBridge(_) | Self::NoTap(_) => io::ErrorKind::NotFound,

@@ -26,7 +26,7 @@ const BRIDGE_VLAN_INFO_UNTAGGED: u16 = 1 << 2;
 /// Untagged ingress frames belong to the VLAN, and its frames leave untagged.
 const ACCESS_PORT: u16 = BRIDGE_VLAN_INFO_PVID | BRIDGE_VLAN_INFO_UNTAGGED;
 
-/// Puts a port into one VLAN, and takes it out of the one that its bridge gives to all.
+/// Adds a port to a VLAN, and removes it from its bridge's default VLAN.
 pub fn set_vlan(port: i32, vlan: u16, bridge_default: u16) -> io::Result<()> {
     let info = |flags, vlan| [12, IFLA_AF_SPEC, 8, IFLA_BRIDGE_VLAN_INFO, flags, vlan];
     ask(&message(RTM_SETLINK, port, info(ACCESS_PORT, vlan)))?;
@@ -36,9 +36,9 @@ pub fn set_vlan(port: i32, vlan: u16, bridge_default: u16) -> io::Result<()> {
     ask(&message(RTM_DELLINK, port, info(0, bridge_default)))
 }
 
-/// Nothing goes from it to other isolated ports any more.
+/// Blocks the traffic between this port and other isolated ports.
 pub fn isolate(port: i32) -> io::Result<()> {
-    // One byte, and what fills it up to a word.
+    // A one-byte value, and its padding.
     let is_isolated = u16::from_ne_bytes([1, 0]);
     ask(&message(
         RTM_SETLINK,
@@ -67,7 +67,7 @@ fn set_link_attribute(port: i32, kind: u16, value: &[u8]) -> io::Result<()> {
     ask(&link_message(RTM_SETLINK, libc::AF_UNSPEC, port, &attribute))
 }
 
-/// A message of the family of bridges, whose attribute has another one in it.
+/// An `AF_BRIDGE` message with one nested attribute.
 fn message(kind: u16, port: i32, attribute: [u16; 6]) -> Vec<u8> {
     link_message(kind, libc::AF_BRIDGE, port, attribute.map(u16::to_ne_bytes).as_flattened())
 }
@@ -81,7 +81,7 @@ fn link_message(kind: u16, family: i32, port: i32, attribute: &[u8]) -> Vec<u8> 
     let mut message = ((NLMSG_HDRLEN + body.len()) as u32).to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend((NLM_F_REQUEST | NLM_F_ACK).to_ne_bytes());
-    // Sequence and sender: there is one question on this socket.
+    // The sequence number and the sender are 0, because the socket carries only one request.
     message.extend([0; 8]);
     message.extend(body);
     message

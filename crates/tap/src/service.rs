@@ -15,7 +15,7 @@ pub enum Request {
         nic: NicGrant,
         ends: usize,
     },
-    /// Sets the link of the tap whose descriptor comes with the request, or only asks about it.
+    /// Sets the link state of the tap whose descriptor comes with the request. With `None`, only queries it.
     Link {
         up: Option<bool>,
     },

@@ -26,14 +26,14 @@ ioctl_ior_nr!(TUNGETIFF, TUNTAP, 210, c_uint);
 ioctl_iow_nr!(TUNSETVNETHDRSZ, TUNTAP, 216, c_int);
 ioctl_iow_nr!(TUNSETQUEUE, TUNTAP, 217, c_int);
 
-/// One end of a tap: the only one, or one of several that share its packets.
+/// One queue of a tap. A multiqueue tap spreads its packets over several.
 pub struct Tap {
     pub(crate) file: File,
     pub(crate) name: String,
 }
 
 impl Tap {
-    /// The host's ends of a NIC, as it is asked for. A tap that somebody has made has one.
+    /// Opens the tap of a NIC with `ends` queues. A pre-existing tap has only one.
     pub fn of(nic: &NicSpec, ends: usize) -> Result<Vec<Self>, TapError> {
         let (taps, runs_stp) = match is_jailed() {
             true => service::open(nic, ends).map_err(TapError::Jailer)?,
@@ -51,7 +51,7 @@ impl Tap {
         Ok(taps)
     }
 
-    /// The same in this process. Also returns whether the bridge runs STP.
+    /// Like [`Self::of`], but never through the jailer. Also returns whether the bridge runs STP.
     pub(crate) fn open_here(nic: &NicSpec, ends: usize) -> Result<(Vec<Self>, bool), TapError> {
         let NicOptions { tap, vlan, isolated, .. } = &nic.options;
         if !tap.is_empty() {
@@ -63,7 +63,7 @@ impl Tap {
         }
         let attachment = Attachment { bridge: &nic.bridge, vlan: *vlan, isolated: *isolated };
         let flags = if ends > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
-        // Only the first end is in use.
+        // Only the first queue starts attached.
         let mut taps = vec![Self::plug_as(attachment, nic.mac, flags)?];
         while taps.len() < ends {
             let next = Self::open(taps[0].name(), flags).map_err(TapError::Make)?;
@@ -73,7 +73,7 @@ impl Tap {
         Ok((taps, interface::runs_stp(&nic.bridge)))
     }
 
-    /// Makes a tap and plugs it into `bridge`, there in a VLAN if it is not 0; it stays down.
+    /// Creates a tap and attaches it to `bridge`, in `vlan` unless that is 0. The tap stays down.
     pub fn plug(bridge: &str, vlan: u16) -> Result<Self, TapError> {
         Self::plug_as(Attachment { bridge, vlan, isolated: false }, None, 0)
     }
@@ -106,9 +106,9 @@ impl Tap {
         Err(TapError::NoName(mac))
     }
 
-    /// Takes a tap that somebody has made.
+    /// Opens a pre-existing tap.
     pub fn take(name: &str) -> Result<Self, TapError> {
-        // The kernel would make one that is not there.
+        // Check first, because the kernel would create a missing tap.
         if index_of(name).is_err() {
             return Err(TapError::NoTap(name.to_owned()));
         }
@@ -166,12 +166,13 @@ impl Tap {
         }
     }
 
-    /// Connects the cable, or pulls it.
+    /// Sets the link up or down.
     pub fn set_up(&self, up: bool) -> Result<(), TapError> {
         self.set_link(up).map(drop)
     }
 
-    /// The same, and returns [`Self::is_forwarding`]. A guest that resumes waits for one call to the jailer.
+    /// Like [`Self::set_up`], and also returns [`Self::is_forwarding`], so that a resuming guest waits for only one
+    /// call to the jailer.
     pub fn set_link(&self, up: bool) -> Result<bool, TapError> {
         let outcome = match is_jailed() {
             true => service::link(self, Some(up)),
@@ -180,7 +181,7 @@ impl Tap {
         outcome.map_err(self.failed("set its link state"))
     }
 
-    /// Whether this end gets packets, of a tap with several.
+    /// Attaches or detaches this queue of a multiqueue tap. Only attached queues receive packets.
     pub fn set_in_use(&self, is_used: bool) -> Result<(), TapError> {
         let flags = if is_used { libc::IFF_ATTACH_QUEUE } else { libc::IFF_DETACH_QUEUE };
         let mut request = named("");
@@ -190,14 +191,14 @@ impl Tap {
             .map_err(self.failed("attach or detach a queue"))
     }
 
-    /// Says what the guest completes by itself.
+    /// Sets the offloads that the guest supports.
     pub fn set_offloads(&self, offloads: u32) -> Result<(), TapError> {
-        // SAFETY: the argument is a number.
+        // SAFETY: the argument is an integer, not a pointer.
         check(unsafe { ioctl_with_val(&self.file, TUNSETOFFLOAD(), offloads.into()) })
             .map_err(self.failed("set its offloads"))
     }
 
-    /// One packet with its header; `None` if there is none.
+    /// Reads one packet with its header. Returns its length, or `None` if there is no packet.
     pub fn receive(&self, packet: &mut [u8]) -> io::Result<Option<usize>> {
         match (&self.file).read(packet) {
             Ok(count) => Ok(Some(count)),
@@ -206,7 +207,7 @@ impl Tap {
         }
     }
 
-    /// Sends one packet with its header. What the host does not take is lost, as on a cable.
+    /// Sends one packet with its header. A packet that the host does not accept is lost, as on a cable.
     pub fn send(&self, packet: &[u8]) -> io::Result<()> {
         (&self.file).write(packet).map(drop)
     }
