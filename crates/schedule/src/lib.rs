@@ -14,10 +14,10 @@
 use std::ffi::{c_int, c_long};
 use std::io;
 
-/// Below the fencer's default of 50, and below the kernel's threads for interrupts.
+/// Below the fencer's default of 50, and below the kernel's interrupt threads.
 pub const PROMPT_PRIORITY: u8 = 10;
 
-/// The shortest slice that the kernel gives (`sched_setattr(2)`, `sched_runtime`).
+/// The shortest time slice that the kernel allows (`sched_setattr(2)`, `sched_runtime`).
 const SLICE_NS: u64 = 100_000;
 
 /// How a thread is scheduled.
@@ -28,8 +28,8 @@ pub enum Policy {
     Other,
 }
 
-/// Takes SCHED_RR at this priority, 1 to 99. EPERM without CAP_SYS_NICE or a limit (RLIMIT_RTPRIO)
-/// that allows it. Threads and children that it starts do not inherit it.
+/// Switches this thread to SCHED_RR at this priority, 1 to 99. Fails with EPERM without CAP_SYS_NICE or a sufficient
+/// RLIMIT_RTPRIO. Threads and children that it starts do not inherit the policy.
 pub fn be_on_time(priority: u8) -> io::Result<()> {
     let param = libc::sched_param { sched_priority: c_int::from(priority) };
     // SAFETY: 0 means the caller, and `param` lives until the call has returned.
@@ -41,27 +41,27 @@ pub fn be_on_time(priority: u8) -> io::Result<()> {
     }
 }
 
-/// Lets this thread run as soon as it wakes, for work that is short and waited for. Threads and
-/// children that it starts do not inherit it.
+/// Lets this thread run as soon as it wakes, for short, latency-sensitive work. Threads and children that it starts
+/// do not inherit this.
 ///
-/// In real time where that is allowed. Elsewhere in short slices, which anybody may have: the kernel
-/// then lets it go before most others, and gives it no more CPU time overall. Kernels before
-/// 6.12 do not know them, and the thread stays as it was.
+/// It uses real-time scheduling if that is permitted. Otherwise it requests short time slices, which need no
+/// privilege: the kernel then runs the thread ahead of most others, without giving it more CPU time overall. Kernels
+/// before 6.12 do not support them, and leave the thread unchanged.
 pub fn be_prompt() {
     if be_on_time(PROMPT_PRIORITY).is_err() {
-        // Nothing is lost but time.
+        // A failure only costs latency.
         let _as_before = take_short_slices();
     }
 }
 
-/// Lets this thread wait for its turn again, as before [`be_prompt`].
+/// Returns this thread to normal scheduling, undoing [`be_prompt`].
 pub fn be_ordinary() {
     let param = libc::sched_param { sched_priority: 0 };
-    // SAFETY: 0 means the caller, and `param` lives until the call has returned. Nobody is refused this.
+    // SAFETY: 0 means the caller, and `param` lives until the call has returned. This needs no privilege.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_OTHER | libc::SCHED_RESET_ON_FORK, &param) };
 }
 
-/// Has a prompt thread do something for which nobody waits, and which may take long, as any other thread.
+/// Runs long background work under normal scheduling, and then calls [`be_prompt`] again.
 pub fn at_leisure<T>(work: impl FnOnce() -> T) -> T {
     be_ordinary();
     let outcome = work();
@@ -71,7 +71,7 @@ pub fn at_leisure<T>(work: impl FnOnce() -> T) -> T {
 
 /// Asks for slices of [`SLICE_NS`] under the ordinary policy.
 fn take_short_slices() -> io::Result<()> {
-    // SAFETY: it takes numbers and touches no memory of ours; 0 means the caller, which exists.
+    // SAFETY: the call takes only integers and accesses no memory of ours; 0 means the caller, which exists.
     let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
@@ -95,7 +95,7 @@ fn take_short_slices() -> io::Result<()> {
 
 /// How this thread is scheduled.
 pub fn policy() -> io::Result<Policy> {
-    // SAFETY: it takes a number and touches no memory of ours.
+    // SAFETY: the call takes only an integer and accesses no memory of ours.
     let answer = unsafe { libc::sched_getscheduler(0) };
     match answer & !libc::SCHED_RESET_ON_FORK {
         _ if answer < 0 => Err(io::Error::last_os_error()),
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_is_what_is_read_back() {
+    fn requested_policy_is_read_back() {
         std::thread::spawn(|| match be_on_time(1) {
             Ok(()) => assert_eq!(policy().unwrap(), Policy::RealTime),
             Err(error) => {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_threads_of_a_prompt_one_are_ordinary() {
+    fn spawned_threads_do_not_inherit_the_priority() {
         let of_child = std::thread::spawn(|| {
             be_prompt();
             std::thread::spawn(policy).join().unwrap()
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_thread_can_be_ordinary_for_a_while() {
+    fn prompt_thread_can_drop_its_priority_temporarily() {
         let policies = std::thread::spawn(|| {
             be_prompt();
             [policy(), at_leisure(policy), policy()].map(Result::unwrap)
