@@ -13,12 +13,11 @@ pub struct HoldDir {
 }
 
 impl HoldDir {
-    /// Takes a directory that exists, by its absolute path.
+    /// `dir` is the absolute path of an existing directory.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
     }
 
-    /// The directory.
     pub fn path(&self) -> &Path {
         &self.dir
     }
@@ -28,7 +27,7 @@ impl HoldDir {
         format!("{name}=hold:{}", self.dir.display())
     }
 
-    /// Waits until a process is held at the point, and gives its id. Blocks the thread.
+    /// Waits until a process is held at the point, and returns its PID. Blocks the thread.
     pub fn wait_reached(&self, name: &str, timeout: Duration) -> io::Result<i32> {
         let file = format!("{name}.reached");
         match wait_for_file(&self.dir, &file, Until::Exists, Some(timeout), &Cancel::default())? {

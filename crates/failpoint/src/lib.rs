@@ -48,7 +48,7 @@ pub use harness::HoldDir;
 /// The environment variable that names the points.
 pub const ENV: &str = "BELLWETHER_FAILPOINTS";
 
-/// A point in synchronous code. It takes `kill` and `hold`.
+/// A point in synchronous code. It supports `kill` and `hold`.
 #[macro_export]
 macro_rules! failpoint {
     ($name:expr) => {
@@ -64,7 +64,7 @@ macro_rules! failpoint_error {
     };
 }
 
-/// Whether this process can reach any point. A `main` warns about it in its log.
+/// Whether any point is configured for this process. A `main` logs a warning if so.
 #[inline(always)]
 pub fn active() -> bool {
     #[cfg(debug_assertions)]
@@ -81,7 +81,7 @@ pub fn directories() -> Vec<std::path::PathBuf> {
     Vec::new()
 }
 
-/// What [`failpoint!`] calls.
+/// The implementation of [`failpoint!`].
 #[inline(always)]
 pub fn hit(name: &str) {
     #[cfg(debug_assertions)]
@@ -90,7 +90,7 @@ pub fn hit(name: &str) {
     let _ = name;
 }
 
-/// What [`failpoint_error!`] calls.
+/// The implementation of [`failpoint_error!`].
 #[inline(always)]
 pub fn hit_error(name: &str) -> Result<(), String> {
     #[cfg(debug_assertions)]
@@ -102,7 +102,7 @@ pub fn hit_error(name: &str) -> Result<(), String> {
     }
 }
 
-/// A point in asynchronous code: the task waits, its thread does not. It takes `kill` and `hold`.
+/// A point in asynchronous code, where a hold blocks only the task, not its thread. It supports `kill` and `hold`.
 #[inline(always)]
 pub async fn hold(name: &str) {
     #[cfg(debug_assertions)]

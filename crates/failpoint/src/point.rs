@@ -30,7 +30,7 @@ pub(crate) fn directories() -> Vec<PathBuf> {
     }
 }
 
-/// Whether anything is due at this point; asked before a thread is spent on it.
+/// Whether this point has an action. Checked first, to avoid starting a blocking thread for nothing.
 fn is_armed(name: &str) -> bool {
     match spec() {
         Spec::Listed(points) => points.iter().any(|point| point.name == name),
@@ -56,7 +56,7 @@ pub(crate) async fn hold(name: &str) {
     }
 }
 
-/// Does what is due at this point.
+/// Performs the point's action, if it has one.
 pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), String> {
     match spec() {
         Spec::Listed(points) => hit_listed(points, name, cancel),
@@ -64,7 +64,7 @@ pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), String> {
     }
 }
 
-/// The first entry of this name that fires counts.
+/// Performs the action of the first entry with this name that fires.
 fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), String> {
     // All entries count the hit, whichever of them acts.
     let mut due = None;
@@ -82,12 +82,12 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
     }
 }
 
-/// A process can be held first and then killed, or told to fail, when it is let go.
+/// A process can be held first, and then be killed or made to fail when it is released.
 fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), String> {
     if fs::stat(file(dir, name, "hold")).is_ok() {
         hold_here(dir, name, ("hold", Until::Gone), cancel);
     }
-    // Only one process can take the file away: a kill is for the first that comes by.
+    // Only one process can remove the file, so only the first to arrive is killed.
     if fs::remove_file(file(dir, name, "kill")).is_ok() {
         kill_self();
     }
@@ -119,7 +119,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// `end` is the file, and what has to become of it, that lets the process go.
+/// `end` is the suffix of the file that releases the process, and whether it must appear or disappear.
 fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
     let (kind, until) = end;
     let waited = announce(dir, name)
@@ -131,7 +131,7 @@ fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
     }
 }
 
-/// Writes the `.reached` file under another name first: who sees it can read the whole id.
+/// Writes the `.reached` file atomically, so that a reader always sees the whole PID.
 fn announce(dir: &Path, name: &str) -> io::Result<()> {
     let pid = bellwether_broker::host_pid();
     let tmp = dir.join(format!(".{name}.{pid}.tmp"));

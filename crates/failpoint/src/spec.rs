@@ -21,7 +21,7 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    /// The directory in which it holds.
+    /// The directory of a `hold` action.
     #[cfg(debug_assertions)]
     pub(crate) fn directory(&self) -> Option<PathBuf> {
         match &self.action {
@@ -30,19 +30,19 @@ impl Point {
         }
     }
 
-    /// Counts one hit, and gives the action if it is due.
+    /// Counts one hit, and returns the action if it is due.
     pub(crate) fn fire(&self) -> Option<&Action> {
         let hit = self.hits.fetch_add(1, Ordering::Relaxed) + 1;
         self.only.is_none_or(|only| only == hit).then_some(&self.action)
     }
 }
 
-/// What the variable says.
+/// The parsed variable.
 #[derive(Debug)]
 pub(crate) enum Spec {
-    /// These points, as they were at the start of the process.
+    /// The points that were listed when the process started.
     Listed(Vec<Point>),
-    /// All points, as the files of this directory say at each pass.
+    /// All points, controlled by the files in this directory at each hit.
     Directory(PathBuf),
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Spec, String> {
     }
 }
 
-/// Empty entries are allowed, so that entries may be put together.
+/// Empty entries are allowed, so that lists can be concatenated.
 fn parse_list(text: &str) -> Result<Vec<Point>, String> {
     text.split(';').map(str::trim).filter(|entry| !entry.is_empty()).map(parse_point).collect()
 }
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_stands_for_all_points() {
+    fn directory_form_covers_all_points() {
         assert!(matches!(parse("dir:/x").unwrap(), Spec::Directory(dir) if dir == Path::new("/x")));
         assert!(matches!(parse("a=kill").unwrap(), Spec::Listed(points) if points.len() == 1));
     }

@@ -12,13 +12,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 use rustix::io::Errno;
 
-/// Between two looks without any event: some file systems report none, and a cancelled wait ends
-/// no later than this.
+/// The interval between checks without an event. Some file systems report no events, and it also bounds how long a
+/// cancelled wait lasts.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A jailed process cannot watch a directory.
 const JAILED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Lets the waiter know that nobody waits for it any more.
+/// A flag that cancels a wait.
 #[derive(Clone, Default)]
 pub(crate) struct Cancel(Option<Arc<AtomicBool>>);
 
@@ -45,11 +45,11 @@ impl Cancel {
     }
 }
 
-/// What is waited for.
+/// The condition to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
     Exists,
-    /// Only a process that holds waits for it, and in a release none does.
+    /// Only a held process waits for this, and release builds never hold.
     #[cfg_attr(not(debug_assertions), allow(dead_code))]
     Gone,
 }
@@ -57,11 +57,11 @@ pub(crate) enum Until {
 /// How a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waited {
-    /// The file exists, or is gone, as was wanted.
+    /// The condition is met.
     Done,
     TimedOut,
     Cancelled,
-    /// The directory itself is gone, and so is whoever would have made the file.
+    /// The directory is gone, which means that the test that owned it has ended.
     DirectoryGone,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn wait_for_file(
     timeout: Option<Duration>,
     cancel: &Cancel,
 ) -> io::Result<Waited> {
-    // The watch comes before the first look: a change between the two makes an event.
+    // Add the watch before the first check, so that no change is missed in between.
     let events = match (!bellwether_broker::is_jailed()).then(|| watch(dir)).transpose() {
         Err(Errno::NOENT) => return Ok(Waited::DirectoryGone),
         events => events?,
@@ -112,7 +112,7 @@ fn watch(dir: &Path) -> Result<rustix::fd::OwnedFd, Errno> {
     Ok(events)
 }
 
-/// Waits for events or for the time, and empties the queue: the caller looks at the directory.
+/// Waits for an event or the timeout, and discards the events, because the caller checks the directory itself.
 fn poll_events(events: &rustix::fd::OwnedFd, timeout: Duration) -> io::Result<()> {
     let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
     match poll(&mut [PollFd::new(events, PollFlags::IN)], Some(&timeout)) {

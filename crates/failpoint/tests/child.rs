@@ -10,7 +10,7 @@ use bellwether_failpoint::{ENV, HoldDir, failpoint, failpoint_error, hold, hold_
 const MODE: &str = "BELLWETHER_FAILPOINT_TEST_MODE";
 const LONG: Duration = Duration::from_secs(20);
 
-/// The other side: it does nothing in an ordinary run of the tests.
+/// The entry point of the child process. It does nothing in an ordinary test run.
 #[test]
 #[ignore = "the child of another test"]
 fn child() {
@@ -85,7 +85,7 @@ fn other_points_are_not_touched() {
 }
 
 #[test]
-fn held_until_let_go() {
+fn process_is_held_until_released() {
     let dir = tempfile::tempdir().unwrap();
     for (mode, point) in [("sync", "p.sync"), ("async", "p.async")] {
         let holds = HoldDir::new(dir.path());
@@ -125,7 +125,7 @@ fn an_error_reaches_the_caller_at_the_nth_hit() {
 }
 
 #[test]
-fn mistakes_end_the_process_loudly() {
+fn invalid_variable_aborts_the_process_with_a_message() {
     for points in ["p.sync", "p.sync=kil", "p.sync=error:x", "p.sync=hold:/nonexistent/dir"] {
         let (status, text) = finish(start("sync", points));
         assert!(!status.success(), "{points}: {text}");
@@ -134,7 +134,7 @@ fn mistakes_end_the_process_loudly() {
 }
 
 #[test]
-fn waiting_for_a_point_that_nobody_reaches_ends() {
+fn waiting_for_an_unreached_point_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let error = HoldDir::new(dir.path()).wait_reached("p", Duration::from_millis(20)).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
@@ -155,7 +155,7 @@ fn a_directory_arms_points_while_the_process_runs() {
 }
 
 #[test]
-fn a_kill_in_the_directory_is_for_one_process() {
+fn kill_file_kills_only_one_process() {
     let dir = tempfile::tempdir().unwrap();
     let kill = dir.path().join("p.sync.kill");
     std::fs::write(&kill, "").unwrap();
