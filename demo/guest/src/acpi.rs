@@ -5,7 +5,7 @@ use core::ptr::with_exposed_provenance;
 
 const BIOS_AREA: Range<usize> = 0xe_0000..0x10_0000;
 const POINTER: u64 = u64::from_le_bytes(*b"RSD PTR ");
-/// Earlier ones know no table with addresses of 64 bits.
+/// Earlier revisions have no table with 64-bit addresses (XSDT).
 const REVISION: u8 = 2;
 const HEADER_BYTES: usize = 36;
 

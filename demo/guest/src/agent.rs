@@ -4,10 +4,10 @@ use crate::virtio::port::{BUFFER_BYTES, Port};
 use crate::{power, println};
 use core::fmt::Write;
 
-/// What the parser had before is over.
+/// Resets the parser, discarding any partial request.
 const SENTINEL: u8 = 0xff;
 
-/// A buffer for text; what does not fit is left out.
+/// A text buffer that silently truncates.
 struct Text {
     bytes: [u8; BUFFER_BYTES],
     len: usize,
@@ -41,7 +41,7 @@ impl Write for Text {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Freeze {
     Thawed,
-    /// The answer is held back until the record in flight is on the disk.
+    /// The reply is held back until the record in flight is on the disk.
     Freezing,
     Frozen,
 }
@@ -83,7 +83,7 @@ impl Agent {
         self.freeze != Freeze::Thawed
     }
 
-    /// Called each tick. Like the stock agent, it reads nothing while a freeze is under way.
+    /// Called each tick. Like `qemu-guest-agent`, it reads nothing while a freeze is in progress.
     pub fn receive(&mut self) {
         if self.freeze == Freeze::Freezing {
             return;
@@ -100,7 +100,7 @@ impl Agent {
         }
     }
 
-    /// Called each tick, once the disk has been told of [`Agent::forbids_writes`].
+    /// Called each tick, after [`Agent::forbids_writes`] has been applied to the disk.
     pub fn answer(&mut self, is_disk_quiet: bool) {
         if self.freeze == Freeze::Freezing {
             if !is_disk_quiet {
@@ -130,7 +130,7 @@ fn obey(question: &[u8], answer: &mut Text, freeze: &mut Freeze) {
     let question = core::str::from_utf8(question).unwrap_or_default();
     let asks = |command: &str| question.contains(command);
     let is_frozen = *freeze != Freeze::Thawed;
-    // A text that takes everything never fails.
+    // Writing to a `Text` never fails.
     let _written = if asks("\"guest-sync-delimited\"") {
         answer.push(SENTINEL);
         writeln!(answer, "{{\"return\": {}}}", number_after(question, "\"id\":"))

@@ -9,13 +9,13 @@ use bellwether_guest_logic::pvclock::{TimeInfo, ticks_to_ns};
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
 const HYPERVISOR_LEAF: u32 = 0x4000_0000;
-/// KVM moves its leaves here when others (Hyper-V's) are in front.
+/// KVM moves its leaves here when Hyper-V's leaves come first.
 const HYPERVISOR_LEAF_SECOND: u32 = 0x4000_0100;
 const KVM_FEATURE_CLOCKSOURCE2: u32 = 1 << 3;
 const MSR_KVM_SYSTEM_TIME_NEW: u32 = 0x4b56_4d01;
 const INVARIANT_TSC: u32 = 1 << 8;
-/// Where KVM is not in master-clock mode it corrects the drift of a vCPU's clock by small steps, which
-/// Linux, too, hides. A larger step backwards is a broken save or restore.
+/// Outside master-clock mode, KVM corrects a vCPU's clock drift in small steps, which Linux also hides. A larger step
+/// backwards means a broken save or restore.
 const STEP_BACK_NS_MAX: u64 = 1_000_000;
 
 /// `pvclock_vcpu_time_info`, written by KVM.
@@ -57,7 +57,7 @@ impl Clock {
         }
     }
 
-    /// Never less than the last value; a clock that really went back is fatal.
+    /// Never returns less than the previous value. A large step backwards is fatal.
     pub fn now_ns(&mut self) -> u64 {
         let raw = self.source.ns();
         let now = raw.wrapping_sub(self.base_ns).cast_signed();
@@ -144,7 +144,7 @@ fn kvm_ns() -> u64 {
     }
 }
 
-/// The frequency as the processor or the hypervisor states it, for an invariant TSC.
+/// The frequency of an invariant TSC, as the CPU or the hypervisor reports it.
 fn known_tsc_hz(hypervisor: Option<u32>) -> Option<u64> {
     let has = |base: u32, leaf: u32| gates::cpuid(base).eax >= leaf;
     let extended = 0x8000_0000;

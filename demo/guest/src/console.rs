@@ -13,7 +13,7 @@ const DATA_READY: u8 = 1;
 const TRANSMITTER_EMPTY: u8 = 0x20;
 const FIFO_BYTES: usize = 16;
 const QUEUE_BYTES: usize = 32 * 1024;
-/// How often an unready transmitter is asked before the rest waits for the next wake-up.
+/// How many times a busy transmitter is polled before the remaining output waits for the next wake-up.
 const POLLS_MAX: u32 = 64;
 /// A fatal report gives up on a dead port only after this many polls.
 const POLLS_FATAL_MAX: u32 = 10_000_000;
@@ -43,7 +43,7 @@ pub fn init() {
         // SAFETY: the first serial port belongs to this module.
         unsafe { outb(PORT + offset, value) };
     }
-    // SAFETY: as above; the top bits say whether the FIFO took.
+    // SAFETY: as above. The top two bits show whether the FIFO was enabled.
     let fifo = unsafe { inb(PORT + 2) } & 0xc0 == 0xc0;
     CONSOLE.with(|c| c.burst = if fifo { FIFO_BYTES } else { 1 });
 }
@@ -53,7 +53,7 @@ pub fn line(args: fmt::Arguments) {
     CONSOLE.with(|c| c.line(args));
 }
 
-/// Sends what the port takes now. Returns true when nothing is left.
+/// Sends as much as the port accepts now. Returns true when the queue is empty.
 pub fn drain() -> bool {
     CONSOLE.with(|c| c.drain(POLLS_MAX))
 }
@@ -63,7 +63,7 @@ pub fn flush() {
     CONSOLE.with(|c| c.drain(POLLS_FATAL_MAX));
 }
 
-/// The last line of a guest that stops: whatever held the console does not matter any more.
+/// Prints the last line of a guest that is stopping. It breaks the console's lock if that is held.
 pub fn last_line(args: fmt::Arguments) {
     CONSOLE.seize();
     CONSOLE.with(|c| {

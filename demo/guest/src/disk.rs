@@ -7,7 +7,7 @@ use bellwether_guest_logic::journal::{Config, Event, Journal, Operation, Request
 use bellwether_guest_logic::load::{self, Load};
 
 const NS_PER_MS: u64 = 1_000_000;
-/// How often a device without interrupts is looked at.
+/// The polling interval for a device without interrupts.
 const POLL_NS: u64 = NS_PER_MS;
 
 pub struct Disk {
@@ -25,7 +25,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Finds the disk. Says so if there is none, or none that works.
+    /// Finds the disk. Prints a line if there is none, or if it does not work.
     pub fn start(params: &Params) -> Option<Self> {
         match Blk::find(params.device as usize) {
             Some(Ok(blk)) => Some(Self::new(blk, params)),
@@ -104,7 +104,7 @@ impl Disk {
         self.blk.slot
     }
 
-    /// Writes no further record. True when the last one is acknowledged and the device is given up.
+    /// Stops writing records. Returns true once the last one is acknowledged and the device is reset.
     pub fn close(&mut self, now_ns: u64) -> bool {
         self.set_frozen(true, now_ns);
         let is_done = self.is_quiet();
@@ -114,12 +114,12 @@ impl Disk {
         is_done
     }
 
-    /// How long the request in flight has been under way.
+    /// How long the current request has been in flight.
     pub fn in_flight_ns(&self, now_ns: u64) -> u64 {
         if self.blk.is_in_flight() { now_ns - self.submitted_ns } else { 0 }
     }
 
-    /// When the disk needs attention, as far as no interrupt will tell.
+    /// When the disk next needs attention that no interrupt will signal.
     pub fn due_ns(&self, now_ns: u64) -> Option<u64> {
         if self.blk.is_in_flight() {
             return (!self.blk.interrupts).then_some(now_ns + POLL_NS);
@@ -139,7 +139,7 @@ impl Disk {
             self.latency_ns_max = self.latency_ns_max.max(now_ns - self.submitted_ns);
             self.report(event);
         }
-        // They take turns, so that neither starves the other on a slow disk.
+        // The journal and the load alternate, so that neither starves the other on a slow disk.
         if was_journal {
             self.submit_load(now_ns);
         }

@@ -15,9 +15,9 @@ const ENABLE_INTERRUPTS: u64 = 4;
 const STOP: u64 = 5;
 const FORGET_IDT: u64 = 6;
 
-/// A call of a gate, with the registers that every gate destroys. It is repeated until ring 0 has been
-/// reached: a breakpoint that is under way when the VM is saved may be lost with it, because KVM counts
-/// on the instruction being executed again. Every gate bears being called twice.
+/// Calls a gate, and declares the registers that every gate clobbers. The call is repeated until it has reached ring
+/// 0: a breakpoint that is pending when the VM is saved may be lost, because KVM expects the instruction to be
+/// executed again. Every gate tolerates being called twice.
 macro_rules! gate {
     ($number:ident => $result:tt $(, $($operand:tt)+)?) => {
         asm!("2:", "xor r10d, r10d", "int3", "test r10d, r10d", "jz 2b",
@@ -80,13 +80,13 @@ pub fn enable_interrupts() {
     unsafe { gate!(ENABLE_INTERRUPTS => _) };
 }
 
-/// Halts with interrupts off: the guest stays as it is, to be looked at.
+/// Halts with interrupts off, so that the guest's state can be inspected.
 pub fn stop() -> ! {
     // SAFETY: the gate never returns.
     unsafe { asm!("2:", "int3", "jmp 2b", in("rax") STOP, options(nostack, noreturn)) };
 }
 
-/// Takes the interrupt table away and faults: a triple fault, as a crashing kernel makes it.
+/// Removes the IDT and faults, which causes a triple fault as in a crashing kernel.
 pub fn triple_fault() -> ! {
     // SAFETY: nothing after this is meant to work.
     unsafe { asm!("int3", "ud2", in("rax") FORGET_IDT, options(nostack, noreturn)) };

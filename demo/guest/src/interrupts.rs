@@ -45,7 +45,7 @@ fn set(vector: u8, handler: u64, extra: u64) {
     entry[0].store(low, Relaxed);
 }
 
-/// How often each interrupt has come.
+/// The number of interrupts of each kind so far.
 pub struct Counts {
     pub timer: u32,
     pub disk: u32,
@@ -80,7 +80,7 @@ impl Display for Exception {
     }
 }
 
-/// Where `boot.s` sends every exception: in ring 3, on a stack of its own.
+/// The handler to which `boot.s` sends every exception. It runs in ring 3, on its own stack.
 #[unsafe(no_mangle)]
 extern "C" fn exception_report() -> ! {
     // SAFETY: the stub filled the record before it came here, and nothing else writes it.

@@ -48,7 +48,7 @@ impl Lapic {
         self.hz
     }
 
-    /// One interrupt, that many nanoseconds from now.
+    /// Requests one timer interrupt in `ns` nanoseconds.
     pub fn arm(&self, ns: u64) {
         let count = u128::from(ns) * u128::from(self.hz) / 1_000_000_000;
         write(INITIAL_COUNT, count.clamp(1, u128::from(u32::MAX)) as u32);
@@ -61,7 +61,7 @@ pub fn id() -> u8 {
 }
 
 fn enable() {
-    // SAFETY: every x86-64 processor has the register.
+    // SAFETY: every x86-64 CPU has the register.
     let base = unsafe { gates::rdmsr(MSR_APIC_BASE) };
     if base & X2APIC != 0 || base & 0xf_ffff_f000 != BASE as u64 {
         crate::fatal!("lapic base={base:#x} is not an xAPIC at {BASE:#x}");
@@ -92,7 +92,7 @@ fn measure(clock: &mut Clock) -> u64 {
     u64::from(start_count - end_count) * 1_000_000_000 / (end_ns - start_ns)
 }
 
-/// The count, and the middle of the time that it took to read it, which may be long under emulation.
+/// Reads the timer's count. Returns it with the midpoint of the read, which may be slow under emulation.
 fn sample(clock: &mut Clock) -> (u64, u32) {
     let before = clock.now_ns();
     let count = read(CURRENT_COUNT);

@@ -21,17 +21,17 @@ use bellwether_guest_logic::pattern::{Fill, Mismatch, Pattern, Verified};
 
 const NS_PER_MS: u64 = 1_000_000;
 const PAGES_PER_MIB: u64 = 256;
-/// Between two looks at the clock.
+/// The number of pages processed between two reads of the clock.
 const CHUNK_PAGES: usize = 16;
-/// Rates are spread this finely even when ticks are rare.
+/// The longest interval between refills of the rate budgets, even when ticks are rare.
 const BEAT_NS_MAX: u64 = 10 * NS_PER_MS;
-/// With unsent output the guest looks at the port this often.
+/// How often the guest polls the serial port while it has unsent output.
 const OUTPUT_RETRY_NS: u64 = NS_PER_MS;
 /// A sleep shorter than this is not worth its interrupt.
 const SLEEP_NS_MIN: u64 = 20_000;
-/// Full passes over little memory would fill the log.
+/// The minimum interval between lines about full passes, which would flood the log with little memory.
 const PATTERN_LINE_NS_MIN: u64 = 100 * NS_PER_MS;
-/// Bounds the commands that one tick takes.
+/// Bounds the input that one tick processes.
 const RECEIVE_BYTES_MAX: usize = 1024;
 
 pub struct Machine {
@@ -51,12 +51,12 @@ pub struct Machine {
     input: LineReader,
     button: Option<PowerButton>,
     slots: Option<Slots>,
-    /// The slots whose device is to go.
+    /// The slots whose device the host wants to unplug.
     leaving: u32,
     stats: Stats,
     last_tick_ns: u64,
     next_tick_ns: u64,
-    /// When the next line of a tick is due.
+    /// When the next tick line is due.
     tick_line_ns: u64,
     next_beat_ns: u64,
     last_beat_ns: u64,
@@ -178,7 +178,8 @@ impl Machine {
         agent.answer(self.disk.as_ref().is_none_or(Disk::is_quiet));
     }
 
-    /// Each byte takes the guest off its processor: a line for each of many ticks would disturb what they measure.
+    /// Prints a tick, unless ticks are quiet. Each byte causes a VM exit, so a line for every tick of a fast rate
+    /// would disturb what the ticks measure.
     fn print_tick(&mut self, now: u64, pause_ns: u64) {
         let quiet_ns = self.params.tick_quiet_ms * NS_PER_MS;
         let before = core::mem::replace(&mut self.last_tick_ns, now);
@@ -192,7 +193,8 @@ impl Machine {
         }
     }
 
-    /// Takes the first disk that comes, and lets go what is to go: a disk after its last record.
+    /// Handles hotplug: starts a new disk if there is none, and ejects the devices that are being unplugged. A disk
+    /// is ejected only after its last record.
     fn replug(&mut self, now: u64) {
         let Some(slots) = &mut self.slots else { return };
         let news = slots.look(now);
@@ -216,7 +218,7 @@ impl Machine {
         }
     }
 
-    /// Gives the rates their share of the time that has passed.
+    /// Refills the rate budgets for the elapsed time.
     fn beat(&mut self, now: u64) {
         let elapsed = now - self.last_beat_ns;
         self.last_beat_ns = now;
@@ -227,7 +229,7 @@ impl Machine {
         self.verify.accrue(elapsed);
     }
 
-    /// A chunk of each kind of work. Returns true while there is more to do now.
+    /// Does one chunk of each kind of work. Returns true while there is more to do now.
     fn work(&mut self, now: u64) -> bool {
         match self.work_chunk(now) {
             Ok(more) => more,
@@ -285,7 +287,7 @@ impl Machine {
         self.stats.idle_ns += self.clock.now_ns() - now;
     }
 
-    /// The next time at which something is to be done.
+    /// The next time at which work is due.
     fn wake_ns(&self, now: u64) -> u64 {
         let working = self.dirty.mib_s() > 0 || self.verify.mib_s() > 0;
         let beat = working.then_some(self.next_beat_ns);
@@ -393,7 +395,7 @@ fn warn_refused(word: &str, why: Refused) {
     }
 }
 
-/// Without memory there is nothing to work on at any rate.
+/// Without patterned memory, every rate is 0.
 fn rate(params: &Params, mib_s: u64) -> u64 {
     if params.mem_mib == 0 { 0 } else { mib_s }
 }
@@ -420,7 +422,7 @@ fn make_fill(ram: &mut Ram, params: &Params) -> Fill {
     unsafe { Fill::new(params.seed, set) }
 }
 
-/// It has what nobody else has taken.
+/// Starts the balloon driver with all the remaining free RAM.
 fn make_balloon(ram: &mut Ram, params: &Params) -> Option<Balloon> {
     let spare = ram.take_scattered(ram.free_pages()).unwrap_or_default();
     Balloon::start(spare, params.balloon == 2)

@@ -5,7 +5,7 @@
 use core::arch::asm;
 
 /// # Safety
-/// As the C function: both ranges are valid and do not overlap.
+/// As for the C function: both ranges are valid and do not overlap.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn memcpy(dest: *mut u8, src: *const u8, n: usize) -> *mut u8 {
     // SAFETY: the caller vouches for the ranges; the direction flag is clear in all Rust code.
@@ -17,7 +17,7 @@ unsafe extern "C" fn memcpy(dest: *mut u8, src: *const u8, n: usize) -> *mut u8 
 }
 
 /// # Safety
-/// As the C function: both ranges are valid.
+/// As for the C function: both ranges are valid.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn memmove(dest: *mut u8, src: *const u8, n: usize) -> *mut u8 {
     if dest.addr().wrapping_sub(src.addr()) >= n {
@@ -34,7 +34,7 @@ unsafe extern "C" fn memmove(dest: *mut u8, src: *const u8, n: usize) -> *mut u8
 }
 
 /// # Safety
-/// As the C function: the range is valid.
+/// As for the C function: the range is valid.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn memset(dest: *mut u8, byte: i32, n: usize) -> *mut u8 {
     // SAFETY: the caller vouches for the range.
@@ -46,7 +46,7 @@ unsafe extern "C" fn memset(dest: *mut u8, byte: i32, n: usize) -> *mut u8 {
 }
 
 /// # Safety
-/// As the C function: both ranges are valid.
+/// As for the C function: both ranges are valid.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn memcmp(a: *const u8, b: *const u8, n: usize) -> i32 {
     for i in 0..n {
@@ -60,7 +60,7 @@ unsafe extern "C" fn memcmp(a: *const u8, b: *const u8, n: usize) -> i32 {
 }
 
 /// # Safety
-/// As the C function: both ranges are valid.
+/// As for the C function: both ranges are valid.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn bcmp(a: *const u8, b: *const u8, n: usize) -> i32 {
     // SAFETY: the same contract.

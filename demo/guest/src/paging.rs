@@ -31,7 +31,7 @@ pub fn map_low() {
     }
 }
 
-/// Maps up to 8 GiB in any case, and all RAM. RAM above 3 GiB becomes cacheable.
+/// Maps all RAM, and at least the first 8 GiB. RAM above 3 GiB becomes cacheable.
 pub fn map_ram(ram: &[Region]) {
     let leaf = |page| {
         let overlaps = |r: &Region| r.start < page + LARGE_PAGE && page < r.end;
@@ -57,7 +57,7 @@ pub fn map_mmio(start: u64, len: u64) {
     }
 }
 
-/// The directory is filled before it is linked: where the host shadows page tables, linked ones are slow to write.
+/// Fills the directory before linking it, because linked tables are slow to write if the host shadows page tables.
 fn map_gib(start: u64, leaf: &dyn Fn(u64) -> u64) {
     let page_directory = new_table();
     set_leaves(Some(page_directory), start, leaf);
@@ -76,7 +76,7 @@ fn directory(start: u64) -> Option<&'static [AtomicU64; 512]> {
     table_of(pointer_slot(start).load(Relaxed))
 }
 
-/// The entry of the page directory pointer table for this GiB; the table is made if it is missing.
+/// The entry of the page directory pointer table for this GiB. Creates the table if it is missing.
 fn pointer_slot(start: u64) -> &'static AtomicU64 {
     // SAFETY: the top table is static and its words are atomics.
     let top = unsafe { &boot::pml4[(start >> 39 & 511) as usize] };

@@ -10,7 +10,7 @@ const SLOTS: u8 = 32;
 const COMMAND: u8 = 0x04;
 const BAR_0: u8 = 0x10;
 const CAPABILITIES: u8 = 0x34;
-/// A list of capabilities that is longer than the configuration space has a loop in it.
+/// A capability list that is longer than the configuration space can hold must contain a loop.
 const CAPABILITIES_MAX: usize = 48;
 const MEMORY_AND_BUS_MASTER: u32 = 0x406; // and no INTx
 const MEMORY_DECODE: u32 = 0x2;
@@ -41,7 +41,7 @@ impl Function {
         self.read(0)
     }
 
-    /// The aligned 32-bit word around `offset`.
+    /// Reads the aligned 32-bit word that contains `offset`.
     pub fn read(self, offset: u8) -> u32 {
         // SAFETY: reading the configuration space of a device has no effect on the guest.
         unsafe {
@@ -51,7 +51,7 @@ impl Function {
     }
 
     pub fn write(self, offset: u8, value: u32) {
-        // SAFETY: only this module's callers, the device's driver, write.
+        // SAFETY: only the device's driver, which calls this module, writes its configuration space.
         unsafe {
             outl(ADDRESS, self.selector(offset));
             outl(DATA, value);
@@ -77,7 +77,7 @@ impl Function {
         (offset >= 0x40).then(|| Capability { id: self.read_u8(offset), offset })
     }
 
-    /// The address of a memory BAR, assigned if nobody has done it, and mapped.
+    /// Maps a memory BAR and returns its address. Assigns an address first if it has none.
     pub fn memory_bar(self, index: u8) -> Option<u64> {
         let offset = BAR_0 + 4 * index;
         let low = self.read(offset);

@@ -7,9 +7,9 @@ use crate::{console, gates};
 const PM1A_STATUS: u16 = 0x600;
 const PM1A_ENABLE: u16 = 0x602;
 const POWER_BUTTON: u16 = 1 << 8;
-/// What reads from a port that nothing answers.
+/// The value read from a port without a device.
 const NO_DEVICE: u16 = 0xffff;
-/// The button is looked at this often: a port access costs as much as a small interrupt.
+/// The button's polling interval. A port access costs as much as a small interrupt.
 const LOOK_NS: u64 = 100_000_000;
 
 /// The ACPI power button, polled.
@@ -18,9 +18,9 @@ pub struct PowerButton {
 }
 
 impl PowerButton {
-    /// None where there is no such hardware.
+    /// Returns `None` if the machine has no such hardware.
     pub fn find() -> Option<Self> {
-        // SAFETY: reading the status has no effect, and the enable bit only lets the button show.
+        // SAFETY: reading the status has no effect, and the enable bit only makes the button's status visible.
         unsafe {
             if inw(PM1A_STATUS) == NO_DEVICE {
                 return None;
@@ -30,7 +30,7 @@ impl PowerButton {
         Some(Self { next_look_ns: 0 })
     }
 
-    /// Whether somebody has pressed it.
+    /// Whether the button has been pressed.
     pub fn is_pressed(&mut self, now_ns: u64) -> bool {
         if now_ns < self.next_look_ns {
             return false;
@@ -68,7 +68,7 @@ pub fn crash() -> ! {
     gates::triple_fault()
 }
 
-/// Says so to the host as a kernel does that has panicked, and stands still.
+/// Reports a kernel panic to the host through pvpanic, and halts.
 pub fn panic() -> ! {
     say("panic");
     // SAFETY: the machine is meant to stop here.
@@ -76,7 +76,7 @@ pub fn panic() -> ! {
     gates::stop()
 }
 
-/// Stands still without a word to anybody but us: only a watchdog notices.
+/// Prints a line and halts without signalling the VMM, so that only a watchdog notices.
 pub fn hang() -> ! {
     say("hang");
     gates::stop()

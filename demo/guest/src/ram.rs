@@ -4,7 +4,7 @@ use crate::boot;
 use crate::pvh::Region;
 use bellwether_guest_logic::pages::{PAGE_BYTES, PageSet};
 
-/// Below are the loader's structures and what a firmware left behind.
+/// The loader's structures and any leftovers of firmware lie below this address.
 const LOW_MEMORY_END: u64 = 1 << 20;
 const REGIONS_MAX: usize = 32;
 
@@ -42,7 +42,7 @@ impl Ram {
         Some(start)
     }
 
-    /// As many pages as asked for, wherever they are; `None` if there are not that many.
+    /// Allocates pages that need not be contiguous. Returns `None` if there are not enough.
     pub fn take_scattered(&mut self, pages: u64) -> Option<PageSet> {
         if pages > self.free_pages() {
             return None;

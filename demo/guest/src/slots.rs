@@ -2,22 +2,22 @@
 
 use crate::ports::{inl, inw, outl, outw};
 
-/// ACPI's general events (ACPI 6.5, 4.8.4.1), and the one about devices.
+/// ACPI's general-purpose event registers (ACPI 6.5, 4.8.4.1), and the bit of the hotplug event.
 const EVENT_STATUS: u16 = 0x608;
 const EVENT_ENABLE: u16 = 0x60a;
 const EVENT: u16 = 1 << 1;
-/// A bit for each slot: has a new device; is to let its device go; has let it go.
+/// Registers with one bit per slot: a device was added, its removal is requested, and it is ejected.
 const COME: u16 = 0x610;
 const LEAVING: u16 = 0x614;
 const EJECT: u16 = 0x618;
-/// They are looked at this often: a port access costs as much as a small interrupt.
+/// The polling interval. A port access costs as much as a small interrupt.
 const LOOK_NS: u64 = 100_000_000;
 
 pub struct Slots {
     next_look_ns: u64,
 }
 
-/// What has changed; a bit is a slot.
+/// Hotplug events, with one bit per slot.
 #[derive(Clone, Copy, Default)]
 pub struct News {
     pub come: u32,
@@ -25,9 +25,9 @@ pub struct News {
 }
 
 impl Slots {
-    /// None where there is no such hardware.
+    /// Returns `None` if the machine has no such hardware.
     pub fn find() -> Option<Self> {
-        // SAFETY: the event only lets changes show. Elsewhere a timer is there, which cannot be written.
+        // SAFETY: enabling the event only makes changes visible. Other machines have a read-only timer at this port.
         let is_there = unsafe {
             outw(EVENT_ENABLE, EVENT);
             inw(EVENT_ENABLE) == EVENT
@@ -40,7 +40,7 @@ impl Slots {
             return News::default();
         }
         self.next_look_ns = now_ns + LOOK_NS;
-        // SAFETY: only this module reads these registers, and what is read is returned.
+        // SAFETY: only this module reads these registers, and it returns what it reads.
         unsafe {
             if inw(EVENT_STATUS) & EVENT == 0 {
                 return News::default();
@@ -50,9 +50,9 @@ impl Slots {
         }
     }
 
-    /// Lets a device go, which nothing uses any more.
+    /// Ejects a device, which must no longer be in use.
     pub fn eject(&self, slot: u8) {
-        // SAFETY: as the caller says.
+        // SAFETY: the caller guarantees that the device is not in use.
         unsafe { outl(EJECT, 1 << slot) };
     }
 }

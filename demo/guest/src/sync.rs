@@ -4,7 +4,7 @@ use core::cell::UnsafeCell;
 use core::hint::spin_loop;
 use core::sync::atomic::{AtomicBool, Ordering};
 
-/// A spin lock. With one processor it is never contended: interrupt handlers take no locks.
+/// A spin lock. With one CPU it is never contended, because interrupt handlers take no locks.
 pub struct Lock<T> {
     held: AtomicBool,
     value: UnsafeCell<T>,
@@ -28,7 +28,7 @@ impl<T> Lock<T> {
         result
     }
 
-    /// Breaks the lock: for the report of a fatal error, after which nobody goes on.
+    /// Breaks the lock. Only for reporting a fatal error, after which nothing else runs.
     pub fn seize(&self) {
         self.held.store(false, Ordering::Release);
     }

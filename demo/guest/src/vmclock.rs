@@ -4,7 +4,7 @@ use crate::println;
 use core::ptr::with_exposed_provenance;
 use core::sync::atomic::{Ordering, fence};
 
-/// Where Bellwether's VMM has it; others say so in their ACPI tables.
+/// The page's address in Bellwether's VMM. Other VMMs publish theirs in their ACPI tables.
 const PAGE: usize = 0xfed1_1000;
 const MAGIC: u32 = u32::from_le_bytes(*b"VCLK");
 const SEQUENCE: usize = 12;
@@ -13,7 +13,7 @@ const GENERATION: usize = 104;
 
 fn read<T>(offset: usize) -> T {
     let at = with_exposed_provenance::<T>(PAGE + offset);
-    // SAFETY: the page is mapped, and a machine without one answers with ones; the fields are aligned.
+    // SAFETY: the page is mapped, and reads as all ones on a machine without the device. The fields are aligned.
     unsafe { at.read_volatile() }
 }
 

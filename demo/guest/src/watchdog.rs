@@ -20,7 +20,7 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// With so many ms, of about 1000 a second, until it ends the guest.
+    /// Enables the watchdog with a timeout of about `ms` milliseconds.
     pub fn start(ms: u64) -> Option<Self> {
         let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE);
         let Some(registers) = function.and_then(|f| f.memory_bar(0)) else {
@@ -42,7 +42,7 @@ impl Watchdog {
         self.write(RELOAD, RELOAD_NOW);
     }
 
-    /// Each write has to be unlocked.
+    /// Each write must be preceded by the unlock sequence.
     fn write(&self, offset: u64, value: u32) {
         for (offset, value) in
             UNLOCK.map(|word| (RELOAD, word)).into_iter().chain([(offset, value)])

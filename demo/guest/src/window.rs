@@ -5,11 +5,11 @@ use core::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 use crate::pci::{self, Function};
 use crate::{acpi, println};
 
-/// The address of the first window in the table.
+/// The offset, in the table, of the first window's address.
 const WINDOW: usize = 44;
 const ABSENT_FUNCTION: usize = 7 << 12;
 const BEYOND: usize = 0x100;
-/// A register for software's own notes.
+/// A register that only software uses, so it is safe to write.
 const INTERRUPT_LINE: u8 = 0x3c;
 
 pub fn print() {
@@ -26,7 +26,7 @@ pub fn print() {
     );
 }
 
-/// How many registers are not the same in both ways, read by 4, 2 and 1 bytes, and written.
+/// Counts the registers that differ between the two access methods, for reads of 4, 2 and 1 bytes and for a write.
 fn differing(window: usize, function: Function) -> usize {
     let space = window + (usize::from(function.slot) << 15);
     let registers = (0..=u8::MAX).step_by(4);

@@ -24,7 +24,7 @@ const SEGMENT_BYTES: u16 = 1448;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Job {
     Disk(DiskJob),
-    /// Writes one block and flushes, again and again. Only the flushes are timed.
+    /// Repeatedly writes one block and flushes. Only the flushes are timed.
     Flush {
         ms: u64,
     },

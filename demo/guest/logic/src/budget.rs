@@ -3,10 +3,10 @@
 use crate::pages::PAGE_BYTES;
 
 const NS_PER_S: u128 = 1_000_000_000;
-/// After a long pause the guest does not catch up on all of it.
+/// The cap on the credit, so that the guest does not catch up on all of a long pause.
 const CREDIT_NS_MAX: u64 = 100_000_000;
 
-/// A rate in MiB/s, and what of it has not been spent.
+/// A rate in MiB/s, and its unspent credit.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     mib_s: u64,
@@ -27,14 +27,14 @@ impl Budget {
         *self = Self::new(mib_s);
     }
 
-    /// Adds the share of the time that has passed.
+    /// Adds the credit for the elapsed time.
     pub fn accrue(&mut self, elapsed_ns: u64) {
         let rate = u128::from(self.mib_s) << 20;
         let most = (rate * u128::from(CREDIT_NS_MAX)).max(2 * PAGE_COST);
         self.credit = (self.credit + rate * u128::from(elapsed_ns)).min(most);
     }
 
-    /// Takes one page's worth, if there is that much.
+    /// Spends the credit for one page. Returns false if there is not enough.
     pub fn take_page(&mut self) -> bool {
         let affordable = self.has_page();
         if affordable {

@@ -1,36 +1,36 @@
 //! The parameters: `key=value` words of the kernel command line, and of the `rate` command.
 
-/// What the guest was told to do.
+/// The guest's parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Params {
     pub tick_ms: u64,
-    /// Of the ticks only one is printed this often, and where they paused; 0 prints each.
+    /// Print only one tick per this interval, and any pauses between ticks. 0 prints every tick.
     pub tick_quiet_ms: u64,
     pub mem_mib: u64,
     pub dirty_mib_s: u64,
     pub verify_mib_s: u64,
     pub journal_ms: u64,
     pub journal_sectors: u64,
-    /// Random writes per second to the disk behind the journal.
+    /// Random writes per second to the part of the disk after the journal.
     pub load_iops: u64,
     pub seed: u64,
-    /// Percent of the RAM that is left.
+    /// The percentage of the remaining RAM to fill.
     pub fill: u64,
-    /// Accepted for later: other processors stay parked.
+    /// Accepted but unused: the other CPUs stay parked.
     pub cpus: u64,
-    /// Whether it answers on the port for agents.
+    /// Whether to run the guest agent.
     pub agent: u64,
-    /// How long it may be silent before its watchdog ends it; 0 leaves that off.
+    /// The watchdog's timeout; 0 leaves it off.
     pub watchdog_ms: u64,
-    /// Whether it gives memory back when it is asked to (1), or says what of it is free while it is copied (2).
+    /// The balloon driver's mode: 1 returns memory on request, and 2 sends free page hints during a pre-copy.
     pub balloon: u64,
-    /// Whether it has an ear for its network card.
+    /// Whether to start the NIC driver.
     pub net: u64,
-    /// Which of its disks and of its network cards it uses, from 0.
+    /// The index of the disk and of the NIC to use, from 0.
     pub device: u64,
-    /// The port of its host that it calls; 0 for no streams at all.
+    /// The host's vsock port to connect to; 0 disables vsock.
     pub vsock: u64,
-    /// Whether it is a load generator, and does nothing else.
+    /// Whether to run only the load generator.
     pub bench: u64,
     pub power_off_on_fatal: bool,
 }
@@ -61,7 +61,7 @@ impl Default for Params {
     }
 }
 
-/// Why a word of the command line was not taken.
+/// Why a word of the command line was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     Unknown,
@@ -69,7 +69,7 @@ pub enum Refused {
 }
 
 impl Params {
-    /// Takes each word; `refused` hears of those that were not taken.
+    /// Parses every word, and calls `refused` for each invalid one.
     pub fn parse<'a>(cmdline: &'a str, mut refused: impl FnMut(&'a str, Refused)) -> Self {
         let mut params = Self::default();
         for word in cmdline.split_ascii_whitespace() {
@@ -80,7 +80,7 @@ impl Params {
         params
     }
 
-    /// Takes one `key=value`; on an error nothing is changed.
+    /// Applies one `key=value`. On an error nothing is changed.
     pub fn set(&mut self, word: &str) -> Result<(), Refused> {
         let (key, value) = word.split_once('=').ok_or(Refused::Unknown)?;
         if key == "on_fatal" {

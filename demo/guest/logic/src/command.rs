@@ -49,7 +49,7 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Collects bytes into lines. What is longer than a line may be is cut off.
+/// Collects bytes into lines. Overlong lines are truncated.
 pub struct LineReader {
     bytes: [u8; LINE_BYTES_MAX],
     len: usize,
@@ -62,7 +62,7 @@ impl Default for LineReader {
 }
 
 impl LineReader {
-    /// Takes a byte. Calls `line` when it ended a line that is not empty.
+    /// Adds a byte. Calls `line` if it completes a line that is not empty.
     pub fn push<R>(&mut self, byte: u8, line: impl FnOnce(&str) -> R) -> Option<R> {
         if byte != b'\n' && byte != b'\r' {
             if let Some(slot) = self.bytes.get_mut(self.len) {

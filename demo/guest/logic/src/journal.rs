@@ -49,7 +49,7 @@ pub enum Operation {
     Flush,
 }
 
-/// What the caller should report.
+/// An event for the caller to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Nothing,
@@ -58,7 +58,7 @@ pub enum Event {
     Failed { operation: Operation, sector: u64, status: u8 },
 }
 
-/// What was found on the disk at boot.
+/// The result of scanning the disk at boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
     pub records: u64,
@@ -97,7 +97,7 @@ pub struct Journal {
     /// The newest acknowledged (or found) record, and its checksum.
     last: u64,
     previous: u64,
-    /// The highest that was found; above it once the scan is done.
+    /// The highest boot number found so far. After the scan, this boot's number, which is higher.
     boot: u64,
     /// The record that is being written, kept as it is until it is acknowledged.
     pending: Option<[u8; SECTOR_BYTES]>,
@@ -131,7 +131,7 @@ impl Journal {
         self.due_ns = now_ns;
     }
 
-    /// When `next_request` will have something to say; `None` while a request is in flight or nothing is to be done.
+    /// When `next_request` will next return a request; `None` while one is in flight or there is nothing to do.
     pub fn due_ns(&self) -> Option<u64> {
         let off = self.config.interval_ns == 0;
         match self.state {
@@ -158,7 +158,7 @@ impl Journal {
         Some(request)
     }
 
-    /// The device completed the request; `data` is what a read returned.
+    /// Handles the completion of the request. `data` is what a read returned.
     pub fn complete(&mut self, status: u8, data: &[u8]) -> Event {
         self.in_flight = false;
         match self.state {

@@ -59,7 +59,7 @@ pub fn encode(record: &Record) -> [u8; SECTOR_BYTES] {
     sector
 }
 
-/// What the record after this one names as the one before.
+/// The record's checksum, which the next record stores as `previous`.
 pub fn checksum(sector: &[u8; SECTOR_BYTES]) -> u64 {
     get(sector, CHECKSUM)
 }

@@ -17,7 +17,7 @@ pub enum Request {
         sector: u64,
         bytes: u64,
     },
-    /// Ends a change of so many bytes.
+    /// Ends a change of `changed_bytes` bytes.
     Flush {
         changed_bytes: u64,
     },

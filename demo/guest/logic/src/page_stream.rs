@@ -7,7 +7,7 @@ pub const WORDS: usize = 512;
 
 const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Which contents: the seed of the run, the number of the page, and how often it was rewritten.
+/// Determines a page's contents: the seed of the run, the page's number, and how often it was rewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
     pub seed: u64,

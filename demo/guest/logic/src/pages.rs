@@ -18,7 +18,7 @@ pub struct PageSet {
 }
 
 impl PageSet {
-    /// Appends an extent. Returns false when there is no room for it.
+    /// Appends an extent. Returns false if the set is full.
     pub fn push(&mut self, start: u64, pages: u64) -> bool {
         let Some(slot) = self.extents.get_mut(self.count) else { return false };
         *slot = Extent { start, pages };

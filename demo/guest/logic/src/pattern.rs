@@ -24,7 +24,8 @@ pub struct Mismatch {
 pub unsafe fn write_page(address: u64, key: Key) {
     let page = with_exposed_provenance_mut::<u64>(address as usize);
     for (i, word) in key.words().enumerate().take(WORDS) {
-        // SAFETY: within the caller's page. Volatile: the memory is saved and restored behind our back.
+        // SAFETY: within the caller's page. Volatile, because the VMM saves and restores the memory without the
+        // compiler's knowledge.
         unsafe { page.add(i).write_volatile(word) };
     }
 }
@@ -115,8 +116,8 @@ impl Pattern {
         self.written < self.pages()
     }
 
-    /// Rewrites one page under its next generation, after verifying what it held: a page that went wrong
-    /// since the last pass must not be hidden by its rewriting.
+    /// Verifies one page, and then rewrites it with its next generation. Verifying first ensures that the rewrite
+    /// does not hide corruption since the last pass.
     pub fn rewrite_next(&mut self) -> Result<(), Mismatch> {
         let page = self.write_next;
         let Some(address) = self.pages.address(page) else { return Ok(()) };
@@ -154,13 +155,14 @@ impl Pattern {
     }
 }
 
-/// Rewriting hops through memory rather than walking, as programs do; coprime, so that it reaches every page.
+/// The step between rewritten pages. It scatters the writes as real programs do, and is coprime with the number of
+/// pages so that it reaches all of them.
 fn stride(pages: u64) -> u64 {
     const HOPS: [u64; 3] = [7919, 7927, 1];
     HOPS.into_iter().find(|hop| !pages.is_multiple_of(*hop)).unwrap_or(1)
 }
 
-/// Memory that is filled once, to have that much of it in a saved state, and verified on demand.
+/// Memory that is filled once, to enlarge the saved state, and verified on demand.
 pub struct Fill {
     seed: u64,
     pages: PageSet,
@@ -168,7 +170,7 @@ pub struct Fill {
     verify_next: Option<u64>,
 }
 
-/// Keeps fill pages apart from pattern pages in the key.
+/// Keeps the keys of fill pages distinct from those of pattern pages.
 const FILL_PAGE_BASE: u64 = 1 << 40;
 
 impl Fill {

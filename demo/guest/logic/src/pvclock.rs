@@ -10,7 +10,7 @@ pub struct TimeInfo {
 }
 
 impl TimeInfo {
-    /// Nanoseconds at a value of the time stamp counter.
+    /// Converts a TSC value to nanoseconds.
     pub fn ns_at(&self, tsc: u64) -> u64 {
         let delta = tsc.saturating_sub(self.tsc_timestamp);
         let shift = u32::from(self.tsc_shift.unsigned_abs());
@@ -23,7 +23,7 @@ impl TimeInfo {
     }
 }
 
-/// Nanoseconds of a number of ticks of a counter with this frequency.
+/// Converts ticks of a counter with this frequency to nanoseconds.
 pub fn ticks_to_ns(ticks: u64, hz: u64) -> u64 {
     (u128::from(ticks) * 1_000_000_000 / u128::from(hz.max(1))) as u64
 }

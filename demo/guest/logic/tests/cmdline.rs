@@ -18,7 +18,7 @@ fn nothing_given_means_defaults() {
 }
 
 #[test]
-fn every_key_is_taken() {
+fn every_key_is_parsed() {
     let (params, refused) = parse(
         "tick_ms=1 tick_quiet_ms=50 mem_mib=2 dirty_mib_s=3 verify_mib_s=4 journal_ms=5 journal_sectors=6 seed=0x7f \
          load_iops=8 fill=80 cpus=9 agent=1 watchdog_ms=10 balloon=1 net=1 device=1 vsock=5000 bench=1 on_fatal=poweroff",
@@ -49,7 +49,7 @@ fn every_key_is_taken() {
 }
 
 #[test]
-fn what_is_not_taken_is_reported_and_changes_nothing() {
+fn invalid_words_are_reported_and_change_nothing() {
     let words =
         ["console=ttyS0", "quiet", "tick_ms=0", "fill=101", "seed=", "seed=-1", "on_fatal=x"];
     let (params, refused) =

@@ -62,7 +62,7 @@ impl Disk {
         panic!("the scan stopped");
     }
 
-    /// Runs one request and returns what it meant.
+    /// Runs one request and returns its event.
     fn step(&mut self, journal: &mut Journal, now: u64) -> Option<Event> {
         let request = journal.next_request(now)?;
         let data = self.execute(&request);
@@ -71,12 +71,12 @@ impl Disk {
 }
 
 #[test]
-fn a_record_comes_back() {
+fn record_round_trips() {
     assert_eq!(decode(&encode(7)), Ok(record(7)));
 }
 
 #[test]
-fn the_format_is_what_the_table_says() {
+fn record_layout_matches_the_documented_table() {
     let record = Record { seq: 0x0102, ns: 3, seed: 4, boot: 5, previous: 6 };
     let sector = bellwether_guest_logic::journal_format::encode(&record);
     assert_eq!(&sector[..8], b"BWJRNL02");
@@ -116,7 +116,7 @@ fn a_blank_disk_starts_at_one() {
 }
 
 #[test]
-fn the_journal_wraps_around_and_goes_on_after_a_reboot() {
+fn journal_wraps_around_and_continues_after_a_reboot() {
     let mut disk = Disk::with_records(8, 1..=21);
     let mut journal = Journal::new(CONFIG);
     assert_eq!(disk.scan(&mut journal), Scan { records: 8, last: Some(21), bad: 0 });
@@ -161,7 +161,7 @@ fn a_failed_record_is_written_again_as_it_was() {
 }
 
 #[test]
-fn the_scan_counts_what_is_bad() {
+fn scan_counts_bad_records() {
     let mut disk = Disk::with_records(8, 1..=5);
     disk.sectors[2][100] ^= 1;
     disk.sectors[7] = encode(6); // a good record in the wrong place
@@ -216,7 +216,7 @@ fn a_disk_of_one_sector_and_one_of_none_work() {
     assert_eq!(Journal::new(Config { usable: 0, ..CONFIG }).next_request(0), Some(None).flatten());
 }
 
-/// Runs until so many more records are acknowledged.
+/// Runs until `records` more records are acknowledged.
 fn acknowledge(disk: &mut Disk, journal: &mut Journal, mut records: u64) {
     while records > 0 {
         if let Some(Event::Acknowledged { .. }) = disk.step(journal, journal.due_ns().unwrap()) {
@@ -230,7 +230,7 @@ fn read(disk: &Disk, seq: u64) -> Record {
 }
 
 #[test]
-fn records_are_a_chain_that_goes_on_after_a_reboot_with_the_next_boot_number() {
+fn chain_continues_after_a_reboot_with_the_next_boot_number() {
     let mut disk = Disk::blank(8);
     let config = Config { interval_ns: 1, ..CONFIG };
     for boot in 1..=2 {

@@ -10,7 +10,7 @@ fn requests(load: &mut Load, now_ns: u64) -> Vec<Request> {
 }
 
 #[test]
-fn a_change_writes_separate_extents_behind_the_journal_and_flushes() {
+fn change_writes_separate_extents_after_the_journal_and_flushes() {
     for percent in [1, 7, 100] {
         let mut load = Load::new(JOURNAL_SECTORS, DISK_SECTORS, 1);
         load.change(percent, 5);

@@ -36,7 +36,7 @@ fn full_pass(pattern: &mut Pattern) -> Result<(), bellwether_guest_logic::patter
 }
 
 #[test]
-fn extents_are_numbered_through() {
+fn pages_are_numbered_consecutively_across_extents() {
     let (memory, set) = memory(4);
     let start = memory.addr() as u64;
     let offsets: Vec<_> = (0..5).map(|page| set.address(page).map(|a| a - start)).collect();
@@ -54,7 +54,7 @@ fn every_page_is_reached_and_verifies() {
 }
 
 #[test]
-fn every_wrong_bit_is_found_where_it_is() {
+fn wrong_bit_is_reported_at_its_address() {
     let (memory, mut pattern) = pattern(2);
     for byte in (0..4096).step_by(37) {
         let at = memory.cast::<u8>().wrapping_add(byte);
@@ -128,7 +128,7 @@ fn an_empty_pattern_and_an_empty_fill_do_nothing() {
 }
 
 #[test]
-fn streams_of_neighbours_have_nothing_in_common() {
+fn streams_of_adjacent_keys_differ() {
     let key = Key { seed: 1, page: 2, generation: 3 };
     let others = [Key { seed: 2, ..key }, Key { page: 3, ..key }, Key { generation: 4, ..key }];
     let words: Vec<_> = key.words().collect();

@@ -1,4 +1,4 @@
-//! Disk jobs. Each request is submitted by itself, and completions are taken only after an interrupt.
+//! Disk jobs. Each request is submitted separately, and completions are collected only after an interrupt.
 
 use super::dma::{Dma, next_random};
 use super::ring::Ring;

@@ -12,7 +12,7 @@ pub struct Dma {
 }
 
 impl Dma {
-    /// Zeroed pages. They are all touched here, so that no job pays for the host's page faults.
+    /// Allocates zeroed pages. They are all touched here, so that no job pays for the host's page faults.
     pub fn take(ram: &mut Ram, len: u64) -> Result<Self, Reason> {
         let address = ram.take_contiguous(len.div_ceil(PAGE_BYTES)).ok_or("too little memory")?;
         let dma = Self { address, len };

@@ -22,7 +22,7 @@ use waiter::Waiter;
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// What a job has done.
+/// The totals of a job.
 #[derive(Default)]
 struct Totals {
     requests: u64,
@@ -71,8 +71,8 @@ fn perform(
     }
 }
 
-/// Negotiates with the first device of this kind, and returns the features that it accepted. `optional` and the
-/// ring's features are taken if they are offered.
+/// Negotiates with the first device of this kind, and returns the negotiated features. They include `optional` and
+/// the ring's features if the device offers them.
 fn negotiate(vendor_device: u32, required: u64, optional: u64) -> Result<(Transport, u64), Reason> {
     let mut functions = pci::functions();
     let function =

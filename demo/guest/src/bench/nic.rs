@@ -20,7 +20,7 @@ const RECEIVE: u16 = 0;
 const TRANSMIT: u16 = 1;
 
 const HEADER_BYTES: u64 = NET_HEADER_BYTES as u64;
-/// Where the header says how many buffers the frame takes.
+/// The offset of the header's `num_buffers` field.
 const BUFFER_COUNT: u64 = 10;
 const PACKET_BYTES_MAX: u64 = HEADER_BYTES + FRAME_BYTES_MAX;
 /// The size of the fragments of Linux's TCP.
@@ -37,7 +37,7 @@ pub struct Nic {
     buffers: Dma,
     buffer_bytes: u64,
     is_mergeable: bool,
-    /// Buffers that are still to come of the frame that is being received.
+    /// The number of buffers still to come for the frame that is being received.
     rest_of_frame: u16,
 }
 
@@ -67,7 +67,7 @@ impl Nic {
         Ok(nic)
     }
 
-    /// Keeps the queue full. When it is, it halts until three quarters of it are sent.
+    /// Keeps the transmit queue full. When it is full, the CPU halts until three quarters of it are sent.
     pub fn send(&mut self, frame_bytes: u64, ms: u64, waiter: &mut Waiter) -> Totals {
         self.packet.write(0, headers(self.mac, HOST_MAC, frame_bytes));
         let packet = self.packet.pieces(0..HEADER_BYTES + frame_bytes, FRAGMENT_BYTES, false);

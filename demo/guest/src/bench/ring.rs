@@ -35,7 +35,7 @@ pub struct Ring {
     /// The slots' indirect tables.
     tables: Option<Dma>,
     chain_max: u64,
-    /// The descriptors of the queue that each slot owns.
+    /// The number of the queue's descriptors that each slot owns.
     stride: u64,
     has_event_index: bool,
     notifier: QueueNotifier,
@@ -152,7 +152,7 @@ impl Ring {
         }
     }
 
-    /// Asks for an interrupt when more than `skip` requests are complete. False if they are already.
+    /// Requests an interrupt once more than `skip` requests are complete. Returns false if they already are.
     pub fn enable_interrupts(&self, skip: u16) -> bool {
         if self.has_event_index {
             self.available.write(ENTRIES + self.size * 2, self.next_used.wrapping_add(skip));

@@ -5,7 +5,7 @@ use crate::lapic::Lapic;
 use crate::{boot, gates, interrupts};
 use core::sync::atomic::Ordering;
 
-/// The timer is armed this seldom, because arming it for each wait would cost more than a request.
+/// The period of the timeout timer. It is long because arming the timer for each wait would cost more than a request.
 const WATCH_NS: u64 = 1_000_000_000;
 /// A device that is silent for this many periods has lost a request or an interrupt.
 const SILENT_PERIODS_MAX: u32 = 10;
@@ -43,12 +43,13 @@ impl Waiter {
         self.lapic.arm(WATCH_NS);
     }
 
-    /// Returns once a queue has interrupted since the last return.
+    /// Returns once a queue has raised an interrupt since the previous call returned.
     pub fn wait(&mut self) {
         let mut silent_periods = 0;
         loop {
-            // Otherwise an interrupt that was seen already would end the next halt, and cost a trip to ring 0.
-            // SAFETY: it is an atomic, which the handlers set after they have counted.
+            // Clear the flag, or an interrupt that was already seen would end the next halt and cost a trip to ring
+            // 0.
+            // SAFETY: it is an atomic, which the handlers set after they have incremented their counter.
             unsafe { boot::wake.store(0, Ordering::SeqCst) };
             let counts = interrupts::counts();
             if core::mem::replace(&mut self.seen_device, counts.disk) != counts.disk {

@@ -28,16 +28,16 @@ pub struct Balloon {
     deflate: Lane,
     stats: Lane,
     hints: Option<Hints>,
-    /// The first `given` of these pages are the host's.
+    /// The first `given` of these pages belong to the host.
     spare: PageSet,
     given: u64,
-    /// The pages from `given` to here were the host's, and it has not said yet that they are not.
+    /// The pages from `given` up to this one are being deflated, and the host has not acknowledged that yet.
     returning: u64,
 }
 
 impl Balloon {
-    /// Takes the pages for itself, all used by then if it is to give hints. `None` without such a device. Called
-    /// once.
+    /// Starts the driver, which takes over the `spare` pages. With `gives_hints`, it first writes to all of them.
+    /// Returns `None` without such a device. Call it only once.
     pub fn start(spare: PageSet, gives_hints: bool) -> Option<Self> {
         let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
         match Self::begin(function, spare, gives_hints) {
@@ -61,7 +61,7 @@ impl Balloon {
         Ok(Self { transport, inflate, deflate, stats, hints, spare, given: 0, returning: 0 })
     }
 
-    /// Called each tick: a batch of pages, one way or the other.
+    /// Called each tick. Inflates or deflates by one batch of pages.
     pub fn drive(&mut self) {
         if self.stats.is_free() {
             self.tell_stats();
@@ -91,7 +91,7 @@ impl Balloon {
         }
     }
 
-    /// Memory that came back has to be there.
+    /// Checks that the pages which the host has returned are usable.
     fn use_returned(&mut self) {
         for address in (self.given..self.returning).filter_map(|page| self.spare.address(page)) {
             let word = with_exposed_provenance_mut::<u64>(address as usize);

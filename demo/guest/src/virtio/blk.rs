@@ -18,7 +18,7 @@ pub const FEATURE_FLUSH: u64 = 1 << 9;
 pub const TYPE_IN: u32 = 0;
 pub const TYPE_OUT: u32 = 1;
 pub const TYPE_FLUSH: u32 = 4;
-/// What the status byte holds before the device writes it: no status of the specification.
+/// The status byte's value before the device writes it. It is not a valid status in the specification.
 pub const STATUS_UNWRITTEN: u8 = 0xff;
 const DATA_BYTES: usize = SCAN_SECTORS as usize * SECTOR_BYTES;
 
@@ -29,7 +29,7 @@ struct Header {
     sector: u64,
 }
 
-/// What the device reads and writes.
+/// The buffers that the device reads and writes.
 #[repr(C, align(4096))]
 struct Dma {
     data: UnsafeCell<[u8; DATA_BYTES]>,
@@ -61,7 +61,7 @@ pub struct Blk {
 }
 
 impl Blk {
-    /// `None` without a disk; an error if it cannot be used. Called while there is no other one.
+    /// Returns `None` without a disk, and an error if it cannot be used. No other `Blk` may exist.
     pub fn find(index: usize) -> Option<Result<Self, Reason>> {
         let function =
             pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)?;
@@ -104,7 +104,7 @@ impl Blk {
         self.queue.is_in_flight()
     }
 
-    /// Gives the device up, with nothing in flight.
+    /// Resets the device. No request may be in flight.
     pub fn stop(&self) {
         if let Err(reason) = self.transport.reset() {
             crate::fatal!("virtio disk: {reason}");
@@ -164,7 +164,7 @@ impl Blk {
         if !self.queue.take_completion() {
             return None;
         }
-        // SAFETY: the device has given the buffers back, and `self` stays borrowed while they are looked at.
+        // SAFETY: the device has returned the buffers, and `self` stays borrowed while they are read.
         let (status, data) = unsafe { (DMA.status.get().read_volatile(), &*DMA.data.get()) };
         if status == STATUS_UNWRITTEN {
             crate::fatal!("virtio completion without a status");

@@ -11,7 +11,7 @@ use core::ptr::with_exposed_provenance_mut;
 
 const STOP: u32 = 0;
 const DONE: u32 = 1;
-/// Of so many pages one is taken back.
+/// One page in this many is reused after it was hinted.
 const TAKEN_BACK: u64 = 8;
 
 static PLACE: Place = Place::new();
@@ -19,17 +19,17 @@ static PLACE: Place = Place::new();
 pub struct Hints {
     lane: Lane,
     free: PageSet,
-    /// What the host asked for last.
+    /// The command ID of the host's last request.
     command: u32,
     next: Next,
 }
 
-/// What the host is to be told next.
+/// The next message to send to the host.
 enum Next {
     Nothing,
     Pages,
     End,
-    /// It says when the pages can be used again.
+    /// Wait until the host signals that the pages can be used again.
     Wait,
 }
 
@@ -41,7 +41,7 @@ impl Hints {
         Ok(hints)
     }
 
-    /// Called each tick with what the host asks for.
+    /// Called each tick with the host's current command ID.
     pub fn drive(&mut self, command: u32) {
         if !self.lane.is_free() {
             return;
@@ -71,7 +71,7 @@ impl Hints {
         };
     }
 
-    /// Marks one page of so many as used.
+    /// Writes a marker to one page in every `of`.
     fn write(&self, of: u64, command: u32) {
         for (page, word) in self.words().filter(|(page, _)| page % of == 0) {
             // SAFETY: a page of RAM that was taken for the balloon, which has given none to the host.
@@ -79,7 +79,7 @@ impl Hints {
         }
     }
 
-    /// What was taken back is as it was written; the rest is so, or gone.
+    /// Checks that reused pages kept their new marker, and that the others have their old marker or were zeroed.
     fn look(&self) {
         let (mut kept, mut lost) = (0, 0);
         for (page, word) in self.words() {
@@ -105,7 +105,7 @@ impl Hints {
     }
 }
 
-/// Never zero.
+/// A page's marker, which is never zero.
 fn mark(page: u64, command: u32) -> u64 {
     1 << 63 | u64::from(command) << 40 | page
 }

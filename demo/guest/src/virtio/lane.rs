@@ -6,7 +6,7 @@ use core::cell::UnsafeCell;
 
 pub const BUFFER_BYTES: usize = 2048;
 
-/// What one queue needs.
+/// The memory of one queue.
 #[repr(C, align(4096))]
 pub struct Place {
     queue: Memory,
@@ -41,7 +41,7 @@ impl Lane {
         self.notifier.ring();
     }
 
-    /// Gives the buffer to the device, to be written.
+    /// Gives the buffer to the device to write into.
     pub fn listen(&mut self) {
         self.submit(BUFFER_BYTES, true);
     }
@@ -53,7 +53,7 @@ impl Lane {
         self.submit(len, false);
     }
 
-    /// Names memory, given by address and length, that the device may write to.
+    /// Submits ranges of memory, given by address and length, as device-writable buffers.
     pub fn lend(&mut self, ranges: impl Iterator<Item = (u64, u64)>) {
         let mut buffers =
             [Buffer { address: 0, len: 0, device_writes: true }; queue::SIZE as usize];
@@ -66,12 +66,12 @@ impl Lane {
         self.notifier.ring();
     }
 
-    /// Whether the last buffer that was sent has been taken.
+    /// Whether the device has consumed the last buffer that was sent.
     pub fn is_free(&mut self) -> bool {
         !self.queue.is_in_flight() || self.queue.take_completion()
     }
 
-    /// What the device has written, given to `take`; then the buffer is the device's again.
+    /// If the device has filled the buffer, passes its data to `take` and gives the buffer back to the device.
     pub fn receive(&mut self, take: impl FnOnce(&[u8])) {
         if self.queue.take_completion() {
             let len = self.queue.written().min(BUFFER_BYTES);

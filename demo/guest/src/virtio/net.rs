@@ -8,9 +8,9 @@ pub const VENDOR_DEVICE: u32 = 0x1041_1af4;
 const FEATURE_STATUS: u64 = 1 << 16;
 const FEATURE_CONTROL: u64 = 1 << 17;
 const FEATURE_ANNOUNCE: u64 = 1 << 21;
-/// That of a card with one pair of queues.
+/// The index of the control queue of a NIC with one pair of queues.
 const CONTROL: u16 = 2;
-/// The status is behind the address.
+/// The status field follows the MAC address.
 const STATUS_SHIFT: u32 = 48;
 const STATUS_ANNOUNCE: u64 = 2;
 const ANNOUNCED: [u8; 2] = [3, 0];
@@ -38,7 +38,7 @@ impl Net {
         Ok(Self { transport, control })
     }
 
-    /// Called each tick. What was acknowledged is not asked any more when the device gives the command back.
+    /// Called each tick. The device clears an acknowledged request before it returns the command's buffer.
     pub fn drive(&mut self) {
         let is_asked = || self.transport.device_u64(0) >> STATUS_SHIFT & STATUS_ANNOUNCE != 0;
         if self.control.is_free() && is_asked() {

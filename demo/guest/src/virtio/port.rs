@@ -58,7 +58,7 @@ impl Port {
         Ok(port)
     }
 
-    /// Takes what has come, and answers the device about the ports.
+    /// Passes received data to `take`, and answers the device's control messages.
     pub fn drive(&mut self, take: impl FnOnce(&[u8])) {
         if self.control_out.is_free() {
             let (mut answer, mut is_console) = (None, false);
@@ -81,7 +81,7 @@ impl Port {
         self.input.receive(take);
     }
 
-    /// False while the host has not taken what was sent before.
+    /// Returns false while the host has not consumed the previous data.
     pub fn send(&mut self, bytes: &[u8]) -> bool {
         let is_free = self.output.is_free();
         if is_free {

@@ -10,7 +10,7 @@ const ENTRIES: usize = SIZE as usize;
 const NEXT: u16 = 1;
 const DEVICE_WRITES: u16 = 2;
 
-/// A descriptor: address, length, and flags with the next index above them.
+/// A descriptor: address, length, flags and the next index.
 #[repr(C)]
 struct Descriptor {
     address: AtomicU64,
@@ -52,7 +52,7 @@ impl Memory {
         }
     }
 
-    /// Before another device uses it: both begin to count at 0.
+    /// Resets both indexes to 0, before another device uses the memory.
     pub fn clear(&self) {
         self.available_index.store(0, Ordering::Relaxed);
         self.used_index.store(0, Ordering::Relaxed);
@@ -84,7 +84,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// A queue in memory that no other one uses.
+    /// `memory` must not be used by another queue.
     pub const fn new(memory: &'static Memory) -> Self {
         Self { memory, index: 0, in_flight: false }
     }
@@ -117,7 +117,7 @@ impl Queue {
         self.memory.used[last][1].load(Ordering::Relaxed) as usize
     }
 
-    /// True once for the completion of the request in flight.
+    /// Returns true once when the request in flight has completed.
     pub fn take_completion(&mut self) -> bool {
         let used = self.memory.used_index.load(Ordering::Acquire);
         let before = if self.in_flight { self.index.wrapping_sub(1) } else { self.index };

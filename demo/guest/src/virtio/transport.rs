@@ -73,7 +73,7 @@ impl Transport {
         Ok(Self { common, notify, notify_multiplier, device, msix })
     }
 
-    /// Resets a device and takes exactly these features of it. Its queues and DRIVER_OK come next.
+    /// Resets a device and negotiates exactly these features. The caller then sets up its queues and sets DRIVER_OK.
     pub fn begin(function: Function, features: u64) -> Result<Self, Reason> {
         let transport = Self::find(function)?;
         transport.reset()?;
@@ -116,7 +116,7 @@ impl Transport {
         }
     }
 
-    /// Sends the device's interrupts to two vectors. False if it has no MSI-X: then it is polled.
+    /// Routes the device's interrupts to two vectors. Returns false if it has no MSI-X, and so must be polled.
     pub fn route_interrupts(&self, config_vector: u8, queue_vector: u8) -> Result<bool, Reason> {
         let Some(msix) = &self.msix else {
             self.common.write(0x10, NO_VECTOR);
@@ -136,7 +136,7 @@ impl Transport {
         self.common.write(0x1a, 1u16);
     }
 
-    /// The largest size of a queue that is not set up yet.
+    /// The maximum size of a queue. Only valid before the queue is set up.
     pub fn queue_size(&self, queue: u16) -> u16 {
         self.select_queue(queue);
         self.common.read(0x18)

@@ -13,7 +13,7 @@ const STREAM: u16 = 1;
 const HEADER_BYTES: usize = 44;
 const ROOM: usize = 1000;
 const STREAMS: usize = 4;
-/// Under which this side calls.
+/// The guest's port for its outgoing connection.
 const OWN_PORT: u32 = 1024;
 const GREETING: &[u8] = b"hello\n";
 
@@ -29,7 +29,7 @@ const NOTHING_MORE: u32 = 3;
 
 static PLACES: [Place; 3] = [const { Place::new() }; 3];
 
-/// What both sides say in front of every packet, as far as this one looks.
+/// The fields of a packet header that this driver uses.
 #[derive(Clone, Copy, Default)]
 struct Header {
     host_port: u32,
@@ -72,16 +72,16 @@ impl Header {
 struct Stream {
     host_port: u32,
     own_port: u32,
-    /// To be sent next, if it is not 0.
+    /// The control operation to send next, or 0 for none.
     owed: u16,
     bytes: [u8; ROOM],
     len: usize,
-    /// How much of what was got has gone back.
+    /// The number of received bytes that have been echoed (`fwd_cnt`).
     passed: u32,
     sent: u32,
     host_room: u32,
     host_passed: u32,
-    /// The host sends no more.
+    /// The host has shut down its sending side.
     is_ending: bool,
 }
 
@@ -114,7 +114,7 @@ impl Stream {
             }
             RESPONSE => {
                 self.bytes[..GREETING.len()].copy_from_slice(GREETING);
-                // It was not got from the host, so that it does not count as passed on.
+                // The greeting did not come from the host, so it must not count in `passed`.
                 self.len = GREETING.len();
                 self.passed = self.passed.wrapping_sub(GREETING.len() as u32);
             }
@@ -124,7 +124,7 @@ impl Stream {
         }
     }
 
-    /// The next packet, if there is one; what it carries is put into `data`.
+    /// Returns the next packet's header, if there is one, and writes its payload to `data`.
     fn next(&mut self, data: &mut [u8]) -> Option<Header> {
         let host_has = self.sent.wrapping_sub(self.host_passed);
         let room = self.host_room.saturating_sub(host_has) as usize;
@@ -152,10 +152,10 @@ pub struct Vsock {
     output: Lane,
     events: Lane,
     own_cid: u64,
-    /// The host's port that this side calls.
+    /// The host's port to which the guest connects.
     call: u32,
     streams: [Option<Stream>; STREAMS],
-    /// What told of a stream that is none.
+    /// The pending reply to a packet for a stream that does not exist.
     refused: Option<Header>,
 }
 
@@ -195,7 +195,7 @@ impl Vsock {
         self.streams[0] = Some(Stream::new(self.call, OWN_PORT, REQUEST));
     }
 
-    /// Called each tick: takes a packet and sends one.
+    /// Called each tick. Receives one packet and sends one.
     pub fn drive(&mut self) {
         let mut is_reset = false;
         self.events.receive(|_| is_reset = true);
