@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::fabric::{Fabric, Network, mac, mac_text};
 
-/// The name and number of its port.
+/// The name and number of Ceph's port on the storage network.
 const PORT: (&str, u8) = ("ceph", 101);
 
 /// What the hosts mount as the cluster's storage.
@@ -29,19 +29,19 @@ impl Storage {
     }
 }
 
-/// The daemons end when this is dropped, or with the thread that started them.
+/// The Ceph daemons. They exit when this is dropped, or when the thread that started them exits.
 pub struct Ceph {
     /// `unshare`, whose child is the first process of the PID namespace.
     process: Child,
     script: PathBuf,
-    /// Has the daemons' settings and logs.
+    /// The directory with the daemons' settings and logs.
     pub directory: PathBuf,
     /// The secret with which the hosts mount.
     pub key: String,
 }
 
 impl Ceph {
-    /// Returns when all daemons are up. `directory` is made anew.
+    /// Starts the daemons, and returns when all are up. `directory` is recreated.
     pub fn start(script: &Path, directory: &Path, fabric: &Fabric, sockets: &Path) -> Result<Self> {
         let is_root = rustix::process::geteuid().is_root();
         ensure!(is_root, "`--storage ceph` needs root, for its namespaces and its tap");
@@ -71,7 +71,7 @@ impl Ceph {
         Ok(ceph)
     }
 
-    /// Runs a verb of the script beside the daemons, and returns its output.
+    /// Runs a subcommand of the script in the daemons' namespaces, and returns its output.
     pub fn order(&self, verb: &str, arguments: &[&str]) -> Result<String> {
         let namespaces = format!("/proc/{}/ns", self.process.id());
         let output = Command::new("nsenter")

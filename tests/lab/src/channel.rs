@@ -15,10 +15,10 @@ use crate::timeline::Timeline;
 use crate::watch::Watch;
 use crate::wire::{FromHost, Outcome, ToHost};
 
-/// How much later than the program's own limit its answer may come: hosts here are slow.
+/// How much longer than a program's own time limit to wait for its result, because emulated hosts are slow.
 const ANSWER_GRACE: Duration = Duration::from_secs(10);
 
-/// Where it goes what is heard from hosts.
+/// The recipients of messages from hosts.
 #[derive(Clone)]
 pub struct Heard {
     pub timeline: Timeline,
@@ -40,14 +40,14 @@ struct Shared {
 #[derive(Default)]
 struct State {
     stream: Option<UnixStream>,
-    /// Of the agent that said hello last.
+    /// The boot ID in the latest `Hello`.
     boot_id: Option<String>,
     next_id: u64,
     answers: BTreeMap<u64, Outcome>,
 }
 
 impl Channel {
-    /// Listens for the machine, which connects whenever it is switched on.
+    /// Listens for the machine, which connects whenever it is powered on.
     pub fn listen(host: &str, socket: &Path, heard: Heard) -> Result<Self> {
         let listener = UnixListener::bind(socket)
             .with_context(|| format!("listen on {}", socket.display()))?;
@@ -65,17 +65,17 @@ impl Channel {
         Ok(channel)
     }
 
-    /// The boot of the host whose agent is there.
+    /// The host's current boot ID, if its lab agent is connected.
     pub fn boot_id(&self) -> Option<String> {
         self.lock().boot_id.clone()
     }
 
-    /// Forgets the agent of the boot before: the next one says hello anew.
+    /// Forgets the previous boot. The next boot's agent sends a new `Hello`.
     pub fn forget_boot(&self) {
         self.lock().boot_id = None;
     }
 
-    /// Waits for the agent of a boot.
+    /// Waits for the lab agent's `Hello`, and returns its boot ID.
     pub fn await_boot(&self, limit: Duration) -> Option<String> {
         let deadline = Instant::now() + limit;
         let mut state = self.lock();
@@ -95,7 +95,7 @@ impl Channel {
             .with_context(|| format!("{} did not answer `{}`", self.shared.host, argv.join(" ")))
     }
 
-    /// Starts a program in the host and does not wait for its end.
+    /// Starts a program in the host without waiting for it to exit.
     pub fn begin(&self, argv: &[&str], limit: Duration) -> Result<()> {
         self.send(argv, "", limit).map(drop)
     }
@@ -177,11 +177,11 @@ impl Channel {
                 }
                 Ok(FromHost::Power { id, host, action }) => {
                     if let Some((code, text)) = heard.panel.ask(&host, &action, &heard.timeline) {
-                        // A host that goes down meanwhile needs no answer.
+                        // If the host has gone down meanwhile, it needs no reply.
                         let _ = self.tell(&ToHost::Power { id, code, text });
                     }
                 }
-                // A reset in the middle of a line.
+                // The host was reset in the middle of a line.
                 Err(error) => {
                     heard.timeline.note(&self.shared.host, &format!("lab channel: {error}"));
                 }

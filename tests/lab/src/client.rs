@@ -17,11 +17,11 @@ use crate::wire::Outcome;
 
 /// Ctrl-], as in telnet.
 const LEAVE: u8 = 0x1d;
-/// Between two looks at a lab that another process makes.
+/// The polling interval while another process starts the lab.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts this program once more, in the background and without a terminal, and waits until its lab
-/// is up. What it says meanwhile goes on to the screen.
+/// Starts this program again, in the background and without a terminal, and waits until its lab is up. Its output is
+/// copied to the screen meanwhile.
 pub fn start(directory: &Path, arguments: &[&str]) -> Result<()> {
     std::fs::create_dir_all(directory)?;
     let log = directory.join("up.log");
@@ -40,7 +40,7 @@ pub fn start(directory: &Path, arguments: &[&str]) -> Result<()> {
 }
 
 fn await_listener(directory: &Path, lab: &mut Child, said: &mut File) -> Result<()> {
-    // Nobody sends: the wait for a message is the pace.
+    // Nothing is ever sent, so the receive timeout acts as a timer.
     let (_never, pace) = mpsc::channel::<()>();
     loop {
         let ended = lab.try_wait()?;
@@ -57,13 +57,13 @@ fn await_listener(directory: &Path, lab: &mut Child, said: &mut File) -> Result<
     }
 }
 
-/// Asks the lab that is up for a command, and shows what it says.
+/// Sends a command to the running lab, and prints its output.
 pub fn command(directory: &Path, line: &str) -> Result<i32> {
     let line = line.to_owned();
     show(&Client::expect(directory)?.ask(&ClientRequest::Command { line })?)
 }
 
-/// Runs a program in a host and becomes its exit status.
+/// Runs a program in a host, and returns its exit status.
 pub fn exec(directory: &Path, host: &str, words: &[String]) -> Result<i32> {
     let argv = ["sh", "-c", &words.join(" ")].map(str::to_owned).to_vec();
     show(&Client::expect(directory)?.ask(&ClientRequest::Exec { host: host.to_owned(), argv })?)
@@ -75,7 +75,7 @@ pub fn show(outcome: &Outcome) -> Result<i32> {
     Ok(outcome.code)
 }
 
-/// A root shell at a host's serial console, which needs no network there.
+/// Opens a root shell on a host's serial console, which works without the host's network.
 pub fn shell(directory: &Path, host: &str) -> Result<i32> {
     let client = Client::expect(directory)?;
     let argv = ["systemctl", "restart", "--no-block", "lab-shell"].map(str::to_owned).to_vec();
@@ -86,14 +86,14 @@ pub fn shell(directory: &Path, host: &str) -> Result<i32> {
     }
 }
 
-/// The serial console of a host, until Ctrl-] or the end of the input.
+/// Attaches to a host's serial console, until Ctrl-] or the end of the input.
 pub fn console(directory: &Path, host: &str) -> Result<i32> {
     let mut heard = Client::expect(directory)?.console(host)?;
     let typed = heard.get_ref().try_clone()?;
     eprintln_line(&format!("console of {host}; Ctrl-] detaches"));
     let _raw = RawTerminal::enter()?;
     thread::spawn(move || {
-        // The console's end ends the other half.
+        // When the input ends, shutting the socket down also ends the reader.
         let _ = type_on(typed);
     });
     let mut screen = std::io::stdout();
@@ -106,7 +106,7 @@ pub fn console(directory: &Path, host: &str) -> Result<i32> {
 }
 
 fn eprintln_line(text: &str) {
-    // Whether anybody reads it does not matter.
+    // A failed write is harmless.
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
@@ -143,7 +143,7 @@ impl RawTerminal {
 impl Drop for RawTerminal {
     fn drop(&mut self) {
         if let Some(before) = &self.0 {
-            // The program ends now; a terminal that is gone needs no care.
+            // The program is exiting, and a terminal that is gone need not be restored.
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Flush, before);
         }
     }

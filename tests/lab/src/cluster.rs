@@ -19,8 +19,8 @@ pub(crate) const STORAGE_PATH: &str = "/srv/bellwether";
 const SECOND: &str = "second";
 /// The nodes' link to that directory, because the path of a storage cannot be inside another.
 const SECOND_PATH: &str = "/srv/second";
-/// One command of an administrator; TLS is slow under emulation.
-/// Starting a VM can take a minute on hosts that run the debug build.
+/// The timeout for one administrative command. TLS is slow under emulation, and starting a VM can take a minute on
+/// hosts that run the debug build.
 pub(crate) const COMMAND: Duration = Duration::from_secs(150);
 
 pub fn await_online(lab: &mut Lab, count: usize, limit: Duration) -> Result<()> {
@@ -34,7 +34,7 @@ pub fn await_online(lab: &mut Lab, count: usize, limit: Duration) -> Result<()> 
     })
 }
 
-/// Any node of which `bell` can be expected to answer.
+/// Any node on which `bell` can be expected to work.
 pub fn any_well(lab: &mut Lab) -> Result<String> {
     let nodes = lab.nodes();
     let well = nodes.into_iter().find(|node| lab.is_well(node));
@@ -47,7 +47,7 @@ pub fn bell(lab: &Lab, host: &str, words: &[&str]) -> Result<String> {
 }
 
 pub fn bell_within(lab: &Lab, host: &str, words: &[&str], limit: Duration) -> Result<String> {
-    // By itself it waits 15 s for an answer, which is little here.
+    // `bell`'s default timeout of 15 s is too short for emulated hosts.
     let patience = format!("{}s", limit.as_secs().saturating_sub(5));
     let mut argv = vec!["bell", "--timeout", &patience];
     argv.extend(words);
@@ -72,7 +72,7 @@ pub fn leader(lab: &mut Lab) -> Result<String> {
     Ok(name.context("the controllers have no leader")?.to_owned())
 }
 
-/// What a node can yield of one fence proof, as the cluster says.
+/// The cluster's report on whether a node can provide a fence proof.
 pub fn proof_outlook(lab: &mut Lab, node: &str, proof: &str) -> Result<Value> {
     let from = any_well(lab)?;
     let node = bell_json(lab, &from, &["node", "show", node])?;
@@ -99,7 +99,7 @@ pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duratio
     })
 }
 
-/// Tells a node's fencer which watchdog to take. It starts anew, if that is a change.
+/// Configures the watchdog of a node's fencer. The fencer restarts if that is a change.
 pub fn set_watchdog(lab: &Lab, node: &str, way: WatchdogWay) -> Result<()> {
     let way = match way {
         WatchdogWay::Off => "off",
@@ -126,7 +126,7 @@ pub fn set_switch(lab: &Lab, host: &str, manner: Option<SwitchMode>) -> Result<(
     lab.nodes().into_iter().try_for_each(set)
 }
 
-/// Has the controllers shut nodes out of the NFS server, as its administrator would set that up.
+/// Sets the controllers up to shut nodes out of the NFS server, as its administrator would.
 pub fn obey(lab: &Lab) -> Result<()> {
     let said = lab.exec_ok(STORAGE, &["/usr/lib/lab/sshd"], COMMAND)?;
     let at = said.find("storage ssh-").context("the server's key is missing")?;
@@ -155,10 +155,10 @@ pub fn obey_no_more(lab: &Lab) -> Result<()> {
     lab.nodes().into_iter().try_for_each(remove)
 }
 
-/// So long the NFS server keeps the locks of a client that it does not hear from: `tests/lab/hosts/layer/etc/nfs.conf`.
+/// How long the NFS server keeps the locks of a silent client; see `tests/lab/hosts/layer/etc/nfs.conf`.
 pub const STORAGE_LEASE: Duration = Duration::from_secs(90);
 
-/// Gives the NFS server another lease, for which it has to start anew.
+/// Sets the NFS server's lease time. A change restarts the server.
 pub fn set_storage_lease(lab: &Lab, lease: Duration) -> Result<()> {
     let line = format!("lease-time={}", lease.as_secs());
     let script = format!(
@@ -182,7 +182,7 @@ fn own(lab: &Lab, node: &str, directory: &str, name: &str, content: &str) -> Res
     lab.exec_input(node, &["sh", "-c", &script], content, COMMAND).map(drop)
 }
 
-/// What the cluster says of a VM.
+/// The JSON output of `bell vm show`.
 pub fn vm(lab: &mut Lab, vm: &str) -> Result<Value> {
     let from = any_well(lab)?;
     bell_json(lab, &from, &["vm", "show", vm])
@@ -204,7 +204,7 @@ pub fn gateway(lab: &mut Lab, network: &str) -> Result<String> {
         .to_owned())
 }
 
-/// Events after a number.
+/// The events with a sequence number above `after`.
 pub fn events(lab: &mut Lab, after: u64) -> Result<Vec<Value>> {
     let from = any_well(lab)?;
     let words = ["event", "list", "--after", &after.to_string()];
@@ -213,20 +213,20 @@ pub fn events(lab: &mut Lab, after: u64) -> Result<Vec<Value>> {
     Ok(events.into_iter().filter(|event| event["seq"].as_u64() > Some(after)).collect())
 }
 
-/// Tasks about VMs, those that have ended too.
+/// All tasks, including finished ones.
 pub fn tasks(lab: &mut Lab) -> Result<Vec<Value>> {
     let from = any_well(lab)?;
     let tasks = bell_json(lab, &from, &["task", "list", "--all"])?;
     Ok(tasks.as_array().cloned().unwrap_or_default())
 }
 
-/// Sectors of the journal of a VM in the lab: it wraps around after a few minutes.
+/// The size of a lab VM's journal in sectors. It wraps around after a few minutes.
 const JOURNAL_SECTORS: u64 = 4096;
 
 /// The script that sets up SAN LUNs in the hosts.
 const LUN: &str = "/usr/lib/lab/lun";
 
-/// Gives all nodes a device whose last sector is nobody's. Returns its name there.
+/// Creates a LUN whose last sector is unused, and attaches it to all nodes. Returns its device path there.
 fn create_lun(lab: &Lab, name: &str, paths: &str) -> Result<String> {
     let bytes = ((JOURNAL_SECTORS + 8) * 512).to_string();
     lab.exec_ok(STORAGE, &[LUN, "export", name, &bytes, paths], COMMAND)?;
@@ -236,12 +236,12 @@ fn create_lun(lab: &Lab, name: &str, paths: &str) -> Result<String> {
     Ok(format!("/dev/disk/by-id/scsi-{name}"))
 }
 
-/// Runs an action of the script for LUNs on a host, which fails if what it checks is not so.
+/// Runs an action of the LUN script on a host. Fails if the action's check fails.
 pub fn on_lun(lab: &Lab, action: &str, name: &str, host: &str) -> Result<()> {
     lab.exec_ok(host, &[LUN, action, name], COMMAND).map(drop)
 }
 
-/// An error if the device takes what a host writes.
+/// Fails if the LUN accepts the host's writes.
 pub fn lun_refuses(lab: &Lab, name: &str, host: &str) -> Result<()> {
     on_lun(lab, "refuses", name, host)
 }
@@ -253,7 +253,7 @@ fn create_disk(lab: &Lab, from: &str, name: &str) -> Result<String> {
     Ok(disk)
 }
 
-/// Makes a VM with the test guest and a disk of its own, and starts it. Returns its id.
+/// Creates and starts a VM with the test guest and its own disk. Returns its ID.
 pub fn create_vm(lab: &mut Lab, name: &str, form: VmForm) -> Result<String> {
     let from = any_well(lab)?;
     let disk = match form {
@@ -324,7 +324,7 @@ fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     Ok(path.replace(STORAGE_PATH, EXPORT).replace(SECOND_PATH, &format!("{EXPORT}/{SECOND}")))
 }
 
-/// The journal of a VM, as the storage host has it.
+/// Reads a VM's journal on the storage host.
 pub fn read_journal(lab: &mut Lab, name: &str) -> Result<Vec<u8>> {
     let bytes = JOURNAL_SECTORS * 512;
     let read = format!("head -c {bytes} {} | base64 -w0", exported_disk(lab, name)?);
@@ -335,7 +335,7 @@ pub fn read_journal(lab: &mut Lab, name: &str) -> Result<Vec<u8>> {
     Ok(sectors)
 }
 
-/// Stops and removes every VM, whatever became of it.
+/// Stops and removes every VM, regardless of its state.
 pub fn delete_vms(lab: &mut Lab) -> Result<()> {
     let from = any_well(lab)?;
     let vms = bell_json(lab, &from, &["vm", "list"])?;
@@ -348,7 +348,7 @@ pub fn delete_vms(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// Removes a VM that is stopped, and its disks. The released `bell` knows no managed ones.
+/// Removes a stopped VM and its disks. The released `bell` does not support managed disks.
 fn delete_vm(lab: &mut Lab, name: &str, has_managed_disks: bool) -> Result<()> {
     let from = any_well(lab)?;
     let mut words = vec!["vm", "delete", name, "--yes"];
@@ -357,8 +357,8 @@ fn delete_vm(lab: &mut Lab, name: &str, has_managed_disks: bool) -> Result<()> {
     lab.exec_ok(&from, &["rm", "-f", &format!("{STORAGE_PATH}/{name}.raw")], COMMAND).map(drop)
 }
 
-/// Asks again and again until there is an answer. An error counts as "not yet": while things are
-/// broken on purpose most questions fail for a while.
+/// Retries `probe` until it returns a value. An error counts as "not yet", because most queries fail for a while when
+/// faults are injected.
 pub fn retry<T>(
     what: &str,
     limit: Duration,

@@ -11,12 +11,12 @@ use anyhow::{Context, Result};
 
 use crate::timeline::Timeline;
 
-/// Pieces that wait for somebody who reads slowly; then he misses some.
+/// The number of chunks queued for a slow viewer. Further ones are dropped.
 const WAITING_MAX: usize = 1024;
-/// A line that is longer is cut there.
+/// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// Both directions of one console. It outlives its machine, as a cable does.
+/// Both directions of one console. It persists across power cycles of its machine.
 #[derive(Clone, Default)]
 pub struct Console {
     ends: Arc<Mutex<Ends>>,
@@ -29,7 +29,7 @@ struct Ends {
 }
 
 impl Console {
-    /// Listens for the machine, which connects whenever it is switched on.
+    /// Listens for the machine, which connects whenever it is powered on.
     pub fn listen(host: &str, socket: &Path, timeline: &Timeline) -> Result<Self> {
         let listener = UnixListener::bind(socket)
             .with_context(|| format!("listen on {}", socket.display()))?;
@@ -45,14 +45,14 @@ impl Console {
         Ok(console)
     }
 
-    /// What the host says from now on, as it comes.
+    /// Subscribes to the host's output from now on.
     pub fn look_on(&self) -> Receiver<Vec<u8>> {
         let (sender, receiver) = sync_channel(WAITING_MAX);
         self.lock().onlookers.push(sender);
         receiver
     }
 
-    /// Types at the console. Nobody reads it while the machine is off.
+    /// Sends input to the console. Fails while the machine is off.
     pub fn type_in(&self, bytes: &[u8]) -> Result<()> {
         let machine = self.lock().machine.as_ref().map(UnixStream::try_clone);
         let mut machine = machine.context("the machine is off")??;
@@ -64,7 +64,7 @@ impl Console {
         let mut piece = [0; 4096];
         while let Ok(count @ 1..) = stream.read(&mut piece) {
             let piece = &piece[..count];
-            // Who has gone, or is too slow, is none of the host's business.
+            // A viewer that has disconnected or is slow must not affect the host.
             self.lock().onlookers.retain(|onlooker| !is_gone(onlooker, piece));
             for &byte in piece {
                 match byte {
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_host_says_is_noted_by_line_and_shown_as_it_comes() {
+    fn host_output_is_logged_by_line_and_streamed_to_viewers() {
         let directory = std::env::temp_dir().join(format!("bw-console-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&directory).unwrap();
         let timeline = Timeline::create(&directory.join("timeline")).unwrap();

@@ -20,7 +20,7 @@ use std::thread;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-/// Frames that wait for a slow host.
+/// The number of frames queued for a slow host.
 const QUEUE_FRAMES: usize = 1024;
 /// QEMU's own limit.
 const FRAME_BYTES_MAX: usize = 68 << 10;
@@ -49,7 +49,7 @@ impl Network {
     }
 }
 
-/// As the host sees it: `Out` is what it sends.
+/// The direction as seen by the host: `Out` is what it sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     In,
@@ -65,7 +65,7 @@ struct Port {
     queue: SyncSender<Frame>,
     cut_in: AtomicBool,
     cut_out: AtomicBool,
-    /// Frames that a cut swallowed, in either direction.
+    /// The number of frames dropped by cuts, in either direction.
     lost: AtomicU64,
 }
 
@@ -127,7 +127,7 @@ impl Fabric {
         Ok(())
     }
 
-    /// How many frames cuts of this cable have swallowed so far.
+    /// The number of frames that cuts of this cable have dropped so far.
     pub fn lost(&self, network: Network, host: &str) -> Result<u64> {
         Ok(self.port(network, host)?.lost.load(Ordering::Relaxed))
     }
@@ -154,7 +154,7 @@ impl Fabric {
     fn accept(&self, listener: &UnixListener, network: Network, port: &Arc<Port>, stream: &Socket) {
         for connection in listener.incoming().flatten() {
             *stream.lock().unwrap_or_else(PoisonError::into_inner) = connection.try_clone().ok();
-            // The end of a machine: the port waits for the next one.
+            // When the machine disconnects, the port waits for the next one.
             let _ = self.forward(connection, network, port);
             *stream.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
@@ -173,7 +173,7 @@ impl Fabric {
     }
 
     fn deliver(&self, frame: &Frame, network: Network, from: &Arc<Port>) {
-        // The length of four bytes comes first, then the destination's address.
+        // A frame begins with its four-byte length, followed by the destination address.
         let to = &frame[4..10];
         let switches = self.lock();
         let ports = switches.get(&network).map_or(&[][..], Vec::as_slice);
@@ -187,7 +187,7 @@ impl Fabric {
                 continue;
             }
             match port.queue.try_send(frame.clone()) {
-                // Full: lost.
+                // If the queue is full, the frame is dropped.
                 Ok(()) | Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {}
             }
         }
@@ -196,7 +196,7 @@ impl Fabric {
 
 type Socket = Arc<Mutex<Option<UnixStream>>>;
 
-/// A frame with its length before it, as it came and as it goes on.
+/// Reads a frame and keeps its length prefix, so that it can be forwarded unchanged.
 fn read_frame(reader: &mut impl Read) -> io::Result<Frame> {
     let mut length = [0; 4];
     reader.read_exact(&mut length)?;
@@ -217,7 +217,7 @@ fn write_frames(frames: &Receiver<Frame>, stream: &Socket) {
             .unwrap_or_else(PoisonError::into_inner)
             .as_ref()
             .map(UnixStream::try_clone);
-        // Nobody is there, or it goes away meanwhile: the frame is lost.
+        // If no machine is connected, or it disconnects meanwhile, the frame is dropped.
         if let Some(Ok(mut connected)) = connected {
             let _ = connected.write_all(&frame);
         }
@@ -262,8 +262,8 @@ mod tests {
         let mut a = Card::plug(&fabric, &directory, "a", 1);
         let mut b = Card::plug(&fabric, &directory, "b", 2);
         let mut c = Card::plug(&fabric, &directory, "c", 3);
-        // A broadcast reaches both; what is for one reaches that one only. Whether a writer has
-        // seen its connection yet is known only from what arrives.
+        // A broadcast reaches both other hosts, and a unicast only its destination. Wait for frames to arrive first,
+        // because only that shows that a writer has its connection.
         until_heard(&mut a, &mut b);
         until_heard(&mut b, &mut a);
         until_heard(&mut a, &mut c);
@@ -305,7 +305,7 @@ mod tests {
         to.0.set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
     }
 
-    /// Reads up to the text; true if something that is neither it nor a greeting came before it.
+    /// Reads frames up to the text `last`. Returns true if any earlier one was not a greeting.
     fn drain(card: &mut Card, last: &[u8]) -> bool {
         let mut other = false;
         loop {

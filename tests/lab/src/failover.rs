@@ -9,27 +9,27 @@ use serde_json::Value;
 use crate::timeline::Timeline;
 use crate::watch::Vm;
 
-/// Seconds since the fault that caused the failover.
+/// The milestones of a failover, in seconds since the fault that caused it.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Failover {
     pub vm: String,
-    /// Its old node was called unknown.
+    /// The old node was marked unknown.
     pub detected: Option<f64>,
     /// The kind of the proof.
     pub proof: String,
-    /// A node was chosen for the try that succeeded.
+    /// A node was chosen for the attempt that succeeded.
     pub placed: Option<f64>,
     /// The proof existed.
     pub proven: Option<f64>,
-    /// The new VMM ran the guest: the lab heard its first line.
+    /// The new VMM ran the guest: the lab received its first line.
     pub started: Option<f64>,
-    /// The agent said that the guest runs.
+    /// The agent reported that the guest runs.
     pub running: Option<f64>,
-    /// The new guest was heard.
+    /// The new guest printed its first tick.
     pub ticked: Option<f64>,
 }
 
-/// A failover that has succeeded, out of the task, the cluster's events and what the guest printed.
+/// Measures a successful failover from its task, the cluster's events and the guest's output.
 pub fn measure(
     task: &Value,
     events: &[Value],
@@ -56,7 +56,7 @@ pub fn measure(
         contains(event, "is unreachable; it may") || contains(event, "is not heard from")
     });
     let placed = said("is chosen");
-    // The first guest after the choice: later ones may have been moved or restored.
+    // Take the first incarnation after the placement, because later ones may have been migrated or restored.
     let ticks = heard.incarnations.values().filter_map(|it| it.first_tick);
     let ticks = ticks.map(|tick| tick.as_secs_f64() - fault.as_secs_f64());
     let ticked =
@@ -111,7 +111,7 @@ mod tests {
     use crate::watch::Incarnation;
 
     #[test]
-    fn the_parts_of_a_failover_are_told_apart() {
+    fn failover_phases_are_timed_separately() {
         let directory = std::env::temp_dir().join(format!("bw-failover-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&directory).unwrap();
         let timeline = Timeline::create(&directory.join("timeline")).unwrap();

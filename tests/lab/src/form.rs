@@ -10,14 +10,14 @@ use crate::cluster::{
 use crate::lab::Lab;
 use crate::releases;
 
-/// A node that boots before the storage host does tries again and again.
+/// How long a node may take to mount the storage. One that boots before the storage host keeps retrying.
 const MOUNT: Duration = Duration::from_secs(120);
 /// `bell setup` and `bell join` start two services, and wait for both.
 const SETUP: Duration = Duration::from_secs(420);
 /// `bell join` makes further hosts controllers only on request.
 const DEFAULT_CONTROLLERS: usize = 3;
 
-/// Makes a cluster of all nodes of the lab: a controller and an agent on each.
+/// Forms a cluster of all nodes of the lab, with a controller and an agent on each.
 pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     let nodes = lab.nodes();
     let (first, others) = nodes.split_first().context("a lab without nodes")?;
@@ -37,7 +37,7 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     nodes.iter().try_for_each(|node| await_fencing(lab, node, &["ownership", "eviction"], COMMAND))
 }
 
-/// The kernel of the guests lies on the storage, where every node finds it.
+/// Waits for the mounts, and copies the guests' kernel to the storage, where every node can read it.
 fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
     for node in nodes {
         retry(&format!("{node} to mount the storage"), MOUNT, || {
@@ -48,7 +48,7 @@ fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
     lab.exec_ok(&nodes[0], &["cp", from, STORAGE_PATH], COMMAND).map(drop)
 }
 
-/// The hosts have no default route, from which `bell` would take their addresses.
+/// Passes the addresses explicitly, because the hosts have no default route from which `bell` could derive them.
 fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -> Result<()> {
     let own = address(first)?;
     let mut setup = vec!["setup", "--storage", STORAGE_PATH, "--address", &own];
@@ -137,7 +137,7 @@ pub fn hand_out_identity(lab: &Lab, first: &str, others: &[String]) -> Result<()
     })
 }
 
-/// The number in a node's name is that of its address.
+/// A node's management address, which ends in the number in its name.
 fn address(node: &str) -> Result<String> {
     let index = node.strip_prefix("node").with_context(|| format!("{node} is not a node"))?;
     Ok(format!("10.70.0.{index}"))

@@ -18,12 +18,12 @@ use journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode};
 pub struct Journal {
     pub records: u64,
     pub last: u64,
-    /// Boots of the guest that wrote what is there.
+    /// The number of guest boots that wrote the records.
     pub boots: u64,
     pub faults: Vec<Fault>,
 }
 
-/// What must not be.
+/// An inconsistency in the journal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// A sector that holds neither zeros nor the record that belongs there.
@@ -33,7 +33,7 @@ pub enum Fault {
     Missing {
         seq: u64,
     },
-    /// This record names another one before it than the one that is there.
+    /// This record's `previous` checksum does not match the record before it.
     Broken {
         seq: u64,
         boot: u64,
@@ -45,7 +45,7 @@ pub enum Fault {
         boot: u64,
         boot_before: u64,
     },
-    /// The guest was told that this record is durable.
+    /// A record that was acknowledged as durable is not on the disk.
     Lost {
         acknowledged: u64,
         last: u64,
@@ -80,8 +80,7 @@ impl fmt::Display for Fault {
 }
 
 impl Journal {
-    /// Judges the first sectors of a disk; `acknowledged` is the newest record that the guest
-    /// printed as durable.
+    /// Checks the first sectors of a disk. `acknowledged` is the newest record that the guest reported as durable.
     pub fn judge(sectors: &[u8], acknowledged: u64) -> Self {
         let (sectors, _) = sectors.as_chunks::<SECTOR_BYTES>();
         let mut found = BTreeMap::new();
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_over_two_boots_and_the_end_of_the_journal_is_good() {
+    fn chain_across_two_boots_and_a_wraparound_is_valid() {
         let mut disk = Disk::with(1..=10, 1);
         disk.append(11..=20, 2);
         let journal = Journal::judge(&disk.0, 20);
@@ -169,7 +168,7 @@ mod tests {
         let mut disk = Disk::with(1..=5, 1);
         let mut old = disk.clone();
         disk.append(6..=9, 2);
-        // The old one thaws and writes its next record, over the first one of the new guest.
+        // The old guest thaws and writes its next record, over the new guest's first one.
         old.append(6..=6, 1);
         *disk.sector(6) = *old.sector(6);
         let journal = Journal::judge(&disk.0, 9);
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_guest_that_went_on_and_on_is_found() {
+    fn old_guest_that_kept_writing_is_detected() {
         let mut disk = Disk::with(1..=5, 1);
         let mut old = disk.clone();
         disk.append(6..=7, 2);
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_or_damaged_is_found() {
+    fn lost_and_damaged_records_are_detected() {
         let mut disk = Disk::with(1..=5, 1);
         disk.sector(3)[100] ^= 1;
         let journal = Journal::judge(&disk.0, 7);

@@ -24,26 +24,26 @@ use crate::wire::Outcome;
 
 /// The name of the host that has the shared storage at `/export`: as the NFS server, or as a client of CephFS.
 pub const STORAGE: &str = "storage";
-/// Networks and names have room for so many.
+/// The most nodes that the lab's addresses and names allow.
 pub const NODES_MAX: u8 = 5;
-/// From power on to the agent's hello. Four hosts that boot at once on two idle cores need half
-/// a minute; on a machine on which everybody compiles they need five.
+/// The timeout from power-on to the lab agent's `Hello`. Four hosts that boot at once need half a minute on two idle
+/// cores, and five minutes on a heavily loaded machine.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(600);
-/// Nothing but a reset ends a host that hangs; this is what the lab tells its agent there.
+/// The time limit that the lab agent gets for the program that hangs a host. Only a reset ends that program.
 const HANG_LIMIT: Duration = Duration::from_secs(3600);
-/// Setting a clock, on a host that still boots.
+/// The timeout for setting the clock of a host that is still booting.
 const CLOCK_LIMIT: Duration = Duration::from_secs(60);
 /// Storage for an imported image, a disk made from it, and the VM's state.
 const MIB_PER_GUEST_IMAGE: u64 = 2048;
 
-/// How a lab is made.
+/// The configuration of a lab.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub nodes: u8,
     pub image: Image,
     /// The images of Debian guests that the storage host is to have.
     pub guest_images: Vec<ExtraDisk>,
-    /// For disks and logs; made anew.
+    /// The directory for disks and logs. It is recreated.
     pub directory: PathBuf,
     /// `tests/lab/ceph.sh`, if the storage is CephFS.
     pub ceph_script: Option<PathBuf>,
@@ -53,13 +53,13 @@ pub struct Lab {
     hosts: BTreeMap<String, Host>,
     fabric: Fabric,
     ceph: Option<Ceph>,
-    /// Short, because the address of a socket is.
+    /// A directory with a short path, because the length of a socket's address is limited.
     sockets: PathBuf,
     directory: PathBuf,
     pub timeline: Timeline,
     pub watch: Watch,
     cuts: BTreeMap<(String, Network), &'static str>,
-    /// Hosts that hang, and the boot that does.
+    /// The hung hosts, each with the ID of the boot that hangs.
     hung: BTreeMap<String, Option<String>>,
     panel: Panel,
     traces: Traces,
@@ -73,7 +73,7 @@ struct Host {
 }
 
 impl Lab {
-    /// Makes the lab. All its machines are off.
+    /// Creates the lab, with all its machines off.
     pub fn make(plan: &Plan) -> Result<Self> {
         if plan.nodes == 0 || plan.nodes > NODES_MAX {
             bail!("a lab has 1 to {NODES_MAX} nodes");
@@ -92,7 +92,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// One host by itself, which has a disk with test programs.
+    /// Creates a lab with a single host, which has a disk with test programs.
     pub fn for_tests(plan: &Plan, name: &str, programs: &Path) -> Result<Self> {
         let mut lab = Self::empty(&plan.directory)?;
         let extra_disks = vec![ExtraDisk { serial: "tests", path: programs.to_owned() }];
@@ -132,7 +132,7 @@ impl Lab {
             let socket = socket(&self.sockets, &name, network.name());
             self.fabric.attach(network, &name, mac(network, index), &socket)?;
         }
-        // Its journal comes over a second console, on which nobody types.
+        // The host's journal arrives on a second, output-only console.
         Console::listen(&name, &socket(&self.sockets, &name, "log"), &self.timeline)?;
         let console = socket(&self.sockets, &name, "console");
         let console = Console::listen(&name, &console, &self.timeline)?;
@@ -159,7 +159,7 @@ impl Lab {
         listener::announce(&self.directory, &socket)
     }
 
-    /// The timeline and Ceph's logs go as well at the end: there is nothing to look up in them.
+    /// Also removes the timeline and Ceph's logs at exit, when they are not needed for a diagnosis.
     pub fn forget_timeline(&self) {
         self.traces.add(self.timeline.path().to_owned());
         if let Some(ceph) = &self.ceph {
@@ -171,7 +171,7 @@ impl Lab {
         if self.ceph.is_some() { Storage::Ceph } else { Storage::Nfs }
     }
 
-    /// Runs a verb of `tests/lab/ceph.sh`.
+    /// Runs a subcommand of `tests/lab/ceph.sh`.
     pub fn order_ceph(&self, verb: &str, arguments: &[&str]) -> Result<()> {
         let said = self.ceph.as_ref().context("this lab has no Ceph")?.order(verb, arguments)?;
         self.note(format!("ceph: {verb} {said}").trim_end());
@@ -191,26 +191,26 @@ impl Lab {
         Ok(self.host(host)?.machine.power())
     }
 
-    /// Whether a host runs and its network for administration is whole.
+    /// Whether a host is running and its management network is not cut.
     pub fn is_well(&mut self, host: &str) -> bool {
         !self.cuts.contains_key(&(host.to_owned(), Network::Management))
             && self.power(host).is_ok_and(|power| power == Power::On)
             && !self.hangs(host)
     }
 
-    /// Whether it hangs still: a reset ends that, and its next boot tells.
+    /// Whether a host still hangs. A reset ends that, which shows as a new boot ID.
     fn hangs(&self, host: &str) -> bool {
         let now = self.hosts.get(host).and_then(|host| host.channel.boot_id());
         self.hung.get(host).is_some_and(|boot| *boot == now)
     }
 
-    /// The cables that are cut, for people.
+    /// Describes the host's cut cables, for display.
     pub fn cuts_of(&self, host: &str) -> Vec<String> {
         let own = self.cuts.iter().filter(|((name, _), _)| name == host);
         own.map(|((_, network), direction)| format!("{} {direction}", network.name())).collect()
     }
 
-    /// Switches a host on and does not wait for it.
+    /// Powers a host on without waiting for it to boot.
     pub fn switch_on(&mut self, host: &str) -> Result<()> {
         self.note(&format!("power on {host}"));
         let timeline = self.timeline.clone();
@@ -219,18 +219,19 @@ impl Lab {
         own.monitor.follow(host, &own.machine.socket("qmp"), &timeline)
     }
 
-    /// When the watchdog of a host has fired so far.
+    /// The times at which a host's watchdog has fired.
     pub fn watchdog_fired(&mut self, host: &str) -> Result<Vec<Duration>> {
         Ok(self.host(host)?.monitor.fired())
     }
 
-    /// A broken watchdog fires and resets nothing. Mended when the machine is switched on anew.
+    /// Sets whether the watchdog resets its host. A broken one fires without a reset, until the machine is next
+    /// powered on.
     pub fn set_watchdog_resets(&mut self, host: &str, resets: bool) -> Result<()> {
         self.note(&format!("the watchdog of {host} resets: {resets}"));
         self.host(host)?.monitor.set_watchdog_resets(resets)
     }
 
-    /// Has the watchdog of a host fire, as an administrator does it. Waits for the next boot.
+    /// Runs a watchdog drill on a host, as an administrator does, and waits for the next boot.
     pub fn drill(&mut self, host: &str) -> Result<()> {
         self.note(&format!("fire drill of {host}"));
         let channel = self.host(host)?.channel.clone();
@@ -238,7 +239,7 @@ impl Lab {
         self.await_next_boot(host)
     }
 
-    /// The host has gone down by itself, and comes up again.
+    /// Waits for a host to go down by itself and boot again.
     pub fn await_next_boot(&mut self, host: &str) -> Result<()> {
         let channel = self.host(host)?.channel.clone();
         if !channel.await_end(BOOT_LIMIT) {
@@ -267,7 +268,7 @@ impl Lab {
         Ok(())
     }
 
-    /// A machine's own clock tells whole seconds only.
+    /// Sets a host's clock to the lab's, because its hardware clock has a resolution of one second.
     pub fn set_clock(&self, host: &str) -> Result<()> {
         let now = self.timeline.wall_ms();
         let at = format!("@{}.{:03}", now / 1000, now % 1000);
@@ -285,15 +286,15 @@ impl Lab {
         self.host(host)?.machine.switch_off()
     }
 
-    /// In order: services are stopped, file systems unmounted. Waits for the next boot.
+    /// Reboots a host cleanly, stopping services and unmounting file systems. Waits for the next boot.
     pub fn reboot(&mut self, host: &str) -> Result<()> {
         self.note(&format!("reboot {host}"));
         self.exec_ok(host, &["systemctl", "reboot"], BOOT_LIMIT)?;
         self.await_next_boot(host)
     }
 
-    /// The kernel runs nothing any more but a program that does nothing, at the highest priority;
-    /// its devices, the watchdog among them, go on. Only a reset or a power cut ends it.
+    /// Hangs a host with a busy loop at the highest real-time priority. Its devices, including the watchdog, keep
+    /// running. Only a reset or a power cut ends it.
     pub fn hang(&mut self, host: &str) -> Result<()> {
         self.note(&format!("hang {host}"));
         let busy = "echo -1 >/proc/sys/kernel/sched_rt_runtime_us; \
@@ -340,7 +341,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Everything is plugged in, switched on and not frozen.
+    /// Reconnects every cable, and powers on or thaws every host.
     pub fn heal_all(&mut self) -> Result<()> {
         self.fabric.heal_all();
         self.cuts.clear();
@@ -365,13 +366,13 @@ impl Lab {
         booting.iter().try_for_each(|host| self.await_boot(host))
     }
 
-    /// Runs a program in a host, whatever its networks do.
+    /// Runs a program in a host, regardless of the state of its networks.
     pub fn exec(&self, host: &str, argv: &[&str], input: &str, limit: Duration) -> Result<Outcome> {
         let host = self.hosts.get(host).with_context(|| no_such_host(host))?;
         host.channel.run(argv, input, limit)
     }
 
-    /// The same with a program that has to succeed; returns its output.
+    /// Like [`Self::exec`], but the program must succeed. Returns its output.
     pub fn exec_ok(&self, host: &str, argv: &[&str], limit: Duration) -> Result<String> {
         self.exec_input(host, argv, "", limit)
     }
@@ -410,7 +411,7 @@ impl Drop for Lab {
         for host in self.hosts.values_mut() {
             let _ = host.machine.switch_off();
         }
-        // Before its directory is removed.
+        // Stop Ceph before its directory is removed.
         self.ceph = None;
         self.traces.remove();
     }

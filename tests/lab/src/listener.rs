@@ -47,13 +47,13 @@ pub enum ClientRequest {
     Console { host: String },
 }
 
-/// A command for the thread that owns the lab, and where its answer goes.
+/// A command for the thread that owns the lab, and the channel for its result.
 pub struct Request {
     pub line: String,
     pub answer: Sender<Outcome>,
 }
 
-/// What a client can reach without the thread that owns the lab.
+/// The channels that a client can use without involving the thread that owns the lab.
 pub type HostChannels = BTreeMap<String, (Channel, Console)>;
 
 /// Listens on the socket until the process exits.
@@ -150,7 +150,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// The lab of a directory, or none if none is up there.
+    /// Connects to the lab of a directory. Returns `None` if none is running there.
     pub fn find(directory: &Path) -> Result<Option<Self>> {
         let path = notice_path(directory);
         let text = match fs::read(&path) {
@@ -165,18 +165,18 @@ impl Client {
         Ok(answers.then(|| Self { directory: directory.to_owned(), notice }))
     }
 
-    /// The same where there must be one.
+    /// Like [`Self::find`], but fails if no lab is running.
     pub fn expect(directory: &Path) -> Result<Self> {
         Self::find(directory)?
             .context("no lab is running; start one with `cargo xtask lab up --keep`")
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request, and waits for the reply.
     pub fn ask(&self, request: &ClientRequest) -> Result<Outcome> {
         Ok(self.send(request)?.1)
     }
 
-    /// Bytes in both directions, after the answer.
+    /// Attaches to a host's console, and returns the stream that carries it.
     pub fn console(&self, host: &str) -> Result<BufReader<UnixStream>> {
         let (stream, outcome) = self.send(&ClientRequest::Console { host: host.to_owned() })?;
         match outcome.code {
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_reaches_the_owner_and_its_answer_the_visitor() {
+    fn command_reaches_the_lab_and_its_reply_the_client() {
         let directory = std::env::temp_dir().join(format!("bw-listener-{}", uuid::Uuid::new_v4()));
         fs::create_dir(&directory).unwrap();
         assert!(Client::find(&directory).unwrap().is_none());

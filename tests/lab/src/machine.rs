@@ -12,7 +12,7 @@ use crate::fabric::{Network, mac, mac_text};
 use crate::supply::{Power, Supply};
 use crate::wire::PORT_NAME;
 
-/// Room for translated code, for each machine. QEMU's default is a gigabyte.
+/// The size of each machine's cache of translated code. QEMU's default is a gigabyte.
 const TRANSLATION_MIB: u32 = 192;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,7 +23,7 @@ pub enum Role {
     Tests,
 }
 
-/// What a machine is made of.
+/// The hardware of a machine.
 #[derive(Clone, Debug)]
 pub struct Spec {
     pub name: String,
@@ -33,10 +33,9 @@ pub struct Spec {
     pub processors: u32,
     /// The size of its own disk.
     pub disk_mib: u64,
-    /// Further disks, from `/dev/vdd` on: test programs, or guests' images. What the host writes on them is
-    /// forgotten.
+    /// Further disks, from `/dev/vdd` on: test programs, or guests' images. The host's writes to them are discarded.
     pub extra_disks: Vec<ExtraDisk>,
-    /// With it the host mounts CephFS instead of NFS.
+    /// If set, the host mounts CephFS with this key instead of NFS.
     pub ceph_key: Option<String>,
 }
 
@@ -48,13 +47,13 @@ pub struct ExtraDisk {
 }
 
 impl Spec {
-    /// What a host needs for its part.
+    /// The hardware that a host needs for its role.
     pub fn of(role: Role, name: &str, index: u8) -> Self {
         let (memory_mib, processors, disk_mib) = match role {
             Role::Storage => (448, 1, 1024),
             // The scenario `dr` keeps a Debian guest and its memory on this disk.
             Role::Node => (768, 1, 2048),
-            // With two processors, each a thread of QEMU, its guests die of triple faults (docs/dev/lab.md).
+            // With two CPUs, each a thread of QEMU, its guests die of triple faults (docs/dev/lab.md).
             Role::Tests => (3072, 1, 512),
         };
         Self {
@@ -73,7 +72,7 @@ impl Spec {
 /// The files that all machines boot from.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// With `vmlinux`, `initrd` and `root.ext4`.
+    /// The directory with `vmlinux`, `initrd` and `root.ext4`.
     pub base: PathBuf,
     pub layer: PathBuf,
 }
@@ -81,7 +80,7 @@ pub struct Image {
 pub struct Machine {
     pub spec: Spec,
     image: Image,
-    /// Where its sockets are.
+    /// The directory of its sockets.
     directory: PathBuf,
     disk: PathBuf,
     supply: Supply,
@@ -105,15 +104,15 @@ impl Machine {
         socket(&self.directory, &self.spec.name, name)
     }
 
-    /// Switches it on. The lab listens at the sockets already.
+    /// Powers the machine on. The lab must already be listening on its sockets.
     pub fn switch_on(&mut self) -> Result<()> {
         if self.power() != Power::Off {
             bail!("{} is already powered on", self.spec.name);
         }
         let log = self.socket("qemu.log");
         let log = File::create(&log).with_context(|| format!("create {}", log.display()))?;
-        // A session of its own: Ctrl-C at a terminal is for the lab, and the scheduler gives each
-        // session its share. The machine dies with the thread that started it, so with the lab.
+        // QEMU gets its own session, so that Ctrl-C at a terminal reaches only the lab, and the scheduler gives it
+        // its own share. It is killed when the thread that started it exits, and so with the lab.
         let process = Command::new("setsid")
             .args(["setpriv", "--pdeathsig", "KILL", "qemu-system-x86_64"])
             .args(self.arguments())
@@ -126,17 +125,17 @@ impl Machine {
         Ok(())
     }
 
-    /// What QEMU said before it ended by itself.
+    /// QEMU's log, which explains why it exited by itself.
     pub fn last_words(&self) -> String {
         std::fs::read_to_string(self.socket("qemu.log")).unwrap_or_default().trim().to_owned()
     }
 
-    /// Pulls the plug.
+    /// Cuts the power.
     pub fn switch_off(&mut self) -> Result<()> {
         self.supply.cut().with_context(|| format!("power off {}", self.spec.name))
     }
 
-    /// Stops the whole machine between two instructions: as a host does that hangs.
+    /// Stops the whole machine between two instructions, like a host that hangs.
     pub fn freeze(&mut self) -> Result<()> {
         self.signal(true, Signal::STOP)
     }
@@ -216,7 +215,7 @@ impl Machine {
         .chain(extra)
         .enumerate()
         .flat_map(|(at, (serial, file, options))| {
-            // A comma ends a value here, unless it is doubled.
+            // QEMU needs a comma in a value to be doubled.
             let file = file.display().to_string().replace(',', ",,");
             [
                 "-drive".to_owned(),

@@ -1,6 +1,6 @@
 //! `bellwether-lab`, which `cargo xtask lab` builds and starts.
 #![forbid(unsafe_code)]
-// A person reads what this prints.
+// The output is for people.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::fs;
@@ -155,7 +155,7 @@ struct Shape {
     storage: Storage,
 }
 
-/// The exit status when data was lost or two wrote one disk. xtask/src/lab.rs knows it.
+/// The exit status when data was lost or two guests wrote one disk. xtask/src/lab.rs relies on it.
 const BROKEN_PROMISE: i32 = 3;
 
 fn main() -> ExitCode {
@@ -240,7 +240,7 @@ fn up(arguments: &Arguments, shape: Shape, needs: &Needs) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Made on first use, because that takes minutes, and kept beside the lab's directory.
+/// Builds a guest image on first use, because that takes minutes, and keeps it next to the lab's directory.
 fn guest_image(arguments: &Arguments, variant: Variant) -> Result<ExtraDisk> {
     let script =
         arguments.debian_script.as_ref().context("start the lab with `cargo xtask lab`")?;
@@ -248,7 +248,7 @@ fn guest_image(arguments: &Arguments, variant: Variant) -> Result<ExtraDisk> {
 }
 
 fn plan(arguments: &Arguments, nodes: u8) -> Plan {
-    // Only commands that boot hosts are given them.
+    // Only commands that boot hosts are given the image and the layer.
     let (base, layer) = (arguments.image.clone(), arguments.layer.clone());
     let image = Image { base: base.unwrap_or_default(), layer: layer.unwrap_or_default() };
     Plan {
@@ -260,8 +260,8 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
     }
 }
 
-/// What fails is tried once more, as `cargo xtask test` does on a machine with a KVM: slow hosts miss their times,
-/// and an emulated one can stand still for ever.
+/// Runs the test programs, and retries each failure once, as `cargo xtask test` does on a machine with KVM: slow
+/// hosts miss deadlines, and an emulated one can stall indefinitely.
 fn run_tests(arguments: &Arguments, disk: &Path, list: &Path) -> Result<i32> {
     let text = fs::read(list).with_context(|| format!("read {}", list.display()))?;
     let programs: Vec<Program> = serde_json::from_slice(&text)?;
@@ -278,7 +278,7 @@ fn run_tests(arguments: &Arguments, disk: &Path, list: &Path) -> Result<i32> {
     }
 }
 
-/// Returns those that have failed. A host on which one does not end is given up with it.
+/// Runs the programs, and returns those that failed. If one does not finish, its host is abandoned too.
 fn run_programs(plan: &Plan, disk: &Path, programs: &[Program]) -> Result<Vec<Program>> {
     let mut host = TestHost::boot(plan, disk)?;
     let mut failed = Vec::new();
@@ -341,7 +341,7 @@ fn run_scenarios(arguments: &Arguments) -> Result<i32> {
         (_, true) => library.standard.clone(),
         _ => scenarios.clone(),
     };
-    // Mistakes are found before anything is booted.
+    // Parse the scenarios first, so that mistakes are found before anything is booted.
     let mut once: Vec<Scenario> =
         names.iter().map(|name| library.find(name)).collect::<Result<_>>()?;
     if *all {
@@ -422,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lab_that_is_up_is_asked_without_an_image() {
+    fn commands_for_a_running_lab_need_no_image() {
         let words = ["lab", "--directory", "/lab", "--scenarios", "/scenarios", "list"];
         assert!(Arguments::try_parse_from(words).is_ok());
     }

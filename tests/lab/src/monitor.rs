@@ -16,14 +16,14 @@ use crate::timeline::Timeline;
 
 /// A machine opens its monitor within milliseconds after it was switched on.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// Between two tries.
+/// The interval between attempts to connect.
 const CONNECT_PAUSE: Duration = Duration::from_millis(20);
 
-/// What one machine's monitors have told, over all the times that it was switched on.
+/// The events from one machine's monitor, across all its power cycles.
 #[derive(Clone, Default)]
 pub struct Monitor {
     fired: Arc<Mutex<Vec<Duration>>>,
-    /// To the machine as it was switched on last.
+    /// The QMP connection to the most recently started QEMU.
     orders: Arc<Mutex<Option<UnixStream>>>,
 }
 
@@ -55,7 +55,7 @@ impl Monitor {
         }
     }
 
-    /// Whether the machine is reset when its watchdog fires; a broken one only says that it has.
+    /// Sets whether the machine is reset when its watchdog fires. Otherwise only the event is reported.
     pub fn set_watchdog_resets(&self, resets: bool) -> Result<()> {
         let action = if resets { "reset" } else { "none" };
         let order = json!({ "execute": "set-action", "arguments": { "watchdog": action } });
@@ -64,7 +64,7 @@ impl Monitor {
         writeln!(stream, "{order}").context("talk to QEMU")
     }
 
-    /// When its watchdog has fired, by the lab's clock.
+    /// The times at which its watchdog has fired, by the lab's clock.
     pub fn fired(&self) -> Vec<Duration> {
         self.fired.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_watchdog_counts() {
+    fn only_watchdog_events_count_as_fired() {
         let path = std::env::temp_dir().join(format!("bw-monitor-{}", uuid::Uuid::new_v4()));
         let timeline = Timeline::create(&path).unwrap();
         let monitor = Monitor::default();

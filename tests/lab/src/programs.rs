@@ -9,8 +9,8 @@ use serde::Deserialize;
 use crate::lab::{Lab, Plan};
 
 const HOST: &str = "tests";
-/// Makes the programs' files appear where they are on this machine: tests find by absolute names what was
-/// built with them. What they write goes to the same disk, of which only this host sees the changes.
+/// Mounts the programs' files at their paths on the build machine, because tests find their build artifacts by
+/// absolute path. Their writes go to the same disk, and are visible only to this host.
 const PREPARE: &str = "
     set -e
     mkdir /tests
@@ -25,23 +25,23 @@ const PREPARE: &str = "
     test -c /dev/kvm
 ";
 const PREPARATION: Duration = Duration::from_secs(60);
-/// A program with all its tests. Emulated processors are slow; this only ends what hangs.
+/// The timeout for a program with all its tests. Emulated CPUs are slow, so it only catches a hang.
 const LONGEST: Duration = Duration::from_secs(1800);
-/// What tests print before it: a guest has lost data, or ran twice.
+/// The prefix with which tests report that a guest lost data or ran twice.
 const BROKEN_PROMISE: &str = "broken promise: ";
 
 /// Some tests of a program that cargo has built.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Program {
     pub name: String,
-    /// Its package, where cargo would start it.
+    /// Its package's directory, in which cargo would run it.
     pub directory: PathBuf,
     pub path: PathBuf,
-    /// Their full names.
+    /// The full names of the tests to run.
     pub tests: Vec<String>,
 }
 
-/// How a program ended.
+/// The result of a program.
 #[derive(Clone, Debug)]
 pub struct Ended {
     pub passed: bool,
@@ -83,20 +83,20 @@ impl TestHost {
         })
     }
 
-    /// Ends the host; nothing of it is left.
+    /// Powers the host off, and removes all its files.
     pub fn end(self) {
         self.lab.forget_timeline();
     }
 }
 
 impl Ended {
-    /// The line in which the test harness counts.
+    /// The test harness's summary line.
     pub fn summary(&self) -> &str {
         let counted = self.text.lines().rev().find_map(|line| line.strip_prefix("test result: "));
         counted.unwrap_or("it ended without a result")
     }
 
-    /// To be late can be forgiven, and this cannot.
+    /// Fails if a guest lost data or ran twice. Unlike a timeout, that is never excused.
     pub fn check_promises(&self) -> Result<()> {
         match self.text.lines().find(|line| line.contains(BROKEN_PROMISE)) {
             None => Ok(()),

@@ -22,7 +22,7 @@ pub fn begin_with_released(lab: &Lab) -> Result<bool> {
     lab.nodes().iter().try_for_each(begin).map(|()| true)
 }
 
-/// Replaces a daemon and restarts it, as its package does. An agent starts the VMM that lies beside it.
+/// Replaces a daemon and restarts it, as its package does. An agent starts the VMM from its own directory.
 pub fn install(lab: &Lab, release: &str, daemon: &str, host: &str) -> Result<()> {
     let unit = format!("bellwether-{daemon}");
     let script = format!(
@@ -58,7 +58,7 @@ pub fn await_capability(lab: &mut Lab, node: &str, name: &str, limit: Duration) 
     })
 }
 
-/// Asks with the current `bell`, for what the released one does not show.
+/// Runs the current `bell`, for fields that the released one does not show.
 fn ask(lab: &Lab, host: &str, words: &[&str]) -> Result<Value> {
     let bell = format!("{RELEASES}/current/bell");
     let argv = [&[&bell, "-o", "json"], words].concat();

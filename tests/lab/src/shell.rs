@@ -25,7 +25,7 @@ Anything else is a step of a scenario: power off node2, cut storage node1, … (
 
 const COMMAND: Duration = Duration::from_secs(120);
 
-/// Does what is asked until somebody says `down`, or nobody can ask any more.
+/// Runs commands until `down`, or until all senders are gone.
 pub fn serve(lab: &mut Lab, requests: &Receiver<Request>) -> Result<()> {
     let mut runner = Runner::new(lab);
     while let Ok(Request { line, answer }) = requests.recv() {
@@ -34,7 +34,7 @@ pub fn serve(lab: &mut Lab, requests: &Receiver<Request>) -> Result<()> {
             "" | "down" => Outcome::default(),
             line => command(&mut runner, line).unwrap_or_else(|error| refused(&error)),
         };
-        // Whoever asked may have gone meanwhile.
+        // The client may have disconnected meanwhile.
         let _ = answer.send(outcome);
         if line == "down" {
             break;
@@ -43,7 +43,7 @@ pub fn serve(lab: &mut Lab, requests: &Receiver<Request>) -> Result<()> {
     Ok(())
 }
 
-/// Takes commands from the standard input; its end is `down`.
+/// Reads commands from standard input. The end of the input counts as `down`.
 pub fn read_input(requests: &Sender<Request>) {
     let requests = requests.clone();
     thread::spawn(move || {
@@ -56,7 +56,7 @@ pub fn read_input(requests: &Sender<Request>) {
     });
 }
 
-/// One command, and what came of it on the screen.
+/// Sends one command, and prints its output.
 fn ask(requests: &Sender<Request>, line: String) -> Result<()> {
     let (answer, answers) = channel();
     requests.send(Request { line, answer })?;
@@ -85,7 +85,7 @@ fn command(runner: &mut Runner, line: &str) -> Result<Outcome> {
     }
 }
 
-/// A scenario in the lab that is up; the report as JSON, and a status that says whether it passed.
+/// Runs a scenario in the running lab. The output is the report as JSON, and the status shows whether it passed.
 fn run(lab: &mut Lab, file: &Path) -> Result<Outcome> {
     let scenario = Scenario::read(file)?;
     let report = Runner::new(lab).run(&scenario);

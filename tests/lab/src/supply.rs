@@ -26,7 +26,7 @@ impl Power {
     }
 }
 
-/// One machine's power: its process, while it has any.
+/// One machine's power state: its QEMU process while it is on.
 #[derive(Clone, Default, Debug)]
 pub struct Supply {
     shared: Arc<Mutex<Option<Fed>>>,
@@ -39,7 +39,7 @@ struct Fed {
 }
 
 impl Supply {
-    /// A machine that ended by itself has no power.
+    /// A machine whose process has exited counts as off.
     pub fn power(&self) -> Power {
         match &*self.living() {
             None => Power::Off,
@@ -60,7 +60,7 @@ impl Supply {
         Ok(())
     }
 
-    /// Notes whether the machine stands still, once `signal` has made it so.
+    /// Calls `signal` with the machine's PID, and then records whether it is frozen.
     pub fn stand_still(&self, frozen: bool, signal: impl FnOnce(u32) -> Result<()>) -> Result<()> {
         match &mut *self.living() {
             Some(fed) => {
@@ -91,10 +91,10 @@ impl Supply {
 pub enum SwitchMode {
     #[default]
     Works,
-    /// It says that the host is off, and has done nothing.
+    /// It reports the host as off without doing anything.
     Lies,
     Fails,
-    /// It gives no answer.
+    /// It never replies.
     Hangs,
 }
 
@@ -115,7 +115,7 @@ impl Panel {
         }
     }
 
-    /// What a fence agent gets for an answer: its exit status, and what it prints. None: it waits.
+    /// Handles a fence agent's request. Returns the agent's exit status and output, or `None` to leave it waiting.
     pub fn ask(&self, host: &str, action: &str, timeline: &Timeline) -> Option<(i32, String)> {
         let switch = self.lock().get(host).cloned();
         let Some((supply, manner)) = switch else {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 
-/// The lab's own lines.
+/// The source name of the lab's own lines.
 pub const LAB: &str = "lab";
 
 #[derive(Clone)]
@@ -42,12 +42,12 @@ impl Timeline {
         &self.inner.path
     }
 
-    /// When the lab started, by the clock that its hosts are set by: milliseconds since 1970.
+    /// When the lab started, in milliseconds since 1970 on the clock from which its hosts are set.
     pub fn began_ms(&self) -> u64 {
         self.inner.began_ms
     }
 
-    /// What time it is by that clock, which never jumps: milliseconds since 1970.
+    /// The current time in milliseconds since 1970, on the lab's clock, which never jumps.
     pub fn wall_ms(&self) -> u64 {
         self.inner.began_ms + self.now().as_millis() as u64
     }
@@ -61,7 +61,7 @@ impl Timeline {
     pub fn note(&self, source: &str, text: &str) {
         let mut file = self.inner.file.lock().unwrap_or_else(PoisonError::into_inner);
         let line = format!("{} {source:<8} {text}\n", stamp(self.now()));
-        // A full disk must not stop the lab; the run itself says what failed.
+        // A full disk must not stop the lab. The run itself reports what failed.
         let _ = file.write_all(line.as_bytes());
     }
 }

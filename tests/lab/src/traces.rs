@@ -23,11 +23,11 @@ impl Traces {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner).push(path);
     }
 
-    /// Removes everything, the newest first, so that a directory is empty when its turn comes.
+    /// Removes everything, newest first, so that a directory's contents are removed before it.
     pub fn remove(&self) {
         let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         for path in paths.drain(..).rev() {
-            // Some are not there yet, some not any more.
+            // Some paths do not exist yet, or are already gone.
             let _gone = match path.is_dir() {
                 true => fs::remove_dir_all(&path),
                 false => fs::remove_file(&path),
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_goes_after_what_is_in_it() {
+    fn directory_is_removed_after_its_contents() {
         let directory = std::env::temp_dir().join(format!("bw-traces-{}", uuid::Uuid::new_v4()));
         fs::create_dir(&directory).unwrap();
         let file = directory.join("file");

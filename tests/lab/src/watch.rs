@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::Timeline;
 
-/// A tick after a longer silence of its guest goes into the timeline.
+/// A tick that follows a longer silence of its guest is written to the timeline.
 const NOTED_SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]
@@ -21,19 +21,19 @@ struct Shared {
     changed: Condvar,
 }
 
-/// All that was heard of one VM.
+/// A summary of all output of one VM.
 #[derive(Clone, Default, Debug)]
 pub struct Vm {
     /// By host and epoch.
     pub incarnations: BTreeMap<(String, u64), Incarnation>,
-    /// The newest record that a guest said was acknowledged.
+    /// The newest record that a guest reported as acknowledged.
     pub acknowledged: u64,
     /// Lines that begin with FATAL.
     pub fatal: Vec<String>,
     /// Lines about failed requests.
     pub io_errors: u64,
     last_tick: Option<Duration>,
-    /// The longest time between two ticks, whoever printed them, and when it ended.
+    /// The longest time between two ticks of any incarnation, and when it ended.
     pub longest_silence: Duration,
     pub silence_ended: Duration,
 }
@@ -46,7 +46,7 @@ pub struct Incarnation {
     pub last_tick: Option<Duration>,
     pub ticks: u64,
     pub last_tick_line: String,
-    /// A guest that was moved or restored prints no boot line.
+    /// A guest that was migrated or restored prints no boot line.
     pub booted: bool,
 }
 
@@ -71,7 +71,7 @@ impl Watch {
             timeline
                 .note(host, &format!("guest {short}.{epoch}: `{line}` follows `{before}` late"));
         }
-        // Ticks and records come ten times a second each; what they tell is in the numbers.
+        // Ticks and records each come ten times a second, so they are only counted, not logged.
         if !line.starts_with("tick ")
             && !line.starts_with("journal ")
             && !line.starts_with("pattern ")
@@ -91,7 +91,7 @@ impl Watch {
         self.lock().get(vm_id).cloned().unwrap_or_default()
     }
 
-    /// Waits until what was heard of a VM satisfies the condition.
+    /// Waits until a VM's output satisfies the condition.
     pub fn wait(&self, vm_id: &str, limit: Duration, is_so: impl Fn(&Vm) -> bool) -> bool {
         let deadline = Instant::now() + limit;
         let mut vms = self.lock();
@@ -173,7 +173,7 @@ impl Vm {
         starts.filter(|start| *start > moment).min()
     }
 
-    /// Boots of this guest's kernel that were heard.
+    /// The number of boots of this guest's kernel that were seen.
     pub fn boots(&self) -> usize {
         self.incarnations.values().filter(|incarnation| incarnation.booted).count()
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The port's name on both sides.
 pub const PORT_NAME: &str = "lab.agent";
 
-/// A message longer than this is a mistake, not a message.
+/// The size limit for a message.
 pub const LINE_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,10 +43,10 @@ pub enum FromHost {
     },
 }
 
-/// How a program ended.
+/// The result of a program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Its exit status, or 128 and the signal; 124 when its time was over.
+    /// Its exit status, or 128 plus the signal; 124 if it timed out.
     pub code: i32,
     pub stdout: String,
     pub stderr: String,

@@ -28,7 +28,7 @@ const POWER: &str = "/run/lab-power";
 const PORTS: &str = "/sys/class/virtio-ports";
 const VMS: &str = "/run/bellwether/vms";
 const LINE_BYTES: usize = 4096;
-/// Between two looks for new VMMs.
+/// The interval between scans for new VMMs.
 const VMM_SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
 fn main() -> Result<ExitCode> {
@@ -57,7 +57,7 @@ fn run_lab_agent() -> Result<()> {
     let guests = line.clone();
     thread::spawn(move || watch_guests(&guests));
     let listener = UnixListener::bind(POWER)?;
-    // The controller's user asks, too.
+    // The controller's user must be able to connect too.
     fs::set_permissions(POWER, PermissionsExt::from_mode(0o666))?;
     let switches = line.clone();
     thread::spawn(move || serve_switches(&listener, &switches));
@@ -75,14 +75,14 @@ fn find_port() -> Result<PathBuf> {
     bail!("this machine has no port {PORT_NAME}: it is not a lab host")
 }
 
-/// The way to the lab; messages of several threads do not mix.
+/// The control channel to the lab. Messages from different threads are not interleaved.
 #[derive(Clone)]
 struct Line {
     port: Arc<Mutex<File>>,
     asked: Asked,
 }
 
-/// Fence agents that wait for an answer, by the number of the request.
+/// The fence agents that are waiting for a reply, by request ID.
 type Asked = Arc<Mutex<BTreeMap<u64, mpsc::Sender<(i32, String)>>>>;
 
 impl Line {
@@ -111,10 +111,10 @@ fn serve(port: File, line: &Line) -> Result<()> {
             }
             Ok(ToHost::Power { id, code, text }) => {
                 let asked = line.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
-                // One whose time was over waits no longer.
+                // The fence agent may have timed out already.
                 let _ = asked.map(|asked| asked.send((code, text)));
             }
-            // Half a line of a lab that went away meanwhile.
+            // A partial line from a lab that has disconnected.
             Err(error) => eprintln!("ignored: {error}"),
         }
     }
@@ -132,7 +132,7 @@ fn run(argv: &[String], input: &str, limit_ms: u64) -> Result<Outcome> {
         .spawn()
         .context("start timeout")?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program that does not read its input is none of our business.
+        // The program need not read its input.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
@@ -147,10 +147,10 @@ fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
-/// Follows the console of each VMM that there is.
+/// Follows the console of every VMM on this host.
 fn watch_guests(line: &Line) {
     let followed = Arc::new(Mutex::new(BTreeSet::new()));
-    // Nobody sends: the wait for a message is the pace.
+    // Nothing is ever sent, so the receive timeout acts as a timer.
     let (_never, pace) = mpsc::channel::<()>();
     while pace.recv_timeout(VMM_SCAN_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
         for socket in sockets() {
@@ -173,14 +173,14 @@ fn sockets() -> Vec<PathBuf> {
     sockets.filter(|socket| socket.exists()).collect()
 }
 
-/// Until the console ends; the loop above attaches anew if the VMM is still there.
+/// Forwards a VMM's console until it closes. The scan attaches again if the VMM still exists.
 fn follow(socket: &Path, line: &Line) -> Result<()> {
     let name = socket.parent().and_then(Path::file_name).context("a socket without a directory")?;
     let name = name.to_string_lossy();
     let (vm_id, epoch) = name.split_once('.').context("a directory without an epoch")?;
     let epoch: u64 = epoch.parse()?;
     let mut console = attach(socket)?;
-    // The end of the input would end the console.
+    // Keep the input open, because closing it would end the console.
     let _input = console.stdin.take();
     let output = console.stdout.take().context("a console without output")?;
     let mut reader = BufReader::new(output);
@@ -188,7 +188,8 @@ fn follow(socket: &Path, line: &Line) -> Result<()> {
     while reader.by_ref().take(LINE_BYTES as u64).read_until(b'\n', &mut bytes)? > 0 {
         let mut text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
         if bytes.len() < LINE_BYTES && !bytes.ends_with(b"\n") {
-            // A guest that was paused in the middle of a line. It arrives when the VMM ends, and is no sign of life.
+            // The guest was paused in the middle of a line. The fragment arrives when the VMM exits, and is no sign
+            // of life.
             text.insert_str(0, "unfinished: ");
         }
         line.send(&FromHost::Guest { vm_id: vm_id.to_owned(), epoch, line: text })?;
@@ -209,7 +210,7 @@ fn attach(socket: &Path) -> Result<Child> {
         .context("start bellwether-vmm console")
 }
 
-/// A request is `ACTION HOST`, an answer `CODE TEXT`.
+/// Serves `fence_lab`. A request is `ACTION HOST`, and a reply is `CODE TEXT`.
 fn serve_switches(listener: &UnixListener, line: &Line) {
     for (id, stream) in (1..).zip(listener.incoming().flatten()) {
         let line = line.clone();
@@ -228,7 +229,7 @@ fn serve_switch(id: u64, mut stream: UnixStream, line: &Line) -> Result<()> {
     Ok(writeln!(stream, "{code} {text}")?)
 }
 
-/// The agent's side of the ClusterLabs interface: `key=value` lines on standard input.
+/// Runs as a ClusterLabs fence agent, which reads `key=value` lines on standard input.
 fn fence() -> Result<ExitCode> {
     let mut input = String::new();
     std::io::stdin().read_to_string(&mut input)?;

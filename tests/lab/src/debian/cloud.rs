@@ -11,13 +11,13 @@ use crate::cluster::{any_well, bell, bell_within};
 use crate::form::hand_out_identity;
 use crate::lab::{Lab, STORAGE};
 
-/// Every byte passes through TLS and NFS on emulated CPUs. This only ends an upload that hangs.
+/// Every byte passes through TLS and NFS on emulated CPUs, so this timeout only catches a hung upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2400);
-/// Where the user has downloaded the image to.
+/// The path of the image, as if a user had downloaded it.
 const DOWNLOAD: &str = "/export/download.raw";
 const LOGIN: &str = "/usr/lib/lab/login";
 
-/// Runs `bell image import` on the storage host, which is no member of the cluster.
+/// Runs `bell image import` on the storage host, which is not a member of the cluster.
 pub fn import(lab: &mut Lab, name: &str) -> Result<()> {
     let (from, device) = (any_well(lab)?, Variant::Cloud.device(lab)?);
     hand_out_identity(lab, &from, &[STORAGE.to_owned()])?;
@@ -56,7 +56,7 @@ fn address_in(table: &str, vm: &str) -> Option<IpAddr> {
     rows.find(|row| row.clone().next() == Some(vm))?.nth(column)?.parse().ok()
 }
 
-/// One SSH connection from a host to a VM, kept by `tests/lab/hosts/layer/usr/lib/lab/login`.
+/// One SSH connection from a host to a VM, kept open by `tests/lab/hosts/layer/usr/lib/lab/login`.
 #[derive(Clone, Debug)]
 pub struct Login {
     pub vm: String,
@@ -64,12 +64,12 @@ pub struct Login {
 }
 
 impl Login {
-    /// Makes a new connection, and waits for the first answer of its session.
+    /// Opens a new connection, and waits for its session's first reply.
     pub fn open(&self, lab: &Lab, address: &str, limit: Duration) -> Result<()> {
         lab.exec_ok(&self.host, &[LOGIN, "open", &self.vm, address], limit).map(drop)
     }
 
-    /// How often the session has answered. Fails if it has ended.
+    /// The number of replies from the session so far. Fails if it has ended.
     pub fn answers(&self, lab: &Lab) -> Result<u64> {
         let count = lab.exec_ok(&self.host, &[LOGIN, "answers", &self.vm], COMMAND_TIMEOUT)?;
         count.trim().parse().context("read the number of answers")

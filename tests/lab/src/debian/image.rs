@@ -13,7 +13,7 @@ use crate::machine::ExtraDisk;
 pub enum Variant {
     /// Flushes records, and reports them to the peer.
     Workload,
-    /// The same, and boots only through UEFI. After its first boot it needs the boot entry that it has made.
+    /// Like `Workload`, but boots only through UEFI. After its first boot it needs the boot entry that it created.
     Uefi,
     /// Has cloud-init, an SSH server and the guest agent.
     Cloud,

@@ -19,7 +19,7 @@ const PARTITION_OFFSET: &str = "1MiB";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Puts a node's NIC on the guests' network into a bridge, once for each boot.
+/// Adds a node's NIC on the guests' network to a bridge, once per boot.
 const MAKE_BRIDGE: &str = "
     set -e
     [ ! -e /sys/class/net/br0 ] || exit 0
@@ -39,7 +39,7 @@ pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> 
     for node in lab.nodes() {
         lab.exec_ok(&node, &["sh", "-c", MAKE_BRIDGE], COMMAND_TIMEOUT)?;
     }
-    // On the NFS server itself: through an emulated node and network the import takes seven minutes.
+    // Import on the NFS server itself, because through an emulated node and network it takes seven minutes.
     let path = format!("/export/{name}.raw");
     let import = ["disk", "import", &device, "--format", "qcow2", "--to", &path];
     let imported = bell_within(lab, STORAGE, &import, IMPORT_TIMEOUT)?;
@@ -65,15 +65,15 @@ pub fn peer_log(lab: &Lab) -> Result<peer::Log> {
 
 /// The disk of a stopped VM, read on the storage host without the help of the guest or a VMM.
 pub struct Disk {
-    /// What e2fsck has found wrong.
+    /// The damage that e2fsck found, if any.
     pub damage: Option<String>,
     /// The contents of the guest's file.
     pub records: String,
 }
 
 impl Disk {
-    /// The disk does not boot afterwards: only its partition is left, because e2fsck cannot replay the journal
-    /// of a file system that begins at an offset.
+    /// Checks the file system and reads the records. This cuts the disk down to its partition, so it no longer boots:
+    /// e2fsck cannot replay the journal of a file system that begins at an offset.
     pub fn inspect(lab: &Lab, name: &str) -> Result<Self> {
         let partition = format!("/export/{name}.raw");
         let cut = ["fallocate", "--collapse-range", "--length", PARTITION_OFFSET, &partition];
@@ -82,7 +82,7 @@ impl Disk {
         let fsck =
             |options| lab.exec(STORAGE, &["e2fsck", options, &partition], "", COMMAND_TIMEOUT);
         let (replay, check) = (fsck("-p")?, fsck("-fn")?);
-        // e2fsck(8): 1 is "corrected", 4 "errors left"; from 8 on it could not do its work.
+        // In e2fsck(8), 1 is "corrected" and 4 is "errors left"; 8 and above mean that it could not do its work.
         for run in [&replay, &check] {
             ensure!(run.code < 8, "e2fsck exited with {}: {}", run.code, run.stderr.trim());
         }

@@ -6,7 +6,7 @@
 //! boot BOOT_ID     ---->         once for each boot
 //! found RECORD     ---->         for each record in the guest's file
 //! ready            ---->
-//! flushed RECORD   ---->         after fsync has returned, again and again
+//! flushed RECORD   ---->         after fsync has returned, repeatedly
 //!                  <----  ack RECORD
 //! ```
 //!
@@ -33,7 +33,7 @@ pub fn serve(listener: &TcpListener, log: File) -> io::Result<()> {
         thread::spawn(move || {
             // One write for each line, so that the lines of two connections do not mix.
             let note = |line: &str| (&*log).write_all(format!("{number} {line}\n").as_bytes());
-            // However it ended, it is closed.
+            // Log the connection as closed, whether or not it ended with an error.
             let _ = acknowledge(&stream, &note);
             note("closed")
         });

@@ -11,10 +11,11 @@ use crate::cluster::{self, any_well, bell, bell_json};
 use crate::debian::cloud::{self, Login};
 
 const NETWORK: &str = "default";
-/// The first may have been in flight already; each further one follows a new question.
+/// The replies that prove a session alive. The first may already have been in flight, but each further one answers a
+/// new request.
 const ANSWERS_THAT_PROVE_A_SESSION: u64 = 5;
 
-/// What a scenario has made, and has to remove.
+/// The resources that a scenario has created, and must remove.
 #[derive(Default)]
 pub(super) struct CloudState {
     has_network: bool,
@@ -24,7 +25,7 @@ pub(super) struct CloudState {
 }
 
 impl Runner<'_> {
-    /// The network is there already if the lab was set up for this scenario.
+    /// Ensures that the network `default` exists. It already does if the lab was set up for this scenario.
     pub(super) fn default_network(&mut self) -> Result<()> {
         let from = any_well(self.lab)?;
         let networks = bell_json(self.lab, &from, &["network", "list"])?;
@@ -77,7 +78,7 @@ impl Runner<'_> {
         })
     }
 
-    /// Call it after the VMs are deleted: a network that is in use cannot be.
+    /// Removes the logins, images and network. Call it after the VMs are deleted, because a network in use cannot be.
     pub(super) fn clear_cloud(&mut self) -> Result<()> {
         let CloudState { has_network, images, logins } = std::mem::take(&mut self.cloud);
         let from = any_well(self.lab)?;

@@ -7,7 +7,7 @@ use bellwether_test_support::wait::retry_every;
 
 use super::Runner;
 
-/// `bell vm create --image` copies a disk. This only ends a command that hangs.
+/// Long because `bell vm create --image` copies a disk. It only catches a hung command.
 const TIMEOUT: Duration = Duration::from_secs(900);
 /// Leaves the CPU of an emulated host to its guest between two attempts.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(4);
@@ -16,7 +16,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(4);
 pub struct ShellCommand {
     place: Place,
     words: Vec<String>,
-    /// Words that its output must have in a row.
+    /// Words that must appear consecutively in its output.
     prints: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ impl Runner<'_> {
         let output = match &command.place {
             Place::Vm(vm) => self.login(vm)?.run(self.lab, &script, TIMEOUT)?,
             Place::Host(host) => {
-                // By itself `bell` waits 15 s for an answer, which is little here.
+                // `bell`'s default timeout of 15 s is too short for emulated hosts.
                 let limit = TIMEOUT.as_secs() - 5;
                 let script =
                     format!("bell() {{ command bell --timeout {limit}s \"$@\"; }}; {script}");
@@ -74,13 +74,14 @@ impl Runner<'_> {
         })
     }
 
-    /// Replaces the words that a `let` has defined. Any other `$` is the shell's.
+    /// Expands the variables that a `let` has defined. Any other `$` is left to the shell.
     fn expand(&self, words: &[String]) -> Vec<String> {
         words.iter().map(|word| self.name(word).unwrap_or_else(|_| word.clone())).collect()
     }
 }
 
-/// Whole words, so that `10.88.0.2` is not found in `10.88.0.20`; any spacing, because tables are padded.
+/// Matches whole words, so that `10.88.0.2` is not found in `10.88.0.20`. Spacing is ignored, because tables are
+/// padded.
 fn has_words(output: &str, wanted: &[String]) -> bool {
     let words: Vec<&str> = output.split_whitespace().collect();
     wanted.is_empty() || words.windows(wanted.len()).any(|found| found == wanted)

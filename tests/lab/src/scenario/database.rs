@@ -12,7 +12,7 @@ use crate::cluster::{self, STORAGE_PATH, any_well, bell_json, bell_within};
 use crate::debian::Variant;
 use crate::lab::STORAGE;
 
-/// Emulated CPUs do all the work. This only ends a step that hangs.
+/// Long because emulated CPUs do all the work. It only catches a hung step.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 /// Where `tests/linux/disk.sh` puts the partition.
 const PARTITION_OFFSET: u64 = 1 << 20;
@@ -46,7 +46,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// The file system of a stopped VM has no errors, and no journal to replay: it was frozen or unmounted.
+    /// Checks that the file system of a stopped VM has no errors and no journal to replay, and so was frozen or
+    /// unmounted.
     pub(super) fn fsck(&mut self, vm: &str) -> Result<()> {
         let shown = cluster::vm(self.lab, vm)?;
         let path = shown["spec"]["disks"][0]["path"].as_str().context("the VM has no disk")?;

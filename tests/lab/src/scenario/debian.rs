@@ -9,7 +9,7 @@ use super::run::{DiskVerdict, OwnVm};
 use crate::cluster::retry;
 use crate::debian::{self, Disk, Variant, peer::Log};
 
-/// Firmware, GRUB, kernel and systemd under nested emulation. This only ends a boot that hangs.
+/// Long because firmware, GRUB, kernel and systemd run under nested emulation. It only catches a hung boot.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The first new record may have been in flight already. The guest sends each further one only after the
 /// acknowledgement of the one before, so these prove that data flows in both directions.
@@ -30,7 +30,7 @@ impl Runner<'_> {
             .map(drop)
     }
 
-    /// The guest's first connection is its only one, and still carries records.
+    /// Checks that the guest's first connection is its only one, and still carries records.
     pub(super) fn keeps_connection(&mut self, vm: &str, within: Duration) -> Result<()> {
         self.ensure_debian(vm)?;
         let count = |log: &Log| log.only_connection().map(|only| only.flushed.len());
@@ -39,7 +39,7 @@ impl Runner<'_> {
         count(&self.await_log("new records on the same connection", within, is_decided)?).map(drop)
     }
 
-    /// The guest has booted again, and has found every record that the peer acknowledged before.
+    /// Checks that the guest has booted again, and has found every record that the peer acknowledged before.
     pub(super) fn recovered_records(&mut self, vm: &str, within: Duration) -> Result<()> {
         self.ensure_debian(vm)?;
         let log = self.await_log("the records of the next boot", within, Log::has_rebooted)?;

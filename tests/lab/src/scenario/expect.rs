@@ -13,8 +13,8 @@ use crate::cluster::{self, retry};
 use crate::lab::{Lab, STORAGE};
 use crate::releases;
 
-/// A guest whose ticks come every 200 ms is silent after so long; hosts that share a processor
-/// stand still for a second now and then.
+/// How long a guest that ticks every 200 ms must be quiet to count as silent. Hosts that share a CPU occasionally
+/// stall for a second.
 const SILENCE: Duration = Duration::from_secs(8);
 
 impl Runner<'_> {
@@ -26,7 +26,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Waits until no task works on a VM any more.
+    /// Waits until the VM has no task.
     pub(super) fn settled(&mut self, vm: &str, within: Duration) -> Result<()> {
         retry("the VM's task to end", within, || {
             Ok((cluster::vm(self.lab, vm)?["task"] == 0).then_some(()))
@@ -155,7 +155,7 @@ impl Runner<'_> {
         }
     }
 
-    /// The cluster says so, and the guest ticks.
+    /// Checks that the cluster reports the VM as running, and that the guest ticks.
     fn runs(
         &mut self,
         vm: &str,
@@ -226,7 +226,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// While it runs: the newest record may still be under way, so only older ones are judged.
+    /// Checks the journal of a running VM. The newest record may still be in flight, so only older ones are checked.
     fn intact(&mut self, vm: &str) -> Result<()> {
         ensure!(!self.is_debian(vm), "only the test guest's disk can be read while it runs");
         let sectors = cluster::read_journal(self.lab, vm)?;

@@ -22,7 +22,7 @@ impl Scenario {
 }
 
 impl Step {
-    /// The storage without which this step makes no sense.
+    /// The storage that this step requires, if any.
     pub(super) fn needs(&self) -> Option<Storage> {
         match self {
             Self::KillCeph { .. } | Self::HealCeph => Some(Storage::Ceph),
@@ -80,7 +80,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Listens to the guest and does not poll the cluster, because `bell` would slow the hosts down.
+    /// Checks that the VM restarted within `limit`. It watches the guest's output instead of polling the cluster,
+    /// because `bell` would slow the hosts down.
     pub(super) fn restarted(&self, vm: &str, limit: Duration) -> Result<()> {
         let outage = *self.outages.last().context("no host has failed yet")?;
         let id = &self.own(vm)?.id;

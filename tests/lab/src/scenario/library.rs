@@ -37,7 +37,7 @@ impl Library {
         names
     }
 
-    /// One of these by its name, or any other by its path.
+    /// Finds a bundled scenario by its name, or any other by its path.
     pub fn find(&self, name: &str) -> Result<Scenario> {
         let own = self.path(name);
         match (own.is_file(), Path::new(name).is_file()) {
@@ -50,7 +50,7 @@ impl Library {
         }
     }
 
-    /// Names and what each is about.
+    /// Prints each scenario's name and summary.
     pub fn print(&self, output: &mut impl Write) -> Result<()> {
         for name in self.names() {
             let star = if self.standard.contains(&name) { "*" } else { " " };
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scenario_can_be_read_says_what_it_is_about_and_the_standard_ones_are_there() {
+    fn every_scenario_parses_and_has_a_summary_and_the_standard_set_exists() {
         let library =
             Library::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")).unwrap();
         for name in library.names() {

@@ -1,4 +1,4 @@
-//! What scenarios need a new lab to have.
+//! The requirements that scenarios place on a new lab.
 
 use std::collections::BTreeSet;
 

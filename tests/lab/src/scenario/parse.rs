@@ -18,7 +18,7 @@ pub struct Scenario {
     pub lines: Vec<Line>,
 }
 
-/// A step, and the text that it was.
+/// A step, with its source line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Line {
     pub number: usize,
@@ -26,7 +26,7 @@ pub struct Line {
     pub step: Step,
 }
 
-/// A host is a name, or `$name` of an earlier `let`. An order is `bell vm VERB VM`.
+/// A host is a name, or the `$name` of an earlier `let`. An `Order` runs `bell vm VERB VM`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     Only { storage: Storage, step: Box<Step> },
@@ -77,7 +77,7 @@ pub enum Step {
     Expect { what: Expectation, within: Duration },
 }
 
-/// What is special about a VM.
+/// The kind of VM to create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VmForm {
     #[default]
@@ -90,12 +90,12 @@ pub enum VmForm {
     OnMultipathLun,
 }
 
-/// What a host's fencer is told of watchdogs.
+/// The watchdog setting of a host's fencer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WatchdogWay {
     Off,
     Hardware,
-    /// The kernel's own, which proves nothing.
+    /// The kernel's software watchdog, which provides no fence proof.
     Software,
 }
 
@@ -150,22 +150,22 @@ pub enum Expectation {
         vm: String,
         state: String,
     },
-    /// No task works on it.
+    /// The VM has no task.
     Settled {
         vm: String,
     },
-    /// A task works on it.
+    /// The VM has a task.
     Busy {
         vm: String,
     },
     Ticks {
         vm: String,
     },
-    /// No boot since the scenario's start: its memory is the same.
+    /// The guest has not rebooted since the scenario's start, so it kept its memory.
     NeverRebooted {
         vm: String,
     },
-    /// For the whole time, not at one moment of it.
+    /// The guest is silent on this host for the whole time, not just at one moment.
     Silent {
         vm: String,
         host: String,
@@ -184,18 +184,19 @@ pub enum Expectation {
     Intact {
         vm: String,
     },
-    /// The latest takeover rested on this proof.
+    /// The latest takeover used this fence proof.
     Proof {
         vm: String,
         proof: String,
     },
-    /// The cluster says that the node can yield this proof, or cannot.
+    /// The cluster reports that the node can, or cannot, provide this fence proof.
     Yields {
         node: String,
         proof: String,
         yields: bool,
     },
-    /// Since the first fault; `before` names a VM whose guest must have ticked elsewhere only after.
+    /// The watchdog has fired since the first fault. If `before` names a VM, it fired before that guest ticked
+    /// elsewhere.
     WatchdogFired {
         host: String,
         before: Option<String>,
@@ -203,12 +204,12 @@ pub enum Expectation {
     WatchdogQuiet {
         host: String,
     },
-    /// The cluster has a reason why the VM does not run, with this text in it.
+    /// The cluster's reason why the VM does not run contains this text.
     Waits {
         vm: String,
         text: String,
     },
-    /// No guest was told of a failed request.
+    /// The guest saw no failed disk request.
     NoIoErrors {
         vm: String,
     },
@@ -232,17 +233,17 @@ pub enum Expectation {
     Restarted {
         vm: String,
     },
-    /// The NFS server takes what this node writes.
+    /// Whether the NFS server accepts this node's writes.
     StorageTakes {
         node: String,
         takes: bool,
     },
-    /// The LUN of its disk takes what this host writes, on every path.
+    /// The LUN of the VM's disk accepts this host's writes, on every path.
     LunTakes {
         vm: String,
         host: String,
     },
-    /// The device of its disk refuses what this host writes.
+    /// The LUN of the VM's disk refuses this host's writes.
     ShutOut {
         vm: String,
         host: String,

@@ -13,26 +13,26 @@ use crate::failover::{self, Failover};
 use crate::journal::Journal;
 use crate::lab::Lab;
 
-/// How one scenario went.
+/// The result of one scenario.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
     pub scenario: String,
     pub passed: bool,
     pub seconds: f64,
-    /// What did not hold, with the step.
+    /// The failure, with the step at which it occurred.
     pub failure: Option<String>,
     pub steps: Vec<Timing>,
     pub vms: Vec<VmReport>,
     pub failovers: Vec<Failover>,
 }
 
-/// When a step was done.
+/// The timing of a step.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Timing {
     pub step: String,
     /// How long it took.
     pub seconds: f64,
-    /// Since the first fault of the scenario, at its end.
+    /// The seconds from the scenario's first fault to the end of the step.
     pub after_fault: Option<f64>,
 }
 
@@ -51,11 +51,11 @@ pub struct VmReport {
 /// A VM of the scenario.
 pub(super) struct OwnVm {
     pub id: String,
-    /// Boots heard before the first fault.
+    /// The number of boots seen before the first fault.
     pub boots: usize,
 }
 
-/// What is on the disk of a stopped VM.
+/// The result of checking the disk of a stopped VM.
 pub(super) struct DiskVerdict {
     pub records: u64,
     pub acknowledged: u64,
@@ -65,7 +65,7 @@ pub(super) struct DiskVerdict {
 pub struct Runner<'a> {
     pub(super) lab: &'a mut Lab,
     pub(super) vms: BTreeMap<String, OwnVm>,
-    /// The one of them that runs Debian instead of the test guest.
+    /// The VM that runs Debian instead of the test guest, if any.
     pub(super) debian_vm: Option<String>,
     pub(super) cloud: CloudState,
     pub(super) names: BTreeMap<String, String>,
@@ -73,11 +73,11 @@ pub struct Runner<'a> {
     /// When each step that can cause a failover began.
     pub(super) outages: Vec<Duration>,
     pub(super) last_event: u64,
-    /// The limit of the copying, if this scenario has set one.
+    /// The pre-copy rate limit, if this scenario has set one.
     pub(super) pace_mib_s: u32,
 }
 
-/// How long the cluster may take to be whole again after a scenario.
+/// How long the cluster may take to recover after a scenario.
 const SETTLE: Duration = Duration::from_secs(180);
 
 impl<'a> Runner<'a> {
@@ -100,7 +100,7 @@ impl<'a> Runner<'a> {
         self.lab
     }
 
-    /// Runs the scenario, heals everything, and judges the disks.
+    /// Runs the scenario, heals everything, and checks the disks.
     pub fn run(mut self, scenario: &Scenario) -> Report {
         let started = self.lab.timeline.now();
         self.lab.note(&format!("scenario {} begins", scenario.name));
@@ -154,18 +154,18 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Heals what is broken, waits until every VM ticks again, and judges what they wrote: also when one
-    /// does not tick, which may be because somebody else wrote onto its disk.
+    /// Heals all faults, waits until every VM ticks again, and checks their disks. The disks are checked even if a VM
+    /// does not tick, because a second writer may be the cause.
     fn settle(&mut self, reports: &mut Vec<VmReport>, failovers: &mut Vec<Failover>) -> Result<()> {
         let vms: Vec<String> = self.vms.keys().cloned().collect();
         let healed = self.heal(&vms);
         let measured = self.failovers().map(|found| *failovers = found);
         let judged = vms.iter().map(|vm| self.judge(vm, reports)).fold(Ok(()), Result::and);
-        // One that failed, or could not even be made, must not stand in the way of the next scenario.
+        // A VM that failed, or was only partly created, must not affect the next scenario.
         let cleared = cluster::delete_vms(self.lab).and(self.clear_cloud());
         let cleared = cleared.and(cluster::remove_second_storage(self.lab));
         healed.and(measured).and(judged).and(cleared)?;
-        // Not before: a fencer disarms no watchdog on which a VM depends.
+        // Only now, because a fencer does not disarm a watchdog on which a VM depends.
         let nodes = self.lab.nodes();
         nodes.iter().try_for_each(|node| cluster::set_watchdog(self.lab, node, WatchdogWay::Off))
     }
@@ -197,7 +197,7 @@ impl<'a> Runner<'a> {
         Ok(found)
     }
 
-    /// Stops the VM and reads what is on its disk.
+    /// Stops the VM and checks its disk.
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
         let DiskVerdict { records, acknowledged, mut faults } = match self.is_debian(vm) {
@@ -235,12 +235,12 @@ impl<'a> Runner<'a> {
 }
 
 impl Report {
-    /// Data was lost or damaged, or two wrote one disk. No slow machine is an excuse for that.
+    /// Whether data was lost or damaged, or two guests wrote one disk. A slow machine never excuses that.
     pub fn broke_a_promise(&self) -> bool {
         self.vms.iter().any(|vm| !vm.faults.is_empty())
     }
 
-    /// For people.
+    /// A summary for display.
     pub fn line(&self) -> String {
         let verdict = if self.passed { "passed" } else { "FAILED" };
         let mut text = format!("{verdict}  {:<24} {:>6.1} s", self.scenario, self.seconds);
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_two_wrote_is_told_beside_what_failed_before() {
+    fn second_writer_is_reported_along_with_an_earlier_failure() {
         let vm = VmReport {
             vm: "web".to_owned(),
             longest_silence_s: 1.0,

@@ -14,11 +14,11 @@ use crate::lab::STORAGE;
 use crate::releases;
 
 pub(super) const COMMAND: Duration = Duration::from_secs(60);
-/// A guest of the lab dirties half as much: a move takes some seconds.
+/// A pre-copy rate limit that makes a migration take some seconds. A lab guest dirties memory at half this rate.
 const SLOW_MIB_S: u32 = 2;
 const BALLAST: &str = "/export/ballast";
 
-/// On the storage host, as a user's NFS server would have it.
+/// The script on the storage host, installed as on a user's NFS server.
 pub(super) const REVOKE: &str = "/usr/sbin/bellwether-nfs-revoke";
 
 /// Spares the jailers, and the `bellwether-vmm console` processes of the lab. Fails if there is no VMM.
@@ -130,7 +130,7 @@ impl Runner<'_> {
         }
     }
 
-    /// What steps of this scenario may have left: stopped programs, a full disk, false clocks.
+    /// Undoes what the scenario's steps may have left: stopped programs, a full disk, wrong clocks.
     pub(super) fn undo(&mut self) -> Result<()> {
         if self.lab.storage() == Storage::Nfs {
             self.undo_nfs()?;
@@ -160,7 +160,7 @@ impl Runner<'_> {
         self.lab.exec_ok(STORAGE, &[REVOKE, &address], COMMAND).map(drop)
     }
 
-    /// The host goes on, and whoever tried it is told.
+    /// Checks that a drill does not reset the host, and that the command reports that.
     fn drill_fails(&mut self, host: &str) -> Result<()> {
         let outcome = self.lab.exec(host, &["bellwether-fencer", "drill", "--yes"], "", COMMAND)?;
         ensure!(
@@ -195,7 +195,7 @@ impl Runner<'_> {
         hosts.iter().try_for_each(|host| self.lab.exec_ok(host, argv, COMMAND).map(drop))
     }
 
-    /// By the process ids that systemd has, so that no other process of the same name is hit.
+    /// Kills a program by the PID that systemd has, so that no other process of the same name is hit.
     fn kill(&mut self, program: &str, hosts: &str) -> Result<()> {
         if program == "vmm" {
             return self.each(hosts, &["sh", "-c", KILL_VMMS]);
@@ -204,9 +204,9 @@ impl Runner<'_> {
         self.each(hosts, &["systemctl", "kill", "--kill-who=main", "--signal=KILL", &unit])
     }
 
-    /// Without leave to end in order, and it does not come back by itself: a unit that is masked is not
-    /// started again, and cannot refuse to be stopped. Nor does systemd know of it any more that it is
-    /// to end the main process alone, so this also shows that no VMM lives in an agent's control group.
+    /// Kills a program and keeps it down: a masked unit is not restarted, and cannot refuse to be stopped. Masking
+    /// also drops the setting that kills only the main process, so this also shows that no VMM is in an agent's
+    /// cgroup.
     fn stop(&mut self, program: &str, hosts: &str) -> Result<()> {
         let stop = format!(
             "unit=bellwether-{program}; systemctl mask --runtime --quiet $unit; \
@@ -271,7 +271,7 @@ impl Runner<'_> {
         let from = cluster::any_well(self.lab)?;
         let mut words = vec!["vm", "migrate", vm];
         if !waits {
-            // What comes next shall find it under way.
+            // Slow the migration down, so that it is still in progress at the next step.
             self.set_pace(SLOW_MIB_S)?;
             words.push("--no-wait");
         }
@@ -285,7 +285,7 @@ impl Runner<'_> {
         cluster::bell_within(self.lab, &from, &words, limit).map(drop)
     }
 
-    /// How fast memory is copied while a guest runs; 0 is as fast as can be.
+    /// Sets the pre-copy rate limit; 0 is unlimited.
     fn set_pace(&mut self, mib_s: u32) -> Result<()> {
         if self.pace_mib_s != mib_s {
             let (from, pace) = (cluster::any_well(self.lab)?, mib_s.to_string());
@@ -310,13 +310,13 @@ impl Runner<'_> {
         cluster::bell_within(self.lab, &from, &["vm", verb, vm], 2 * COMMAND).map(drop)
     }
 
-    /// Waits until no VM is left on it.
+    /// Drains a node, and waits until no VM is left on it.
     fn drain(&mut self, node: &str) -> Result<()> {
         let (node, from) = (self.name(node)?, cluster::any_well(self.lab)?);
         cluster::bell_within(self.lab, &from, &["node", "drain", &node], 3 * COMMAND).map(drop)
     }
 
-    /// Time passes; a scenario may ask for that.
+    /// Sleeps, for a scenario's `wait` step.
     fn wait(&mut self, time: Duration) -> Result<()> {
         let (_never, pace) = std::sync::mpsc::channel::<()>();
         let _ = pace.recv_timeout(time);
