@@ -11,11 +11,11 @@ use std::thread;
 
 use crate::memory::mix;
 
-/// Past the cache; such requests are aligned in memory and on the disk.
+/// Direct I/O, whose requests must be aligned in memory and on the disk.
 const O_DIRECT: i32 = 0x4000;
 const BLOCK_BYTES: usize = 16 << 10;
 const THREADS: u64 = 4;
-/// How many requests there are between two flushes of one thread, and between two ticks of all.
+/// The number of requests between two flushes of one thread, and between two ticks across all threads.
 const STEPS_PER_FLUSH: u64 = 16;
 const STEPS_PER_TICK: u64 = 64;
 
@@ -27,7 +27,8 @@ impl Block {
         Box::new(Self([0; BLOCK_BYTES]))
     }
 
-    /// Number, generation, and words that follow from both; generation 0 was never written.
+    /// Fills the block with its number, its generation, and words derived from both. Generation 0 is an unwritten
+    /// block.
     fn fill(&mut self, number: u64, generation: u64) {
         if generation == 0 {
             self.0.fill(0);
@@ -43,7 +44,7 @@ impl Block {
         self.0[at..at + 8].iter().rev().fold(0, |value, &byte| value << 8 | u64::from(byte))
     }
 
-    /// The generation that the whole block is of.
+    /// Returns the block's generation, after checking that the whole block matches it.
     fn generation(&self, number: u64) -> Result<u64, String> {
         let generation = self.word(1);
         let mut wanted = Self::new();
@@ -73,7 +74,7 @@ fn count_blocks(file: &File, path: &str) -> Result<u64, String> {
     Ok(end / BLOCK_BYTES as u64)
 }
 
-/// Works on a disk whose content is lost, for ever.
+/// Reads and writes a disk indefinitely, destroying its contents.
 pub fn load(path: &str) -> Result<(), String> {
     let open = OpenOptions::new().read(true).write(true).custom_flags(O_DIRECT).open(path);
     let file = Arc::new(open.map_err(|error| format!("open {path}: {error}"))?);
@@ -159,7 +160,7 @@ impl Part {
     }
 }
 
-/// Whether each block of a disk that `load` worked on is whole; for the host, when the guest is off.
+/// Checks that no block of a disk that `load` wrote is torn. It runs on the host, when the guest is off.
 pub fn verify(path: &str) -> Result<(), String> {
     let file = File::open(path).map_err(|error| format!("open {path}: {error}"))?;
     let blocks = count_blocks(&file, path)?;
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_whole_when_each_block_was_written_once() {
+    fn disk_verifies_when_each_block_was_written_once() {
         let path = scratch("whole");
         let mut part = part(&path);
         assert_eq!(verify(path.to_str().unwrap()), Err("block 0 was never written".into()));

@@ -2,8 +2,8 @@
 
 const STEPS: u32 = 20_000;
 
-/// The logistic map from a start that depends on the seed: chaotic, so that one wrong bit in any
-/// step gives another end.
+/// Iterates the logistic map from a start that depends on the seed. It is chaotic, so one wrong bit in any step
+/// changes the result.
 fn orbit(seed: u64) -> [f64; 4] {
     let mut state = [0.1, 0.2, 0.3, 0.4].map(|start| start + seed as f64 * 1e-3);
     for _ in 0..STEPS {
@@ -14,7 +14,7 @@ fn orbit(seed: u64) -> [f64; 4] {
     state
 }
 
-/// Two orbits from the same start end at the same place, bit for bit.
+/// Checks that two orbits from the same start give the same result, bit for bit.
 pub fn check(seed: u64) -> Result<(), String> {
     let (first, second) = (orbit(seed), orbit(std::hint::black_box(seed)));
     match first.map(f64::to_bits) == second.map(f64::to_bits) {

@@ -6,9 +6,9 @@
 //! A failure prints one line `FATAL …` and exits. Every 100 ms it prints `tick N mono_ms=… wall_s=… rounds=…`, with
 //! consecutive numbers.
 #![forbid(unsafe_code)]
-// Its output is what it is for.
+// Printing is this program's purpose.
 #![allow(clippy::print_stdout)]
-// The machine's clock is what is being checked.
+// This program checks the machine's clock, so it must use it.
 #![allow(clippy::disallowed_methods)]
 
 mod disk;
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const TICK: Duration = Duration::from_millis(100);
 const WORDS_PER_THREAD: usize = 1 << 20;
 
-/// The latest time that anybody has seen, in nanoseconds since `start`.
+/// The latest time that any thread has seen, in nanoseconds since `start`.
 struct Clock {
     start: Instant,
     latest: AtomicU64,
@@ -89,7 +89,7 @@ fn check_machine() {
     }
 }
 
-/// Memory and registers, again and again.
+/// Checks memory and registers in an endless loop.
 fn work(seed: u64, clock: &Clock, rounds: &AtomicU64) {
     let mut memory = memory::Pattern::new(seed, WORDS_PER_THREAD);
     loop {

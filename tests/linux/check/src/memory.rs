@@ -7,7 +7,7 @@ pub struct Pattern {
     generation: u64,
 }
 
-/// A good mixer of 64 bits (SplitMix64).
+/// The finalizer of SplitMix64.
 pub fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -9,12 +9,12 @@ use crate::memory::mix;
 
 const PORT: u16 = 9000;
 const WORDS: usize = 8192;
-/// The reader says how far it is each time that it has got so much.
+/// The reader reports its progress after each run of this many bytes.
 const TICK_BYTES: u64 = 256 << 10;
-/// Waiting for a server that boots.
+/// The retry interval while the server is still booting.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Sends words to whoever connects, for ever.
+/// Sends an endless stream of words to every client.
 pub fn serve() -> Result<(), String> {
     let listener = TcpListener::bind(("0.0.0.0", PORT)).map_err(|error| error.to_string())?;
     println!("serving on port {PORT}");
@@ -27,7 +27,7 @@ pub fn serve() -> Result<(), String> {
     Ok(())
 }
 
-/// Ends when the reader is gone.
+/// Sends until the reader disconnects.
 fn send(mut connection: TcpStream) -> io::Result<()> {
     for block in 0_u64.. {
         connection.write_all(&bytes_of(block))?;
@@ -40,7 +40,7 @@ fn bytes_of(block: u64) -> Vec<u8> {
     (first..first + WORDS as u64).flat_map(|word| mix(word).to_le_bytes()).collect()
 }
 
-/// Reads one connection and checks every byte, for ever.
+/// Reads one connection indefinitely, and checks every byte.
 pub fn fetch(host: &str) -> Result<(), String> {
     let connection = loop {
         match TcpStream::connect((host, PORT)) {
