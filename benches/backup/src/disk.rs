@@ -29,7 +29,7 @@ impl Random {
     }
 }
 
-/// Fills a disk behind the guest's journal. Every other MiB is random, and the rest is made of 256 different words,
+/// Fills a disk after the guest's journal. Every other MiB is random, and the rest is made of 256 different words,
 /// which compresses like text. There are no holes and no duplicates.
 pub fn fill(path: &Path, mib: u64) -> Result<()> {
     let (file, mut random, mut piece) = (File::create(path)?, Random(1), vec![0; MIB]);

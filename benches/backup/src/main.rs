@@ -99,14 +99,14 @@ async fn main() -> Result<()> {
 struct Run {
     site: Site,
     vm: Subject,
-    /// The largest peak of resident memory that a mover has had.
+    /// The highest peak resident memory of any data mover.
     mover_kib: Arc<AtomicU64>,
     report: Report,
 }
 
 impl Run {
     async fn full(&mut self, peers: &mut [Peer; 2]) -> Result<()> {
-        // The peers must find the file as we did.
+        // Stop the journal, so that restic and borg back up the same contents as we do.
         set(&self.site, &self.vm, "journal_ms=0").await?;
         let (ours_s, disk) = (self.back_up("full").await?, &self.vm.disk);
         let peers_s = [peers[0].back_up(disk).await?, peers[1].back_up(disk).await?];
@@ -123,7 +123,7 @@ impl Run {
         Ok(())
     }
 
-    /// Returns the peers' times.
+    /// Returns the times of restic and borg.
     async fn incremental(&mut self, peers: &mut [Peer; 2]) -> Result<[f64; 2]> {
         self.vm.change(&self.site, 1).await?;
         let (ours_s, disk) = (self.back_up("tracked").await?, &self.vm.disk);
@@ -141,7 +141,8 @@ impl Run {
         self.report.add(name, ours as f64 / restic.min(borg) as f64, Goal::AtMost(1.1), details);
     }
 
-    /// The VM's host loses power this long after the change. To the peers, that makes no difference.
+    /// Measures a backup after the VM's host has lost power, `delay` after a change. That makes no difference to
+    /// restic and borg.
     async fn after_failover(
         &mut self,
         name: &str,
@@ -173,7 +174,7 @@ impl Run {
         Ok(seconds)
     }
 
-    /// From the start of the command until the guest's first line arrives.
+    /// Measures the time from the start of the command until the guest's first line arrives.
     async fn instant_restore(&mut self, name: &str, vm: &str) -> Result<()> {
         disk::evict(&self.site.repository())?;
         let started = Instant::now();
@@ -188,7 +189,7 @@ impl Run {
         self.site.bell("vm delete instant --delete-disks --yes").await.map(drop)
     }
 
-    /// The longest pause for a point without a freeze, while the guest writes.
+    /// Measures the longest pause for a point without a freeze, while the guest writes.
     async fn pauses(&mut self) -> Result<()> {
         set(&self.site, &self.vm, "load_iops=100").await?;
         let mut pauses_ms = Vec::new();
@@ -202,7 +203,7 @@ impl Run {
         set(&self.site, &self.vm, "load_iops=0").await
     }
 
-    /// The cases take short turns, and are compared within each round, because the storage's speed drifts.
+    /// The cases alternate in short rounds, and are compared within each round, because the storage's speed drifts.
     async fn write_rates(&mut self) -> Result<()> {
         let untracked = Subject::restored(&self.site, UNTRACKED).await?;
         self.site.bell(&format!("vm start {UNTRACKED}")).await?;
@@ -229,7 +230,7 @@ impl Run {
         self.site.bell(&format!("vm delete {UNTRACKED} --delete-disks --yes")).await.map(drop)
     }
 
-    /// While a backup of the blocks that the previous round has changed gets 1 KiB/s.
+    /// The guest's write rate during a backup of the previous round's changes that is limited to 1 KiB/s.
     async fn stalled_write_rate(&self) -> Result<f64> {
         let mark = self.vm.watch.mark();
         let running = self.site.spawn(&format!("backup create {VM} --bandwidth 1K"));

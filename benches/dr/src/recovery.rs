@@ -15,7 +15,7 @@ const BUSY: &str = "agent=1 tick_ms=5 mem_mib=512 dirty_mib_s=2 verify_mib_s=128
 const IDLE: &str = "tick_ms=1000 mem_mib=1 dirty_mib_s=0 verify_mib_s=0 journal_ms=1000";
 const PLAN_VMS: usize = 20;
 
-/// The longest of three downtimes, by the guest's clock. The guest has 1 GiB, and uses half of it.
+/// Measures the longest of three downtimes, by the guest's clock. The guest has 1 GiB, and uses half of it.
 pub async fn switchover(report: &mut Report) -> Result<()> {
     let pair = start_pair(1).await?;
     let vm = pair.run(&pair.guest("large", 0)?.memory_mib(1024).cmdline(BUSY)).await?;
@@ -40,7 +40,7 @@ pub async fn switchover(report: &mut Report) -> Result<()> {
     pair.finish()
 }
 
-/// From the start of the command until every VMM reports that it runs.
+/// Measures the time from the start of the command until every VMM reports that it runs.
 pub async fn plan(report: &mut Report) -> Result<()> {
     let mut pair = start_pair(1).await?;
     let names: Vec<String> = (1..=PLAN_VMS).map(|number| format!("vm-{number}")).collect();

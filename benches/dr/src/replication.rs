@@ -26,7 +26,7 @@ pub struct Replicated {
     data_bytes: u64,
 }
 
-/// What happened while the guest wrote.
+/// The measurements taken while the guest wrote.
 struct Load {
     ages_s: Vec<f64>,
     written_bytes: f64,
@@ -59,7 +59,7 @@ impl Replicated {
         Ok(Load { ages_s, written_bytes, bytes_per_s: written_bytes / (to_s - from_s) })
     }
 
-    /// Of the newest point, as the recovery site knows it.
+    /// The age of the newest recovery point, as the recovery site reports it.
     async fn age_s(&self) -> Result<f64> {
         let status = sites::replication(self.pair.cluster(WEST), VM).await?;
         Ok(status.achieved_rpo_ms.context("the replica has no point")? as f64 / 1e3)
@@ -101,7 +101,7 @@ impl Replicated {
         Ok(())
     }
 
-    /// Two guests take turns at writing as fast as they can.
+    /// Compares the write rates of a replicated and a plain guest, alternately, while the link is cut.
     pub async fn cut(&self, report: &mut Report) -> Result<()> {
         let east = &self.pair.sites[EAST];
         let plain = self.pair.run(&self.pair.guest("plain", self.data_bytes)?).await?;

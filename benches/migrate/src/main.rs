@@ -73,7 +73,7 @@ const SERIES_SIZES_MIB: [u64; 4] = [256, 1024, 4096, 12288];
 const COMPARISON_SIZES_MIB: [u64; 2] = [1024, 4096];
 
 impl Cli {
-    /// The sizes of which this many VMs fit into this machine's memory.
+    /// The workloads for the sizes of which `copies` VMs fit into this machine's memory.
     fn workloads(&self, default: &[u64], copies: u64, what: &str) -> Result<Vec<Workload>> {
         let (sizes, in_use_mib) = (self.sizes.as_deref().unwrap_or(default), self.in_use);
         if let Some(memory_mib) = sizes.iter().find(|mib| in_use_mib > Some(**mib / 2)) {
@@ -109,7 +109,7 @@ async fn main() -> Result<()> {
     let cluster = Cluster::start(Options { memory_mib, storage, ..Options::patient(2) }).await?;
     let load = load_average()?;
     eprintln!("load average: {load:.1}");
-    // The comparison is the shorter part, and fails at once if QEMU is missing.
+    // Run the comparison first: it is the shorter part, and fails at once if QEMU is missing.
     let mut comparison = Vec::new();
     for workload in &compared {
         comparison.extend(compare::run(&cluster, &cli.comparison, workload).await?);

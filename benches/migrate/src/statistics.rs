@@ -9,7 +9,7 @@ pub fn spread(mut values: Vec<f64>) -> [f64; 3] {
     [0.5, 0.99, 1.0].map(|part| percentile(&values, part))
 }
 
-/// The same as a JSON object.
+/// The result of [`spread`] as a JSON object.
 pub fn distribution(values: Vec<f64>) -> Value {
     let [p50, p99, max] = spread(values);
     json!({ "p50": p50, "p99": p99, "max": max })

@@ -39,7 +39,7 @@ impl Workload {
         }
     }
 
-    /// Whether this many copies of the VM fit into the available memory, with their tables. Says so if not.
+    /// Whether this many copies of the VM fit into the available memory, with their tables. Prints a message if not.
     pub fn fits(&self, copies: u64, what: &str, available_mib: u64) -> bool {
         let Self { memory_mib, in_use_mib } = *self;
         let needed_mib = copies * in_use_mib.unwrap_or(memory_mib) + memory_mib / 16;

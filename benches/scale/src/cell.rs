@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 
-/// What grows with the cluster.
+/// The metrics that grow with the cluster.
 pub const MEASURES: [&str; 12] = [
     "state_bytes",
     "commands_per_s",
@@ -30,10 +30,10 @@ pub const MEASURES: [&str; 12] = [
 /// One node in ten fails, or is drained.
 const SHARE: u64 = 10;
 
-/// The most commands that stand in the log behind a snapshot.
+/// The most commands in the log after a snapshot.
 const LOG_MAX: u64 = 5_000;
 
-/// Measures one size; times are CPU time of the one thread, so that a busy machine does not count.
+/// Measures one size. Times are the CPU time of a single thread, so that other load on the machine does not count.
 pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     let empty = resident_bytes()?;
     let mut cluster = Cluster::of(nodes, 7);
@@ -50,7 +50,7 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     ensure!(read == cluster.state, "the decoded state differs from the original");
     drop(read);
 
-    // A restarted controller reads the snapshot and applies what stands in the log behind it.
+    // A restarted controller reads the snapshot, and replays the log after it.
     let replay_ms = fill_ms * LOG_MAX as f64 / commands as f64;
     let recover_ms = read_ms + replay_ms;
     let (idle, idle_plan_ms) = timed(|| cluster.plan());
@@ -92,7 +92,7 @@ fn readiness(cluster: &Cluster) -> Result<(f64, f64)> {
     Ok((plan_ms, answer_ms))
 }
 
-/// The first round of planning when a tenth of the nodes is to be emptied.
+/// Times the first planning round when a tenth of the nodes is drained.
 fn drain(cluster: &mut Cluster, nodes: u64) -> Result<f64> {
     let chosen: Vec<NodeId> = every_tenth(cluster, nodes);
     for node in &chosen {
@@ -116,8 +116,8 @@ struct Failover {
     apply_ms: f64,
 }
 
-/// A tenth of the nodes falls silent at once: all rounds of planning until each of their VMs has a
-/// node, and the commands that carry it out.
+/// Times the failover when a tenth of the nodes falls silent at once: all planning rounds until each of their VMs has
+/// a node, and the commands that carry it out.
 fn failover(cluster: &mut Cluster, nodes: u64) -> Result<Failover> {
     let lost = every_tenth(cluster, nodes);
     let vms = lost.iter().map(|node| cluster.state.vms_of(*node).count()).sum();

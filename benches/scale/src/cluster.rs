@@ -10,11 +10,11 @@ use bellwether_types::{
 };
 use uuid::Uuid;
 
-/// Each node has this; of the sizes that are measured its VMs take 5 to 60 percent of it.
+/// Each node's memory. At the measured sizes, its VMs take 5 to 60 percent of it.
 const NODE_MEMORY_MIB: u64 = 1_024 * 1_024;
 const NODE_VCPUS: u32 = 1_024;
 
-/// A small generator (SplitMix64), so that a cluster is its seed.
+/// A small RNG (SplitMix64), so that a seed determines the cluster.
 pub struct Rng(u64);
 
 impl Rng {
@@ -94,7 +94,7 @@ impl Cluster {
         self.report(node);
     }
 
-    /// The node says that everything that it should run runs.
+    /// Records a report in which the node runs all the VMs that it should.
     fn report(&mut self, node: NodeId) {
         let running = self.state.vms_of(node).filter_map(|vm| {
             Some(VmReport {
@@ -141,7 +141,7 @@ impl Cluster {
         self.apply(Change::BeginTask(request));
     }
 
-    /// A VM that is not started.
+    /// Creates a VM without starting it.
     pub fn define(&mut self, number: u64, memory_mib: u64, vcpus: u32) -> VmId {
         let id = VmId::from_uuid(Uuid::from_u128(u128::from(number) + 1));
         let name = format!("vm-{number:06}");
@@ -169,12 +169,12 @@ impl Cluster {
         id
     }
 
-    /// One round of the leader's planning, its commands not applied yet.
+    /// Runs one planning round, without applying its commands.
     pub fn plan(&self) -> Vec<Change> {
         reconcile::plan(&self.state, &self.observed, &Timing::default(), 0, self.now)
     }
 
-    /// Applies what a round of planning asks for; how many commands it were.
+    /// Applies the commands of a planning round, and returns their number.
     pub fn apply_all(&mut self, changes: Vec<Change>) -> usize {
         let count = changes.len();
         for change in changes {
@@ -183,7 +183,7 @@ impl Cluster {
         count
     }
 
-    /// Carries every task to its end, all orders going well.
+    /// Runs every task to completion, with all commands succeeding.
     fn run_tasks(&mut self) {
         let placements = self.plan();
         self.apply_all(placements);

@@ -5,7 +5,8 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
-/// For each measure its exponents over VMs at the same nodes, and over nodes at the same VMs.
+/// For each measure, its growth exponents: over the number of VMs with the nodes fixed, and over the number of nodes
+/// with the VMs fixed.
 pub fn exponents(cells: &[Value], measures: &[&str]) -> Value {
     let over = |varied: &str, fixed: &str, measure: &str| {
         let points: Vec<(f64, f64)> = most_alike(cells, fixed)
@@ -40,7 +41,7 @@ fn most_alike<'a>(cells: &'a [Value], key: &str) -> Vec<&'a Value> {
     values.iter().map(alike).max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// Least squares through the logarithms; null for fewer than two points.
+/// The least-squares slope of the logarithms; null for fewer than two points.
 fn slope(points: &[(f64, f64)]) -> Value {
     let logs: Vec<(f64, f64)> = points
         .iter()
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exponent_of_a_power_is_found() {
+    fn exponent_of_a_power_law_is_recovered() {
         let cells: Vec<Value> = [10_u64, 20, 40]
             .iter()
             .map(|vms| json!({ "nodes": 5, "vms": vms, "encode_ms": (vms * vms) as f64 / 7.0 }))

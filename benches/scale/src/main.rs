@@ -82,7 +82,7 @@ impl FromStr for Size {
     }
 }
 
-/// VMs grow on the same nodes, nodes under the same VMs, then both.
+/// First the VMs grow with the nodes fixed, then the nodes with the VMs fixed, then both.
 const CORE: [Size; 10] = [
     Size(250, 12_500),
     Size(250, 25_000),
@@ -200,7 +200,7 @@ fn own_process(arguments: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// What a process of its own has measured; its progress goes to standard error.
+/// Runs a measurement in a separate process, and returns its result. Its progress goes to standard error.
 fn measured(command: &mut Command) -> Result<Value> {
     let output = command.stderr(Stdio::inherit()).output().context("start a measurement")?;
     if !output.status.success() {
@@ -209,7 +209,7 @@ fn measured(command: &mut Command) -> Result<Value> {
     serde_json::from_slice(&output.stdout).context("read a measurement")
 }
 
-/// The whole result for people.
+/// The whole result as text.
 fn text(result: &Value) -> String {
     let mut text = String::new();
     let table = |part: &Value, measures: &[&str]| {

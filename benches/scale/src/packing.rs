@@ -13,10 +13,10 @@ use crate::cluster::{Cluster, Rng};
 /// How many clusters the benchmark packs.
 pub const CLUSTERS: u64 = 8;
 const NODES: u64 = 40;
-/// A plan below this share of the bound is one that should be better.
+/// The lowest acceptable share of the bound.
 const SHARE_MIN: f64 = 0.95;
 
-/// Packs random clusters: in a round, in the order of the leader's rounds, and one by one as they come.
+/// Packs random clusters in two ways: in the order of the leader's planning rounds, and in order of arrival.
 pub fn measure(clusters: u64) -> Result<Value> {
     let mut rounds = Vec::new();
     let mut one_by_one = Vec::new();
@@ -48,7 +48,7 @@ pub fn sentence(packing: &Value) -> String {
     )
 }
 
-/// Nodes of different sizes, and VMs that want half as much again as all of them have.
+/// A cluster with nodes of different sizes, and VMs that request 1.5 times their total capacity.
 fn crowded(seed: u64) -> State {
     let mut cluster = Cluster::of(NODES, seed);
     let mut rng = Rng::new(seed ^ 0x5EED);

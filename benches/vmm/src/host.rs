@@ -11,13 +11,13 @@ const BUILT_GUEST: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../demo/guest/target/release/bellwether-guest");
 
 pub struct Host {
-    /// It is the jailer.
+    /// The agent's program, which is also the jailer.
     pub agent: PathBuf,
     pub vmm: PathBuf,
     pub guest: PathBuf,
     /// Holds the disk and the claims, as a cluster's storage does.
     pub storage: Scratch,
-    /// Holds sockets and logs, and is in memory if the host has such a place, as an agent's is.
+    /// Holds sockets and logs. Like an agent's runtime directory, it is in memory if the host allows that.
     pub run: Scratch,
     pub groups: Option<Groups>,
     pub runtime: Runtime,

@@ -74,7 +74,7 @@ pub static WORKLOADS: [Workload; 11] = [
 ];
 
 impl Workload {
-    /// Its own, and its group's.
+    /// The names by which `--only` selects it: its own, and its group's.
     pub fn names(&self) -> [&'static str; 2] {
         [self.name, if self.uses_disk() { "disk" } else { "network" }]
     }
@@ -146,7 +146,7 @@ impl Side {
         let cpu = CpuTimes::read(&self.vm.processes)?.since(&before);
         let Totals { requests, bytes, .. } = totals;
         ensure!(requests > 0.0, "the guest completed no request");
-        // A VMM must not win by dropping frames, or by cutting them short.
+        // A VMM must not win by dropping or truncating frames.
         match job {
             Job::Disk(_) => {}
             Job::Send { .. } => {
@@ -197,7 +197,7 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
 /// the start of each block that it reads.
 fn write_disk(path: &Path, mib: u64) -> Result<()> {
     let mut file = File::create(path)?;
-    // It keeps the file in few extents. Not every file system can.
+    // Preallocation keeps the file in few extents. Not every file system supports it.
     let _best_effort = fallocate(&file, FallocateFlags::empty(), 0, mib * MIB);
     let mut chunk: Vec<u8> =
         (0..MIB / 16).flat_map(|_| uuid::Uuid::new_v4().into_bytes()).collect();

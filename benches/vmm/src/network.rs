@@ -30,13 +30,13 @@ pub fn enter_own_namespace() -> Result<()> {
         again.arg("--net").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
         return Err(again.env(INSIDE, id).exec()).context("start unshare; install util-linux");
     }
-    // The guest takes any frame but the benchmark's for an error.
+    // Disable IPv6, because the guest treats any frame other than the benchmark's as an error.
     let _has_no_ipv6 = fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1");
     Ok(())
 }
 
 pub struct Network {
-    /// The VM's.
+    /// The name of the VM's tap.
     pub tap: String,
     own: Tap,
 }
@@ -55,7 +55,7 @@ impl Network {
         Ok(Self { tap, own })
     }
 
-    /// A port forwards only some time after its tap was opened.
+    /// Waits until both ports forward, which begins only some time after a tap is opened.
     pub fn await_forwarding(&self) -> Result<()> {
         for port in [self.tap.as_str(), self.own.name()] {
             let what = format!("the bridge does not forward on {port}");

@@ -29,7 +29,7 @@ const NODE: NodeId = NodeId(1);
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 const CONNECT_PAUSE: Duration = Duration::from_micros(250);
 
-/// When each step of a start had ended, since the jailer was executed.
+/// The time at which each step of a start ended, counted from the execution of the jailer.
 pub type Steps = Vec<(&'static str, Duration)>;
 
 /// A VM whose files and cgroup exist.
@@ -174,7 +174,7 @@ async fn boot(
     let (typed, inputs) = tokio::sync::mpsc::channel(1);
     let mut outputs = client.console(ReceiverStream::new(inputs)).await?.into_inner();
     let (sender, lines) = mpsc::channel();
-    // It ends with the VMM.
+    // The task ends with the VMM.
     tokio::spawn(async move {
         let mut pending = String::new();
         while let Ok(Some(output)) = outputs.message().await {

@@ -16,7 +16,7 @@ pub fn has_vhost_net() -> bool {
     fs::File::options().read(true).write(true).open(Path::new("/dev/vhost-net")).is_ok()
 }
 
-/// For the report.
+/// Describes the settings for the report.
 pub fn settings() -> String {
     let network =
         if has_vhost_net() { "vhost-net" } else { "no vhost-net, because this host lacks it" };
@@ -38,7 +38,7 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     let disk = disk.display().to_string().replace(',', ",,");
     let vhost = if has_vhost_net() { "on" } else { "off" };
     let mut command = command(host, Machine::Q35)?;
-    // The names tell the vCPU's thread from the others.
+    // Thread names distinguish the vCPU's thread from the others.
     command.args(["-name", "bench,debug-threads=on", "-object", "iothread,id=io"]);
     // Both sides use the same file, one at a time, and ours holds its lock.
     command.arg("-drive").arg(format!(
@@ -53,8 +53,8 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     Ok(command)
 }
 
-/// The command for a `microvm`. The program in `PATH` may be a script, whose time is not QEMU's, so this starts it
-/// once and copies what it has executed.
+/// The command for a `microvm`. The program in `PATH` may be a wrapper script, whose time must not count, so this
+/// starts it once and copies the command that it executed.
 pub fn microvm(host: &Host) -> Result<Command> {
     let vm = start(host, &mut command(host, Machine::Microvm)?)?;
     vm.expect("boot ")?;

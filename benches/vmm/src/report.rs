@@ -21,7 +21,7 @@ pub struct Row {
     name: String,
     unit: &'static str,
     goal: Goal,
-    /// The value of each turn. QEMU has none for what only our side has.
+    /// The value of each turn. QEMU has none in rows that apply only to our side.
     ours: Vec<f64>,
     qemu: Vec<f64>,
 }

@@ -18,7 +18,7 @@ const MEMORY_GOAL_MIB: f64 = 5.0;
 struct Start {
     first_line: Duration,
     steps: Steps,
-    /// Of the VMM, and of its jailer.
+    /// The resident memory of the VMM and of its jailer.
     resident: [Resident; 2],
 }
 
@@ -31,7 +31,7 @@ fn time(start: impl FnOnce() -> Result<(Vm, Steps)>) -> Result<Start> {
     Ok(Start { first_line, steps, resident: Resident::read(&vm.processes)? })
 }
 
-/// The rows of the start, and those of the memory.
+/// Returns the rows for the start time, and those for the memory.
 pub fn measure(host: &Host, turns: u64) -> Result<(Vec<Row>, Vec<Row>)> {
     eprintln!("start, memory");
     let (mut microvm, mut run) = (peer::microvm(host)?, ours::standalone(host));
@@ -64,7 +64,7 @@ pub fn measure(host: &Host, turns: u64) -> Result<(Vec<Row>, Vec<Row>)> {
     Ok((start, memory))
 }
 
-/// The sum of a VMM and its jailer, and its parts.
+/// The rows for the total memory of a VMM and its jailer, and for its parts.
 pub fn memory_rows(name: &str, goal: Goal, sides: [Vec<[Resident; 2]>; 2]) -> Vec<Row> {
     let row = |part: &str, goal, value: fn(Resident, Resident) -> f64| {
         let turns = sides

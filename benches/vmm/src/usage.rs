@@ -78,7 +78,7 @@ pub struct Resident {
 }
 
 impl Resident {
-    /// Of the VMM, and of its jailer.
+    /// Reads the resident memory of the VMM and of its jailer.
     pub fn read(processes: &Processes) -> Result<[Self; 2]> {
         let read = |pid: u32| fs::read_to_string(format!("/proc/{pid}/smaps"));
         let (vmm, has_guest) = Self::parse(&read(processes.vmm_pid)?);

@@ -14,7 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 pub const MEMORY_MIB: u64 = 256;
 pub const CMDLINE: &str = "bench=1";
-/// Longer than any job, and than the guest waits for a silent device.
+/// Longer than any job, and longer than the guest waits for a silent device.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The disk and the NIC of a VM that is put under load.
@@ -125,7 +125,7 @@ impl Vm {
     }
 }
 
-/// What a job has done, as the guest counted and timed it.
+/// A job's totals, as the guest counted and timed them.
 pub struct Totals {
     pub requests: f64,
     pub bytes: f64,

@@ -15,7 +15,7 @@ use crate::task::{MIGRATION_TIMEOUT, done};
 use crate::workload::{ANSWER_TIME, Workload};
 
 const NAME: &str = "compare";
-/// How often the destination is asked whether it has all memory.
+/// How often the destination is polled for whether it has loaded all memory.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub struct BellwetherVm<'a> {
@@ -107,7 +107,7 @@ impl Vm for BellwetherVm<'_> {
     }
 }
 
-/// The API socket of a VMM on this node that is none of the earlier ones.
+/// The API socket of a VMM on this node that is not among `earlier`.
 async fn socket_on(
     cluster: &Cluster,
     vm_id: &str,

@@ -93,7 +93,7 @@ impl Plan {
 trait Vm {
     type Method;
 
-    /// The port of the process that has the guest now.
+    /// The serial port of the process that currently runs the guest.
     fn serial(&self) -> &Serial;
     async fn set_paused(&mut self, paused: bool) -> Result<()>;
     /// Returns once the guest has run for [`STEADY_TICKS`] on the destination and the source is gone. None if
@@ -108,7 +108,7 @@ struct Completed {
     requested_at: Instant,
     /// When the guest was running on the destination with all its memory.
     ended_at: Instant,
-    /// What the contender itself reports.
+    /// The measurements that the contender itself reports.
     measures: BTreeMap<String, u64>,
 }
 

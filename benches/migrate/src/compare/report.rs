@@ -74,7 +74,7 @@ impl Cell {
         Self { memory_mib, dirty_mib_s, results: BTreeMap::new() }
     }
 
-    /// Also prints it. None is a migration that did not converge.
+    /// Records and prints a result. `None` is a migration that did not converge.
     pub fn add(&mut self, contender: Contender, migration: Option<Migration>) {
         let (size, rate, name) = (self.memory_mib, self.dirty_mib_s, contender.key());
         let results = self.results.entry(contender).or_default();

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::silence::Sample;
 use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
 
-/// Bellwether's VMM holds console output for this long. QEMU's is read in the same batches, which also spares QEMU
+/// Bellwether's VMM batches console output for this long. QEMU's is read in the same batches, which also spares QEMU
 /// waking a reader for each byte.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 

@@ -25,7 +25,7 @@ pub struct Silence {
     pub downtime_ms: f64,
     /// From the source's last line to the destination's first.
     pub switchover_ms: f64,
-    /// The same by arrival times, without the correction for batches.
+    /// The same gap by arrival times, without the correction for batches.
     pub arrival_gap_ms: f64,
     /// The longest silence of the whole migration.
     pub longest_ms: f64,
@@ -84,7 +84,7 @@ fn longest<'a>(pairs: impl Iterator<Item = &'a [f64]>) -> f64 {
 mod tests {
     use super::*;
 
-    /// Ticks 2 ms apart from a time of the host on, which arrive in pairs.
+    /// Ticks 2 ms apart, starting at the host's time `from_ms`, which arrive in pairs.
     fn ticks(from_ms: f64, count: u32, clock_lag_ms: f64) -> Vec<Sample> {
         let tick = |number: u32| Sample {
             arrived_ms: from_ms + f64::from(number / 2 * 4 + 3),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tick_that_the_pause_held_back_does_not_shorten_it() {
+    fn tick_delayed_by_the_pause_does_not_shorten_the_downtime() {
         let held_back = Sample { arrived_ms: 233.0, guest_ms: Some(200.0) };
         let destination = [vec![held_back], ticks(232.0, 100, 0.0)].concat();
         let found = Silence::between(&ticks(0.0, 100, 0.0), &destination).unwrap();

@@ -21,13 +21,13 @@ const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(3);
 /// One migration.
 struct Migration {
     outage_ms: f64,
-    /// The same without the time in which the whole machine stood.
+    /// The downtime without the time for which the whole machine stalled.
     without_stalls_ms: f64,
-    /// The longest pause that ended at the destination: the change of hosts, or a wait for memory after it.
+    /// The longest pause that ended at the destination: the switchover, or a wait for memory after it.
     switchover_ms: f64,
     total_s: f64,
-    /// Of both hosts and the controllers until the state file is gone. What they take at rest is not subtracted:
-    /// it has the guest's work in it and the host's for it, which are not done while the guest stands or waits.
+    /// The CPU time of both hosts and the controllers until the state file is gone. Their idle use is not subtracted:
+    /// it includes the guest's work and the host's work for it, which stop while the guest is paused or waiting.
     processor_s: f64,
     /// The guest's actual dirty rate, which is lower than requested if its CPU is too slow.
     dirtied_mib_s: f64,
@@ -95,7 +95,7 @@ impl Run<'_> {
         let total_s = task.ended_at_ms.saturating_sub(task.created_at_ms) as f64 / 1e3;
         let (to_s, to_mib) = self.rewritten(watch).await?;
         let dirtied_mib_s = (to_mib - from_mib) / (to_s - from_s);
-        // What the guest feels of the clearing up belongs to this move, and not to the next.
+        // Wait for the cleanup, so that its effect on the guest counts for this migration and not the next.
         nothing_left(cluster, MIGRATION_TIMEOUT).await?;
         let source = watch.record().lines[..mark].last().map(|heard| heard.who);
         let pauses = pauses_of_move(watch, mark, source).await?;

@@ -17,10 +17,11 @@ use crate::statistics::spread;
 use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
 
 const VM: &str = "bench";
-/// The guest prints each pause of its ticks, but other ticks only this often, because each line takes CPU time.
+/// The guest prints every pause between its ticks, but ordinary ticks only this often, because each line takes CPU
+/// time.
 const QUIET_MS: u64 = 50;
 
-/// Returns its part of the report.
+/// Runs the series, and returns its part of the report.
 pub async fn run(cluster: &Cluster, cli: &Cli, workloads: &[Workload]) -> Result<Value> {
     let unknown = |error: &_| eprintln!("cannot detect stalls of this machine: {error:#}");
     let stalls = Stalls::watch().inspect_err(unknown).ok();
@@ -44,7 +45,7 @@ pub async fn run(cluster: &Cluster, cli: &Cli, workloads: &[Workload]) -> Result
     Ok(run.report())
 }
 
-/// What was measured so far.
+/// A series in progress, with its results so far.
 struct Run<'a> {
     cluster: &'a Cluster,
     plain: Plain,
@@ -75,7 +76,7 @@ impl Run<'_> {
         Ok(watch)
     }
 
-    /// No number counts unless each page is still what the guest wrote.
+    /// Has the guest verify its memory, and removes the VM. The results count only if every page is intact.
     async fn verify_and_remove(&self, watch: &Watch) -> Result<()> {
         self.set_rate(watch, "verify_mib_s", VERIFY_AT_LAST_MIB_S).await?;
         match self.in_use_mib {

@@ -15,7 +15,7 @@ use crate::task::{MIGRATION_TIMEOUT, done};
 use crate::workload::{ANSWER_TIME, TICK_MS};
 
 impl Run<'_> {
-    /// The guest's longest pause while a checkpoint is taken; it tells of none below two ticks.
+    /// Measures the guest's longest pause during a checkpoint. The guest reports no pause shorter than two ticks.
     pub(super) async fn checkpoints(
         &mut self,
         watch: &Watch,
@@ -45,7 +45,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// A save while the guest runs, and a restore of which the first instruction counts.
+    /// Measures saves of a running guest, and restores up to the guest's first instruction.
     pub(super) async fn save_and_restore(
         &mut self,
         watch: &Watch,
@@ -55,7 +55,7 @@ impl Run<'_> {
         let admin = self.cluster.admin();
         let in_use_mib = self.in_use_mib.unwrap_or(memory_mib);
         for number in 1..=saves {
-            // Beside each save: a storage has its moods.
+            // Measure the storage again for each save, because its speed varies.
             let plain = Plain::measure(self.cluster.storage(), in_use_mib as usize)?;
             let task = done(self.cluster, admin.save(VM).await?).await?;
             let part = |task: &v1::Task, key: &str| task.measures.get(key).copied().unwrap_or(0);
@@ -78,7 +78,7 @@ impl Run<'_> {
     }
 }
 
-/// Waits until all memory is in place.
+/// Waits until all memory is loaded.
 async fn loaded(cluster: &Cluster, watch: &Watch) -> Result<()> {
     wait_for("the memory to be loaded", MIGRATION_TIMEOUT, async || {
         for incarnation in cluster.running_instances(watch.vm_id()).await {

@@ -8,12 +8,12 @@ use bellwether_types::{Epoch, NodeId, VmId};
 use tokio::sync::watch;
 use tonic::Status;
 
-/// The last that took a VM's claim.
+/// The last holder of a VM's claim.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     node: NodeId,
     epoch: Epoch,
-    /// Its VMM lives, and so the lock is held.
+    /// Its VMM is alive, so the lock is held.
     held: bool,
     runs: bool,
 }
@@ -42,7 +42,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Takes a claim whose last holder is gone, or says who holds it.
+    /// Takes a claim whose last holder is gone. Otherwise the error describes the holder.
     pub fn take(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), String> {
         let mut inner = self.lock();
         match inner.by_vm.get(&vm) {
@@ -57,7 +57,7 @@ impl Claims {
         }
     }
 
-    /// A guest is to run its first instruction.
+    /// Records that a guest starts to run.
     pub fn run(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), Status> {
         let mut inner = self.lock();
         match inner.by_vm.get(&vm).copied() {
@@ -78,7 +78,7 @@ impl Claims {
         Ok(())
     }
 
-    /// The VMM has ended.
+    /// Records that the VMM has exited.
     pub fn let_go(&self, vm: VmId, up_to: Epoch, node: NodeId) {
         let mut inner = self.lock();
         let known = inner.by_vm.get(&vm).copied();
@@ -88,7 +88,7 @@ impl Claims {
         }
     }
 
-    /// The hosts have lost power, and with it every lock. Returns how many VMs ran there.
+    /// Records that these hosts have lost power, and so all their locks. Returns how many VMs ran there.
     pub fn lose(&self, nodes: &[NodeId]) -> usize {
         let mut inner = self.lock();
         let before = inner.running;
@@ -101,7 +101,7 @@ impl Claims {
         before - inner.running
     }
 
-    /// Follows how many VMs run.
+    /// Subscribes to the number of running VMs.
     pub fn running(&self) -> watch::Receiver<usize> {
         self.running.subscribe()
     }

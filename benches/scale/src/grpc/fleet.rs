@@ -40,11 +40,11 @@ use uuid::Uuid;
 use super::claims::Claims;
 use super::orders::Host;
 
-/// Each simulated host has this for VMs, far more than they take.
+/// Each simulated host's capacity, which is far more than its VMs need.
 const CAPACITY: Capacity = Capacity { memory_mib: 1_024 * 1_024, vcpus: 4_096 };
-/// The port of the first simulated host; all have one address.
+/// The port of the first simulated host. All share one address.
 const FIRST_PORT: u16 = 10_000;
-/// So many join at the same time.
+/// The number of concurrent joins.
 const JOINS: usize = 16;
 const TOKEN_TTL_S: u64 = 3_600;
 
@@ -57,7 +57,8 @@ pub struct Fleet {
 struct Agent {
     node: Arc<Node>,
     dark: Arc<AtomicBool>,
-    /// The renewal; the port stays open, for a host without power refuses no connection.
+    /// The renewal task. A power cut stops only this: the port stays open, because a host without power refuses no
+    /// connection.
     renewal: JoinSet<()>,
     /// Held for as long as the agent lives.
     _port: JoinSet<()>,
@@ -70,7 +71,7 @@ struct Joined {
 }
 
 impl Fleet {
-    /// Lets so many hosts join, each with a token of its own, and starts all of them.
+    /// Joins `count` hosts, each with its own token, and starts all of them.
     pub async fn join(admin: &Admin, dir: &Path, address: IpAddr, count: usize) -> Result<Self> {
         let joined = stream::iter(0..count)
             .map(|index| join(admin, dir, address, index))
@@ -89,7 +90,7 @@ impl Fleet {
         self.agents.iter().map(|agent| agent.node.session.newest_request()).sum()
     }
 
-    /// Every tenth host loses power, at least one. Returns how many hosts, and how many VMs ran there.
+    /// Cuts the power of every tenth host, and at least one. Returns the number of hosts, and of VMs that ran there.
     pub fn cut_power_of_a_tenth(&mut self) -> (usize, usize) {
         let mut lost: Vec<NodeId> = Vec::new();
         for agent in self.agents.iter_mut().step_by(10) {
@@ -131,7 +132,7 @@ impl Agent {
     }
 }
 
-/// The agent's port, as an agent opens it.
+/// Opens the agent's port, as a real agent does.
 async fn serve(
     host: Host,
     member: &MemberConfig,
@@ -163,7 +164,7 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
         boot_id,
         runtime,
         terms,
-        // Nobody launches a VMM here.
+        // A simulated host never launches a VMM.
         launcher: Launcher::new(PathBuf::new()),
         jail: Jail::Off("a simulated host".into()),
         can_promise: false,

@@ -16,7 +16,7 @@ const NODES: usize = 50;
 /// The reports of more running VMs would keep a small machine busy simulating the hosts.
 const RUNNING_MAX: usize = 10_000;
 const POOLS: usize = 10;
-/// Every so many VMs have tags and a description.
+/// One VM in this many has tags and a description.
 const TAGGED_EVERY: usize = 10;
 const REPEATS: usize = 20;
 const QUERIES: [&str; 9] = [

@@ -10,14 +10,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-/// So many requests are under way at the same time, spread over all controllers.
+/// The number of concurrent requests, spread over all controllers.
 pub const CLIENTS: usize = 32;
 const CONTROLLERS: usize = 3;
-/// How long a request is repeated that a controller did not begin, or whose answer was lost.
+/// How long to retry a request that a controller did not begin, or whose reply was lost.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How many commands came through, and how fast.
+/// The throughput and latencies of a batch of requests.
 #[derive(Debug)]
 pub struct Pace {
     seconds: f64,
@@ -36,7 +36,7 @@ impl Pace {
     }
 }
 
-/// Asks for `count` things, [`CLIENTS`] at a time, each of a controller in turn.
+/// Sends `count` requests, [`CLIENTS`] at a time, to the controllers in turn.
 pub async fn each<F>(admin: &Admin, count: usize, ask: impl Fn(Client, usize) -> F) -> Result<Pace>
 where
     F: Future<Output = Result<(), Status>>,
@@ -49,7 +49,7 @@ where
             let code = answer.as_ref().err().map(Status::code);
             match code {
                 None => {}
-                // An answer was lost, and what it was about had been done.
+                // An earlier attempt succeeded, but its reply was lost.
                 Some(Code::AlreadyExists | Code::FailedPrecondition) if lost => {}
                 Some(Code::Unavailable | Code::Unknown) if asked.elapsed() < TIMEOUT => {
                     lost |= code == Some(Code::Unknown);
@@ -78,7 +78,7 @@ pub async fn create(admin: &Admin, count: usize) -> Result<Pace> {
     .context("create VMs")
 }
 
-/// Asks for the start of all VMs; that they are asked for does not mean that they run.
+/// Requests the start of all VMs, without waiting for them to run.
 pub async fn start(admin: &Admin, count: usize) -> Result<Pace> {
     each(admin, count, async |mut client, index| {
         let request = v1::StartVmRequest { vm: name(index), node: String::new() };
@@ -88,7 +88,7 @@ pub async fn start(admin: &Admin, count: usize) -> Result<Pace> {
     .context("start VMs")
 }
 
-/// Changes a rule of so many VMs, one after the other: a command each.
+/// Changes the priority of `count` VMs in sequence, with one command each.
 pub async fn touch(client: &Client, count: usize) -> Result<()> {
     for index in 0..count {
         let priority = Some(1 + u32::try_from(index)?);

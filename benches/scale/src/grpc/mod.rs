@@ -31,16 +31,17 @@ use self::fleet::Fleet;
 use self::usage::Usage;
 
 const CONTROLLERS: usize = 3;
-/// Silence after which a node is called unknown; a busy machine must not look like dead hosts.
+/// The silence after which a node is marked unknown. It is long, so that a busy machine does not look like dead
+/// hosts.
 const SUSPECT_AFTER_MS: u64 = 6_000;
-/// A failover that takes longer is measured, and the controllers' logs are kept.
+/// A failover that takes longer is still measured, but the controllers' logs are kept.
 const SLOW_FAILOVER_MS: f64 = 3.0 * SUSPECT_AFTER_MS as f64;
-/// Nothing takes longer, unless something hangs.
+/// A timeout that only catches a hang.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Commands that are committed while a controller is down.
+/// The number of commands that are committed while a controller is down.
 const MISSED: usize = 50;
 
-/// What grows with the cluster.
+/// The metrics that grow with the cluster.
 pub const MEASURES: [&str; 22] = [
     "join_ms",
     "online_ms",
@@ -66,7 +67,7 @@ pub const MEASURES: [&str; 22] = [
     "failover_group_cpu_ms",
 ];
 
-/// Measures one size; the cluster is watched at rest for so long.
+/// Measures one size. The idle cluster is observed for `rest`.
 pub async fn measure(nodes: usize, vms: usize, rest: Duration) -> Result<Value> {
     let mut bench = Bench::start(nodes, vms).await?;
     bench.fill().await?;
@@ -76,7 +77,7 @@ pub async fn measure(nodes: usize, vms: usize, rest: Duration) -> Result<Value> 
     bench.end()
 }
 
-/// A cluster under load, and what was measured of it so far.
+/// A cluster under load, with its results so far.
 struct Bench {
     nodes: usize,
     vms: usize,
@@ -87,17 +88,17 @@ struct Bench {
     result: Map<String, Value>,
 }
 
-/// When a part began, and what each controller had used until then.
+/// The start of a phase, and each controller's resource use until then.
 struct Mark {
     at: Instant,
     leader: usize,
     used: Vec<Usage>,
 }
 
-/// What a part has used.
+/// The time and CPU time that a phase took.
 struct Used {
     ms: f64,
-    /// None when the leader was another one at the end than at the beginning.
+    /// `None` if the leader changed during the phase.
     leader_cpu_ms: Option<f64>,
     group_cpu_ms: f64,
 }
@@ -145,7 +146,7 @@ impl Bench {
         .await
     }
 
-    /// A part begins.
+    /// Marks the start of a phase.
     async fn mark(&mut self) -> Result<Mark> {
         let leader = self.cluster.leader().await?;
         self.leader_changes += u64::from(leader != self.leader);
@@ -153,13 +154,13 @@ impl Bench {
         Ok(Mark { at: Instant::now(), leader, used: self.usage()? })
     }
 
-    /// What all controllers have used so far.
+    /// The resource use of all controllers so far.
     fn usage(&self) -> Result<Vec<Usage>> {
         let pids = self.cluster.nodes().iter().map(|node| node.controller_pid());
         pids.map(|pid| Usage::of(pid.context("a controller is not running")?)).collect()
     }
 
-    /// What was used since a mark.
+    /// The resource use since a mark.
     async fn since(&mut self, mark: &Mark) -> Result<Used> {
         let ms = milliseconds(mark.at);
         let now = self.mark().await?;
@@ -196,7 +197,7 @@ impl Bench {
         self.all_settled().await
     }
 
-    /// Waits until as many VMs run as there are, by the hosts' own account.
+    /// Waits until the hosts' own records show that all VMs run.
     async fn all_run(&self) -> Result<()> {
         let mut running = self.fleet.claims.running();
         let all = running.wait_for(|running| *running == self.vms);
@@ -210,7 +211,7 @@ impl Bench {
         }
     }
 
-    /// Waits until no task is under way and the controllers know that all VMs run.
+    /// Waits until no task is in progress and the controllers know that all VMs run.
     async fn all_settled(&self) -> Result<()> {
         wait_for("the controllers to be idle", TIMEOUT, async || {
             let request = v1::ListTasksRequest { all: false };
@@ -225,7 +226,7 @@ impl Bench {
         .await
     }
 
-    /// What the controllers take when nothing is asked of them.
+    /// Measures the controllers' resource use while they are idle.
     async fn rest(&mut self, rest: Duration) -> Result<()> {
         let (mark, renewals) = (self.mark().await?, self.fleet.renewals());
         tokio::time::sleep(rest).await;
@@ -251,7 +252,7 @@ impl Bench {
         Ok(())
     }
 
-    /// A controller that does not lead is killed, misses some commands, and comes back.
+    /// Measures the recovery of a follower that is killed, misses some commands, and restarts.
     async fn recover(&mut self) -> Result<()> {
         let number = self.cluster.other_than(&[self.leader])?;
         self.cluster.node(number).kill_controller();
@@ -280,7 +281,7 @@ impl Bench {
         Ok(())
     }
 
-    /// In a process of its own, so that CPU time is that of the snapshot alone.
+    /// Measures the snapshot in a separate process, so that the CPU time is that of the snapshot alone.
     fn look_at_snapshot(&mut self, directory: &Path, number: usize) -> Result<()> {
         let copy = self.cluster.root().join("copy");
         std::fs::create_dir(&copy).context("create a directory for the copy")?;
@@ -297,7 +298,7 @@ impl Bench {
         std::fs::remove_dir_all(&copy).context("remove the copy")
     }
 
-    /// Every tenth host loses power, until all their VMs run elsewhere.
+    /// Cuts the power of every tenth host, and waits until all their VMs run elsewhere.
     async fn fail(&mut self) -> Result<()> {
         let mark = self.mark().await?;
         let (hosts, lost) = self.fleet.cut_power_of_a_tenth();
@@ -326,7 +327,7 @@ impl Bench {
         let slow = self.result["failover_ms"].as_f64().is_some_and(|ms| ms > SLOW_FAILOVER_MS);
         drop(self.fleet);
         match slow {
-            // Dropped unfinished, it leaves its logs for a person to look at.
+            // A cluster that is dropped without `finish` keeps its logs for inspection.
             true => drop(self.cluster),
             false => self.cluster.finish()?,
         }

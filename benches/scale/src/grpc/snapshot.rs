@@ -12,8 +12,8 @@ use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Opens the database in a directory, and makes a snapshot. The process is to have nothing else to
-/// do: CPU time is that of all its threads.
+/// Opens the database in a directory, and takes a snapshot. The process must do nothing else, because the CPU time is
+/// that of all its threads.
 pub async fn measure(directory: &Path, node_id: u64) -> Result<Value> {
     let nobody = |_: u64, _: ControllerNode| async {
         Err::<Channel, ConnectError>("this benchmark has no peers".into())
@@ -24,7 +24,7 @@ pub async fn measure(directory: &Path, node_id: u64) -> Result<Value> {
     let (open_ms, open_cpu_ms) = (milliseconds(begun), own_cpu_ms() - cpu_ms);
     let view = raft.view();
     let applied = view.last_applied.map_or(0, |at| at.index);
-    // What the group's status says comes a moment behind the state.
+    // Raft's status lags slightly behind the state.
     let mut status = raft.watch_status();
     let caught_up = status.wait_for(|status| status.last_applied.unwrap_or(0) >= applied);
     let covered = tokio::time::timeout(TIMEOUT, caught_up).await.context("no status")??.snapshot;

@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result};
 
-/// What one process has used.
+/// The resource use of one process.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
     pub resident_bytes: u64,
-    /// The most that was ever resident.
+    /// The peak resident memory.
     pub peak_bytes: u64,
     /// User and system, of all threads. The kernel counts it in steps of 10 ms.
     pub cpu_ms: f64,
@@ -29,7 +29,7 @@ impl Usage {
     }
 }
 
-/// Fields 14 and 15. The name, field 2, is in brackets and may hold anything.
+/// Sums fields 14 and 15 of `/proc/<pid>/stat`. The name, field 2, is in parentheses and may contain anything.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_found_behind_any_name() {
+    fn cpu_time_is_parsed_after_any_command_name() {
         let stat = "7 (a) b) S 1 2 3 4 5 6 7 8 9 10 40 2 0 0 20 0 1 0";
         assert_eq!(cpu_ticks(stat), Some(42));
         assert_eq!(cpu_ticks("7 (a"), None);
