@@ -61,7 +61,7 @@ long_mode:
     push 0x23
     mov rax, offset ring3_stack_top
     push rax
-    push 0x3002                 // IOPL 3 besides the bitmap: each is honoured by some KVMs only
+    push 0x3002                 // IOPL 3 as well as the bitmap: some KVMs honour only one of them
     push 0x2b
     mov rax, offset ring3_entry
     push rax
@@ -79,15 +79,15 @@ ring3_entry:
 
 // ---------------------------------------------------------------- gates: int3 from ring 3
 // The breakpoint is the one way into ring 0 that works everywhere: without hardware virtualization
-// `int n` is an unknown instruction and `syscall` arrives in ring 3 still, and real hypervisors let
+// `int n` is an invalid instruction and `syscall` stays in ring 3, and real hypervisors let
 // breakpoints through without an exit. rax is the service; r8 and r9 are arguments.
 .section .text, "ax", @progbits
 .global gate
 gate:
-    mov r10d, 1                 // proof for ring 3 that it has been here
+    mov r10d, 1                 // tells ring 3 that the gate was reached
     jmp qword ptr [gates + rax * 8]
 
-// Interrupts are off here, so an interrupt that came after the last look at `wake` is not slept over:
+// Interrupts are off here, so one that arrives after the last check of `wake` is not missed:
 // `sti` takes effect only after `hlt` has begun.
 gate_idle:
     cmp dword ptr [wake], 0
@@ -133,8 +133,8 @@ gate_forget_idt:
     iretq
 
 // ---------------------------------------------------------------- interrupts
-// QEMU's emulated AMD-V forgets that `sti` has just been executed when its guest is interrupted there: ours then
-// comes before `hlt`, which would sleep until another one. So the way back leads behind it.
+// QEMU's emulated AMD-V loses the interrupt shadow of `sti` if its guest is interrupted there. Our interrupt then
+// arrives before `hlt`, which would sleep until the next one. So the handler returns to just after the `hlt`.
 .macro interrupt name
 .global interrupt_\name
 interrupt_\name:
@@ -159,7 +159,7 @@ interrupt_spurious:             // must not be acknowledged
     iretq
 
 // ---------------------------------------------------------------- exceptions
-// They are reported from ring 3 on a stack of their own, and the guest does not go on.
+// They are fatal, and are reported from ring 3 on their own stack.
 .macro exception vector, has_error
 exception_\vector:
     .if \has_error == 0
@@ -245,7 +245,7 @@ page_directory_0:               // the first GiB: present, writable, user, acces
     .set address, address + 0x200000
     .endr
 
-// One TSS, one ring-0 stack: a second processor would need its own of both.
+// One TSS, one ring-0 stack: a second CPU would need its own of both.
 .balign 128
 tss:
     .long 0
@@ -253,7 +253,7 @@ tss:
     .zero 102 - 12
     .word 104                   // the I/O bitmap follows at once
     .zero 8192                  // every port allowed
-    .byte 0xff                  // the processor reads one byte past the last port
+    .byte 0xff                  // the CPU reads one byte past the last port
 tss_end:
 
 .section .data, "aw", @progbits
