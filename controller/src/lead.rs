@@ -23,7 +23,8 @@ use crate::sagas::leadership::Leadership;
 use crate::storage::checks;
 use crate::vms::{balloons, guests};
 use crate::{
-    backup, certificates, dr, identity, monitor, network, notify, recovery, storage, tasks, transfer, vms,
+    backup, certificates, dr, identity, monitor, network, notify, recovery, storage, tasks,
+    transfer, vms,
 };
 
 /// The work that a new leader can resume.

@@ -24,7 +24,7 @@ use tonic::body::Body;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
-use tonic::{Request, Status};
+use tonic::Request;
 use tower::Layer;
 use tower::util::MapRequestLayer;
 

@@ -45,7 +45,8 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
     };
     // Such work has ended once it has begun the task of its VM.
     let begun = last.work.iter().flat_map(|it| [it.start_task, it.move_task]).filter(|id| *id != 0);
-    let begun = wait_for_tasks(cluster, &Vec::from_iter(begun), &mut Progress::new(session.output)).await?;
+    let begun =
+        wait_for_tasks(cluster, &Vec::from_iter(begun), &mut Progress::new(session.output)).await?;
     let (result, text) = describe_result(&last);
     let json = json!({ "task": last.task.as_ref().map(ToJson::to_json), "result": result });
     let shown = session.output.result(&json, || text);
@@ -78,7 +79,10 @@ fn describe_result(last: &v1::TaskProgress) -> (Value, String) {
     let text = work.volume.as_ref().map_or(text, |it| volume::summary(it, "created"));
     let export = work.volume.as_ref().filter(|it| it.kind == "export");
     let command = export.map(|it| transfer::download_command(&work.vm_id, &it.name));
-    (work.to_json(), command.map_or(text.clone(), |it| format!("{text}\n  Download it within a day: {it}")))
+    (
+        work.to_json(),
+        command.map_or(text.clone(), |it| format!("{text}\n  Download it within a day: {it}")),
+    )
 }
 
 fn check_result(last: &v1::TaskProgress) -> Result<(), Failure> {

@@ -13,7 +13,7 @@ pub use self::follow::{
     Follower, OnInterrupt, Updates, cancel_task, follow, result_of, unfinished, updates,
 };
 pub use self::interrupt::{Interrupt, Signals};
-pub use self::local::{Local, failure};
+pub use self::local::Local;
 use crate::exit::{Exit, Failure, Subject, reason_of};
 use crate::output::{Output, Progress, coarse};
 

@@ -88,13 +88,24 @@ fn the_declared_kinds_and_operations_are_those_of_the_tasks() {
         RecoveryPlan Reboot Import Export DeleteCheckpoint DeletePlan DeleteVm
     );
     // These are never tasks.
-    let operations = operations.into_iter().filter(|it| !["delete-checkpoint", "delete-plan", "delete-vm"].contains(it));
+    let operations = operations
+        .into_iter()
+        .filter(|it| !["delete-checkpoint", "delete-plan", "delete-vm"].contains(it));
     let operations = set(operations);
     assert_eq!(declared("Placement.kind"), set(of_vms));
     assert_eq!(declared("Task.operation"), operations);
 
     // Work that copies disks has the kind `copy`.
-    let copies = set(["create", "create-disk", "clone", "disk-checkpoint", "revert", "move-disk", "move-storage", "restore-backup"]);
+    let copies = set([
+        "create",
+        "create-disk",
+        "clone",
+        "disk-checkpoint",
+        "revert",
+        "move-disk",
+        "move-storage",
+        "restore-backup",
+    ]);
     let mut kinds = set(of_vms.into_iter().chain(of_cluster));
     kinds.extend(operations.difference(&copies).cloned());
     assert_eq!(declared("Task.kind"), kinds);

@@ -116,7 +116,8 @@ impl NewVolumes {
         let worker = Worker::find(&self.controller, &storage, vm).await?;
         let plural = if volume.kind == VolumeKind::Nvram { "" } else { "s" };
         let extension = if volume.kind == VolumeKind::Export { "ova" } else { "raw" };
-        let file = format!("{}{plural}/{stem}-{}.{extension}", volume.kind.as_str(), random_suffix());
+        let file =
+            format!("{}{plural}/{stem}-{}.{extension}", volume.kind.as_str(), random_suffix());
         let path = known.clone().unwrap_or_else(|| storage.path.join(file).display().to_string());
         self.added.extend(self.controller.inventory.hold(&path).map(|hold| (path.clone(), hold)));
         if known.is_none() {

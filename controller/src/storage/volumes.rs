@@ -29,7 +29,9 @@ use crate::tasks::{Begin, Job, Task, job};
 pub const CREATE_DISK: Job = job!(CreateDisk, AdminApi::write_new_disk);
 
 pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
-    let kind = [VolumeKind::Disk, VolumeKind::Image, VolumeKind::Export].into_iter().find(|it| it.as_str() == word);
+    let kind = [VolumeKind::Disk, VolumeKind::Image, VolumeKind::Export]
+        .into_iter()
+        .find(|it| it.as_str() == word);
     kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk, image or export"))
 }
 
@@ -64,7 +66,8 @@ impl AdminApi {
                 state.being_created(path)
             ))),
             None if kind == VolumeKind::Export => Err(Status::not_found(format!(
-                "there is no export `{}`; an export is kept for a day, so export the VM again", excerpt(name)
+                "there is no export `{}`; an export is kept for a day, so export the VM again",
+                excerpt(name)
             ))),
             None => Err(Status::not_found(format!(
                 "there is no {word} `{name}`; see `bell {word} list`"

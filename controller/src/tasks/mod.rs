@@ -24,7 +24,7 @@ pub use admission::Begin;
 pub use bellwether_proto::ProgressReply as Reply;
 pub use job::Job;
 pub(crate) use job::job;
-pub use loops::{LoopHealth, Loops};
+pub use loops::Loops;
 pub use progress::{Progress, Report};
 pub use running::Running;
 pub use task::{Step, Task};

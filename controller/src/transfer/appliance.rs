@@ -41,13 +41,17 @@ struct Plan {
 }
 
 impl AdminApi {
-    pub async fn plan_import(&self, request: v1::PlanImportRequest) -> Result<v1::ImportPlan, Status> {
+    pub async fn plan_import(
+        &self,
+        request: v1::PlanImportRequest,
+    ) -> Result<v1::ImportPlan, Status> {
         let v1::PlanImportRequest { appliance, name, mut storage, vm } = request;
         let mut options = vm.unwrap_or_default();
         self.require_conversions()?;
         self.check_appliance_options(&name, &mut storage, &mut options)?;
         let Some(appliance) = appliance else { return Ok(v1::ImportPlan::default()) };
-        let Plan { vm, notes, warnings, .. } = self.plan_vm(new_id(), &appliance, &name, &options)?;
+        let Plan { vm, notes, warnings, .. } =
+            self.plan_vm(new_id(), &appliance, &name, &options)?;
         let spec = v1::VmSpec { disks: Vec::new(), ..(&vm.spec).into() };
         Ok(v1::ImportPlan { spec: Some(spec), notes, warnings })
     }
@@ -72,7 +76,8 @@ impl AdminApi {
         self.scope.check_start(options.start, &options.pool)?;
         // The smallest appliance shows what is wrong with the name and the options.
         let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
-        let smallest = v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
+        let smallest =
+            v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
         self.plan_vm(new_id(), &smallest, &name, options).map(drop)
     }
 
@@ -98,7 +103,10 @@ impl AdminApi {
             devices.hardware.machine = MachineType::Pc1;
         }
         let losses = [
-            (appliance.has_cd && !has_cd, "The ISO is left out: the machine type virt-1 has no CD drive"),
+            (
+                appliance.has_cd && !has_cd,
+                "The ISO is left out: the machine type virt-1 has no CD drive",
+            ),
             (
                 devices.hardware.tpm,
                 "An OVA holds no TPM state, so the TPM starts empty: a guest that has sealed its disk key needs its \
@@ -116,7 +124,8 @@ impl AdminApi {
         notes.extend(machine.cloud_init.then(|| {
             "the guest uses cloud-init, and gets a new host name, new SSH host keys and DHCP".into()
         }));
-        let buses = std::iter::repeat_n(devices.disk_bus, disk_count).chain(has_cd.then_some(DiskBus::Cdrom));
+        let buses = std::iter::repeat_n(devices.disk_bus, disk_count)
+            .chain(has_cd.then_some(DiskBus::Cdrom));
         let disk = |bus: DiskBus| v1::Disk {
             bus: bus.to_string(),
             read_only: bus == DiskBus::Cdrom,
@@ -145,7 +154,8 @@ impl AdminApi {
         cloud_init: Option<v1::CloudInit>,
     ) -> Result<(Vm, Extras), Status> {
         let count = spec.disks.len();
-        let mut request = v1::CreateVmRequest { spec: Some(spec), pool: pool.into(), ..Default::default() };
+        let mut request =
+            v1::CreateVmRequest { spec: Some(spec), pool: pool.into(), ..Default::default() };
         let places = make_room(&mut request, count)?;
         let mut vm = self.draft(id, request, &places)?;
         let extras = self.plan_extras(&mut vm, cloud_init)?;
@@ -166,11 +176,16 @@ impl Import<'_> {
         new: &mut NewVolumes,
         job: v1::ImportJob,
     ) -> Result<v1::WorkProgress, Status> {
-        let (api, task, options) = (self.api, self.task, self.request.vm.clone().unwrap_or_default());
+        let (api, task, options) =
+            (self.api, self.task, self.request.vm.clone().unwrap_or_default());
         let plan = |appliance: v1::Appliance| {
             api.plan_vm(task.new_vm_id(0), &appliance, &self.request.name, &options)
         };
-        let job = v1::ImportJob { is_appliance: true, configuration: options.configuration.clone(), ..job };
+        let job = v1::ImportJob {
+            is_appliance: true,
+            configuration: options.configuration.clone(),
+            ..job
+        };
         let first = plan(self.read(v1::ImportJob { only_describes: true, ..job.clone() }).await?)?;
         let name = &first.vm.spec.name;
         if self.request.name.is_empty() && task.recall::<()>("name").is_none() {
@@ -186,7 +201,8 @@ impl Import<'_> {
         }
         let mut cd = None;
         if first.has_cd {
-            let volume = self.volume(VolumeKind::Image, &free_cd_name(&api.controller.state(), name));
+            let volume =
+                self.volume(VolumeKind::Image, &free_cd_name(&api.controller.state(), name));
             cd = Some(new.add("the CD", volume, None).await?);
         }
         let convert = || async {
@@ -203,12 +219,15 @@ impl Import<'_> {
         let whole = task.despite_last_leader(convert).await?;
         let whole = v1::Appliance { disk_count: targets.len() as u32, ..whole };
         let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;
-        for (disk, target) in vm.spec.disks.iter_mut().zip(targets.iter().chain(cd.iter().filter(|_| has_cd))) {
+        for (disk, target) in
+            vm.spec.disks.iter_mut().zip(targets.iter().chain(cd.iter().filter(|_| has_cd)))
+        {
             self.finish(new, target).await?;
             disk.path = target.file.path.clone().into();
         }
         api.write_extras(new, &mut vm, extras).await?;
-        let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes: warnings, ..Default::default() };
+        let done =
+            v1::WorkProgress { vm_id: vm.id.to_string(), notes: warnings, ..Default::default() };
         api.commit_provision(vm, new, None, created(&done, options.start)).await.map(|()| done)
     }
 
@@ -246,7 +265,11 @@ fn vm_name(text: &str) -> String {
     words.collect::<Vec<_>>().join("-").chars().take(NAME_LEN_MAX).collect()
 }
 
-fn choose(state: &State, suggested: &Devices, options: &v1::ApplianceOptions) -> Result<Devices, Status> {
+fn choose(
+    state: &State,
+    suggested: &Devices,
+    options: &v1::ApplianceOptions,
+) -> Result<Devices, Status> {
     let has = |name: &str| state.nodes.values().any(|node| node.capabilities.contains(name));
     choose_within(suggested, options, has)
 }
@@ -259,9 +282,13 @@ fn choose_within(
 ) -> Result<Devices, Status> {
     let is_plain = options.machine == MachineType::Virt1.as_str();
     let base = if is_plain { Devices::default() } else { suggested.clone() };
-    let (old, or) = (v1::Hardware::from(&base.hardware), |new: &str, old: String| {
-        if new.is_empty() { old } else { new.to_owned() }
-    });
+    let (old, or) =
+        (
+            v1::Hardware::from(&base.hardware),
+            |new: &str, old: String| {
+                if new.is_empty() { old } else { new.to_owned() }
+            },
+        );
     let hardware = Hardware::try_from(v1::Hardware {
         machine: or(&options.machine, old.machine),
         firmware: or(&options.firmware, old.firmware),
@@ -273,10 +300,14 @@ fn choose_within(
     })?;
     let invalid = Status::invalid_argument;
     if hardware.firmware == Firmware::Uefi && !has(UEFI) {
-        return Err(invalid("the VM needs UEFI; install the package ovmf on the nodes, or give --firmware bios"));
+        return Err(invalid(
+            "the VM needs UEFI; install the package ovmf on the nodes, or give --firmware bios",
+        ));
     }
     if hardware.tpm && !has(TPM) {
-        return Err(invalid("the VM needs a TPM; install the package swtpm on the nodes, or give --tpm off"));
+        return Err(invalid(
+            "the VM needs a TPM; install the package swtpm on the nodes, or give --tpm off",
+        ));
     }
     let disk_bus = DiskBus::from_word(&or(&options.disk_bus, base.disk_bus.to_string()));
     let disk_bus = disk_bus.filter(|bus| matches!(bus, DiskBus::Virtio | DiskBus::Sata));
@@ -307,7 +338,9 @@ mod tests {
     fn options_override_the_appliance_and_the_nodes_limit_it() {
         let hardware = Hardware { firmware: Firmware::Uefi, hyperv: true, ..Hardware::default() };
         let suggested = Devices { hardware, disk_bus: DiskBus::Sata, ..Devices::default() };
-        let with = |options: &v1::ApplianceOptions, only: &str| choose_within(&suggested, options, |it| it == only);
+        let with = |options: &v1::ApplianceOptions, only: &str| {
+            choose_within(&suggested, options, |it| it == only)
+        };
         let none = v1::ApplianceOptions::default();
         assert!(with(&none, TPM).unwrap_err().message().contains("ovmf"));
         let chosen = with(&none, UEFI).unwrap();

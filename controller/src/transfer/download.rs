@@ -58,7 +58,11 @@ impl AdminApi {
     pub(super) fn check_may_read(&self, state: &State, path: &str) -> Result<(), Status> {
         match state.volume_at(Path::new(path)) {
             Some(_) => Ok(()),
-            None => self.scope.require(Permission::HostPaths, "", "reading a file that is not a managed disk"),
+            None => self.scope.require(
+                Permission::HostPaths,
+                "",
+                "reading a file that is not a managed disk",
+            ),
         }
     }
 

@@ -102,17 +102,25 @@ impl AdminApi {
         for v1::Disk { path, format, .. } in hard_disks(&shown, &spec) {
             self.check_may_read(&state, path)?;
             storages.push(state.storage_of(Path::new(path)).to_owned());
-            disks.push(v1::ExportedDisk { file: Some(files::file_ref(&state, path)), format: format.clone() });
+            disks.push(v1::ExportedDisk {
+                file: Some(files::file_ref(&state, path)),
+                format: format.clone(),
+            });
         }
         if storage.is_empty() {
-            *storage = storages.first().cloned().unwrap_or_else(|| state.storage_of(Path::new("")).into());
+            *storage =
+                storages.first().cloned().unwrap_or_else(|| state.storage_of(Path::new("")).into());
         } else if !task.is_resumed {
             state.storage(storage).map_err(refusal)?;
             self.scope.check_storage(&state, pool, storage)?;
         }
         storages.push(storage.clone());
         let (appliance, storage) = (Some(appliance(&shown, &spec)), agents::storage(&state));
-        Ok((v1::ExportJob { appliance, disks, target: None, storage }, storages, losses(&shown, &spec)))
+        Ok((
+            v1::ExportJob { appliance, disks, target: None, storage },
+            storages,
+            losses(&shown, &spec),
+        ))
     }
 }
 
@@ -121,7 +129,8 @@ pub async fn expire(controller: Arc<Controller>) {
     loop {
         let before_ms = controller.clock.now_ms().saturating_sub(KEPT_MS);
         let is_expired = |it: &Volume| {
-            (it.kind, it.state) == (VolumeKind::Export, VolumeState::Ready) && it.created_at < before_ms
+            (it.kind, it.state) == (VolumeKind::Export, VolumeState::Ready)
+                && it.created_at < before_ms
         };
         let paths: Vec<String> = (controller.state().catalog.volumes.iter())
             .filter(|(_, it)| is_expired(it))

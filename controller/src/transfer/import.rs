@@ -72,9 +72,12 @@ impl AdminApi {
     ) -> Result<v1::WorkProgress, Status> {
         self.scope.require(Permission::VolumeManage, "", "an import")?;
         let url = Location::parse(request.url.as_str().into()).ok();
-        let url = url.filter(|it| matches!(it, Location::Url(_)) && request.url.len() <= URL_BYTES_MAX);
+        let url =
+            url.filter(|it| matches!(it, Location::Url(_)) && request.url.len() <= URL_BYTES_MAX);
         let url = url.ok_or_else(|| {
-            Status::invalid_argument("the URL is invalid; give an http or https URL of at most 8 KiB")
+            Status::invalid_argument(
+                "the URL is invalid; give an http or https URL of at most 8 KiB",
+            )
         })?;
         self.import(task, request, &url.to_string(), None).await
     }
@@ -137,7 +140,12 @@ impl Import<'_> {
         }
     }
 
-    async fn begin(&self, product: Product, is_upload: bool, request: Vec<u8>) -> Result<(), Status> {
+    async fn begin(
+        &self,
+        product: Product,
+        is_upload: bool,
+        request: Vec<u8>,
+    ) -> Result<(), Status> {
         let v1::ImportRequest { kind, name, vm, .. } = &self.request;
         let noun = if product == Product::Vm { "VM" } else { kind };
         let subject = match (is_upload, name.as_str()) {
@@ -160,7 +168,9 @@ impl Import<'_> {
         let v1::ImportRequest { name, storage, .. } = &self.request;
         // The volume comes first, which reserves its name.
         let target = match product {
-            Product::Volume(kind) => Some(new.add("the result", self.volume(kind, name), None).await?),
+            Product::Volume(kind) => {
+                Some(new.add("the result", self.volume(kind, name), None).await?)
+            }
             Product::Vm => None,
         };
         let staged = self.volume(VolumeKind::Upload, &self.task.suffix());

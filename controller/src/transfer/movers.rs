@@ -31,7 +31,11 @@ impl AdminApi {
 }
 
 /// Runs a job on a node that sees these storages, and returns the appliance that it has described, if any.
-pub async fn run(task: &Task, storages: &[&str], job: Job) -> Result<Option<v1::Appliance>, Status> {
+pub async fn run(
+    task: &Task,
+    storages: &[&str],
+    job: Job,
+) -> Result<Option<v1::Appliance>, Status> {
     let work = async {
         let node = mover::node_seeing(&task.controller, storages, can_import).await?;
         let job = v1::MoverJob { kind: Some(job), ..Default::default() };

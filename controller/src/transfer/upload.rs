@@ -115,7 +115,8 @@ impl AdminApi {
             ))),
             None if header.offset != 0 => Err(no_upload(kind, name)),
             None => {
-                let task = Task::new(self, Operation::Upload, !resume_key.is_empty() || header.detach);
+                let task =
+                    Task::new(self, Operation::Upload, !resume_key.is_empty() || header.detach);
                 self.spawn_job(&UPLOAD, header.encode_to_vec(), &task);
                 Ok(task)
             }
@@ -174,7 +175,15 @@ impl AdminApi {
         let (Product::Volume(kind), true) = (Product::of(&header.kind)?, is_raw) else {
             let v1::UploadHeader { kind, name, storage, format, checksum, vm, .. } = header.clone();
             let format = if format.is_empty() { "raw".into() } else { format };
-            let request = v1::ImportRequest { kind, name, storage, format, checksum, vm, ..Default::default() };
+            let request = v1::ImportRequest {
+                kind,
+                name,
+                storage,
+                format,
+                checksum,
+                vm,
+                ..Default::default()
+            };
             return self.import(task, request, &header.source, Some(&header)).await;
         };
         let source = shorten(&header.source, SOURCE_CHARS_MAX);
@@ -200,7 +209,12 @@ impl AdminApi {
     }
 
     /// Returns when the file is complete.
-    pub(super) async fn take_attempts(&self, task: &Task, path: &str, header: &v1::UploadHeader) -> Result<(), Status> {
+    pub(super) async fn take_attempts(
+        &self,
+        task: &Task,
+        path: &str,
+        header: &v1::UploadHeader,
+    ) -> Result<(), Status> {
         let has_key = !header.resume_key.is_empty();
         if task.is_resumed && !has_key {
             return Err(Status::aborted("the leader changed during the upload; start it again"));
@@ -210,7 +224,12 @@ impl AdminApi {
     }
 
     /// A new attempt ends the one before, whose client may be gone unnoticed.
-    async fn relay_attempts(&self, task: &Task, (path, bytes): (&str, u64), can_wait: bool) -> Result<(), Status> {
+    async fn relay_attempts(
+        &self,
+        task: &Task,
+        (path, bytes): (&str, u64),
+        can_wait: bool,
+    ) -> Result<(), Status> {
         let (mut attempts, mut newer) = (task.parts.get::<Attempts>().1.lock().await, None);
         if task.is_resumed && can_wait {
             let stored = async {

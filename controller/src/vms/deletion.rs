@@ -52,15 +52,23 @@ impl AdminApi {
         Ok(reply)
     }
 
-    async fn delete(&self, vm: &Vm, change: impl FnOnce(TaskRequest) -> Change) -> Result<(), Status> {
-        let reserved = Running::reserve(&self.controller, Operation::DeleteVm, Target::Vm(vm.id)).await?;
-        let request = TaskRequest { vm: vm.id, kind: TaskKind::Delete, node: None, by: self.by.clone() };
+    async fn delete(
+        &self,
+        vm: &Vm,
+        change: impl FnOnce(TaskRequest) -> Change,
+    ) -> Result<(), Status> {
+        let reserved =
+            Running::reserve(&self.controller, Operation::DeleteVm, Target::Vm(vm.id)).await?;
+        let request =
+            TaskRequest { vm: vm.id, kind: TaskKind::Delete, node: None, by: self.by.clone() };
         commit(&self.controller, change(request)).await?;
         drop(reserved);
         let gone = until(&self.controller, |state| (!state.vms.contains_key(&vm.id)).then_some(()));
         timeout(WAIT_MAX, gone).await.ok().and_then(Result::ok).ok_or_else(|| {
             let name = &vm.spec.name;
-            Status::deadline_exceeded(format!("VM {name} is still being deleted; see `bell task list`"))
+            Status::deadline_exceeded(format!(
+                "VM {name} is still being deleted; see `bell task list`"
+            ))
         })
     }
 }

@@ -41,7 +41,10 @@ pub fn new_id() -> VmId {
 }
 
 /// Gives each disk without a path a placeholder, and returns the positions of these disks in ascending order.
-pub fn make_room(request: &mut v1::CreateVmRequest, new_disks: usize) -> Result<Vec<usize>, Status> {
+pub fn make_room(
+    request: &mut v1::CreateVmRequest,
+    new_disks: usize,
+) -> Result<Vec<usize>, Status> {
     let disks = request.spec.iter_mut().flat_map(|spec| &mut spec.disks);
     let mut places = Vec::new();
     for (index, disk) in disks.enumerate().filter(|(_, disk)| disk.path.is_empty()) {
@@ -188,7 +191,11 @@ impl AdminApi {
     }
 
     /// Adds a seed for these settings, and the NVRAM disk if the VM needs one.
-    pub fn plan_extras(&self, vm: &mut Vm, cloud_init: Option<v1::CloudInit>) -> Result<Extras, Status> {
+    pub fn plan_extras(
+        &self,
+        vm: &mut Vm,
+        cloud_init: Option<v1::CloudInit>,
+    ) -> Result<Extras, Status> {
         let files = cloud_init.map(|it| cloud_init::files(&self.controller.state(), vm, &it));
         let seed = files.transpose()?.map(|files| (plan_seed(&mut vm.spec), files));
         Ok(Extras { seed, nvram: plan_nvram(&mut vm.spec) })

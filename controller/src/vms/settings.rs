@@ -14,8 +14,10 @@ impl AdminApi {
         let mut spec = shown.next_spec.or(shown.spec).unwrap_or_default();
         for nic in spec.nics.iter_mut().filter(|nic| nic.tap.is_empty()) {
             let mut networks = state.catalog.networks.iter();
-            let found = networks.find(|(_, it)| it.bridge == nic.bridge && u32::from(it.vlan) == nic.vlan);
-            if let Some((name, _)) = found.filter(|(name, _)| self.scope.sees_network(&state, name)) {
+            let found =
+                networks.find(|(_, it)| it.bridge == nic.bridge && u32::from(it.vlan) == nic.vlan);
+            if let Some((name, _)) = found.filter(|(name, _)| self.scope.sees_network(&state, name))
+            {
                 (nic.network, nic.bridge, nic.vlan) = (name.clone(), String::new(), 0);
             }
         }
@@ -37,7 +39,10 @@ impl AdminApi {
             failback,
             anti_affinity: Some(v1::Groups { groups: anti_affinity }),
             start_after: Some(v1::VmNames { vms: start_after }),
-            restart_limit: Some(v1::RestartLimit { times: restarts_max, period_s: restarts_period_s }),
+            restart_limit: Some(v1::RestartLimit {
+                times: restarts_max,
+                period_s: restarts_period_s,
+            }),
             pre_copy,
             downtime_ms: Some(downtime_ms),
             memory_target_mib: None,

@@ -102,7 +102,8 @@ impl AdminApi {
         })
         .await?;
         // The caller is told of a refusal, so it needs no event.
-        let stop = self.begin_once(task, off, &request.vm).await.inspect_err(|_| task.mark_reported())?;
+        let stop =
+            self.begin_once(task, off, &request.vm).await.inspect_err(|_| task.mark_reported())?;
         task.unless_cancelled(await_vm_task(task, TaskId(stop), step)).await?;
         let start_task = self.begin_once(task, TaskKind::Start, &request.vm).await?;
         await_vm_task(task, TaskId(start_task), "starting").await?;

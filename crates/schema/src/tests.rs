@@ -247,7 +247,8 @@ fn a_body_requires_what_its_operation_needs_and_its_path_lacks() {
     ] {
         assert_eq!(document["components"]["schemas"][schema]["required"], expected, "{schema}");
     }
-    let body = |path: &str| &document["paths"][format!("{API_PREFIX}{path}")]["post"]["requestBody"];
+    let body =
+        |path: &str| &document["paths"][format!("{API_PREFIX}{path}")]["post"]["requestBody"];
     let schema = |path: &str| &body(path)["content"]["application/json"]["schema"];
     assert_eq!(schema("/nodes/{node}/confirm-down")["required"], json!(["confirm"]));
     assert_eq!(schema("/recovery-tests")["properties"]["point"]["required"], json!(["name"]));

@@ -214,13 +214,13 @@ pub enum VmCommand {
     /// Delete a stopped VM from the cluster; its disks are kept unless you give --delete-disks
     ///
     /// Deleting a saved VM also deletes its saved state, so the command asks for confirmation in that case. It also
-    /// asks before it deletes disks, or VMs that --tag selected.
+    /// asks before it deletes disks, checkpoints, or VMs that --tag selected.
     #[command(after_help = "Examples:\n  bell vm delete web-1\n  \
         bell vm delete --tag env=test --delete-disks --yes")]
     Delete {
         #[command(flatten)]
         vms: ConfirmedSelection,
-        /// Also delete the managed disks that no other VM uses. Disks given by path are always kept
+        /// Also delete its checkpoints, and the managed disks that no other VM uses. Disks given by path are always kept
         #[arg(long)]
         delete_disks: bool,
     },

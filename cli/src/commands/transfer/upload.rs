@@ -92,7 +92,12 @@ impl<'a> Destination<'a> {
         Self { cluster, product: Product::Volume(kind), storage, source, identity }
     }
 
-    pub fn for_vm(cluster: &'a Cluster, options: v1::ApplianceOptions, storage: String, from: &Location) -> Self {
+    pub fn for_vm(
+        cluster: &'a Cluster,
+        options: v1::ApplianceOptions,
+        storage: String,
+        from: &Location,
+    ) -> Self {
         let file = Self::new(cluster, Kind::Disk, Some(storage).filter(|it| !it.is_empty()), from);
         // With other options it is another import, which must not continue this one.
         let identity = hash((file.identity, format!("{options:?}")));
@@ -124,13 +129,16 @@ impl<'a> Destination<'a> {
         }
         let Product::Volume(kind) = self.product else { return Ok(()) };
         let (word, volumes) = (kind.word(), volume::all(self.cluster, kind).await?);
-        let Some(volume) = volumes.iter().find(|it| it.state != "deleting" && it.name == name) else {
+        let Some(volume) = volumes.iter().find(|it| it.state != "deleting" && it.name == name)
+        else {
             return Ok(());
         };
         let remedy = match self.upload_of(volume).await? {
             Some(upload) if upload.resume_key == self.resume_key() => return Ok(()),
             Some(v1::UploadStatus { task, .. }) if task != 0 => {
-                format!("choose another --name, or cancel its unfinished upload with `bell task cancel {task}`")
+                format!(
+                    "choose another --name, or cancel its unfinished upload with `bell task cancel {task}`"
+                )
             }
             _ => format!("choose another --name; `bell {word} list` shows those in use"),
         };
@@ -187,7 +195,11 @@ impl<'a> Destination<'a> {
             source: self.source.clone(),
             format: "raw".into(),
             resume_key: self.resume_key(),
-            vm: if let Product::Vm(options) = &self.product { Some(*options.clone()) } else { None },
+            vm: if let Product::Vm(options) = &self.product {
+                Some(*options.clone())
+            } else {
+                None
+            },
             ..Default::default()
         };
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
@@ -257,7 +269,9 @@ impl<'a> Destination<'a> {
             let failed =
                 |status| stream_failure(&self.what(&header.name), &Subject::Cluster, &status);
             let done: v1::WorkProgress = result_of(last).map_err(failed)?;
-            return Ok(Next::Done(Box::new(done.volume.unwrap_or(v1::Volume { task, ..Default::default() }))));
+            return Ok(Next::Done(Box::new(
+                done.volume.unwrap_or(v1::Volume { task, ..Default::default() }),
+            )));
         }
         // If the name is taken now, the upload may have completed. Otherwise it has left nothing, and begins again.
         self.check(&header.name).await.map_err(|_| failure)?;

@@ -56,7 +56,8 @@ pub async fn delete(
     let (mut deletions, mut gone) = (Vec::new(), Vec::new());
     for vm in &vms {
         let name = single.unwrap_or(name_of(vm));
-        let failure = delete_vm(&cluster, (name, vm), delete_disks.then_some(&doomed), &mut gone).await.err();
+        let failure =
+            delete_vm(&cluster, (name, vm), delete_disks.then_some(&doomed), &mut gone).await.err();
         let (name, is_deleted) = (name.to_owned(), failure.is_none());
         deletions.push(Deletion { name, is_deleted, failure, ..Deletion::default() });
     }
@@ -103,7 +104,12 @@ fn confirm(
     let is_saved = vms.iter().any(|vm| vm.state_file.is_some());
     let has_tpm = |vm: &v1::Vm| vm.spec.iter().flat_map(|spec| &spec.hardware).any(|it| it.tpm);
     let loses_tpm = vms.iter().any(has_tpm);
-    if !is_saved && !loses_tpm && !loses_checkpoints && doomed.is_empty() && args.vms.tags.is_empty() {
+    if !is_saved
+        && !loses_tpm
+        && !loses_checkpoints
+        && doomed.is_empty()
+        && args.vms.tags.is_empty()
+    {
         return Ok(());
     }
     let mut command = format!("vm delete {}", batch::words(&args.vms));
@@ -179,7 +185,9 @@ async fn settle_disks(
     deletion: &mut Deletion,
 ) {
     let mut disks = vm.managed_disks.clone();
-    disks.extend(doomed.iter().filter(|it| uses(vm, it)).map(|it| (it.path.clone(), it.name.clone())));
+    disks.extend(
+        doomed.iter().filter(|it| uses(vm, it)).map(|it| (it.path.clone(), it.name.clone())),
+    );
     for (path, disk) in &disks {
         if doomed.iter().any(|it| it.path == *path) && !gone.contains(path) {
             match delete_disk(cluster, disk, path).await {

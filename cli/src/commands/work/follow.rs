@@ -293,9 +293,7 @@ pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
         (Code::Ok, None) if task.outcome == "done" => {
             Err(Status::unknown(format!("task {} is done, but its result was lost", task.id)))
         }
-        (Code::Ok, None) if was_cancelled(&task) => {
-            Err(Status::failed_precondition(task.error))
-        }
+        (Code::Ok, None) if was_cancelled(&task) => Err(Status::failed_precondition(task.error)),
         (Code::Ok, None) => Err(Status::aborted(task.error)),
         (code, _) => Err(Status::new(code, task.error)),
     }

@@ -95,7 +95,7 @@ impl Drop for Running {
 }
 
 /// The failure for an error of local work.
-pub fn failure(what: &str, error: &Error) -> Failure {
+fn failure(what: &str, error: &Error) -> Failure {
     let exit = if matches!(error, Error::Open { .. }) { Exit::NotFound } else { Exit::Refused };
     Failure { remedy: error.remedy(), ..Failure::new(exit, format!("cannot {what}: {error}")) }
 }

@@ -325,7 +325,10 @@ fn a_purge_deletes_a_vm_its_checkpoints_and_its_disks_in_one_commit_or_nothing()
     let copies = [(disk.clone(), copy.clone())].into();
     let checkpoint = DiskCheckpoint { name: "before".into(), at: 0, by: "admin".into(), copies };
     let (epoch, volumes) = (model.state.vms[&vm].epoch, Finished::from([(copy.clone(), 512)]));
-    model.apply(Change::Profile { vm, change: ProfileChange::AddCheckpoint { checkpoint, epoch, volumes } });
+    model.apply(Change::Profile {
+        vm,
+        change: ProfileChange::AddCheckpoint { checkpoint, epoch, volumes },
+    });
     let request = TaskRequest { vm, kind: TaskKind::Delete, node: None, by: "admin".into() };
     let purge = Change::Purge { request, disks: vec![disk.clone()] };
     let states = |model: &Model| [&disk, &copy, &kept].map(|path| state_of(model, path));

@@ -7,8 +7,8 @@ use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId, VmmReason}
 use super::hardware::{self, drives, needs};
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection, RejectionKind};
-use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
 use crate::legacy::PAUSED;
+use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
 use crate::tasks::task::{Measures, Step, Task, TaskKind, TaskRequest};
 
 /// Why a task cannot begin, or that nothing is to be done.
@@ -183,7 +183,9 @@ impl State {
         let name = &vm.spec.name;
         let (level, text) = match &why {
             // Every other pause ends by itself.
-            Some(why) if matches!(VmmReason::of(why), VmmReason::IoError | VmmReason::DiskError) => {
+            Some(why)
+                if matches!(VmmReason::of(why), VmmReason::IoError | VmmReason::DiskError) =>
+            {
                 let remedy = format!("fix the cause, then run `bell vm resume {name}`");
                 (Level::Warn, format!("VM {name} is {PAUSED}{why}; {remedy}"))
             }

@@ -263,7 +263,13 @@ fn is_read_by_vms(state: &State, path: &Path) -> bool {
     };
     match state.volume_at(path).map(|volume| volume.kind) {
         Some(VolumeKind::Image | VolumeKind::Kernel) => true,
-        Some(VolumeKind::Seed | VolumeKind::Snapshot | VolumeKind::Nvram | VolumeKind::Upload | VolumeKind::Export) => false,
+        Some(
+            VolumeKind::Seed
+            | VolumeKind::Snapshot
+            | VolumeKind::Nvram
+            | VolumeKind::Upload
+            | VolumeKind::Export,
+        ) => false,
         Some(VolumeKind::Disk) | None => {
             let is_cd = |vm: &Vm| vm.spec.disk_on(DiskBus::Cdrom).is_some_and(|cd| cd.path == path);
             state.users_of(text).any(|vm| is_cd(vm) || record::sources(state, vm).iter().any(is_it))

@@ -40,8 +40,10 @@ fn mistakes(model: &Model, vm: &Vm) -> Vec<String> {
     if vm.disks[0].contents.bytes > crate::model::MIB {
         lines.push(format!("disk resize {disk} --size 1M"));
     }
-    if vm.is_running() || vm.is_replicated() || vm.local_checkpoints().next().is_some() {
+    if vm.is_running() || vm.is_replicated() {
         lines.push(format!("vm delete {name} --delete-disks --yes"));
+    } else if vm.local_checkpoints().next().is_some() {
+        lines.push(format!("vm delete {name} --yes"));
     }
     if vm.is_replicated() {
         let to = SITE_NAMES[vm.other_site()];
