@@ -83,6 +83,7 @@ fn add_target(path: String, number: u64) -> Change {
         source: String::new(),
         pool: String::new(),
         peak_bytes: 0,
+        is_from_host: false,
     };
     Change::Catalog(CatalogChange::AddVolume { path, volume })
 }

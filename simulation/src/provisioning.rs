@@ -127,8 +127,18 @@ fn new_volume(rng: &mut Rng) -> CatalogChange {
     let path = format!("/s/disks/{name}.raw");
     let (storage, state, source) = ("default".into(), VolumeState::Creating, String::new());
     let (bytes, pool) = (VOLUME_BYTES, String::new());
-    let volume =
-        Volume { name, kind, storage, bytes, state, created_at: 0, source, pool, peak_bytes: 0 };
+    let volume = Volume {
+        name,
+        kind,
+        storage,
+        bytes,
+        state,
+        created_at: 0,
+        source,
+        pool,
+        peak_bytes: 0,
+        is_from_host: false,
+    };
     CatalogChange::AddVolume { path, volume }
 }
 

@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 
 use self::runner::Scope;
 use crate::command::{cargo, guest_cargo, run};
-use crate::{cluster, lab, setup, sim, web};
+use crate::{cluster, lab, setup, sim, verify, web};
 
 /// Set up, build, and run all tests.
 ///
@@ -47,6 +47,9 @@ pub struct Args {
     /// and PowerShell. Installs them first; see `cargo xtask setup --help`
     #[arg(long)]
     servers: bool,
+    /// Also run the checks of `cargo xtask verify --static`, as CI does. Clippy runs while the clusters wait
+    #[arg(long)]
+    lint: bool,
 }
 
 const WITHOUT_KVM: &str = "\
@@ -66,18 +69,23 @@ pub fn run_command(args: &Args) -> Result<()> {
     } else if args.quick {
         only(Scope::Crates)
     } else {
-        standard()
+        standard(args.lint)
     }
 }
 
-/// The tests of CI. The clusters wait for much of their time, which goes to the simulator.
-pub fn standard() -> Result<()> {
+/// The tests of CI. The clusters wait for much of their time, which goes to the simulator and the slow checks.
+pub fn standard(lints: bool) -> Result<()> {
     let started = Instant::now();
+    if lints {
+        verify::quick_checks()?;
+    }
     let has_kvm = prepare(Scope::Standard)?;
-    in_idle_time_of(
-        || runner::run_tests(Scope::Standard, has_kvm),
-        || sim::seeds_and_scenarios(2_000),
-    )?;
+    let background = || {
+        sim::seeds_and_scenarios(2_000)?;
+        other_tests()?;
+        if lints { verify::clippy() } else { Ok(()) }
+    };
+    in_idle_time_of(|| runner::run_tests(Scope::Standard, has_kvm), background)?;
     if has_kvm {
         let (seed, minutes) = (Some("3".into()), Some("2".into()));
         cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
@@ -91,10 +99,14 @@ pub fn standard() -> Result<()> {
 }
 
 fn only(scope: Scope) -> Result<()> {
-    runner::run_tests(scope, prepare(scope)?)
+    let has_kvm = prepare(scope)?;
+    if matches!(scope, Scope::Standard | Scope::Crates) {
+        other_tests()?;
+    }
+    runner::run_tests(scope, has_kvm)
 }
 
-/// Installs and builds what the tests need, and runs those that cargo-nextest cannot. Returns whether VMs can run.
+/// Installs and builds what the tests need. Returns whether VMs can run.
 fn prepare(scope: Scope) -> Result<bool> {
     let started = Instant::now();
     let kvm = setup::check_kvm();
@@ -109,11 +121,13 @@ fn prepare(scope: Scope) -> Result<bool> {
     // their dependencies would differ in features and be compiled twice.
     run(&mut cargo(&["build", "--workspace", "--bins", "--tests", "--examples"]))?;
     eprintln!("build: {} s", started.elapsed().as_secs());
-    if matches!(scope, Scope::Standard | Scope::Crates) {
-        run(&mut guest_cargo(&["test", "-p", "bellwether-guest-logic"]))?;
-        run(&mut cargo(&["test", "--quiet", "--workspace", "--doc"]))?;
-    }
     Ok(kvm.is_ok())
+}
+
+/// The tests that cargo-nextest does not run.
+fn other_tests() -> Result<()> {
+    run(&mut guest_cargo(&["test", "-p", "bellwether-guest-logic"]))?;
+    run(&mut cargo(&["test", "--quiet", "--workspace", "--doc"]))
 }
 
 /// Runs both, and gives the processes of `background` only the CPU time that nothing else wants.

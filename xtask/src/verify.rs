@@ -18,15 +18,18 @@ pub struct Args {
 }
 
 pub fn run_command(args: &Args) -> Result<()> {
+    if args.only_static { quick_checks().and_then(|()| clippy()) } else { suite::standard(true) }
+}
+
+/// All static checks but clippy.
+pub fn quick_checks() -> Result<()> {
     setup::ensure_packages()?;
     setup::ensure_components();
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
     run(&mut guest_cargo(&["fmt", "--all", "--check"]))?;
     check_deps::run()?;
     check_licences()?;
-    web::verify()?;
-    clippy()?;
-    if args.only_static { Ok(()) } else { suite::standard() }
+    web::verify()
 }
 
 /// Not the advisories: their database is in no package registry, and it changes while the code does not.
@@ -35,7 +38,7 @@ fn check_licences() -> Result<()> {
     run(deny.args(["--locked", "check", "licenses", "bans", "sources"]).current_dir(root()))
 }
 
-fn clippy() -> Result<()> {
+pub fn clippy() -> Result<()> {
     let all = ["clippy", "--workspace", "--all-targets"];
     let strict = ["--", "-D", "warnings"];
     run(cargo(&all).args(strict))?;

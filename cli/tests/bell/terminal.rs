@@ -156,7 +156,7 @@ fn several_vms_are_confirmed_with_one_question() {
     let mut terminal = Terminal::new();
     let mut bell = terminal.start(&lab, "vm delete --tag tier --delete-disks");
     terminal.expect(
-        "Delete 2 VMs (shop, web-1)? These disks and all their data will be deleted: root. [y/N]",
+        "Delete 2 VMs (shop, web-1)? All checkpoints will be deleted. These disks and all their data will be deleted: root. [y/N]",
     );
     terminal.type_keys(b"y\n");
     terminal.expect("VM web-1 deleted");

@@ -232,7 +232,8 @@ impl Import<'_> {
     }
 
     async fn read(&self, job: v1::ImportJob) -> Result<v1::Appliance, Status> {
-        let described = movers::run(self.task, &[&self.request.storage], Job::Import(job)).await?;
+        let described =
+            movers::run(self.task, (&[&self.request.storage], None), Job::Import(job)).await?;
         described.ok_or_else(|| Status::internal("the data mover has described no appliance"))
     }
 }

@@ -51,6 +51,13 @@ impl AdminApi {
     ) -> Result<BoxStream<v1::DataFrame>, Status> {
         let v1::Volume { path, pool, .. } = self.find_volume(VolumeKind::Export, &name)?;
         self.scope.require(Permission::VmExport, &pool, "this request")?;
+        if self.controller.state().volume_at(Path::new(&path)).is_some_and(|it| it.is_from_host) {
+            self.scope.require(
+                Permission::HostPaths,
+                "",
+                "an export of files that are not managed disks",
+            )?;
+        }
         let subject = format!("download of export {name}");
         self.send_file(&path, Begin { subject, pool, ..Begin::default() }, None).await
     }

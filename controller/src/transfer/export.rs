@@ -58,14 +58,19 @@ impl AdminApi {
         task.begin(Begin { subject, pool: pool.clone(), targets, request: stored }).await?;
         let (own_name, source) = (format!("{name}-{}", task.suffix()), format!("VM {name}"));
         let volume = new_volumes::volume(VolumeKind::Export, &own_name, &request.storage, &source);
+        let is_from_host = job.disks.iter().flat_map(|it| &it.file).any(|it| it.storage.is_none());
         let mut new = NewVolumes::of_task(task);
         let written = async {
-            let target = new.add("the OVA", Volume { pool, ..volume }, None).await?;
+            if self.scope.is_delegated() && !task.is_resumed {
+                self.make_room(&pool).await?;
+            }
+            let target = new.add("the OVA", Volume { pool, is_from_host, ..volume }, None).await?;
             job.target = Some(target.file.clone());
             let storages = Vec::from_iter(storages.iter().map(String::as_str));
             let write = || async {
                 if stored_bytes(&target).await? == 0 {
-                    movers::run(task, &storages, mover::Job::Export(job.clone())).await?;
+                    movers::run(task, (&storages, Some(&vm.spec)), mover::Job::Export(job.clone()))
+                        .await?;
                 }
                 stored_bytes(&target).await
             };
@@ -81,6 +86,23 @@ impl AdminApi {
         new.settle(written).await
     }
 
+    /// Deletes the pool's oldest export if it has as many as it may keep.
+    async fn make_room(&self, pool: &str) -> Result<(), Status> {
+        let mut kept: Vec<_> = (self.controller.state().catalog.volumes.iter())
+            .filter(|(_, it)| it.kind == VolumeKind::Export && it.pool == pool)
+            .filter(|(_, it)| it.state != VolumeState::Deleting)
+            .map(|(path, it)| (it.state != VolumeState::Ready, it.created_at, path.clone()))
+            .collect();
+        kept.sort();
+        match kept.first().filter(|_| kept.len() >= PER_POOL_MAX) {
+            None => Ok(()),
+            Some((false, _, path)) => files::delete_volume(&self.controller, path).await,
+            Some(_) => Err(Status::resource_exhausted(format!(
+                "pool {pool} has {PER_POOL_MAX} exports under way; wait for one, see `bell task list`"
+            ))),
+        }
+    }
+
     /// Returns the job without its target, the storages that it uses, and the warnings. It chooses `storage`.
     fn plan_export(
         &self,
@@ -89,13 +111,6 @@ impl AdminApi {
         task: &Task,
     ) -> Result<(v1::ExportJob, Vec<String>, Vec<String>), Status> {
         let (state, pool) = (self.controller.state(), &vm.profile.pool);
-        let is_own = |it: &&Volume| it.kind == VolumeKind::Export && it.pool == *pool;
-        let kept = state.catalog.volumes.values().filter(is_own).count();
-        if self.scope.is_delegated() && !task.is_resumed && kept >= PER_POOL_MAX {
-            return Err(Status::resource_exhausted(format!(
-                "pool {pool} has {PER_POOL_MAX} exports; download or delete one, or wait a day until they expire"
-            )));
-        }
         let shown = self.describe(&state, vm);
         let spec = shown.spec.clone().unwrap_or_default();
         let (mut disks, mut storages) = (Vec::new(), Vec::new());

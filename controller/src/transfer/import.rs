@@ -194,7 +194,7 @@ impl Import<'_> {
         let job = v1::ImportJob { disks: [(0, target.file.clone())].into(), ..job };
         let convert = || async {
             if stored_bytes(&target).await? == 0 {
-                movers::run(self.task, &[storage], mover::Job::Import(job.clone())).await?;
+                movers::run(self.task, (&[storage], None), mover::Job::Import(job.clone())).await?;
             }
             Ok(())
         };
@@ -214,7 +214,9 @@ impl Import<'_> {
             has_checksum: !self.request.checksum.is_empty(),
             ..Default::default()
         };
-        movers::run(self.task, &[&self.request.storage], mover::Job::Fetch(job)).await.map(drop)
+        movers::run(self.task, (&[&self.request.storage], None), mover::Job::Fetch(job))
+            .await
+            .map(drop)
     }
 
     /// Notes the size of a converted file. One that came raw is first padded to whole sectors.

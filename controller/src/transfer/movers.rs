@@ -3,12 +3,13 @@
 use bellwether_core::{Node, State, version};
 use bellwether_proto::v1;
 use bellwether_types::capability::IMPORTS;
+use bellwether_types::vm::VmSpec;
 use tonic::Status;
 
 use crate::backup::mover::{self, Job, Mover, Output};
 use crate::base::agents::within;
 use crate::base::commit::refusal;
-use crate::base::files::CALL_TIMEOUT;
+use crate::base::files::{CALL_TIMEOUT, can_resume};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::Target;
 use crate::tasks::Task;
@@ -19,25 +20,33 @@ fn can_import(node: &Node) -> bool {
 
 /// False while the cluster is being upgraded from a release that converts nothing.
 pub fn can_convert(state: &State) -> bool {
-    state.version >= version::TASKS && state.nodes.values().any(can_import)
+    state.version >= version::TASKS && state.nodes.values().any(can_import) && can_resume(state)
 }
 
 impl AdminApi {
     pub(super) fn require_conversions(&self) -> Result<(), Status> {
         let (support, state) = (self.controller.support(None), self.controller.state());
         version::require(&state, &support, version::TASKS).map_err(refusal)?;
-        can_convert(&state).then_some(()).ok_or_else(crate::base::files::no_worker)
+        can_convert(&state).then_some(()).ok_or_else(|| {
+            Status::failed_precondition(
+                "the cluster converts files only once all agents are upgraded; see `bell cluster status`",
+            )
+        })
     }
 }
 
-/// Runs a job on a node that sees these storages, and returns the appliance that it has described, if any.
+/// Runs a job on a node that sees these storages, and returns the appliance that it has described, if any. The node is
+/// a possible owner of the VM whose disks the job reads.
 pub async fn run(
     task: &Task,
-    storages: &[&str],
+    (storages, vm): (&[&str], Option<&VmSpec>),
     job: Job,
 ) -> Result<Option<v1::Appliance>, Status> {
+    let owners = vm.map(|spec| &spec.possible_owners).filter(|owners| !owners.is_empty());
+    let is_suitable =
+        |node: &Node| can_import(node) && owners.is_none_or(|it| it.contains(&node.id));
     let work = async {
-        let node = mover::node_seeing(&task.controller, storages, can_import).await?;
+        let node = mover::node_seeing(&task.controller, storages, is_suitable).await?;
         let job = v1::MoverJob { kind: Some(job), ..Default::default() };
         let (mut mover, mut described) = (Mover::start(&task.controller, &node, job).await?, None);
         let each = |output| match output {

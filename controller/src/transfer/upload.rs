@@ -29,6 +29,7 @@ pub const UPLOAD: Job = job!(Upload, AdminApi::receive);
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(3_600);
 const KEY_BYTES_MAX: usize = 256;
+const SECTOR_BYTES: u64 = 512;
 const ROLE: &str = "the upload";
 
 /// The data of one request.
@@ -73,6 +74,7 @@ impl AdminApi {
         // Until its upgrade is complete, the cluster stores a file as it comes, like the release before.
         if header.format == "auto" && !can_convert(&self.controller.state()) {
             header.format = "raw".into();
+            header.bytes = header.bytes.next_multiple_of(SECTOR_BYTES);
         }
         header.detach |= Product::of(&header.kind)? == Product::Vm;
         let task = self.task_for(&header)?;
@@ -104,12 +106,14 @@ impl AdminApi {
         match self.find_upload(kind, name)? {
             Some((task, first))
                 if !resume_key.is_empty()
+                    // The VM is created with the rights of the user who began the task.
+                    && (first.vm.is_none() || task.by == self.by)
                     && (&first.resume_key, first.bytes) == (resume_key, header.bytes) =>
             {
                 Ok(task)
             }
             Some((task, _)) => Err(Status::already_exists(format!(
-                "the {kind} {name} is being uploaded by task {0}, with other contents; choose another name, or run \
+                "the {kind} {name} is being uploaded by task {0}, with other contents or by another user; choose another name, or run \
                  `bell task cancel {0}`",
                 task.id()
             ))),
@@ -349,8 +353,13 @@ async fn relay(
             if to_node.send(frame).await.is_err() || is_last {
                 return Ok(());
             }
-            frame =
-                v1::WriteFileFrame { data: next(&mut frames).await?.data, ..Default::default() };
+            let mut data = next(&mut frames).await?.data;
+            // The size of a file that was to be converted may have been rounded up.
+            let is_rounded = |it: &&mut v1::DataFrame| {
+                it.total_bytes.checked_next_multiple_of(SECTOR_BYTES) == Some(bytes)
+            };
+            data.iter_mut().filter(is_rounded).for_each(|it| it.total_bytes = bytes);
+            frame = v1::WriteFileFrame { data, ..Default::default() };
         }
     };
     let worker: &Worker = &target.worker;

@@ -61,7 +61,9 @@ impl AdminApi {
         if work.recall::<()>(kind.as_str()).is_some() {
             let state = self.controller.state();
             let mut later = state.tasks.range(work.id()..).map(|(_, task)| task);
-            return Ok(later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map_or(0, |it| it.id.0));
+            let begun = later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map(|it| it.id);
+            // The request may have joined a task that is older than this work.
+            return Ok(begun.or(vm.task).map_or(0, |id| id.0));
         }
         let change = self.task_change(kind, &vm, None, work.by.clone()).await?;
         let step = Step::new(kind.as_str(), &());

@@ -3,7 +3,8 @@
 //! ```text
 //!   untested ---drill----> began --no pet until timeout---> the host is reset --next boot--> fired
 //!                            |  \-- the host keeps running past the timeout ---------------> failed
-//!                            \----- the fencer exits, and the next one pets ---------------> untested
+//!                            \----- the fencer exits, and the next one pets ---------------> untested, or
+//!                                                                                         still failed
 //! ```
 //!
 //! A driver only claims that its watchdog resets the host. A firmware or hypervisor setting can make that false,
@@ -40,6 +41,9 @@ pub struct Record {
     pub identity: String,
     /// `None` while the drill is in progress.
     pub ended: Option<Drill>,
+    /// The drill before it has failed. That stays the result if this one is interrupted.
+    #[serde(default)]
+    pub follows_failure: bool,
 }
 
 impl Record {
@@ -65,6 +69,7 @@ impl Record {
         match self.ended {
             _ if self.identity != identity => None,
             None if self.boot_id != boot_id => Some(Drill::Fired),
+            None => self.follows_failure.then_some(Drill::Failed),
             ended => ended,
         }
     }
@@ -90,10 +95,22 @@ mod tests {
 
     const WATCHDOG: &str = "i6300ESB timer";
 
+    fn record(ended: Option<Drill>) -> Record {
+        Record { boot_id: "one".into(), identity: WATCHDOG.into(), ended, follows_failure: false }
+    }
+
     fn began(directory: &Path) {
-        let record =
-            Record { boot_id: "one".to_owned(), identity: WATCHDOG.to_owned(), ended: None };
-        record.write(directory).unwrap();
+        record(None).write(directory).unwrap();
+    }
+
+    #[test]
+    fn only_a_reset_clears_an_earlier_failure() {
+        for (boot, result) in [("one", Drill::Failed), ("two", Drill::Fired)] {
+            let dir = tempfile::tempdir().unwrap();
+            Record { follows_failure: true, ..record(None) }.write(dir.path()).unwrap();
+            assert_eq!(conclude(dir.path(), boot, WATCHDOG).unwrap(), Some(result));
+            assert_eq!(conclude(dir.path(), "three", WATCHDOG).unwrap(), Some(result));
+        }
     }
 
     #[test]
@@ -118,8 +135,7 @@ mod tests {
     fn failed_drill_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let failed = Some(Drill::Failed);
-        let record = Record { boot_id: "one".into(), identity: WATCHDOG.into(), ended: failed };
-        record.write(dir.path()).unwrap();
+        record(failed).write(dir.path()).unwrap();
         assert_eq!(conclude(dir.path(), "one", WATCHDOG).unwrap(), failed);
         assert_eq!(conclude(dir.path(), "two", WATCHDOG).unwrap(), failed);
     }

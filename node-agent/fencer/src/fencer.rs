@@ -258,7 +258,8 @@ impl Fencer {
         if self.look(now_ns()) != Dependents::None {
             return Err(FencerError::NoDrill("VMs on this host depend on the lease"));
         }
-        let record = Record { boot_id: boot_id()?, identity, ended: None };
+        let follows_failure = self.facts.as_ref().is_some_and(|it| it.drill == Some(Drill::Failed));
+        let record = Record { boot_id: boot_id()?, identity, ended: None, follows_failure };
         // Withdraw the status first: during the drill the cluster must not rely on the watchdog.
         Facts::remove(&self.directory).map_err(at("remove facts.json from", &self.directory))?;
         if let Err(error) = record.write(&self.state_dir) {
@@ -284,7 +285,7 @@ impl Fencer {
         let Some(facts) = self.facts.take() else { return Ok(()) };
         let ended = Some(Drill::Failed);
         let identity = facts.watchdog.iter().map(|watchdog| watchdog.identity.clone()).collect();
-        let record = Record { boot_id: boot_id()?, identity, ended };
+        let record = Record { boot_id: boot_id()?, identity, ended, follows_failure: false };
         record.write(&self.state_dir).map_err(at("write the drill record in", &self.state_dir))?;
         self.tell(Facts { drill: ended, ..facts })
     }

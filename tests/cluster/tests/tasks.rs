@@ -124,6 +124,20 @@ async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_import_survives_the_loss_of_its_leader_at_every_step() -> Result<()> {
+    let (mut site, contents) = site_with_vm(1).await?;
+    let ova = site.cluster.root().join("web.ova");
+    site.bell(&format!("vm export web --to {}", ova.display())).await?;
+    let import = format!("vm import {} --name twin", ova.display());
+    let (_, kills) = through_kills(&mut site, &import, false).await?;
+    ensure!(kills > 4, "the beginning, the file, two disks and the commit are {kills} steps");
+    has_both_disks(&site, "twin", &contents).await?;
+    let disks = site.bell("disk list").await?;
+    ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
+    site.finish().await
+}
+
+#[tokio::test]
 async fn backups_and_restores_pass_from_leader_to_leader() -> Result<()> {
     let (mut site, contents) = site_with_vm(3).await?;
     through_kills(&mut site, "backup create web", false).await?;

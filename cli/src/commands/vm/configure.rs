@@ -120,7 +120,7 @@ async fn conclude(
             session.output.note(&escape(&last.text));
         }
     }
-    let shown = show(session, cluster, &vm).await;
+    let shown = show(session, cluster, &vm, &[]).await;
     check_tasks(&ended).and(shown)
 }
 

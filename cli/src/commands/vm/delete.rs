@@ -158,8 +158,9 @@ async fn delete_vm(
 ) -> Result<(), Failure> {
     let (what, subject) = (format!("delete VM {name}"), Subject::Vm(name.to_owned()));
     let own = || doomed.into_iter().flatten().filter(|disk| uses(vm, disk));
-    let only_disks = Vec::from_iter(own().map(|disk| disk.path.clone()));
-    if !only_disks.is_empty() || (doomed.is_some() && !vm.checkpoints.is_empty()) {
+    if own().next().is_some() || (doomed.is_some() && !vm.checkpoints.is_empty()) {
+        // An empty list would mean all disks. The VM's ID is the path of none.
+        let only_disks = own().map(|disk| disk.path.clone()).chain([vm.id.clone()]).collect();
         let request = v1::PurgeRequest { vm: vm.id.clone(), only_disks };
         let call =
             async |mut client: Machines| if_implemented(client.purge_vm(request.clone()).await);

@@ -40,7 +40,12 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         VmCommand::List(args) => list::run(session, args).await,
         VmCommand::Show(name) => {
             let cluster = session.cluster()?;
-            show(session, &cluster, &get(&cluster, &name.vm).await?).await
+            let vm = get(&cluster, &name.vm).await?;
+            let tasks = match session.output.is_json() {
+                true => Vec::new(),
+                false => task::list(&cluster, false).await.unwrap_or_default(),
+            };
+            show(session, &cluster, &vm, &tasks).await
         }
         VmCommand::Start(args) => power::run(session, &args.vms, Verb::Start(args.on)).await,
         VmCommand::Restore(args) => power::run(session, &args.vms, Verb::Restore(args.on)).await,
@@ -135,19 +140,20 @@ fn name_of(vm: &v1::Vm) -> &str {
 }
 
 /// Prints a VM. Its owners are stored as node IDs, so text output also fetches the node names.
-async fn show(session: &Session<'_>, cluster: &Cluster, vm: &v1::Vm) -> Result<(), Failure> {
+async fn show(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    vm: &v1::Vm,
+    tasks: &[v1::Task],
+) -> Result<(), Failure> {
     let has_owners = vm.spec.as_ref().is_some_and(|spec| !spec.possible_owners.is_empty())
         || vm.rules.as_ref().is_some_and(|rules| !rules.preferred_owners.is_empty());
     let nodes = match has_owners && !session.output.is_json() {
-        // What was asked for is done: without an answer the numbers have to do.
+        // The request itself has succeeded, so fall back to the IDs if this fails.
         true => node::all(cluster).await.unwrap_or_default(),
         false => Vec::new(),
     };
-    let tasks = match session.output.is_json() {
-        true => Vec::new(),
-        false => task::list(cluster, false).await.unwrap_or_default(),
-    };
-    session.output.result(&vm.to_json(), || vm_sheet(vm, &nodes, &tasks))
+    session.output.result(&vm.to_json(), || vm_sheet(vm, &nodes, tasks))
 }
 
 /// The task of a reply, if it has one.

@@ -82,7 +82,7 @@ fn busy_with(what: &str, task: TaskId, subject: &str) -> String {
 /// Adds to a refusal what the user can do about the task in the way.
 pub fn with_remedy(text: &str, task: TaskId) -> String {
     match task.0 {
-        0 => format!("{text}; wait for that"),
+        0 => format!("{text}; wait for that, or see `bell task list`"),
         id => format!(
             "{text}; wait for that with `bell task wait {id}`, or run `bell task cancel {id}`"
         ),
@@ -108,7 +108,8 @@ impl State {
             };
             let shared = work.targets.intersection(&other.targets).find(excludes);
             let shared = shared.filter(|_| !is_over)?;
-            let text = busy_with(&self.target_name(shared), task.id, &task.subject);
+            let text =
+                busy_with(&self.target_name(shared), task.id, self.subject_for(work.vms(), task));
             Some(Obstacle { task: task.id, key: other.key.clone(), text })
         };
         let of_vm = |id| {
@@ -162,7 +163,21 @@ impl State {
                 && outer.work.as_ref().is_some_and(|it| it.operation == Operation::Switchover)
         };
         let outer = self.tasks_using(Target::Vm(task.vm)).find(is_outer);
-        outer.map_or((id, task.kind.as_str()), |outer| (outer.id, outer.subject.as_str()))
+        outer.map_or((id, task.kind.as_str()), |outer| {
+            (outer.id, self.subject_for([task.vm], outer))
+        })
+    }
+
+    /// What the users of these VMs may read of a task. They do not see one that is outside their pool.
+    fn subject_for<'a>(
+        &self,
+        vms: impl IntoIterator<Item = VmId>,
+        task: &'a ClusterTask,
+    ) -> &'a str {
+        let mut pools = vms.into_iter().filter_map(|id| Some(&self.vms.get(&id)?.profile.pool));
+        let is_hidden = pools.any(|pool| !pool.is_empty() && *pool != task.pool);
+        let work = task.work.as_ref().filter(|_| is_hidden);
+        work.map_or(&task.subject, |work| work.operation.as_str())
     }
 
     /// Completes a sentence about a volume that is not complete yet.

@@ -36,6 +36,7 @@ pub(super) fn add_volume(model: &mut Model, kind: VolumeKind, name: &str) -> Str
         source: String::new(),
         pool: String::new(),
         peak_bytes: 0,
+        is_from_host: false,
     };
     assert_eq!(
         change(model, CatalogChange::AddVolume { path: path.clone(), volume }),

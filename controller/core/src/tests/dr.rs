@@ -219,6 +219,7 @@ fn arriving(vm: &Vm, disk: &str) -> Install {
         source: String::new(),
         pool: String::new(),
         peak_bytes: 0,
+        is_from_host: false,
     };
     let memory = match &vm.place {
         Place::Sealed { file, .. } => {

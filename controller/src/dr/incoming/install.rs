@@ -128,6 +128,7 @@ fn volumes(
                 source: format!("site {}", state.site_name(layout.peer)),
                 pool: String::new(),
                 peak_bytes: 0,
+                is_from_host: false,
             },
             _ => continue,
         };

@@ -101,6 +101,7 @@ fn add_volume(state: &mut State, path: &str) {
         source: String::new(),
         pool: String::new(),
         peak_bytes: 0,
+        is_from_host: false,
     };
     state.catalog.volumes.insert(path.into(), volume);
 }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::network::FirewallRule;
 use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
-use bellwether_types::{Epoch, NodeId, TaskId, VmId};
+use bellwether_types::{Epoch, NodeId, VmId};
 
 use crate::command::Rejection;
 use crate::network::{Network, PortForward};
@@ -47,8 +47,8 @@ pub struct Catalog {
     pub last_network: u32,
     /// By path, the disks that have left a quarantined VM. A VM that gets one is quarantined too.
     pub quarantined: BTreeMap<String, Quarantine>,
-    /// By path, the disks that are deleted in the commit in which this task deletes their VM.
-    pub purged_by: BTreeMap<String, TaskId>,
+    /// By path, the disks that are deleted in the commit that deletes this VM.
+    pub purged_by: BTreeMap<String, VmId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -132,6 +132,8 @@ pub struct Volume {
     pub pool: String,
     /// A larger size that it has had, and that a checkpoint can bring back, or one that it is about to get.
     pub peak_bytes: u64,
+    /// An export that holds a file which is not a managed disk. Reading it needs the permission for host paths.
+    pub is_from_host: bool,
 }
 
 /// The sizes of volumes whose files are complete, by path.

@@ -27,8 +27,8 @@ impl State {
         let outcome = self.begin_task(at, request, None);
         swap(self);
         let outcome = outcome?;
-        if let Outcome::Task(task) = outcome {
-            self.catalog.purged_by.extend(disks.into_iter().map(|path| (path, task)));
+        if let Outcome::Task(_) = outcome {
+            self.catalog.purged_by.extend(disks.into_iter().map(|path| (path, id)));
         }
         Ok(outcome)
     }
@@ -36,10 +36,13 @@ impl State {
     /// A disk that another VM has got meanwhile stays.
     pub(crate) fn settle_purges(&mut self, at: u64) {
         for (path, id) in std::mem::take(&mut self.catalog.purged_by) {
-            match self.tasks.get(&id).map(|task| &task.outcome) {
-                Some(None) => _ = self.catalog.purged_by.insert(path, id),
-                Some(Some(Ok(()))) => _ = self.delete_volume(at, &path),
-                Some(Some(Err(_))) | None => {}
+            let Some(vm) = self.vms.get(&id) else {
+                _ = self.delete_volume(at, &path);
+                continue;
+            };
+            let task = vm.task.and_then(|task| self.tasks.get(&task));
+            if task.is_some_and(|task| task.kind == TaskKind::Delete) {
+                self.catalog.purged_by.insert(path, id);
             }
         }
     }
