@@ -103,7 +103,8 @@ pub struct Censor<'a> {
 
 impl Censor<'_> {
     pub fn task(&self, mut task: v1::Task) -> v1::Task {
-        for text in task.log.iter_mut().map(|line| &mut line.text).chain([&mut task.error]) {
+        let log = task.log.iter_mut().map(|line| &mut line.text);
+        for text in log.chain(&mut task.results).chain([&mut task.error]) {
             *text = self.text(text, &task.vm_name);
         }
         task.subject = self.text(&task.subject, "");

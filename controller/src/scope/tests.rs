@@ -274,6 +274,8 @@ fn texts_and_errors_name_disks_and_show_no_host_path() {
     ] {
         let event = v1::Event { text: text.into(), ..Default::default() };
         assert_eq!(scope.censoring(&state).event(event).text, shown);
+        let task = v1::Task { results: vec![text.into()], ..Default::default() };
+        assert_eq!(scope.censoring(&state).task(task).results, [shown]);
         for code in [Code::NotFound, Code::FailedPrecondition] {
             assert_eq!(scope.censor_error(&state, Status::new(code, text)).message(), shown);
         }
