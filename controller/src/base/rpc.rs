@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use bellwether_schema::CODE_HEADER;
+use bellwether_schema::{CODE_HEADER, REMEDY_HEADER};
 use futures::Stream;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
@@ -37,6 +37,16 @@ macro_rules! serve {
 }
 
 pub(crate) use serve;
+
+/// Refuses a request for these problems. Several get a common remedy, or the second would be taken for one.
+pub fn invalid(problems: &[String]) -> Status {
+    let mut status = Status::invalid_argument(problems.join("; "));
+    if problems.len() > 1 {
+        let remedy = AsciiMetadataValue::from_static("correct each of these problems");
+        status.metadata_mut().insert(REMEDY_HEADER, remedy);
+    }
+    status
+}
 
 pub fn rate_limited(cause: &str, wait: Duration) -> Status {
     let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);

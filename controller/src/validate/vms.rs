@@ -3,13 +3,14 @@
 
 use bellwether_core::state::Node;
 use bellwether_core::vm::hardware::sharing::{DiskUse, conflicts};
+use bellwether_types::VmmReason;
 use bellwether_types::vm::VmSpec;
 
 use super::{Fault, Validation};
 use crate::base::agents;
 use crate::base::agents::why;
 use crate::monitor::protection;
-use crate::vms::lifecycle::{DISK_FILE_WARNING, possible_node};
+use crate::vms::lifecycle::possible_node;
 use crate::vms::sharing::{describe, identify};
 
 /// How many violations of placement rules, or failing protections, get a finding of their own.
@@ -117,7 +118,7 @@ impl Validation {
         let vanished = state.vms.values().filter_map(|vm| {
             let runner = vm.place.runner()?;
             let report = observed.report(runner.node, vm.id, runner.epoch)?;
-            let warning = report.reason.strip_prefix(DISK_FILE_WARNING)?;
+            let warning = VmmReason::DiskFile.detail_of(&report.reason)?;
             Some((state.node_name(runner.node), format!("VM {}: {warning}", vm.spec.name)))
         });
         vanished.collect()

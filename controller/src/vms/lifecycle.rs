@@ -7,8 +7,8 @@ use bellwether_core::vm::hardware::drives::lacks_nvram;
 use bellwether_core::vm::hardware::needs::unmet;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::NodeId;
 use bellwether_types::vm::VmSpec;
+use bellwether_types::{NodeId, VmmReason};
 use tonic::Status;
 
 use super::drives::plan_nvram;
@@ -105,11 +105,11 @@ impl AdminApi {
         }
         match problems.is_empty() {
             true => Ok(()),
-            false => Err(Status::invalid_argument(problems.join("; "))),
+            false => Err(crate::base::rpc::invalid(&problems)),
         }
     }
 
-    pub async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
+    async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
         let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
         // A node that cannot be asked now says nothing about the VM.
         agents::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
@@ -228,7 +228,7 @@ impl AdminApi {
     fn check_disks_named(&self, vm: &Vm, runner: &Runner) -> Result<(), Status> {
         let observed = self.controller.observed();
         let report = observed.report(runner.node, vm.id, runner.epoch);
-        match report.and_then(|report| report.reason.strip_prefix(DISK_FILE_WARNING)) {
+        match report.and_then(|report| VmmReason::DiskFile.detail_of(&report.reason)) {
             None => Ok(()),
             Some(warning) => Err(Status::failed_precondition(format!(
                 "{warning}. To stop the VM and lose the data, use `bell vm stop {}`",
@@ -281,6 +281,3 @@ pub fn possible_node(controller: &Controller, spec: &VmSpec) -> Option<Node> {
     let mut nodes = state.nodes.values().filter(|node| node.is_online() && may(&node.id));
     nodes.clone().find(|node| unmet(spec, true, node).is_none()).or_else(|| nodes.next()).cloned()
 }
-
-/// How the reason of a running VM begins if a disk's file was deleted or replaced (`vmm.proto`).
-pub const DISK_FILE_WARNING: &str = "disk-file: ";
