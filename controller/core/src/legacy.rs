@@ -49,6 +49,13 @@ pub(crate) fn was_node_named(why: &str) -> bool {
     why.contains(NOT_WANTED)
 }
 
+/// How the error of a cancelled task begins.
+pub(crate) const CANCELLED_BY: &str = "cancelled by ";
+
+pub(crate) fn was_cancelled(error: &str) -> bool {
+    error.starts_with(CANCELLED_BY)
+}
+
 /// Reads the last line of a task that has stopped a VM: `VM NAME is stopped (REASON)`.
 pub(crate) fn exit_reason(line: &str) -> Option<VmmReason> {
     Some(VmmReason::of(line.split_once(" (")?.1.strip_suffix(')')?))

@@ -2,9 +2,8 @@
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::command::Change;
-use bellwether_core::reconcile::BY_CLUSTER;
 use bellwether_core::tasks::cluster_task::{AnyTask, ClusterTask, ClusterTaskKind};
-use bellwether_core::{Task, TaskKind};
+use bellwether_core::{Actor, Task, TaskKind};
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use tonic::Status;
@@ -30,7 +29,7 @@ impl AdminApi {
         let (permission, pool) = match self.scope.find_task(&state, id)? {
             AnyTask::Vm(task) if task.is_for_switchover() => (Permission::DrRun, ""),
             // The users of a pool must not hold up what the cluster does by itself.
-            AnyTask::Vm(task) if task.by == BY_CLUSTER => (of_vm_task(task), ""),
+            AnyTask::Vm(task) if task.by == Actor::Cluster => (of_vm_task(task), ""),
             AnyTask::Vm(task) => (of_vm_task(task), task.pool.as_str()),
             AnyTask::Cluster(task) => (of_cluster_task(task), task.pool.as_str()),
         };

@@ -1,12 +1,12 @@
 //! What the agent reports to the controllers about a VM: its phase, mapped to the cluster's VM states.
 
-use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState};
+use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState, VmmReason};
 
 use crate::incarnation::{Incarnation, Phase, VmmSight, VmmState};
 
 /// The exit reasons of an orderly stop. Any other is a failure, even a guest's own reset, because the VM must be
 /// started again to keep running.
-const CLEAN_EXITS: [&str; 2] = ["guest-shutdown", "stopped"];
+const CLEAN_EXITS: [VmmReason; 2] = [VmmReason::GuestShutdown, VmmReason::Stopped];
 
 /// The reason for an unknown state: the guest may have run, and its VMM has not reported since.
 const STATE_NOT_REPORTED: &str = "the VMM has not reported its state yet";
@@ -33,10 +33,6 @@ impl Observation {
         self.arbiter == Arbiter::Lease && !matches!(self.state, Paused | Saved | Stopped | Failed)
     }
 }
-
-/// The prefix of the reason that a VMM reports after finding a later runner in its claim
-/// (`hypervisor/src/claim_watch.rs`).
-pub const SUPERSEDED: &str = "claim-lost: for good";
 
 /// Builds the observation of an incarnation from its phase and its VMM's last status, if there is one.
 pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observation {
@@ -73,7 +69,10 @@ fn active(sight: Option<&VmmSight>) -> (VmState, String) {
     match sight {
         // A takeover whose result never reached the leader can leave this VMM as the VM's runner. It will never
         // run again, so the controllers must restart the VM.
-        Some(sight) if sight.state == VmmState::Paused && sight.reason.starts_with(SUPERSEDED) => {
+        Some(sight)
+            if sight.state == VmmState::Paused
+                && VmmReason::of(&sight.reason) == VmmReason::ClaimLostPermanently =>
+        {
             (VmState::Failed, sight.reason.clone())
         }
         Some(sight) if sight.state == VmmState::Paused => (VmState::Paused, sight.reason.clone()),
@@ -89,7 +88,7 @@ fn active(sight: Option<&VmmSight>) -> (VmState, String) {
 
 /// Whether an exit for this reason is an orderly stop or a failure.
 pub fn exit_state(reason: &str) -> VmState {
-    match CLEAN_EXITS.contains(&reason) {
+    match CLEAN_EXITS.contains(&VmmReason::of(reason)) {
         true => VmState::Stopped,
         false => VmState::Failed,
     }

@@ -3,9 +3,8 @@
 
 use std::rc::Rc;
 
-use bellwether_agent_core::observe::SUPERSEDED;
 use bellwether_claim::record;
-use bellwether_types::{Arbiter, Epoch};
+use bellwether_types::{Arbiter, Epoch, VmmReason};
 
 use super::{Hold, Locks, Phase, This, Vmm, io, status};
 use crate::storage::IoError;
@@ -69,7 +68,7 @@ impl Vmm {
                 if error.code == Code::Aborted {
                     self.world.hit("agent", "locks lost");
                     let mut state = self.state.borrow_mut();
-                    (state.unlocked, state.reason) = (None, SUPERSEDED);
+                    (state.unlocked, state.reason) = (None, VmmReason::ClaimLostPermanently.code());
                 }
                 Err(error)
             }

@@ -1,9 +1,8 @@
 //! A runner that uses ownership: it renews its claim, and pauses its guest by the product's rules in
 //! `bellwether_lease::promise`.
 
-use bellwether_agent_core::observe::SUPERSEDED;
 use bellwether_lease::promise::{lease_deadline_ns, promise, renewal_period_ms, run_until_ns};
-use bellwether_types::PausePromise;
+use bellwether_types::{PausePromise, VmmReason};
 
 use super::{Hold, Phase, This, Vmm};
 use crate::kernel::{MS, Nanos};
@@ -39,7 +38,7 @@ impl Vmm {
     /// The server has refused a write because the file has a new owner.
     pub(super) fn note_shut_out(&self) {
         self.world.hit("ownership", "write refused");
-        self.state.borrow_mut().reason = SUPERSEDED;
+        self.state.borrow_mut().reason = VmmReason::ClaimLostPermanently.code();
         self.state.borrow_mut().broken = true;
         self.set_hold(Hold::ShutOut, true);
     }

@@ -20,9 +20,6 @@ use crate::tasks::task::{Step, TaskKind, TaskRequest};
 pub(crate) use moves::why_not_enforced;
 pub(crate) use moves::{too_fast, why_it_stays};
 
-/// The name under which the cluster itself asks for tasks.
-pub const BY_CLUSTER: Actor = Actor::Cluster;
-
 /// How long a report may take to catch up with a commit, milliseconds: a VM is taken for gone only
 /// if a report that came in this long after its last change does not show it alive.
 const REPORT_LAG_MS: u64 = 2_000;

@@ -412,9 +412,6 @@ pub struct Task {
 /// How many lines a task's log keeps; a task that is retried for ever must not grow for ever.
 const LOG_MAX: usize = 64;
 
-/// How [`TaskRequest::by`] ends for an [`Actor::Switchover`].
-pub const FOR_SWITCHOVER: &str = crate::legacy::FOR_SWITCHOVER;
-
 impl Task {
     pub fn is_for_switchover(&self) -> bool {
         matches!(self.by, Actor::Switchover(_))

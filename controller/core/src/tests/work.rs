@@ -8,7 +8,7 @@ use super::scenarios::running;
 use crate::command::Change;
 use crate::state::Level;
 use crate::tasks::exclusion::Rule;
-use crate::tasks::task::{FOR_SWITCHOVER, TaskRequest};
+use crate::tasks::task::TaskRequest;
 use crate::tasks::work::{Operation, StoredRequest, Target, Work, WorkChange, WorkStep};
 use crate::{Outcome, TaskKind, version};
 
@@ -129,7 +129,7 @@ fn a_switchover_excludes_copies_and_is_named_in_place_of_its_save() {
     let switchover = begin(&mut model, work(Operation::Switchover, vm));
     let refusal = model.state.obstacle((&work(Operation::Clone, vm), Rule::Refused), []);
     assert_eq!(refusal.map(|it| it.task), Some(switchover));
-    let by = format!("ann{FOR_SWITCHOVER}");
+    let by = String::from(crate::Actor::Switchover("ann".into()));
     model.apply(Change::BeginTask(TaskRequest { vm, kind: TaskKind::Save, node: None, by }));
     let Outcome::Rejected(refusal) = model.begin(vm, TaskKind::Migrate) else { panic!("accepted") };
     assert!(refusal.text.contains(&format!("task {switchover} (the work)")), "{refusal:?}");

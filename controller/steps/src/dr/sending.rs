@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication};
-use bellwether_core::tasks::task::{FOR_SWITCHOVER, TaskRequest};
+use bellwether_core::tasks::actor::Actor;
+use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::{Outcome, Place, State, TaskKind, Vm};
 use bellwether_types::{PreCopy, StateFileRef, TaskId};
 use futures::future::Either;
@@ -220,7 +221,7 @@ async fn stop<S: Site>(
     vm: &Vm,
     kind: TaskKind,
 ) -> Result<Option<StateFileRef>, S::Error> {
-    let by = format!("{}{FOR_SWITCHOVER}", switch.by);
+    let by = String::from(Actor::Switchover(switch.by.clone()));
     let request = TaskRequest { vm: vm.id, kind, node: None, by };
     let failed = |why: String| {
         Aborted.of::<S>(format!("the {} of VM {} failed: {why}", kind.as_str(), vm.spec.name))

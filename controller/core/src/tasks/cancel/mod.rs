@@ -24,7 +24,7 @@ pub(crate) const MIGRATION_PAUSE_MS: u64 = crate::saga::transition::BACKOFF_MS_M
 
 /// The error with which a cancelled task ends. Clients recognise it by its first two words.
 pub fn cancelled_by(who: &str) -> String {
-    format!("cancelled by {who}")
+    format!("{}{who}", crate::legacy::CANCELLED_BY)
 }
 
 /// How a task is cancelled.

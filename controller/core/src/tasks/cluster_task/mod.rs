@@ -90,8 +90,7 @@ impl ClusterTask {
     /// Also for a task that has ended at cluster version 2, where only its error says so.
     pub fn was_cancelled(&self) -> bool {
         let error = self.outcome.as_ref().and_then(|it| it.as_ref().err());
-        self.is_cancelled
-            || error.is_some_and(|it| it.starts_with(&super::cancel::cancelled_by("")))
+        self.is_cancelled || error.is_some_and(|it| crate::legacy::was_cancelled(it))
     }
 
     /// Its kind in the API.
