@@ -103,7 +103,7 @@ pub enum Change {
         arbiter: Arbiter,
     },
     BeginTask(TaskRequest),
-    /// A task goes a step further. Ignored when the task is no longer at `step_no`.
+    /// Advances a task by one step. Ignored if the task is no longer at `step_no`.
     Advance {
         task: TaskId,
         step_no: u32,
@@ -126,12 +126,12 @@ pub enum Change {
         node: NodeId,
         by: String,
     },
-    /// The cluster begins a task by itself, for this reason.
+    /// Begins a task that the cluster itself requested, and records why.
     Begin {
         request: TaskRequest,
         because: String,
     },
-    /// What a node's agent says of its watchdog.
+    /// Records the watchdog status that a node's agent reported.
     NoteWatchdog {
         node: NodeId,
         said: NodeWatchdog,
@@ -142,31 +142,30 @@ pub enum Change {
         boot_id: BootId,
         device: String,
     },
-    /// A VM stays on a node that is drained, for this reason.
+    /// Records why a VM cannot leave a node that is being drained.
     Stays {
         vm: VmId,
         node: NodeId,
         why: String,
     },
-    /// The VMM on a node holds its guest for this reason, or lets it run again.
+    /// Records why a VMM has paused its guest on its own or, without `why`, that the guest runs again.
     GuestHeld {
         vm: VmId,
         node: NodeId,
         why: Option<String>,
     },
-    /// A pre-copy that was given up has measured how fast a guest changes its memory. One that went
-    /// through says so with its step.
+    /// Records the dirty rate that an abandoned pre-copy measured. A successful pre-copy reports it in its step event.
     NoteDirtying {
         vm: VmId,
         dirtying: Dirtying,
     },
-    /// What is new of a node's way to the storage.
+    /// Records a change in a node's access to the shared storage.
     NoteAccess {
         node: NodeId,
         boot_id: BootId,
         news: AccessNews,
     },
-    /// Changes a VM, its rules and what it is made of: all of it or nothing.
+    /// Changes a VM's name, rules and hardware atomically.
     Reconfigure {
         vm: VmId,
         /// Its new name, if it gets one.
@@ -186,14 +185,15 @@ pub enum Change {
         mac: Mac,
         link: LinkState,
     },
-    /// The same as `Reconfigure`, of a VM that runs: the task begins that gives it at once what it can get.
+    /// Like `Reconfigure`, for a running VM. Also begins the task that hotplugs the changes that can apply at once.
     ReconfigureNow {
         request: TaskRequest,
         name: Option<String>,
         patch: VmPatch,
         hardware: Vec<HardwareChange>,
     },
-    /// Begins a task about a checkpoint: which one it is, its kind says. Without a name a new one gets one.
+    /// Begins a checkpoint task; the request's kind selects the operation. A new checkpoint with an empty name gets a
+    /// generated one.
     BeginCheckpoint {
         request: TaskRequest,
         name: String,
@@ -209,7 +209,7 @@ pub enum Change {
         to: u32,
         supported_by: BTreeSet<u64>,
     },
-    /// What a node's agent and VMM can do.
+    /// Records the capabilities of a node's agent and VMM.
     NoteCapabilities {
         node: NodeId,
         boot_id: BootId,
@@ -223,7 +223,8 @@ pub enum Change {
         vm: VmId,
         change: ProfileChange,
     },
-    /// Begins the deletion of a VM with its checkpoints. The managed disks at these paths go with it, unless another VM uses them by then.
+    /// Begins the deletion of a VM with its checkpoints. The managed disks at these paths are deleted too, unless
+    /// another VM uses them by then.
     Purge {
         request: TaskRequest,
         disks: Vec<String>,
@@ -349,7 +350,7 @@ impl Change {
     }
 }
 
-/// What an agent says of its host when it registers.
+/// The description of its host that an agent sends when it registers.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Registration {
     pub node: NodeId,
@@ -360,16 +361,16 @@ pub struct Registration {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub version: String,
-    /// The boot of this node that the cluster knew before. A registration that does not name it may
-    /// be older than that boot, and says nothing.
+    /// The node's previous boot, as the cluster knows it. A registration that does not name that boot may be older than
+    /// it, and proves nothing.
     pub replaces: Option<BootId>,
 }
 
-/// What a command came to. A refusal is an outcome, not an error.
+/// The result of applying a command. A rejection is an outcome, not an error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done,
-    /// It was so already, or is about something that has passed; nothing was changed.
+    /// The command was redundant or outdated, and changed nothing.
     Unchanged,
     Task(TaskId),
     Member(u64),

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timing {
-    /// L of protocol 1: how long a grant lets a node run VMs whose arbiter is the lease.
+    /// L in the lease protocol: how long a grant lets a node run VMs under the lease arbiter.
     pub lease_ms: u64,
-    /// Silence after which a node is called unknown. Early is harmless where the storage
-    /// arbitrates: the lock cannot be taken from a runner that lives.
+    /// The silence after which a node is marked unknown. Marking it too early is harmless under the storage arbiter,
+    /// because the lock cannot be taken from a live runner.
     pub suspect_after_ms: u64,
     /// How long after its lease has expired an unreachable host is powered off by its fence device. An agent that
     /// only restarts is back by then, and its guests have never stopped.
@@ -48,7 +48,7 @@ pub enum TimingError {
 }
 
 impl Timing {
-    /// Checks what must hold between the numbers; called at start-up.
+    /// Checks the constraints between the values; called at start-up.
     pub fn validate(&self) -> Result<(), TimingError> {
         let positive = [
             ("lease_ms", self.lease_ms),

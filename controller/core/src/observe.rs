@@ -24,13 +24,13 @@ pub struct VmReport {
     pub reason: String,
     pub memory_loaded_bytes: u64,
     pub memory_total_bytes: u64,
-    /// An agent in the guest listens.
+    /// Whether a guest agent is listening.
     pub guest_agent: bool,
     pub balloon: Option<Balloon>,
 }
 
 impl VmReport {
-    /// Whether it says what an earlier one said. How a guest stands with its memory changes all the time.
+    /// Whether it equals an earlier report. The balloon statistics are ignored, because they change all the time.
     fn repeats(&self, known: &Self) -> bool {
         let Self { vm, epoch, state, reason, .. } = self;
         (vm, epoch, state, reason) == (&known.vm, &known.epoch, &known.state, &known.reason)
@@ -46,7 +46,7 @@ pub struct NodeReport {
     pub boot_id: BootId,
     /// The leader's clock when the report came in, milliseconds.
     pub heard_at: u64,
-    /// Grows with every report of one boot, so that one that was held up is not taken for news.
+    /// Increases with every report of one boot, so that a delayed report is recognised as stale.
     pub nonce: u64,
     pub vms: Vec<VmReport>,
 }
@@ -55,48 +55,47 @@ pub struct NodeReport {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
     pub nodes: BTreeMap<NodeId, NodeReport>,
-    /// The times on which proofs by waiting rest; none in a memory that never led.
+    /// The timing on which the time-based fence proofs depend. `None` on a controller that has never led.
     pub leader_timing: Option<LeaderTiming>,
     /// The fence devices that this leader can use.
     pub switches: BTreeMap<NodeId, PowerSwitch>,
-    /// What this leader can shut a node out of the storage with: *on* is a node that may write there.
+    /// The storage fence agents that this leader can use. *On* means that the node may write to the storage.
     pub gates: BTreeMap<NodeId, PowerSwitch>,
-    /// Who has to be there for anything to be committed.
+    /// The voting controllers, and which of them are reachable.
     pub voters: Voters,
-    /// What take-overs have met of silent hosts' VMs.
+    /// Whether takeovers have seen the VMMs of unreachable hosts write their claims.
     pub holders: Holders,
-    /// What nodes say of the storage, and of each other by it.
+    /// The nodes' reports on their own and each other's storage heartbeats.
     pub witness: Witness,
     /// The nodes' Ceph clients, and the attempts to evict them.
     pub evictions: Evictions,
     /// How each node and its VMs can be shut out of the storages.
     pub fencing: Methods,
-    /// What the VMs use of CPU and memory.
+    /// The VMs' measured use of CPU and memory.
     pub loads: Loads,
-    /// By node, the word of its watchdog that this leader has begun to commit last.
+    /// By node, the watchdog promise that this leader last began to commit.
     promises: BTreeMap<NodeId, NodeWatchdog>,
-    /// By node, what of its last report does not fit the state of that moment.
+    /// By node, the differences between its last report and the state at that time.
     doubts: BTreeMap<NodeId, Doubts>,
 }
 
-/// What a report and the state disagree about. Planning looks at these and at nothing else that
-/// was reported, so that a round costs nothing where all is well; the next report, which follows
-/// soon, shows what the state has changed since. A doubt is no verdict: whoever acts looks again.
+/// The differences between a node's report and the state. Planning reads only these, not the reports, so a round is
+/// cheap when there are none. The next report, which follows soon, picks up later changes of the state. They are only
+/// hints: the code that acts on one checks it again.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Doubts {
-    /// VMs that the node is to run, and is not reported to.
+    /// VMs that should run on the node, but are not reported as running.
     missing: BTreeSet<VmId>,
-    /// Incarnations that the state has no place for.
+    /// VMMs that the state does not expect on the node.
     surplus: BTreeSet<(VmId, Epoch)>,
-    /// VMs whose guest is held for a reason that the state does not know, or no longer held.
+    /// VMs that their VMM has paused for a reason that the state does not record, or has resumed since.
     held: BTreeMap<VmId, Option<String>>,
-    /// VMs whose guest is asked for another part of its memory than it is to be.
+    /// VMs whose reported balloon target differs from the configured one.
     asked: BTreeSet<VmId>,
 }
 
 impl Observed {
-    /// Takes note of a report, unless a newer one of the same boot is known. Answers whether it
-    /// says anything that the last one did not.
+    /// Records a report, unless a newer one of the same boot is known. Returns whether anything changed.
     pub fn take(&mut self, node: NodeId, report: NodeReport, state: &State) -> bool {
         if self.has_newer(node, report.boot_id, report.nonce) {
             return false;
@@ -119,15 +118,16 @@ impl Observed {
         is_news || doubted
     }
 
-    /// Whether a newer word of the same boot is known than the one with this nonce; without one nobody can tell.
+    /// Whether a newer report of the same boot is known. A nonce of 0 cannot be compared, and is never stale.
     pub(crate) fn has_newer(&self, node: NodeId, boot_id: BootId, nonce: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.boot_id == boot_id);
         nonce != 0 && known.is_some_and(|known| known.nonce > nonce)
     }
 
-    /// Whether what a renewal says of its node's watchdog has to be committed before anything is granted
-    /// on it. It need not if a newer renewal has come meanwhile. It has to although the state says the same, while
-    /// another word is on its way there: the later one stays, in whatever order the two are committed.
+    /// Whether the watchdog promise in a renewal must be committed before a lease is granted.
+    ///
+    /// It need not be if a newer renewal has arrived. It must be, even if it equals the state, while a different
+    /// promise is being committed: the one with the higher nonce then wins, in whichever order the two are committed.
     pub(crate) fn begins_to_commit(&mut self, node: &Node, said: &NodeWatchdog) -> bool {
         let same_boot = |boot_id| said.boot_id == boot_id;
         let report = self.nodes.get(&node.id).filter(|report| same_boot(report.boot_id));
@@ -142,13 +142,13 @@ impl Observed {
         true
     }
 
-    /// Since when nothing was heard of a node, in whatever boot. Before it began to lead nobody could
-    /// tell a leader anything.
+    /// The time of a node's last report, in any boot, but no earlier than this leader's election: the node could not
+    /// have reported to it before.
     pub(crate) fn silent_since(&self, node: NodeId, leading_since: u64) -> u64 {
         self.nodes.get(&node).map_or(0, |report| report.heard_at).max(leading_since)
     }
 
-    /// Forgets everything: a new leader knows nothing until it has been told.
+    /// Discards all reports. A new leader starts without any.
     pub fn forget(&mut self) {
         *self = Self::default();
     }
@@ -158,19 +158,19 @@ impl Observed {
         self.doubts.values().flat_map(|doubts| doubts.missing.iter().copied())
     }
 
-    /// What keeps guests from running, or no longer does, as far as the state does not say so.
+    /// The VMs whose VMM has paused or resumed them without the state recording it, each with the reason for the pause.
     pub(crate) fn held(&self) -> impl Iterator<Item = (NodeId, VmId, Option<&str>)> {
         self.doubts.iter().flat_map(|(node, doubts)| {
             doubts.held.iter().map(|(vm, why)| (*node, *vm, why.as_deref()))
         })
     }
 
-    /// VMs whose guest may have to be asked for another part of its memory.
+    /// VMs whose balloon target may have to be set again.
     pub fn asked_otherwise(&self) -> impl Iterator<Item = VmId> {
         self.doubts.values().flat_map(|doubts| doubts.asked.iter().copied())
     }
 
-    /// Incarnations that may be nobody's, as of the last reports.
+    /// VMMs that the state may not expect, as of the last reports.
     pub(crate) fn surplus(&self) -> impl Iterator<Item = (NodeId, VmId, Epoch)> {
         let of_node = |(node, doubts): (&NodeId, &Doubts)| {
             let node = *node;
@@ -183,7 +183,7 @@ impl Observed {
 impl Doubts {
     fn of(node: NodeId, report: &NodeReport, state: &State) -> Self {
         let (mut doubts, mut alive) = (Self::default(), Vec::with_capacity(report.vms.len()));
-        // Every running VM is reported twice a second, so one that is in order is looked up only in the index.
+        // Every running VM is reported twice a second, so one that matches the state is looked up only in the index.
         for seen in &report.vms {
             if state.index.run(node, seen.vm).is_some_and(|run| is_in_order(seen, run)) {
                 alive.push(seen.vm);
@@ -227,7 +227,8 @@ fn is_asked_otherwise(seen: &VmReport, vm: &Vm) -> bool {
     balloon.is_some_and(|balloon| vm.spec.asked_back_mib() << 20 != balloon.target)
 }
 
-/// Why a guest is held, if that is news. What its administrator or its lease does, is none.
+/// Returns the change, if any, in the reason for which a VMM has paused its guest. Pauses by an administrator or by the
+/// lease are expected, and do not count.
 fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
     let expected = [VmmReason::None, VmmReason::Administrator, VmmReason::Lease];
     let now = match seen.state {
@@ -240,18 +241,18 @@ fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
     (vm.held_for() != now.as_deref()).then_some((seen.vm, now))
 }
 
-/// What is known of one incarnation of a VM.
+/// The observed status of one incarnation of a VM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seen {
     /// It runs the guest, or holds it paused.
     Alive,
-    /// It is there, and its guest has not begun, or stands sealed.
+    /// The VMM exists, but its guest has not started or is sealed.
     Waiting,
     /// It has ended.
     Ended,
     /// The node has reported and did not name it.
     Absent,
-    /// Its agent cannot say. That is no reason to do anything.
+    /// Its agent does not know its state. This must not trigger any action.
     Unsure,
     /// This leader has had no report of that node in that boot.
     NoReport,
@@ -263,7 +264,7 @@ impl Observed {
         self.nodes.get(&node)?.vms.iter().find(|report| report.vm == vm && report.epoch == epoch)
     }
 
-    /// An agent has answered that it paused or resumed a guest; its next report would say so.
+    /// Updates the last report after an agent has confirmed a pause or resume, without waiting for its next report.
     pub fn note_paused(&mut self, node: NodeId, vm: VmId, epoch: Epoch, paused: bool) {
         let vms = self.nodes.get_mut(&node).map(|report| &mut report.vms);
         let known = vms.into_iter().flatten().find(|seen| seen.vm == vm && seen.epoch == epoch);

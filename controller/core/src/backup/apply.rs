@@ -91,7 +91,7 @@ impl State {
         self.backups.repositories.get_mut(name).ok_or_else(|| no_repository(name))
     }
 
-    /// Unlike [`State::repository`], it takes no empty name.
+    /// Checks that the repository exists. Unlike [`State::repository`], it does not accept an empty name.
     fn check_repository_known(&self, name: &str) -> Result<(), Rejection> {
         self.backups.repositories.get(name).map(drop).ok_or_else(|| no_repository(name))
     }
@@ -212,8 +212,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Marks the VMs whose last backup is damaged, before the leader replaces it by an older one. A mark lasts until the
-    /// VM's next backup, or until the repository has no damage.
+    /// Marks the VMs whose last backup is damaged, before the leader replaces it by an older one. A mark lasts until
+    /// the VM's next backup, or until the repository has no damage.
     fn note_newest_damaged(&mut self, name: &str) {
         let repository = self.backups.repositories.get_mut(name).filter(|_| self.version >= BY_ID);
         let Some(Repository { damaged, newest_damaged, .. }) = repository else { return };
@@ -242,7 +242,7 @@ impl State {
         let old = std::mem::replace(&mut policy.settings, settings);
         for job in PolicyJob::ALL {
             let new = &policy.settings;
-            // The past times of a new schedule were not missed.
+            // Times of a new schedule that are already past do not count as missed runs.
             if old.schedule_of(job) != new.schedule_of(job) || old.time_zone != new.time_zone {
                 let runs = policy.runs_mut(job);
                 (runs.handled_until, runs.is_owed) = (now, false);
@@ -365,7 +365,7 @@ impl State {
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);
         }
-        // No copy of the old disks that is under way may count.
+        // A new epoch invalidates any copy of the old disks that is in progress.
         vm.next_epoch();
         self.with_finished(&volumes, |state| {
             state.check_disks_free(&vm.spec)?;
@@ -414,7 +414,8 @@ impl State {
         }
     }
 
-    /// Nothing names a repository that is gone, and a VM that is being restored has the disks that lack blocks.
+    /// Checks the invariants: nothing refers to a removed repository, and a VM that is being restored still has the
+    /// disks that are being filled.
     pub(crate) fn check_backups(&self) -> Result<(), Rejection> {
         let of_policies = self.backups.policies.values().map(|it| &it.settings.repository);
         let of_vms = self.vms.values().flat_map(|vm| vm.profile.last_backups.keys());

@@ -1,4 +1,4 @@
-//! What the cluster knows of backups: repositories, policies, each VM's last good backup, and unfinished restores.
+//! The replicated state of backups: repositories, policies, each VM's last good backup, and unfinished restores.
 //!
 //! The list of backups is only in the repository. Before anything is deleted there, and after damage was found, the
 //! repository's `revision` rises. The leader then lists the repository and corrects the VMs' last good backups, so
@@ -77,7 +77,7 @@ pub struct Repository {
     pub secrets: Secrets,
     /// The IDs of the backups that verification has found damaged.
     pub damaged: BTreeSet<String>,
-    /// Rises whenever a VM's last good backup in this repository may have become another one.
+    /// Incremented whenever a VM's last good backup in this repository may have changed.
     pub revision: u64,
     /// The revision for which the VMs' last good backups were last corrected.
     pub checked_revision: u64,
@@ -98,7 +98,7 @@ pub struct Location {
     pub s3_ca_pem: String,
 }
 
-/// What opens a repository. Its `Debug` form shows nothing.
+/// The credentials of a repository. Its `Debug` form shows nothing.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secrets {
     pub key: Vec<u8>,
@@ -119,7 +119,7 @@ pub struct Policy {
     pub verifications: Runs,
 }
 
-/// What an operator sets of a policy. The leader checks the schedules and the time zone.
+/// The settings that an operator chooses for a policy. The leader checks the schedules and the time zone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PolicySettings {
     pub repository: String,
@@ -159,9 +159,9 @@ pub struct Runs {
     /// Every scheduled time up to this one has had its run, or was reported as missed.
     pub handled_until: u64,
     pub is_running: bool,
-    /// Whether a missed or interrupted run is still to be made up for.
+    /// Whether a catch-up run is due for one that was missed or interrupted.
     pub is_owed: bool,
-    /// Whether the newest run made up for another.
+    /// Whether the newest run was a catch-up run.
     pub is_making_up: bool,
     /// When the newest run began; 0 for never.
     pub last_at: u64,
@@ -208,7 +208,7 @@ pub struct Restoring {
     pub error: Option<String>,
 }
 
-/// What a stopped VM gets from a backup in place of its own disks and boot files.
+/// The disks and boot files from a backup that replace those of a stopped VM.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Replacement {
     pub disks: Vec<DiskSpec>,
@@ -246,7 +246,7 @@ pub enum BackupChange {
         repository: String,
         revision: u64,
         corrections: Vec<Correction>,
-        /// Those of [`Repository::deleting`] that the listing lacks.
+        /// The entries of [`Repository::deleting`] that are missing from the listing.
         deleted: BTreeSet<String>,
     },
     /// The result of verifying `count` backups, which were all of them if `is_complete`.
@@ -289,7 +289,7 @@ pub enum BackupChange {
         vm: VmId,
         replacement: Replacement,
     },
-    /// The blocks of a restore have stopped arriving, or arrive again.
+    /// The blocks of an instant restore have stopped arriving or, without `error`, are arriving again.
     NoteFeed {
         vm: VmId,
         error: Option<String>,
@@ -447,8 +447,8 @@ impl Policy {
 }
 
 impl Runs {
-    /// What the leader must commit now. `due_at` is the first scheduled time after `handled_until`, and
-    /// `is_under_way` says whether this leader is executing a run.
+    /// The step that the leader must commit now, if any. `due_at` is the first scheduled time after `handled_until`,
+    /// and `is_under_way` says whether this leader is executing a run.
     pub fn next_step(&self, due_at: Option<u64>, now: u64, is_under_way: bool) -> Option<RunStep> {
         let lateness_ms = due_at.and_then(|due_at| now.checked_sub(due_at));
         if self.is_running && !is_under_way {
@@ -514,7 +514,7 @@ impl Vm {
 }
 
 impl Restoring {
-    /// Whether each disk that is being filled is a writable one of these.
+    /// Whether `disks` contains, as a writable disk, every disk that is being filled.
     pub(crate) fn fits(&self, disks: &[DiskSpec]) -> bool {
         let has =
             |path: &String| disks.iter().any(|it| it.path == Path::new(path) && !it.read_only);

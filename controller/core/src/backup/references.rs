@@ -1,8 +1,8 @@
 //! The VMs that backup policies and notification filters select.
 //!
-//! From cluster version 3 on they hold IDs. They hold a name only below that version, or while no VM has had it: the
-//! first VM that gets the name then takes its place. The ID of a deleted VM stays, so that a policy reports it as missing
-//! and a filter does not widen, until the VM is restored under its own name.
+//! From cluster version 3 on they hold IDs. They hold a name only below that version, or while no VM has had that name.
+//! The first VM that gets it replaces it with its ID. The ID of a deleted VM stays, so that a policy reports it as
+//! missing and a filter does not widen, until the VM is restored under its own name.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +38,8 @@ impl State {
         self.last_name(id).filter(is_its_own).map_or_else(|| id.to_string(), str::to_owned)
     }
 
-    /// The IDs for names or IDs that an operator has typed, and the words that mean no VM. `selected` are the VMs of
-    /// the settings that are being replaced, among which there may be deleted ones.
+    /// Resolves the names or IDs that an operator typed. Returns the IDs and the unresolved words. `selected` are the
+    /// VMs of the settings that are being replaced, which may include deleted ones.
     pub fn resolve_vms(
         &self,
         typed: Vec<String>,

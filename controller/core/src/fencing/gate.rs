@@ -15,27 +15,28 @@
 //!
 //! **A node is never blocked merely because it is unreachable.** A VMM pauses its guest before the server's lease can
 //! expire. If the locks were dropped sooner, the guest could execute in two places, although only one could write.
-//! So a host that may be alive is powered off first, even for VMs under the storage arbiter ([`crate::fencing::power`]).
+//! So a host that may be alive is powered off first, even for VMs under the storage arbiter
+//! ([`crate::fencing::power`]).
 
 use bellwether_types::NodeId;
 
 use crate::observe::Observed;
 use crate::state::{Liveness, Node, State};
 
-/// What is done with a node's way to the storage.
+/// Whether to block or unblock a node's access to the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
     Shut,
     Open,
 }
 
-/// What is to be done now; nothing by who never led.
+/// The nodes to block or unblock now. Empty on a controller that has never led.
 pub fn due(state: &State, observed: &Observed, now: u64) -> Vec<(NodeId, Turn)> {
     let due = observed.gates.iter().filter(|(_, gate)| gate.is_due(now));
     due.filter_map(|(id, _)| Some((*id, wanted(state, observed, *id)?))).collect()
 }
 
-/// What is to be done with a node. Whoever is about to do it looks once more: the node may be back.
+/// The action that a node needs, if any. Check it again just before acting, because the node may have returned.
 pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> {
     let (node, gate) = (state.nodes.get(&node)?, observed.gates.get(&node)?);
     let is_proven_off = matches!(node.liveness, Liveness::Fenced { .. });
@@ -45,7 +46,7 @@ pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> 
     }
 }
 
-/// Whether a node is well, and has no VMM any more that another one may have taken over from.
+/// Whether a node is online, and no longer has a stray VMM whose VM another node may have taken over.
 fn may_open(observed: &Observed, node: &Node) -> bool {
     let report = observed.nodes.get(&node.id);
     let is_heard = node.is_online() && report.map(|report| report.boot_id) == node.boot_id;

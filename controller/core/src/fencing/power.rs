@@ -17,8 +17,8 @@
 //! one at a time ([`crate::members::voters`]).
 //!
 //! A VM under the storage arbiter needs none of this: its takeover waits until shared storage releases the locks.
-//! The exception is storage that releases them sooner for a host that is proven off ([`crate::fencing::gate`]). Then the host
-//! is powered off for such a VM too, provided that nothing on the storage shows it to be alive ([`Holders`]).
+//! The exception is storage that releases them sooner for a host that is proven off ([`crate::fencing::gate`]). Then
+//! the host is powered off for such a VM too, provided that nothing on the storage shows it to be alive ([`Holders`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,27 +29,27 @@ use crate::members::voters;
 use crate::observe::Observed;
 use crate::state::{Liveness, Place, Runner, State};
 
-/// The pause after a switch that gave no proof, milliseconds.
+/// The delay before a fence device that gave no proof is tried again.
 const RETRY_DELAY_MS: u64 = 15_000;
 
-/// Why a switch of another host gives no proof.
+/// The reason given for a fence device that controls another host.
 pub(crate) const OF_ANOTHER_HOST: &str = "it reported the host as off while the host's agent was \
     responding, so it is configured for another host";
 
-/// Why a host with a controller keeps its power.
+/// The reason given for not powering off a host whose controller is needed for quorum.
 const NEEDED_FOR_QUORUM: &str = "not used, because powering off the controller on that host would \
     break quorum: check the unreachable controllers with `bell cluster status`";
 
-/// What a leader knows about one node's fence device; kept only in its memory.
+/// The leader's view of one node's fence device. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PowerSwitch {
     /// The fence agent's name.
     pub device: String,
     /// The host is being powered off.
     pub is_switching: bool,
-    /// Its newest word, and when that was: whether the host has power, or why it cannot say.
+    /// The time and the result of its latest status: whether the host has power, or the error.
     pub said: Option<(u64, Result<bool, String>)>,
-    /// When it first said *off* of a host that was online; none once it has said *on* of one.
+    /// When it first reported *off* for a host that was online. Cleared when it reports *on* for an online host.
     denied_at: Option<u64>,
     /// `said` is the result of a test, not of a fencing attempt.
     is_from_test: bool,
@@ -61,7 +61,7 @@ impl PowerSwitch {
         Self { device, is_switching: false, said: None, denied_at: None, is_from_test: false }
     }
 
-    /// Whether the device is the host's own management controller, which a power cut silences too.
+    /// Whether the device is the host's own management controller, which also stops answering in a power cut.
     pub fn is_bmc(&self) -> bool {
         let agents = ["amt", "drac", "idrac", "ilo", "imm", "ipmilan", "redfish", "rsa"];
         self.device
@@ -69,7 +69,7 @@ impl PowerSwitch {
             .is_some_and(|it| agents.iter().any(|bmc| it.starts_with(bmc)))
     }
 
-    /// Takes note of its word on a host that is online, or is not. Answers whether it begins to deny that.
+    /// Records the device's status. Returns true if the device has just begun to report *off* for an online host.
     pub fn hear(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
         let had_denied = self.denied_at.is_some();
         match word {
@@ -88,7 +88,7 @@ impl PowerSwitch {
         begins_to_deny
     }
 
-    /// Why there is no proof by it now; none while there may be one soon.
+    /// The device's last error, unless a new attempt is in progress.
     pub(crate) fn failure(&self) -> Option<&str> {
         match &self.said {
             Some((_, Err(reason))) if !self.is_switching => Some(reason),
@@ -96,7 +96,7 @@ impl PowerSwitch {
         }
     }
 
-    /// Whether its newest word is that the host is off.
+    /// Whether the device last reported that the host is off.
     pub(crate) fn is_off(&self) -> bool {
         matches!(self.said, Some((_, Ok(false))))
     }
@@ -119,7 +119,7 @@ pub fn is_of_another_host(observed: &Observed, node: NodeId) -> bool {
     denied_at.zip(report).is_some_and(|(denied_at, report)| report.heard_at > denied_at)
 }
 
-/// Why a node's power switch gives no proof now; none while there may be one soon, and without a switch.
+/// Why a node's fence device cannot give a proof now. `None` if it may give one soon, or if the node has no device.
 pub(crate) fn failure<'a>(state: &State, observed: &'a Observed, node: NodeId) -> Option<&'a str> {
     match is_of_another_host(observed, node) {
         true => Some(OF_ANOTHER_HOST),
@@ -128,12 +128,12 @@ pub(crate) fn failure<'a>(state: &State, observed: &'a Observed, node: NodeId) -
     }
 }
 
-/// What take-overs have met of the VMs of silent hosts; in a leader's memory alone.
+/// Whether takeovers have seen the VMMs of unreachable hosts write their claims. It is not replicated.
 ///
 /// | on the storage | the host |
 /// |---|---|
 /// | the agent's heartbeat advances | is cut off, and hands its VMs over |
-/// | it does not, and a VMM writes its claim | has lost its agent, and its VMs are well |
+/// | it does not, and a VMM writes its claim | has lost its agent, and its VMs are healthy |
 /// | neither | is dead, or cut off from the storage, too |
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Holders(BTreeMap<VmId, Holder>);
@@ -141,15 +141,15 @@ pub struct Holders(BTreeMap<VmId, Holder>);
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Holder {
     runner: Runner,
-    /// So many take-overs one after the other saw it write nothing.
+    /// The number of consecutive takeovers that saw no write to the claim.
     quiet: u32,
 }
 
-/// So many take-overs have to see nothing: one may have met a storage that was slow for a moment.
+/// The number of consecutive takeovers that must see no write. One is not enough: the storage may have been slow.
 const QUIET_MIN: u32 = 2;
 
 impl Holders {
-    /// A take-over found the locks held, and the VMM that has them alive or not.
+    /// Records a takeover that found the locks held. `lives` is whether their holder was still writing its claim.
     pub fn meet(&mut self, vm: VmId, runner: &Runner, lives: bool) {
         let known = self.0.get(&vm).filter(|known| known.runner == *runner);
         let quiet = known.map_or(0, |known| known.quiet);
@@ -162,17 +162,17 @@ impl Holders {
         self.0.remove(&vm);
     }
 
-    /// Whether the last take-over of a VM saw its runner write nothing.
+    /// Whether the last takeover of a VM saw no write from its runner.
     pub(crate) fn is_quiet(&self, vm: VmId, runner: &Runner) -> bool {
         self.0.get(&vm).is_some_and(|it| it.runner == *runner && it.quiet > 0)
     }
 
-    /// Whether a VM's runner writes nothing any more, and no other one does that is missed on its host.
+    /// Whether this VM's runner has stopped writing its claim, and no other revoked runner on its host still writes.
     fn are_quiet(&self, state: &State, vm: VmId, runner: &Runner) -> bool {
         let is_quiet = |it: &Holder| it.runner == *runner && it.quiet >= QUIET_MIN;
         let lives = |(id, it): (&VmId, &Holder)| {
             let of_host = (it.runner.node, it.runner.boot_id) == (runner.node, runner.boot_id);
-            // What was met of a VM that has gone elsewhere since says nothing.
+            // Ignore observations of a VM that has since moved to another node.
             let is_missed = || {
                 let place = state.vms.get(id).map(|vm| &vm.place);
                 matches!(place, Some(Place::Revoked(old)) if *old == it.runner)
@@ -183,28 +183,28 @@ impl Holders {
     }
 }
 
-/// What a fence agent answered, without an error, on the way to the proof.
+/// A successful reply from a fence agent during a power-off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SwitchAnswer {
     /// It reports that it has powered off the host.
     Off,
-    /// The word of its `status`.
+    /// The result of its `status` action.
     Status { is_on: bool },
 }
 
-/// What follows such an answer. After an error nothing does: there is no proof.
+/// The next step after a [`SwitchAnswer`]. An error has no next step, and gives no proof.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SwitchStep {
     AskStatus,
-    /// The same after a pause: hosts take their time to go off.
+    /// Ask for the status again after a delay, because a host takes time to power off.
     AskAgain,
     Proven,
     /// It reported that it powered off the host, but its status is still on.
     StillOn,
 }
 
-/// The way from an `off` that succeeded to the proof: only a `status` behind it gives one. `after_ms`
-/// is the time since the `off`, and `confirm_ms` how long the host may be said to be on.
+/// Decides the next step after a successful `off`. Only a later `status` that reports *off* is a proof. `after_ms` is
+/// the time since the `off`, and `confirm_ms` is how long the status may still be *on*.
 pub fn switch_step(answer: SwitchAnswer, after_ms: u64, confirm_ms: u64) -> SwitchStep {
     match answer {
         SwitchAnswer::Off => SwitchStep::AskStatus,
@@ -228,7 +228,7 @@ pub fn to_switch_off(
             && observed.switches.get(id).is_some_and(|switch| switch.is_due(now))
             && !is_of_another_host(observed, *id)
     };
-    // Each one counts on the controllers that the one before has left.
+    // Power off one host with a voter at a time, because each quorum check depends on the result of the last.
     let mut is_first = true;
     let mut has_turn = |(id, _): &(NodeId, BootId)| {
         voters::voter_on(state, observed, *id).is_none() || std::mem::take(&mut is_first)
@@ -236,7 +236,7 @@ pub fn to_switch_off(
     awaited(state, observed, now).into_iter().filter(can).filter(|host| has_turn(host)).collect()
 }
 
-/// Whether a VM waits for this boot of a silent host to end, and it may.
+/// Whether a VM waits for this boot of an unreachable host to end, and the host may be powered off.
 pub fn is_awaited(
     state: &State,
     observed: &Observed,

@@ -70,10 +70,10 @@ impl Methods {
     }
 }
 
-/// What a Prepare tells the agent about fencing.
+/// The fencing parameters that a `Prepare` passes to the agent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Terms {
-    /// What the new runner promises; 0 for nothing.
+    /// The new runner's pause promise; 0 for none.
     pub pause_ms: u32,
     pub may_shut_out: bool,
 }
@@ -98,12 +98,14 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
     Terms { pause_ms: pause_ms(timing), may_shut_out }
 }
 
-/// Shorter than the lease, so that a runner whose lease is being renewed promises nothing beyond it.
+/// The length of the pause promise. It is shorter than the lease, so that a runner whose lease is being renewed
+/// promises nothing beyond it.
 pub(crate) fn pause_ms(timing: &Timing) -> u32 {
     u32::try_from(timing.lease_ms.saturating_mul(2) / 3).unwrap_or(u32::MAX)
 }
 
-/// A new leader has not seen the heartbeat advance yet, and relies on what its predecessor committed.
+/// Whether the storage heartbeat of the old runner's node advances. A new leader has not seen it advance yet, and
+/// relies on what its predecessor committed.
 fn has_heartbeat(state: &State, observed: &Observed, old: &Runner, now: u64) -> bool {
     let access = state.nodes.get(&old.node).and_then(|node| node.access.as_ref());
     access.is_some_and(|access| access.beats)

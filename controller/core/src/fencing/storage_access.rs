@@ -20,23 +20,24 @@ use crate::command::Change;
 use crate::observe::Observed;
 use crate::state::{Liveness, Node, State};
 
-/// Silence of the storage after which a node counts as without it: as long as one that is cut off
-/// from the controllers waits before it hands its VMs over.
+/// How long a node's storage heartbeat must fail before the node counts as without storage. A node that is cut off from
+/// the controllers waits equally long before it hands its VMs over.
 const LOST_MS: u64 = 30_000;
 /// A node whose last heartbeat is younger than this has the storage back.
 const BACK_MS: u64 = 5_000;
-/// A heartbeat that has not advanced for so long has stopped. Nodes write one each second.
+/// A heartbeat that has not advanced for this long has stopped. Nodes write one each second.
 const STOPPED_MS: u64 = 10_000;
-/// The first value that is seen may be old, and the second one have been on its way when the node died.
+/// How often a heartbeat must advance to count as alive. The first value that is read may be old, and the second may
+/// have been in flight when the node died.
 const ADVANCES_MIN: u32 = 2;
-/// So many nodes watch the heartbeat of a silent one.
+/// The number of nodes that watch the heartbeat of an unreachable node.
 const WITNESSES: usize = 3;
-/// The most that one node watches.
+/// The most heartbeats that one node watches.
 const WATCHED_MAX: usize = 64;
 /// The longest reason that is kept.
 const REASON_MAX: usize = 512;
 
-/// What is committed of a node's way to the storage, in its present boot.
+/// The replicated status of a node's access to the shared storage, in its current boot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StorageAccess {
     /// Why a reachable node has been without shared storage for too long.
@@ -47,7 +48,7 @@ pub struct StorageAccess {
     pub trial: Option<Result<String, String>>,
 }
 
-/// What is new of it.
+/// A change of a node's [`StorageAccess`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AccessNews {
     Lost(String),
@@ -58,16 +59,16 @@ pub enum AccessNews {
     Tried(Result<String, String>),
 }
 
-/// What a node says of its own heartbeat.
+/// A node's report on its own storage heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessReport {
-    /// How long ago the storage took one, milliseconds.
+    /// The time since the last successful heartbeat write.
     pub silent_ms: u64,
-    /// Why it takes none now; empty if it does.
+    /// Why the writes fail; empty if they succeed.
     pub problem: String,
 }
 
-/// A silent node's heartbeat as another one reads it.
+/// An unreachable node's storage heartbeat, as another node has read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Beat {
     pub node: NodeId,
@@ -77,7 +78,7 @@ pub struct Beat {
     pub leased_running: u32,
 }
 
-/// What a leader has heard of a heartbeat.
+/// The progress of one node's heartbeat, as reported to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Beating {
     last: Beat,
@@ -85,15 +86,15 @@ pub struct Beating {
     advanced_at: u64,
 }
 
-/// What a leader was told of a node's way to the storage by the node itself.
+/// A node's latest report on its own storage access.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Own {
     report: AccessReport,
-    /// Since when it has said every time that it has the storage.
+    /// Since when all its reports have shown working storage.
     well_since: Option<u64>,
 }
 
-/// What a leader was told of the nodes' ways to the storage; in its memory alone.
+/// The leader's view of the nodes' storage access. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Witness {
     own: BTreeMap<NodeId, Own>,
@@ -101,7 +102,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Takes in what a renewal says of its own node and of those that it watches.
+    /// Records what a renewal reports about its own node's heartbeat, and about those that the node watches.
     pub fn hear(&mut self, from: NodeId, report: AccessReport, beats: Vec<Beat>, now: u64) {
         let before = self.own.get(&from).and_then(|own| own.well_since);
         let well_since = (report.silent_ms < BACK_MS).then(|| before.unwrap_or(now));
@@ -122,7 +123,7 @@ impl Witness {
         }
     }
 
-    /// The heartbeat of a boot, while it advances.
+    /// The latest heartbeat of a node in this boot, if it is still advancing.
     pub fn beat_of(&self, node: NodeId, boot_id: BootId, now: u64) -> Option<&Beat> {
         let heard = self.others.get(&node).filter(|heard| heard.last.boot_id == boot_id)?;
         let advances = heard.advances >= ADVANCES_MIN;
@@ -133,8 +134,8 @@ impl Witness {
         self.own.get(&node.id).is_some_and(|own| own.report.silent_ms >= for_ms)
     }
 
-    /// Whether a node has had the storage all the time. When a storage comes back that all have missed,
-    /// one of them is the last to notice, and no worse off than the others.
+    /// Whether a node has had storage access without a break for `for_ms`. After an outage that hit all nodes, one of
+    /// them is the last to recover, and must not be blamed for that.
     fn has_had_it(&self, node: &Node, for_ms: u64, now: u64) -> bool {
         let since = self.own.get(&node.id).and_then(|own| own.well_since);
         since.is_some_and(|since| now.saturating_sub(since) >= for_ms)
@@ -156,7 +157,7 @@ fn is_silent(node: &Node) -> bool {
     matches!(node.liveness, Liveness::Unknown { .. })
 }
 
-/// What has changed and is to be committed.
+/// The commands that record changes in the nodes' storage access.
 pub(crate) fn news(
     state: &State,
     observed: &Observed,
@@ -183,7 +184,7 @@ pub(crate) fn news(
         let beat = node.boot_id.and_then(|boot| witness.beat_of(node.id, boot, now));
         match (is_silent(node), beats, beat) {
             (true, false, Some(_)) => Some(AccessNews::Beats),
-            // A new leader has to be told first.
+            // A new leader first waits for the watchers' reports.
             (true, true, None) if now.saturating_sub(leading_since) > STOPPED_MS => {
                 Some(AccessNews::BeatsNoMore)
             }
@@ -231,8 +232,8 @@ impl fmt::Display for StorageAccess {
 }
 
 impl StorageAccess {
-    /// Takes in what is new; none if it is not. Otherwise what an event says of the node, and whether
-    /// somebody should look.
+    /// Applies an update. Returns `None` if nothing changed, and otherwise whether the event is a warning, and its
+    /// text.
     pub(crate) fn take(&mut self, news: AccessNews) -> Option<(bool, String)> {
         let cut = |text: String| text.chars().take(REASON_MAX).collect::<String>();
         let is_new = match &news {

@@ -23,10 +23,10 @@ use crate::config::Timing;
 use crate::observe::Observed;
 use crate::state::{Node, Runner, State};
 
-/// What a node's agent says of its watchdog.
+/// The watchdog bound that a node's agent reports, or why it has none.
 pub type Promise = Result<WatchdogBound, String>;
 
-/// What was committed of a node's watchdog before anything was granted on it.
+/// A node's watchdog promise, committed before any lease that relies on it is granted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeWatchdog {
     pub boot_id: BootId,
@@ -36,23 +36,23 @@ pub struct NodeWatchdog {
     pub promise: Promise,
 }
 
-/// A leader's own knowledge of time, in its memory alone.
+/// The leader's timing settings and the start of its leadership. They are not replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderTiming {
-    /// None: the times of this controller allow no proof.
+    /// `None` if this controller's timing settings allow no watchdog proof.
     pub timing: Option<WatchdogTiming>,
     pub lease_ms: u64,
     /// When this leadership began, by the clock of `heard_at`.
     pub leading_since: u64,
 }
 
-/// What becomes of the proof.
+/// Whether and when the watchdog proof exists.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ProofEstimate {
     Proven(FenceProof),
-    /// It exists from this time on, if the node stays silent.
+    /// The proof will exist at this time, if the node stays silent.
     At(u64),
-    /// It never will, for this reason.
+    /// There will be no proof, for this reason.
     Never(String),
 }
 
@@ -96,8 +96,9 @@ impl LeaderTiming {
     }
 }
 
-/// Whether the node's heartbeat on the storage still shows guests whose time is over. One that only
-/// advances does not: a node that is cut off, and whose VMs stand still, need not be reset.
+/// Returns a reason to withhold the proof if the node's storage heartbeat still reports running VMs under the lease
+/// arbiter. A heartbeat that merely advances is no such reason: a node that is cut off, and whose VMs are paused, need
+/// not be reset.
 fn contradiction(state: &State, observed: &Observed, old: &Runner, now: u64) -> Option<String> {
     let beat = observed.witness.beat_of(old.node, old.boot_id, now)?;
     (beat.leased_running > 0).then(|| {
@@ -110,7 +111,7 @@ fn contradiction(state: &State, observed: &Observed, old: &Runner, now: u64) -> 
     })
 }
 
-/// What was promised under the boot in which the runner ran.
+/// The watchdog promise of the boot in which the runner ran.
 fn promise(state: &State, old: &Runner) -> Promise {
     let Some(node) = state.nodes.get(&old.node) else {
         return Err(format!("node {} is no longer a member of the cluster", old.node));
@@ -126,11 +127,11 @@ fn promise(state: &State, old: &Runner) -> Promise {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Yield {
     pub proof: &'static str,
-    /// Whose VMs it helps.
+    /// The arbiter of the VMs to which the proof applies.
     pub arbiter: Arbiter,
     /// From the node's last sign of life to the proof, if that is known and there is one.
     pub after_ms: Option<u64>,
-    /// When it comes, or why it does not.
+    /// When the proof becomes available, or why it does not.
     pub text: String,
 }
 
@@ -209,11 +210,11 @@ fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Yield
     Yield { proof: BY_POWER, arbiter: Arbiter::Lease, after_ms, text }
 }
 
-/// Whether a word of a node's watchdog is no other than what the cluster knows.
+/// Whether a reported watchdog promise equals the committed one.
 pub(crate) fn repeats(node: &Node, said: &NodeWatchdog) -> bool {
     match node.watchdog.as_ref().filter(|known| known.boot_id == said.boot_id) {
         Some(known) => known.promise == said.promise,
-        // Nothing is known of a boot that never promised anything: that is the same.
+        // No committed promise is equivalent to a report of no watchdog.
         None => said.promise.is_err(),
     }
 }

@@ -68,7 +68,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Without a role, it is a host token.
+    /// Creates a join token. Without a role, it is a host token.
     pub(crate) fn create_token(
         &mut self,
         at: u64,
@@ -149,8 +149,8 @@ impl State {
         }
     }
 
-    /// Whether a newcomer with this token could be taken. Asked before a command is written, it keeps those who
-    /// could not out of the log.
+    /// Checks that a new member with this token would be accepted. The leader also calls it before proposing, which
+    /// keeps invalid requests out of the Raft log.
     pub fn check_newcomer(
         &self,
         at: u64,
@@ -209,8 +209,8 @@ impl State {
         }
     }
 
-    /// The controller and the agent of one host have the same number when they have the same name, unless
-    /// somebody who was removed had it: that one's certificate is still good.
+    /// Chooses the ID of a new member. A controller and an agent with the same name share an ID, unless a removed
+    /// member had that ID in this role: its certificate is still valid.
     fn member_id(&mut self, role: MemberRole, name: &str) -> u64 {
         let twin = match role {
             MemberRole::Agent => self.controllers.values().find(|m| m.name == name).map(|m| m.id),
@@ -320,14 +320,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The heartbeat of a node that is heard from itself is nobody else's business.
+    /// Clears the flag that the node is cut off. Its storage heartbeat does not matter while it is reachable.
     fn forget_beats(&mut self, id: NodeId) {
         if let Some(access) = self.nodes.get_mut(&id).and_then(|node| node.access.as_mut()) {
             access.beats = false;
         }
     }
 
-    /// What a renewal said of its node's watchdog.
+    /// Records the watchdog promise from a renewal.
     pub(crate) fn note_watchdog(&mut self, at: u64, id: NodeId, said: NodeWatchdog) -> Applied {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(Outcome::Unchanged);
@@ -337,7 +337,7 @@ impl State {
         if node.boot_id != Some(said.boot_id) || node.watchdog.as_ref().is_some_and(newer) {
             return Ok(Outcome::Unchanged);
         }
-        // Who repeats a word has overtaken another one, which must not count when it comes.
+        // Store an unchanged promise too: its nonce makes an older, different promise be ignored if that arrives later.
         if watchdog::repeats(node, &said) {
             node.watchdog = Some(said);
             return Ok(Outcome::Done);
@@ -411,7 +411,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Says once that a VM stays where everything is to leave, and why. The VM is pending meanwhile.
+    /// Records why a VM cannot leave a draining node, with one event. The VM is shown as pending meanwhile.
     pub(crate) fn stays(&mut self, at: u64, id: VmId, node: NodeId, why: &str) -> Applied {
         let leaves = self.nodes.get(&node).filter(|node| node.cordoned && node.is_online());
         let (Some(leaves), Some(vm)) = (leaves, self.vms.get_mut(&id)) else {
@@ -428,7 +428,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// What runs on a node that takes VMs again may stay there.
+    /// Clears the pending reasons of the VMs on a node that is no longer being drained.
     fn forget_stays(&mut self, node: NodeId) {
         let here: Vec<VmId> = self.vms_of(node).map(|vm| vm.id).collect();
         for id in here {
@@ -439,7 +439,7 @@ impl State {
         }
     }
 
-    /// A word about a boot that is over, or about a node that is heard from after all, is no proof.
+    /// Records a power-off as a fence proof. It is ignored if that boot has ended, or if the node is reachable again.
     pub(crate) fn switched_off(
         &mut self,
         at: u64,

@@ -1,9 +1,9 @@
-//! What the software on a node can do, and what a VM needs of it.
+//! The capabilities of the software on a node, and which of them a VM needs.
 //!
 //! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of
 //! them in advance. A name that begins with [`STATE_PREFIX`] stands for something that this VMM writes into state
 //! files, so a VM that has run there can be migrated to or restored on only a node with the same name. A boot needs
-//! none of these, unless the VM's disks are still being restored from a backup. What its hardware needs is in
+//! none of these, unless the VM's disks are still being restored from a backup. The needs of its hardware are in
 //! [`crate::vm::hardware::needs`].
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ impl Vm {
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
         // An older VMM would take the missing blocks for zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
-        // `needs` has it only once the migration has begun.
+        // `needs` contains `PAUSED_START` only once the migration has begun.
         let is_paused = self.paused && self.place.runner().is_some();
         let for_pause =
             (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
@@ -38,19 +38,20 @@ impl Vm {
         }
     }
 
-    /// Whether its memory comes from the migration of a paused VM, so that whoever loads it must not run the guest.
+    /// Whether its memory comes from the migration of a paused VM, so that the VMM that loads it must not run the
+    /// guest.
     pub fn stays_paused(&self) -> bool {
         self.paused && self.needs.contains(PAUSED_START)
     }
 }
 
 impl Node {
-    /// A capability that it lacks, and needs to run a VM whose disks are being restored.
+    /// A capability that the node lacks, and needs to run a VM whose disks are being restored.
     pub fn lacking_for_restore(&self) -> Option<&'static str> {
         [CAPTURE, BACKUPS].into_iter().find(|name| !self.capabilities.contains(*name))
     }
 
-    /// Whether this is its current boot, or it is about to register its first.
+    /// Whether `boot_id` is the node's current boot, or the node has not registered yet.
     fn may_be_in(&self, boot_id: BootId) -> bool {
         self.boot_id.is_none_or(|known| known == boot_id)
     }

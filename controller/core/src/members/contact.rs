@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A quorum must confirm the receiver's leadership *after the message arrived*. Only then is a grant valid
-//! (protocol 1), and only then does a report count. The report is recorded before the node is committed as online,
-//! so that the planner never sees an online node without a report.
+//! under the lease protocol, and only then does a report count. The report is recorded before the node is committed as
+//! online, so that the planner never sees an online node without a report.
 //!
 //! Pure: the shell calls [`Contact::next`], does what it returns, and calls it again. The shell owns the record,
 //! which lives as long as the message. If the leader dies midway, the agent retries with the next leader.
@@ -22,29 +22,29 @@ use crate::observe::{NodeReport, Observed, VmReport};
 use crate::reconcile;
 use crate::state::{Liveness, State};
 
-/// What the shell does next.
-// There is one at a time, and it is gone with the message.
+/// The shell's next action.
+// The size does not matter: there is one value at a time, and it lives only as long as the message.
 #[allow(clippy::large_enum_variant)]
 #[derive(Clone, PartialEq, Debug)]
 pub enum Next {
     /// Ask a quorum whether this controller leads, and call [`Contact::confirmed`].
     Confirm,
-    /// Take note of the report.
+    /// Record the report in [`Observed`].
     Note {
         node: NodeId,
         report: NodeReport,
     },
     Commit(Change),
-    /// Answer that the cluster knows this boot of the node, which a registration has to name:
-    /// whoever lives asks again, and a message of a dead boot that comes late does nothing.
+    /// Reply with the node's current boot, which a registration must name to replace it. A live agent then retries,
+    /// whereas a delayed message from a dead boot has no effect.
     Known {
         boot_id: BootId,
     },
-    /// Answer that the node has to register: nothing of what it said counts.
+    /// Reply that the node must register. Its message is ignored.
     Unregistered {
         term: u64,
     },
-    /// Answer, with what the node may run.
+    /// Reply with the VMs that the node may run.
     Done {
         term: u64,
         grants: Vec<(VmId, Epoch)>,
@@ -70,7 +70,7 @@ enum Stage {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Contact {
     message: Message,
-    /// It grows with every message of one boot, so that one that was held up is not taken for news.
+    /// Increases with every message of one boot, so that a delayed message is recognised as stale.
     nonce: u64,
     vms: Vec<VmReport>,
     promise: Option<Promise>,
@@ -90,7 +90,7 @@ impl Contact {
         Self { message, nonce, vms, promise: None, stage: Stage::Unconfirmed }
     }
 
-    /// What the renewal says of its node's watchdog.
+    /// Adds the watchdog promise that the renewal carries.
     pub fn with_promise(self, promise: Promise) -> Self {
         Self { promise: Some(promise), ..self }
     }
@@ -100,7 +100,7 @@ impl Contact {
         self.stage = Stage::Confirmed { term };
     }
 
-    /// What to do next, given the newest state here, what this leader has heard, and its clock in milliseconds.
+    /// Returns the next action. `now` is the leader's clock in milliseconds.
     pub fn next(&mut self, state: &State, observed: &mut Observed, now: u64) -> Next {
         match self.stage {
             Stage::Unconfirmed => Next::Confirm,
@@ -110,7 +110,8 @@ impl Contact {
                 None => {
                     self.stage = Stage::Noted { term };
                     match self.has_ended(state) {
-                        // The state refuses it, and says why. Noted, it would pass for a word of the node.
+                        // `apply` will reject the registration with a reason. Do not record its report, which would
+                        // count as a sign of life from the node.
                         true => self.next(state, observed, now),
                         false => self.note(now),
                     }
@@ -136,7 +137,7 @@ impl Contact {
         }
     }
 
-    /// A report of a boot that is not the node's, or of a fenced node, says nothing.
+    /// Whether to process the message. A renewal from another boot, or from a fenced node, is ignored.
     fn counts(&self, state: &State) -> bool {
         match &self.message {
             Message::Register(_) => true,
@@ -184,7 +185,8 @@ impl Contact {
         }
     }
 
-    /// What was promised has to be known to every later leader before anything is granted on it.
+    /// The command that commits a changed watchdog promise. Every later leader must know the promise before a lease is
+    /// granted on the strength of it.
     fn news_of_watchdog(&self, state: &State, observed: &mut Observed) -> Option<Change> {
         let Message::Renew { node, boot_id } = self.message else { return None };
         let said = NodeWatchdog { boot_id, nonce: self.nonce, promise: self.promise.clone()? };
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_heard_before_it_is_online_again() {
+    fn report_is_recorded_before_the_node_is_committed_as_online() {
         let mut model = Model::new(1);
         let boot_id = model.hosts[&NODE].boot;
         model.apply(Change::NodeUnknown { node: NODE, boot_id });
@@ -240,7 +242,7 @@ mod tests {
         assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
     }
 
-    /// It registers about once a second, and names the boot that has replaced its own.
+    /// The second host registers about once a second, and names the boot that has replaced its own.
     #[test]
     fn a_second_host_with_the_identity_of_a_dead_one_does_not_keep_it_online() {
         let mut model = Model::new(1);
@@ -256,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_of_another_boot_says_nothing() {
+    fn renewal_from_another_boot_must_register_first() {
         let mut model = Model::new(1);
         let other = BootId::from_uuid(uuid::Uuid::from_u128(99));
         let mut contact = Contact::renewal(NODE, other, 7, vec![]);

@@ -9,16 +9,15 @@ use crate::saga::direct::Via;
 use crate::state::State;
 use crate::tasks::task::{Step, StepEvent, Task};
 
-/// The least time between two stalls of its own that a leader excuses.
+/// The minimum interval between two stalls of the leader that restart the nodes' timeouts.
 const STALL_INTERVAL_MS_MIN: u64 = 10_000;
-/// A loop that comes round later than this was held up.
+/// A longer gap between two iterations of the leader's loop counts as a stall.
 const STALL_MS: u64 = 500;
-/// So long an order to a node that is online may stay without an answer. Then a step that cannot
-/// have let a guest run is tried elsewhere, and one that can have is treated as a lost node: the
-/// locks decide.
+/// How long a command to an online node may go unanswered. After that, a step that cannot have started a guest is tried
+/// on another node. Any other step is handled as if the node were lost, and the locks decide.
 const REPLY_TIMEOUT_MS: u64 = 30_000;
-/// What an order to load allows for each MiB: 100 MiB/s. It is given a second time before the timeout,
-/// so half of that speed is enough.
+/// The time that a load command is allowed per MiB, which assumes 100 MiB/s. The command is sent a second time before
+/// the timeout, so half of that speed is enough.
 const READ_MS_PER_MIB: u64 = 10;
 /// The last transfer over the network may take this many times its forecast.
 const TRANSFER_MARGIN: u64 = 4;
@@ -39,7 +38,7 @@ impl StallDetector {
         Self { since, last_round: since, excused_at: 0 }
     }
 
-    /// Silence is counted from here at the earliest.
+    /// The earliest time from which a node's silence is counted.
     pub fn since(&self) -> u64 {
         self.since
     }
@@ -61,13 +60,13 @@ impl StallDetector {
 /// leader starts from zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StepTimer {
-    /// The step, and when it was noted first.
+    /// The step number, and when the wait in that step began.
     noted: Option<(u32, u64)>,
 }
 
 impl StepTimer {
-    /// Once more there was no answer. Says what to make of it when that has been so for too long. Only
-    /// silence counts: however long a seal takes, it is waited for while its agent reports it as going on.
+    /// Records another missing reply, and returns the step's event once the timeout has passed. A seal does not time
+    /// out, however long it takes, while its agent reports it as in progress.
     pub fn unanswered(
         &mut self,
         state: &State,
@@ -84,7 +83,7 @@ impl StepTimer {
         is_over.then(|| saga::given_up(state, task, error)).flatten()
     }
 
-    /// Notes that this step waits, and for how long it has.
+    /// Returns how long this step has waited. The first call for a step starts its timer.
     pub fn waited_ms(&mut self, step_no: u32, now: u64) -> u64 {
         let (_, since) = *self.noted.insert(match self.noted {
             Some((step, since)) if step == step_no => (step, since),

@@ -29,7 +29,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The leader takes its vote away afterwards, and makes sure before that the others can do without.
+    /// Removes a controller from the state. The leader checks the quorum beforehand, and removes the Raft voter
+    /// afterwards.
     fn remove_controller(&mut self, id: u64) -> Result<String, Rejection> {
         let Some(member) = self.controllers.get(&id) else {
             return Err(Rejection::not_found(format!("there is no controller {id}")));
@@ -43,7 +44,7 @@ impl State {
         Ok(name)
     }
 
-    /// Only a node on which nothing runs, and nothing can: one that is silent may go on for ever.
+    /// Removes a node, provided that no VM runs or can start on it. An unreachable node may run its VMs indefinitely.
     fn remove_node(&mut self, id: NodeId) -> Result<String, Rejection> {
         let Some(node) = self.nodes.get(&id) else {
             return Err(Rejection::not_found(format!("there is no node {id}")));
@@ -85,7 +86,7 @@ impl State {
             vm.spec.possible_owners.remove(&id);
             vm.rules.preferred_owners.retain(|owner| *owner != id);
         }
-        // Which node a VM likes best is in the index, and this may have changed it for many of them.
+        // The index holds each VM's most preferred node, which may have changed for many VMs.
         self.index = Index::of(self);
     }
 }

@@ -15,7 +15,7 @@ use crate::state::{Member, State};
 pub struct Voters(pub BTreeMap<u64, bool>);
 
 impl Voters {
-    /// What would remain without these controllers.
+    /// The quorum that would remain without these controllers.
     pub fn without(&self, gone: &BTreeSet<u64>) -> Quorum {
         let left = self.0.iter().filter(|(id, is_heard)| **is_heard && !gone.contains(id)).count();
         Quorum { left, voters: self.0.len() }
@@ -35,7 +35,7 @@ impl Quorum {
     }
 }
 
-/// The controller on a node's host: both have the host's name, if nobody gave them others.
+/// The controller on a node's host, matched by name or else by address.
 pub fn controller_on(state: &State, node: NodeId) -> Option<&Member> {
     let node = state.nodes.get(&node)?;
     let mut members = state.controllers.values();
@@ -43,7 +43,7 @@ pub fn controller_on(state: &State, node: NodeId) -> Option<&Member> {
     twin.or_else(|| members.find(|member| member.address == node.address))
 }
 
-/// The same if it votes.
+/// The ID of the controller on a node's host, if it is a voter.
 pub(crate) fn voter_on(state: &State, observed: &Observed, node: NodeId) -> Option<u64> {
     let member = controller_on(state, node)?;
     observed.voters.0.contains_key(&member.id).then_some(member.id)

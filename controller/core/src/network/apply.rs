@@ -260,7 +260,7 @@ impl State {
         (attachments, error)
     }
 
-    /// Those of the wanted attachments whose address no node and no other VM has; the first for each NIC and network.
+    /// Filters `wanted` to the attachments whose address no node or other VM has, at most one for each NIC and network.
     pub(crate) fn available_attachments(
         &self,
         id: VmId,

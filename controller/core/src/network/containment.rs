@@ -20,7 +20,7 @@ use crate::storage::catalog::VolumeKind;
 use crate::version;
 use crate::vm::profile::Quarantine;
 
-/// What decides about a VM's quarantine and its disks' marks.
+/// The inputs that determine a VM's quarantine and the marks on its disks.
 #[derive(Default)]
 pub(crate) struct Containment {
     quarantine: Option<Quarantine>,
@@ -30,7 +30,7 @@ pub(crate) struct Containment {
 }
 
 impl State {
-    /// The quarantine that has stayed with a disk.
+    /// The quarantine with which a disk is marked.
     fn quarantine_of_disk(&self, path: &Path) -> Option<&Quarantine> {
         self.catalog.quarantined.get(path.to_str()?)
     }

@@ -81,7 +81,7 @@ impl PortForward {
 }
 
 impl Overlay {
-    /// Checks the addresses and the MTU. Without a range, VMs get what the nodes do not need.
+    /// Checks the addresses and the MTU. Without a range, VMs get all addresses that are not reserved for nodes.
     pub fn new(
         nat: bool,
         subnet: Cidr,

@@ -63,7 +63,7 @@ impl State {
         self.notifications.check(&name, &settings)?;
         let old = self.notifications.targets.get(&name);
         let verb = if old.is_some() { "changed" } else { "added" };
-        // What waits is still sent, but a wider filter does not reach back to earlier events. If nothing waits, the
+        // Queued events are still sent, but a wider filter does not apply to earlier events. If none is queued, the
         // cursor is at the event that this change raises.
         let first = old.and_then(|old| old.waiting(self).next());
         let cursor = first.map_or(self.next_event, |event| event.seq - 1);
@@ -92,7 +92,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Removes the oldest event from the log, and counts it for the targets that it still waited for.
+    /// Removes the oldest event from the log, and counts it as dropped for each target that had not received it yet.
     pub(crate) fn drop_oldest_event(&mut self) {
         let Some(event) = self.events.pop_front() else { return };
         for Target { settings, delivery } in self.notifications.targets.values_mut() {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn new_settings_keep_what_waits_and_do_not_reach_back() {
+    fn new_settings_keep_queued_events_and_add_no_earlier_ones() {
         let mut state = State::default();
         state.event(1, Level::Error, About::default(), "before");
         set(&mut state, filter(Level::Error));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn only_events_that_waited_count_as_dropped() {
+    fn only_undelivered_matching_events_count_as_dropped() {
         let mut state = State::default();
         set(&mut state, filter(Level::Warn));
         state.event(1, Level::Warn, About::default(), "sent");

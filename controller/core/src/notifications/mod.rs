@@ -1,4 +1,4 @@
-//! Where events are sent, and how far each target has got.
+//! Notification targets, and the progress of delivering events to each.
 //!
 //! ```text
 //!   event log:   oldest ......... cursor | events that wait, and others ......... newest
@@ -81,9 +81,9 @@ pub struct EventFilter {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Delivery {
-    /// No event up to this number waits.
+    /// No event up to this number remains to be delivered.
     pub cursor: u64,
-    /// How many events have ever left the log while they waited, and how many of those the target has been told of.
+    /// The total of events that left the log undelivered. `dropped_reported` is how many the target knows about.
     pub dropped: u64,
     pub dropped_reported: u64,
     /// When the last batch was accepted; 0 if none was.
@@ -104,7 +104,8 @@ pub enum NotificationChange {
     Delete {
         name: String,
     },
-    /// The target has accepted the events up to `cursor`, and the news that `dropped` were dropped in all.
+    /// The target has accepted the events up to `cursor`, and has been told that `dropped` events were dropped in
+    /// total.
     Delivered {
         name: String,
         cursor: u64,
@@ -147,7 +148,7 @@ impl Notifications {
 }
 
 impl Target {
-    /// The events that wait for this target, the oldest first.
+    /// The events that are still to be delivered to this target, the oldest first.
     pub fn waiting<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Event> {
         let first = state.events.partition_point(|event| event.seq <= self.delivery.cursor);
         state.events.range(first..).filter(move |event| self.settings.filter.matches(event))

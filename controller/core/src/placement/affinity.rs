@@ -134,7 +134,8 @@ fn check_not_apart(one: &Vm, other: &Vm) -> Result<(), String> {
     })
 }
 
-/// Formats `VM a, VM b and 3 more`. The API hides a name from other pools only after the word VM.
+/// Formats `VM a, VM b and 3 more`. Each name follows the word VM, because the API relies on that to hide it from the
+/// users of other pools.
 pub(crate) fn names_of(vms: &[&Vm]) -> String {
     const NAMED_MAX: usize = 4;
     let mut names: Vec<String> = vms.iter().map(|vm| format!("VM {}", vm.spec.name)).collect();

@@ -12,7 +12,7 @@ use crate::tasks::task::{Task, TaskKind};
 use crate::version;
 use crate::vm::profile::apply::no_vm;
 
-/// A return, or a move after a group, is given up after this many failed migrations.
+/// A return, or a migration that follows an affinity group, is abandoned after this many failures.
 const FAILURES_MAX: u32 = 3;
 
 impl State {
@@ -44,7 +44,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Sets a VM's affinity groups and makes a change that checks them, or does neither.
+    /// Sets a VM's affinity groups and runs `change`, which validates them. Restores the old groups if that fails.
     fn with_affinity(
         &mut self,
         at: u64,
@@ -79,7 +79,7 @@ impl State {
     }
 }
 
-/// Counts a migration if it has failed, and says why no other one is to be tried, if so.
+/// Counts a failed migration. Returns the reason to give up, if no further attempt should be made.
 pub(crate) fn count_failure(migration: &Task, failures: &mut u32) -> Option<String> {
     let error = migration.outcome.as_ref()?.as_ref().err()?;
     *failures += 1;

@@ -8,11 +8,11 @@ use super::planner::{self, Free, Reason, Wish};
 use crate::state::{Event, State, Vm};
 use crate::tasks::task::Task;
 
-/// So long before a task began an event can have led to it, milliseconds.
+/// How long before a task an event can still count as one of its causes.
 const BEFORE_MS: u64 = 60_000;
 
-/// What speaks for or against each node for a VM now. Its own node is judged as if it were about to
-/// come there.
+/// For each node, its free capacity or why it cannot take the VM. The VM's own node is judged as if the VM were about
+/// to be placed there.
 pub fn nodes_for(state: &State, vm: &Vm) -> Vec<(NodeId, Result<Free, Reason>)> {
     let tried = BTreeSet::new();
     let leaving = vm.runs_on();

@@ -1,5 +1,5 @@
-//! Records which VMs follow a member of their hard affinity group. Whoever moves one member, for whatever reason,
-//! thereby moves the group.
+//! Records which VMs must follow a member of their hard affinity group. Moving one member, for any reason, moves the
+//! whole group.
 
 use bellwether_types::{NodeId, VmId};
 
@@ -72,7 +72,7 @@ impl State {
             && self.bound_to(leader).iter().any(|other| other.id == id)
     }
 
-    /// Says whether the VM was to follow its group there.
+    /// Stops a VM from following its group to `node`. Returns whether it was going to.
     pub(crate) fn give_up_following(&mut self, at: u64, id: VmId, node: NodeId, why: &str) -> bool {
         if self.placement.followers.get(&id).is_none_or(|follower| follower.node != node) {
             return false;

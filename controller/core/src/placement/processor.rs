@@ -1,9 +1,9 @@
 //! CPU compatibility: which CPU features a guest gets at boot, and which nodes it can resume on.
 //!
 //! A guest reads its CPU features once. They are recorded in [`Vm::shown`] for as long as its memory exists, in a VMM
-//! or in a state file, and nodes that lack any of them are rejected before the guest is paused ([`crate::placement::planner`]).
-//! An attempt is prepared before it is known whether the guest will boot or resume in it, so the features for a boot
-//! are kept in [`Vm::to_show`] until then.
+//! or in a state file, and nodes that lack any of them are rejected before the guest is paused
+//! ([`crate::placement::planner`]). An attempt is prepared before it is known whether the guest will boot or resume in
+//! it, so the features for a boot are kept in [`Vm::to_show`] until then.
 
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};
@@ -11,16 +11,16 @@ use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Place, State, Vm};
 
-/// What a VM asks of a node's processor.
+/// A VM's requirements for a node's CPU.
 pub(crate) enum Need<'a> {
-    /// A guest boots: what its model requires.
+    /// The guest boots, and needs the features of its CPU model.
     Model(CpuModel),
     /// A guest resumes: it needs the features that it has seen.
     Shown(&'a Processor),
 }
 
 impl Need<'_> {
-    /// Why a node will not do. One that has not said what it has is not refused here: its VMM would.
+    /// Why a node's CPU is not compatible. A node that has not reported its CPU passes here; its VMM makes the check.
     pub fn refusal(&self, node: Option<&Processor>) -> Option<String> {
         match self {
             Self::Model(CpuModel::Common | CpuModel::Host) => None,
@@ -39,8 +39,8 @@ impl Vm {
         }
     }
 
-    /// What the VMM of an attempt is made with, and refuses if its host does not have it. A guest that boots
-    /// takes the pace of the counter as it finds it.
+    /// The CPU features with which an attempt's VMM is created. The VMM fails if its host lacks them. A guest that
+    /// boots uses the host's TSC frequency.
     pub fn processor_to_prepare(&self) -> Option<Processor> {
         match self.processor_need() {
             Need::Shown(guest) => Some(guest.clone()),
@@ -50,21 +50,21 @@ impl Vm {
 }
 
 impl State {
-    /// What nodes that may own a VM have, as far as they have said.
+    /// The CPUs of the VM's possible owners, for those that have reported theirs.
     fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
         let owners = &spec.possible_owners;
         let nodes = self.nodes.values().filter(|it| owners.is_empty() || owners.contains(&it.id));
         nodes.filter_map(|node| Some((node.id, node.processor.as_ref()?)))
     }
 
-    /// What a guest would see if it booted on this node.
+    /// The CPU features that a guest would see if it booted on this node.
     pub(crate) fn plan_processor(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
         let host = self.nodes.get(&node)?.processor.as_ref()?;
         let others = self.owners_processors(spec).map(|(_, processor)| processor);
         Some(spec.options.cpu.shown(host, others))
     }
 
-    /// Forgets what nothing rests on any more.
+    /// Clears the VM's recorded CPU features once no attempt and no guest memory depends on them.
     pub(crate) fn forget_processors(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let task = vm.task.and_then(|task| self.tasks.get(&task));
@@ -90,7 +90,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Refuses a specification whose model no node has that may own the VM.
+    /// Rejects a specification whose CPU model none of its possible owners supports.
     pub(crate) fn check_model(&self, spec: &VmSpec) -> Result<(), Rejection> {
         let need = Need::Model(spec.options.cpu);
         let judged = self.owners_processors(spec).map(|(id, processor)| {

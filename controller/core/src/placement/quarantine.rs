@@ -27,7 +27,7 @@ impl State {
         node.losses.retain(|lost| at.saturating_sub(*lost) < window);
         node.losses.push(at);
         if limit == 0 || node.losses.len() < limit || node.quarantined_until.is_some() {
-            // More than the limit are never asked for.
+            // Keep only as many losses as the limit needs.
             let surplus = node.losses.len().saturating_sub(limit.max(1));
             node.losses.drain(..surplus);
             return;
@@ -60,7 +60,7 @@ impl State {
         if node.quarantined_until.take().is_none() {
             return Ok(Outcome::Unchanged);
         }
-        // What led to this quarantine must not lead to the next one.
+        // The losses that led to this quarantine must not count towards the next one.
         node.losses.clear();
         let name = node.name.clone();
         let text = match Actor::from(by) {

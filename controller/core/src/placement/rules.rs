@@ -15,7 +15,7 @@ use crate::version;
 use crate::vm::hardware::{self, HardwareChange, drives, in_words};
 
 impl State {
-    /// Changes a VM. Its rules count at once; what it is made of changes when it is off.
+    /// Changes a VM. Its rules apply at once, and its hardware changes when it is off.
     pub(crate) fn reconfigure(
         &mut self,
         at: u64,
@@ -74,8 +74,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// All changes that are to be made of a VM's hardware, if there are new ones. What comes of them is
-    /// checked as a new VM is.
+    /// Merges new hardware changes with the pending ones, and validates the result like a new VM. `None` if nothing is
+    /// new.
     fn checked_hardware(
         &self,
         vm: &Vm,
@@ -105,7 +105,7 @@ impl State {
         Ok(Some(changes))
     }
 
-    /// Makes changes of a VM that is off, or lets them wait for that.
+    /// Applies hardware changes if the VM is off, and otherwise records them as pending.
     fn change_hardware(&mut self, at: u64, id: VmId, changes: Vec<HardwareChange>) {
         let Some(vm) = self.vms.get(&id) else { return };
         let (name, is_off) = (&vm.spec.name, self.is_off(vm));
@@ -126,7 +126,7 @@ impl State {
             true => Vm { changes: Vec::new(), ..hardware::changed(vm, &changes) },
             false => Vm { changes, ..vm.clone() },
         };
-        // Another VM may now write a disk that this one had, so no copy of them that is under way may count.
+        // Another VM may now write a detached disk, so a new epoch invalidates any copy of the disks in progress.
         let is_kept = |old: &DiskSpec| changed.spec.disks.iter().any(|new| new.path == old.path);
         if self.version >= version::CATALOG && !vm.spec.disks.iter().all(is_kept) {
             changed.next_epoch();
@@ -135,7 +135,7 @@ impl State {
         self.event(at, Level::Info, About::vm(id), text);
     }
 
-    /// Makes what has waited, if the VM is off now because it was to be.
+    /// Applies the pending hardware changes if the VM has now been stopped on purpose.
     pub(crate) fn make_waiting_changes(&mut self, at: u64, id: VmId) {
         let Some(changes) = self.make_changes(id) else { return };
         let text = format!("VM {} was reconfigured: {}", self.vm_name(id), in_words(&changes));
@@ -168,7 +168,7 @@ impl State {
         }
     }
 
-    /// What the rules of a VM name has to exist, and nothing may wait for itself.
+    /// Checks that the nodes and VMs that the rules name exist, and that the start dependencies have no cycle.
     pub(crate) fn check_rules(
         &self,
         id: VmId,
@@ -196,7 +196,7 @@ impl State {
         }
     }
 
-    /// A way along the start dependencies that comes back to the VM.
+    /// A cycle of start dependencies through the VM, if there is one.
     pub(crate) fn cycle(&self, id: VmId, rules: &VmRules) -> Option<Vec<VmId>> {
         let mut seen = BTreeSet::new();
         let mut ways: Vec<Vec<VmId>> = rules.start_after.iter().map(|next| vec![*next]).collect();
@@ -215,7 +215,7 @@ impl State {
         None
     }
 
-    /// What forbids a task that could begin otherwise.
+    /// Rejects a new task that the VM's rules or the cluster's state forbid.
     pub(crate) fn check_begin(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
         let by_person = request.actor() != Actor::Cluster;
@@ -250,12 +250,12 @@ impl State {
         }
     }
 
-    /// A VM that has got where it was to go has the decision that brought it there. One that has not is still
-    /// where an earlier one has put it.
+    /// When a task has ended, records its placement decision if the VM reached that node. Otherwise the earlier
+    /// decision stays.
     pub(crate) fn settle_placement(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
         let Some(placed) = vm.to_place.take() else { return };
-        // It may run, and only its node has fallen silent.
+        // A revoked runner counts too: the VM may be running on an unreachable node.
         if let Place::Runner(runner) | Place::Revoked(runner) = &vm.place
             && runner.node == placed.node
         {
@@ -263,7 +263,7 @@ impl State {
         }
     }
 
-    /// Says that the cluster has given a VM up, once.
+    /// Raises an event if the cluster has stopped restarting the VM.
     pub(crate) fn report_halt(&mut self, at: u64, vm: VmId, task: TaskId) {
         if let Some(reason) = self.vms.get(&vm).and_then(|vm| vm.halted.clone()) {
             self.event(at, Level::Error, About::task(vm, task), reason);
@@ -271,7 +271,7 @@ impl State {
     }
 }
 
-/// A VM with other rules; what the patch does not name stays.
+/// A copy of the VM with the patch applied to its rules.
 pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
     let mut next = vm.clone();
     if let Some(owners) = &patch.possible_owners {
@@ -283,7 +283,7 @@ pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
     next
 }
 
-/// A person's start is a new beginning for a VM that the cluster has given up.
+/// Resets the restart limit and the halt when an operator starts the VM.
 pub(crate) fn person_takes_over(vm: &mut Vm, request: &TaskRequest) {
     let starts = matches!(request.kind, TaskKind::Start | TaskKind::Restore);
     if starts && request.actor() != Actor::Cluster {
@@ -292,8 +292,8 @@ pub(crate) fn person_takes_over(vm: &mut Vm, request: &TaskRequest) {
     }
 }
 
-/// Counts that the cluster brings a VM up again. When its limit is reached, the VM is left to a
-/// person instead.
+/// Counts an automatic restart. At the restart limit it returns false instead, and halts the VM until an operator
+/// starts it.
 pub(crate) fn may_restart(at: u64, vm: &mut Vm) -> bool {
     let Some(limit) = vm.rules.restart_limit else { return true };
     vm.restarts.retain(|restart| counts(limit, *restart, at));

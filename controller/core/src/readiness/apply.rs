@@ -62,8 +62,8 @@ impl State {
         outcome
     }
 
-    /// Raises one event for each VM, or one for all those of a pool if they are many. `one` and `many` follow the
-    /// names, and a VM's own text, if it has one, is the cause.
+    /// Raises one event for each VM, or one for all those of a pool if they are many. `one` and `many` are the text
+    /// after the names, in the singular and the plural. The string beside each VM is the cause, or empty.
     fn announce_vms(
         &mut self,
         at: u64,

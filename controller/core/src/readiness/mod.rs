@@ -90,7 +90,7 @@ impl Status {
     }
 }
 
-/// The replicated part of what the leader knows.
+/// The replicated part of the readiness results.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Readiness {
     /// Why a VM failed its last test on a node.
@@ -121,7 +121,7 @@ pub enum ReadinessChange {
         findings: Vec<Finding>,
     },
     /// Raises events about the VMs that have lost this protection, with the reasons, and about those that have it
-    /// again. It ends silently for those in `ended`.
+    /// again. The VMs in `ended` are cleared without an event.
     Announce {
         protection: Protection,
         lost: Vec<(VmId, String)>,

@@ -43,7 +43,7 @@ struct Plan {
     from: NodeId,
     /// See [`fingerprint`].
     fingerprint: u64,
-    /// The node that would take it with its present boot, or why there is none.
+    /// The node that would take it and that node's current boot, or why there is none.
     to: Result<(NodeId, Option<BootId>), String>,
     /// When all the nodes that matter for the VM were last tested.
     tested_at: u64,
@@ -65,7 +65,7 @@ pub struct Survey {
 }
 
 impl Visit {
-    /// Places a node's VMs on the others, in the order of a real failover. It costs VMs times nodes.
+    /// Places a node's VMs on the others, in the order of a real failover. The cost is O(VMs × nodes).
     pub fn plan(state: &State, observed: &Observed, node: NodeId, host: Host) -> Self {
         let restarts = |vm: &&Vm| why_off(vm).is_none();
         let mut waiting: Vec<&Vm> = state.vms_of(node).filter(restarts).collect();
@@ -158,7 +158,7 @@ impl Survey {
         }
     }
 
-    /// Takes in the results of a visit's tests. After the returned command is committed, the plans may differ.
+    /// Records the results of a visit's tests. After the returned command is committed, the plans may differ.
     pub fn record(
         &mut self,
         state: &State,
@@ -317,7 +317,7 @@ fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Op
     Some(format!("it has reached its restart limit of {} in {} s", limit.times, limit.period_s))
 }
 
-/// Changes with each part of a specification that a node's test looks at.
+/// A hash of the parts of a specification that a node's test depends on.
 fn fingerprint(spec: &VmSpec) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&spec.name, spec.memory_mib, &spec.kernel, &spec.initrd).hash(&mut hasher);

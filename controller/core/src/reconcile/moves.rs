@@ -19,10 +19,10 @@ use crate::tasks::task::TaskKind;
 
 pub(crate) use enforce::why_not_enforced;
 
-/// So long a guest that was too busy to be moved is left alone, milliseconds.
+/// How long automatic migrations skip a guest after its dirty rate made one give up.
 const BUSY_GUEST_BACKOFF_MS: u64 = 600_000;
 
-/// The moves that are to begin now, a few at a time for each node that VMs leave or go back to.
+/// The migrations to begin now, a few at a time for each node that VMs leave or return to.
 pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
     if state.is_shut_down() {
         return Vec::new();
@@ -55,7 +55,7 @@ pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
     changes
 }
 
-/// What a person has to change before a VM can leave its node.
+/// What an operator must change before a VM can leave its node.
 fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
     let name = &vm.spec.name;
     if state.is_pinned_by_pause(vm) {
@@ -71,7 +71,7 @@ pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
     obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
 }
 
-/// Why a guest that changes its memory too fast stays if it is to give up then.
+/// The reason shown for a VM whose migration gives up because of its dirty rate.
 pub(crate) fn too_fast(vm: &Vm) -> String {
     let name = &vm.spec.name;
     format!(
@@ -80,7 +80,7 @@ pub(crate) fn too_fast(vm: &Vm) -> String {
     )
 }
 
-/// Says why a VM does not leave, if that was not said.
+/// The command that records why a VM cannot leave its node, unless it has a task or a reason already.
 fn stays(vm: &Vm, why: String) -> Option<Change> {
     let node = vm.runs_on()?;
     let is_news = vm.task.is_none() && vm.pending.is_none();
@@ -93,8 +93,8 @@ fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
     runs && is_free && is_due(vm.retry_at, now)
 }
 
-/// Whether a move was given up a while ago because its guest changes memory too fast. Each try writes
-/// all of its memory, so the next one is not made at once.
+/// Whether a migration recently gave up because the guest's dirty rate was too high. Each attempt writes all of its
+/// memory, so the next one is delayed.
 fn is_too_busy(vm: &Vm, now: u64) -> bool {
     let known = vm.dirtying.as_ref().filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
     // Another leader's clock may have written it.
@@ -103,7 +103,7 @@ fn is_too_busy(vm: &Vm, now: u64) -> bool {
     })
 }
 
-/// Whether a VM may go back now to a node that it likes better.
+/// Whether a VM may now fail back to a more preferred owner.
 fn is_away(vm: &Vm, now: u64) -> bool {
     vm.is_away() && vm.rules.failback.allows(now)
 }
@@ -135,7 +135,8 @@ impl<'a> Round<'a> {
         Self { state, now, planner: Planner::new(state), moving, parallel, begun: BTreeSet::new() }
     }
 
-    /// Without a place for it, beginning a task would only fail it; then it says so.
+    /// Migrates a VM off a draining node. If no node can take it, records the reason instead of beginning a task that
+    /// would fail.
     fn drain(&mut self, vm: &'a Vm) -> Option<Change> {
         let source = vm.runs_on()?;
         if self.is_busy(source) || self.group_is_moving(vm) {
@@ -151,7 +152,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Back to the best of its preferred owners that can take it.
+    /// Migrates a VM to the best of its preferred owners that can take it.
     fn failback(&mut self, vm: &'a Vm) -> Option<Change> {
         let here = vm.runs_on().filter(|_| self.group_may_move(vm))?;
         let better = &vm.rules.preferred_owners[..vm.rules.preference(here)];
@@ -161,8 +162,8 @@ impl<'a> Round<'a> {
         Some(self.begin(vm, Target::named(node), because))
     }
 
-    /// Going back must not break a soft rule that holds now. Nor must it take a member of its hard affinity group
-    /// away from where an operator put that, or from where that would fail back to.
+    /// Whether a VM may fail back to `node`. That must not break a soft rule that holds now. Nor may it pull a member
+    /// of its hard affinity group off a node that an operator chose, or to which that member would fail back.
     fn takes_back(&self, vm: &Vm, here: NodeId, node: NodeId) -> bool {
         let bound = self.state.bound_to(vm);
         let running = || bound.iter().filter(|other| other.runs_on().is_some());

@@ -37,8 +37,8 @@ pub(super) fn placements(state: &State, observed: &Observed, now: u64) -> Vec<Ch
     changes.collect()
 }
 
-/// Whether a task pauses only because its last attempt has met locks that a dead host has left. One whose attempts
-/// fail keeps no room from the others.
+/// Whether a task is delayed only because its last attempt found locks that a dead host left. A task whose attempts
+/// fail for other reasons reserves no capacity.
 fn waits_for_locks(observed: &Observed, task: &Task, vm: &Vm) -> bool {
     match &vm.place {
         Place::Revoked(old) => task.failures == 0 && observed.holders.is_quiet(vm.id, old),
@@ -46,7 +46,7 @@ fn waits_for_locks(observed: &Observed, task: &Task, vm: &Vm) -> bool {
     }
 }
 
-/// Whether the locks that a task has met are about to be freed, so that it retries without a pause.
+/// Whether an eviction is about to free the locks that block a task, so that it retries without a delay.
 fn awaits_eviction(observed: &Observed, task: &Task, vm: &Vm) -> bool {
     let Place::Revoked(old) = &vm.place else { return false };
     observed.evictions.is_running(old.node, old.boot_id) && waits_for_locks(observed, task, vm)

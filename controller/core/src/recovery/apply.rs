@@ -16,11 +16,11 @@ use crate::storage::catalog::VolumeState;
 use crate::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
 
 const INTERRUPTED: &str = "ended by the recovery of the cluster";
-/// What fits into a VM's name beside a suffix.
+/// The longest part of a VM's name that leaves space for a suffix.
 const NAME_STEM_MAX: usize = 54;
 
 impl State {
-    /// The number for a controller that takes the place of all: one that the lost part of the log cannot have used.
+    /// The ID of the controller that replaces all others. The lost part of the log cannot have used it.
     pub fn restored_member_id(&self) -> u64 {
         self.next_member + MEMBER_MARGIN
     }
@@ -50,10 +50,10 @@ impl State {
         let others = self.controllers.values().filter(|it| it.id != sole.id);
         self.recovery.lost.extend(others.filter_map(raft_of));
         self.controllers = [(sole.id, sole)].into();
-        // They may have been used.
+        // These tokens may have been used in the lost part of the log.
         self.tokens.clear();
         self.dr.invitations.clear();
-        // Such a file may have been completed since, or its path used again.
+        // An unfinished volume may have been completed since, or its path used again.
         self.catalog.volumes.retain(|_, volume| volume.state == VolumeState::Ready);
         self.nodes.values_mut().for_each(|node| doubt(node, at));
         for it in self.dr.replications.values_mut() {
@@ -198,7 +198,8 @@ impl State {
         Outcome::Done
     }
 
-    /// A specification that fits into this state. A VM of that name may have been deleted in the lost part of the log.
+    /// Adjusts an adopted VM's specification to this state. Its name may be taken by a VM that was deleted in the lost
+    /// part of the log.
     fn adoptable(&self, id: VmId, spec: &VmSpec) -> VmSpec {
         let mut spec = spec.clone();
         spec.possible_owners.retain(|node| self.nodes.contains_key(node));
@@ -232,8 +233,8 @@ impl State {
         }
     }
 
-    /// For a VM that has run here in the lost part of the log. A replication that takes it for the other site's would
-    /// stop it, and revert, overwrite or delete its disks.
+    /// Ends the replication of a VM that ran at this site in the lost part of the log. A replication that still treated
+    /// the other site as the owner would stop the VM, and revert, overwrite or delete its disks.
     fn end_outdated_replication(&mut self, at: u64, id: VmId) {
         let Some(it) = self.replication_of(id).filter(|it| !it.may_run(id)).cloned() else {
             return;
@@ -266,7 +267,7 @@ impl State {
         }
     }
 
-    /// Takes in a node that joined in the lost part of the log. Its certificate shows that it did.
+    /// Readmits a node that joined in the lost part of the log. Its certificate proves that it did.
     pub(crate) fn readmit_registering(&mut self, at: u64, new: &Registration) {
         let is_placeholder = |node: &Node| node.name == placeholder_name(node.id);
         if new.node.0 >= self.recovery.members_below
@@ -295,7 +296,8 @@ impl State {
     }
 }
 
-/// A revoked runner stays wanted, so that it is reinstated if its node returns.
+/// Leaves the VM's next start to an operator. With a revoked runner, `desired` stays unchanged, so that the runner is
+/// reinstated if its node returns.
 fn halt(vm: &mut Vm) {
     vm.halted = Some(format!(
         "VM {0} may have been stopped or given other disks before the cluster was recovered; check `bell vm show \
@@ -307,7 +309,7 @@ fn halt(vm: &mut Vm) {
     }
 }
 
-/// Drops what a fence proof could rest on: the node may have come back, or disarmed its watchdog.
+/// Clears everything that a fence proof could be based on: the node may have come back, or disarmed its watchdog.
 fn doubt(node: &mut Node, at: u64) {
     if node.liveness != Liveness::Joining {
         node.liveness = Liveness::Unknown { since: at };
@@ -315,7 +317,7 @@ fn doubt(node: &mut Node, at: u64) {
     (node.watchdog, node.access) = (None, None);
 }
 
-/// For a node that only a claim names.
+/// The name of a node that is known only from a claim.
 fn placeholder_name(id: NodeId) -> String {
     format!("unknown-{id}")
 }

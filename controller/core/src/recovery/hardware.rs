@@ -1,4 +1,4 @@
-//! What a VM is made of, by its agent's record or by the disk moves that the storage records.
+//! Reconstructs a VM's hardware from its agent's record, or from the disk moves recorded on the storage.
 
 use std::path::Path;
 
@@ -33,7 +33,8 @@ pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option
     })
 }
 
-/// The specification by the agent, if it differs. Within one epoch only disks and NICs can change.
+/// The specification according to the agent, if it differs from the state's. Within one epoch only disks and NICs can
+/// change.
 pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
     let built = it.spec.as_ref()?;
     let mut spec = match vm.place.runner() == Some(runner) {

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The old state may be arbitrarily far behind. The leader first shuts the lost controllers out, then collects a
-//! [`Survey`] of the nodes and the storage, and commits what [`reconcile`] makes of it. After a crash it starts over:
-//! a VM that is settled twice gets the same place again.
+//! [`Survey`] of the nodes and the storage, and commits the commands that [`reconcile`] derives from it. After a crash
+//! it starts over: a VM that is settled twice gets the same place again.
 
 pub(crate) mod apply;
 mod hardware;
@@ -88,7 +88,7 @@ pub enum RecoveryChange {
     },
 }
 
-/// What a VM is, by the evidence.
+/// A VM's state as reconstructed from the survey.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Verdict {
     pub vm: VmId,
@@ -97,7 +97,7 @@ pub struct Verdict {
     pub desired: Desired,
     pub paused: bool,
     pub arbiter: Arbiter,
-    /// Its hardware by its agent or by the recorded disk moves, if the state says otherwise or does not know the VM.
+    /// Its hardware according to its agent or to the recorded disk moves, if the state differs or lacks the VM.
     pub spec: Option<VmSpec>,
     pub disk_move: Option<DiskMove>,
     /// It is recorded as running, but may have been stopped or given other disks since. Only an operator restarts it.
@@ -106,7 +106,7 @@ pub struct Verdict {
     pub has_run: bool,
     /// The tasks whose checkpoints of it are on the storage.
     pub checkpoints: BTreeSet<TaskId>,
-    /// For an event; empty if the state was right.
+    /// The text of an event; empty if the state was right.
     pub note: String,
 }
 
@@ -132,7 +132,7 @@ impl State {
         self.recovery.is_under_way
     }
 
-    /// Whether a VMM that the state has no place for must be left running all the same.
+    /// Whether a VMM that the state does not expect must be left running anyway.
     pub(crate) fn spares(&self, node: NodeId, vm: VmId) -> bool {
         self.is_recovering()
             || self.recovery.unsurveyed.contains(&node)

@@ -26,7 +26,7 @@ pub struct Survey {
     pub storage: StorageSurvey,
 }
 
-/// What one agent knows.
+/// One agent's answer to the survey.
 #[derive(Clone, PartialEq, Debug)]
 pub struct NodeSurvey {
     pub boot_id: BootId,
@@ -86,7 +86,7 @@ pub struct Claimed {
 }
 
 impl NodeSurvey {
-    /// For an agent of an earlier release, which tells no more than its report.
+    /// Builds the survey from an ordinary report, for an agent of an earlier release.
     pub fn of_report(report: &NodeReport) -> Self {
         let incarnations = report.vms.iter().map(|seen| {
             let incarnation = Incarnation {

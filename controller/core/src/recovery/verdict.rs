@@ -13,7 +13,8 @@
 //!   otherwise ---------------------------------------------------> Stopped
 //! ```
 //!
-//! A stop and a change of hardware leave no trace in the claim. So a VM whose VMM was not found is halted instead of restarted.
+//! A stop and a change of hardware leave no trace in the claim. So a VM whose VMM was not found is halted instead of
+//! restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,7 +65,8 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
     settled.chain([surveyed]).map(Change::Recovery).collect()
 }
 
-/// A site has a claim for a replicated VM only once it has owned it. A damaged claim does not say when that was.
+/// The replicated VMs that may have run at this site. A site has a claim for such a VM only once it has owned it, and a
+/// damaged claim does not show when that was.
 fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
     let may_have_run = |(id, seen): &(&VmId, &ClaimSeen)| {
         let Some(replication) = state.replication_of(**id) else { return false };
@@ -79,7 +81,7 @@ fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
     claims.filter(may_have_run).map(|(id, _)| *id).collect()
 }
 
-/// What the nodes know of one VM.
+/// The VMMs and epochs of one VM that the nodes have reported.
 #[derive(Default)]
 struct Traces<'a> {
     vmms: Vec<(Runner, &'a Incarnation)>,
@@ -102,7 +104,7 @@ fn traces(survey: &Survey) -> BTreeMap<VmId, Traces<'_>> {
     all
 }
 
-/// A place, what is to become of the VM, and the end of a sentence if that is news.
+/// A place, the desired state, and the end of an event's text (empty if the state was right).
 type Finding = (Place, Desired, &'static str);
 
 struct Evidence<'a> {
@@ -174,14 +176,15 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// A VM that has waited for its runner's node. The failover reinstates the runner.
+    /// The verdict for a VM whose runner's node was surveyed after the recovery had ended. The failover then reinstates
+    /// the runner.
     fn judge_late(&self, vm: &Vm) -> Option<Verdict> {
         let (runner, _) = self.last_vmm()?;
         let place = Place::Revoked(runner.clone());
         (vm.place == place).then(|| Verdict { place, epoch: vm.epoch, ..self.judge(vm) })
     }
 
-    /// A VM that was created in the lost part of the log.
+    /// The verdict for a VM that was created in the lost part of the log.
     fn adopt(&self) -> Option<Verdict> {
         let spec = self.last_vmm()?.1.spec.clone().filter(|spec| spec.validate().is_ok())?;
         let vm = Vm::new(self.id, spec.clone(), Default::default(), 0);
@@ -197,14 +200,14 @@ impl<'a> Evidence<'a> {
                     runner.epoch >= claim.by.epoch
                         && claim.handover.is_none_or(|file| file.epoch < runner.epoch)
                 }
-                // What is left of a deleted VM has lost its claim, and is paused.
+                // A leftover VMM of a deleted VM has no claim and is paused, so it does not count.
                 None => it.state == VmState::Running || self.state.vms.contains_key(&self.id),
             };
             let has_ended =
                 matches!(it.state, VmState::Stopped | VmState::Failed | VmState::Stopping);
             is_last && it.may_have_run && !has_ended
         };
-        // One that still waits for the locks does not displace a guest that runs.
+        // A VMM that still waits for the locks does not displace one whose guest runs.
         let is_alive = |it: &Incarnation| matches!(it.state, VmState::Running | VmState::Paused);
         let vmms = self.traces.vmms.iter().filter(counts);
         let last = vmms.max_by_key(|(runner, it)| (is_alive(it), runner.epoch));

@@ -6,13 +6,13 @@ use crate::tasks::task::{Retry, StepEvent};
 /// What an error says about the command that caused it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// Nothing: it may have been carried out, or may still be.
+    /// The outcome is unknown: the command may have been executed, or may still be.
     Silent,
     /// The guest has not run under the command's epoch, and never will.
     NeverRan,
-    /// What was asked for is at fault, whichever node is asked.
+    /// The request itself is invalid, and would fail on any node.
     Unfit,
-    /// This node did not do it.
+    /// This node refused the command or failed to execute it.
     Refused,
 }
 
@@ -21,7 +21,7 @@ pub enum Kind {
 pub enum Failure {
     /// It was not carried out.
     Refused { error: String, retry: Retry },
-    /// It may have been carried out; it has to be given again.
+    /// It may have been carried out, and must be sent again.
     Unknown(String),
 }
 
@@ -48,13 +48,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_never_a_failure() {
+    fn a_missing_reply_is_an_unknown_outcome() {
         assert_eq!(failure(Kind::Silent, "e".into()), Failure::Unknown("e".into()));
         assert_eq!(uncertain(Kind::Silent, "e".into()), Err(Failure::Unknown("e".into())));
     }
 
     #[test]
-    fn only_never_ran_says_that_a_guest_has_not_run() {
+    fn only_a_never_ran_error_proves_that_the_guest_has_not_run() {
         assert!(matches!(uncertain(Kind::NeverRan, String::new()), Err(Failure::Refused { .. })));
         for kind in [Kind::Unfit, Kind::Refused] {
             assert_eq!(uncertain(kind, String::new()), Ok(StepEvent::TimedOut));

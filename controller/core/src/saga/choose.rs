@@ -61,7 +61,7 @@ impl Transition<'_> {
             StepEvent::Reinstated => self.reinstated(),
             StepEvent::Sealed { file, measures } => self.recovered(file, measures),
             StepEvent::Failed { error, .. } => {
-                // The old runner's node has refused to tell its sealed state: it is not asked again.
+                // The old runner's node refused to return its sealed state, so do not ask it again.
                 if let Place::Revoked(old) = &self.vm.place {
                     self.task.tried.insert(old.node);
                 }
@@ -81,7 +81,7 @@ impl Transition<'_> {
         if self.task.kind == TaskKind::Migrate {
             return match self.vm.place {
                 Place::Runner(_) => Next::Failed(reason),
-                // It was running: it comes back wherever it can, whatever node was asked for.
+                // The VM was running, so it may resume on any node, whichever was requested.
                 _ => {
                     self.task.wanted = None;
                     Next::Later(reason)
@@ -90,7 +90,7 @@ impl Transition<'_> {
         }
         match self.task.by == Actor::Cluster {
             true => Next::Later(reason),
-            // A person whom no node served gets the reason of the last one.
+            // If every node failed, an operator's task fails with the last node's error.
             false if self.task.failures > 0 => {
                 let last = self.vm.pending.take().unwrap_or(reason);
                 Next::Failed(self.fail(last))
@@ -107,7 +107,7 @@ impl Transition<'_> {
         self.say(format!("proof: {proof}"));
         self.vm.last_proof = Some(proof.clone());
         self.task.proof = Some(proof);
-        // Gone for certain: whatever follows is an ordinary start.
+        // The old runner is proven gone, so what follows is an ordinary start.
         self.vm.place = Place::Stopped;
         if self.comes_back() {
             return Next::Step(Step::Choose);

@@ -49,8 +49,8 @@
 //! back, or another node's Load, is sent again).
 //!
 //! `SealedFor` commits a seal and the claim on it together, while the destination loads the file
-//! ([ADR 0032](../../../docs/dev/adr/0032-the-claim-is-committed-with-the-seal.md)). The step is then `Resume`, in which
-//! only the leader that committed it sends commands. Until it has sent one, the guest has not run since the seal.
+//! ([ADR 0032](../../../docs/dev/adr/0032-the-claim-is-committed-with-the-seal.md)). The step is then `Resume`, in
+//! which only the leader that committed it sends commands. Until it has sent one, the guest has not run since the seal.
 //!
 //! A takeover whose claim names a sealed file sets the place to `Sealed`, if the lost runner sealed that file
 //! (`HeldWithState`) or was about to resume from it (`HeldUnresumed`). The name is erased before any guest runs.
@@ -58,15 +58,16 @@
 //! A takeover that finds a pause promise in the claim is committed only when the old guest has stopped
 //! ([`crate::fencing::shut_out`]).
 //!
-//! State that was sent over the network is in no file, so the place never stays `Sealed` with it ([`crate::saga::direct`]).
+//! State that was sent over the network is in no file, so the place never stays `Sealed` with it
+//! ([`crate::saga::direct`]).
 //!
 //! A sealed VM that is waiting for a node is claimed back as soon as its sealer is reachable again.
 //!
 //! PreCopy does not change who may run the VM. A seal after a broken pre-copy fails, and the guest keeps running.
 //! A VM's rules can skip PreCopy; the seal then writes all memory.
 //!
-//! A task can be cancelled until its seal is ordered ([`crate::tasks::cancel`]). A migration then goes to Abandon, and a save
-//! or a checkpoint to Cancel.
+//! A task can be cancelled until its seal is ordered ([`crate::tasks::cancel`]). A migration then goes to Abandon, and
+//! a save or a checkpoint to Cancel.
 //!
 //! Only these transitions commit a change of who may run the VM:
 //! `Sealed` (Runner or Revoked to Sealed), `SealedFor`, `Loaded`, `Held`, and `Prepared` with a proof (to
@@ -112,10 +113,10 @@ pub(crate) use self::proof_only::without_placement;
 pub(crate) use self::suspended::is_stranded;
 pub use self::unresumed::held_with;
 
-/// What the leader's executor does for a task now.
+/// The next action of the executor of a task.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
-    /// The result is known without going outside.
+    /// The result is known without any command to an agent.
     Advance(StepEvent),
     /// Nothing to do before this time, or before something is reported.
     Wait {
@@ -149,7 +150,7 @@ pub enum Action {
         sealed: Epoch,
         file: StateFileRef,
     },
-    /// Release an attempt; what it says does not matter.
+    /// Release an attempt, and ignore the reply.
     Abandon(Attempt),
     /// Release a runner; its answer is the proof.
     Release(Attempt),
@@ -159,7 +160,7 @@ pub enum Action {
     Checkpoint(Runner),
     /// End the runner's pre-copy or checkpoint, and remove its files.
     Cancel(Runner),
-    /// Have the attempt take the locks, and make the disks as they were at the checkpoint of this task.
+    /// Have the attempt take the locks, and revert the disks to the checkpoint that this task took.
     BringBack {
         attempt: Attempt,
         checkpoint: TaskId,
@@ -171,7 +172,7 @@ pub enum Action {
         disk: Relocation,
         verb: MoveVerb,
     },
-    /// Have the runner's machine changed, or only ask what it has.
+    /// Hotplug the runner's pending devices or, with `ask`, only query which devices it has.
     Plug {
         runner: Runner,
         ask: bool,
@@ -202,7 +203,7 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::Activate { attempt, from, file } => {
             Action::Activate { attempt: *attempt, release: from.clone(), file: file.clone() }
         }
-        // Whoever knows more than that carries it on without asking here.
+        // The executor that committed this step continues it without calling this function. Any other adopts it.
         Step::Resume { .. } => Action::Advance(StepEvent::Adopted),
         Step::Reap { attempt, .. } => Action::Release(*attempt),
         Step::ClaimBack { source, sealed, file, .. } => {
@@ -221,7 +222,7 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
     }
 }
 
-/// The VM's runner, if its node is not heard from or has rebooted: no step can count on it.
+/// The VM's runner, if its node is unreachable or has rebooted. No step can rely on such a runner.
 fn lost_runner<'a>(state: &State, vm: &'a Vm) -> Option<&'a Runner> {
     let runner = vm.place.runner()?;
     match state.nodes.get(&runner.node) {
@@ -236,7 +237,7 @@ fn lost_runner<'a>(state: &State, vm: &'a Vm) -> Option<&'a Runner> {
 pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -> bool {
     let Some(current) = state.tasks.get(&task.id) else { return true };
     match current.step_no.cmp(&task.step_no) {
-        // It was proposed behind a step whose commit is under way.
+        // The step was proposed after one whose commit is still in progress.
         Ordering::Less => false,
         Ordering::Greater => true,
         Ordering::Equal if is_stranded(state, current) => true,
@@ -247,7 +248,7 @@ pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -
     }
 }
 
-/// An order to a node that is not online would only run into a timeout.
+/// Fails the attempt at once if its node is not online, because the command would only time out.
 fn on_living(state: &State, attempt: Attempt, action: Action) -> Action {
     match state.nodes.get(&attempt.node).is_some_and(Node::is_online) {
         true => action,
@@ -296,15 +297,15 @@ pub(crate) fn needs_node(state: &State, observed: &Observed, task: &Task, vm: &V
 /// Whether the old runner has to be dealt with before a node is of any use.
 fn is_about_proof(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
     match (&vm.place, &task.proof) {
-        // What time it is does not matter: whether a proof is waited for, or is there.
+        // The time does not matter here: waiting for a proof and having one give the same answer.
         (Place::Revoked(old), None) => prove(state, observed, task, vm, old, 0).is_some(),
         _ => false,
     }
 }
 
-/// What the executor of a task does next: [`next_action`], but for the choice of a node. That is left
-/// to the leader's rounds, which choose for all tasks that wait: each for itself would choose the same.
-/// The planner is not even asked, for thousands may wait, and each looks at every change.
+/// Like [`next_action`], but leaves the choice of a node to the leader's planning rounds, which place all waiting tasks
+/// together. Tasks that chose separately would all pick the same node. The planner is not called at all, because
+/// thousands of tasks may be waiting, and each wakes up at every change.
 pub fn own_action(state: &State, observed: &Observed, task: &Task, now: u64) -> Action {
     match state.vms.get(&task.vm) {
         Some(vm) if needs_node(state, observed, task, vm) => Action::Wait { until: u64::MAX },
@@ -312,8 +313,8 @@ pub fn own_action(state: &State, observed: &Observed, task: &Task, now: u64) -> 
     }
 }
 
-/// Whether a reason has been noted already: saying it again would only make the log grow. Unless the VM's
-/// sealer is back, which follows from any word.
+/// Whether this reason is already recorded, so that committing it again would only grow the log. False if the VM's
+/// sealer is back, because any event then triggers the claim back.
 pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> bool {
     task.tried.is_empty()
         && vm.pending.as_deref() == Some(reason)
@@ -327,7 +328,8 @@ fn place(state: &State, wish: &planner::Wish<'_>) -> StepEvent {
     }
 }
 
-/// Proofs that need no lock, the cheapest first; before them, what saves the guest's memory.
+/// Looks for a fence proof that needs no lock, the cheapest first. Actions that preserve the guest's memory take
+/// precedence.
 fn prove(
     state: &State,
     observed: &Observed,
@@ -352,7 +354,7 @@ fn prove(
         Liveness::Online if state.recovery.unsurveyed.contains(&node.id) => {
             Some(Action::Wait { until: u64::MAX })
         }
-        // Its guest waits for a storage that others have: it ends here, and goes on elsewhere.
+        // Its guest is blocked on a storage that other nodes can reach. Release it here, and restart it elsewhere.
         Liveness::Online if node.has_lost_storage() => {
             Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
@@ -362,7 +364,8 @@ fn prove(
     }
 }
 
-/// No lock says anything of a VM under the lease arbiter: time has to, or a switch, or a person.
+/// Waits for a proof for a VM under the lease arbiter. Locks prove nothing there, so it needs a watchdog, a fence
+/// device or an operator.
 fn await_proof(
     state: &State,
     observed: &Observed,
@@ -404,7 +407,7 @@ fn await_proof(
     }
 }
 
-/// A proof that is on its way; said once, unless a reason stands there already.
+/// Waits for a proof that is expected. Records the reason first, unless the VM has one.
 fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
     match vm.pending.is_some() {
         true => Action::Wait { until },
@@ -412,12 +415,12 @@ fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
     }
 }
 
-/// What to ask of a node that is back in the same boot.
+/// The next action for an old runner whose node is back in the same boot.
 fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action {
-    // A refusal has been noted as a try of this node: then there is nothing left to save.
+    // A refused seal marks the node as tried; there is then no memory left to preserve.
     let may_be_sealed = vm.desired == Desired::Running && !task.tried.contains(&old.node);
     match reported(observed, vm, old) {
-        // It becomes sealed, or goes on: its next reports will tell.
+        // The save either completes or the guest resumes. Wait for the report that shows which.
         Some(VmState::Saving) => return Action::Wait { until: u64::MAX },
         Some(VmState::Saved) if may_be_sealed => {
             return Action::Seal { source: old.clone(), load_at: None };
@@ -495,8 +498,8 @@ fn load(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     }
 }
 
-/// A guest that runs at the source is told that its move is off, and outlasts any silence. Where
-/// nothing runs, a node that is lost is not waited for: what is left there goes when it is back.
+/// Abandons an attempt. If the guest runs at the source, the command cancels its migration there, and is repeated until
+/// it is answered. Otherwise a lost node is not waited for: its leftover VMM is released when it returns.
 fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     match vm.place {
         Place::Runner(_) => Action::Abandon(attempt),
@@ -506,7 +509,7 @@ fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
 
 fn ask_guest(observed: &Observed, vm: &Vm) -> Action {
     match vm.place.runner() {
-        // Its node was cut off and has sealed it: it hears nothing before it goes on.
+        // Its node was cut off and sealed it. The guest cannot receive the request until it has resumed.
         Some(runner) if reported(observed, vm, runner) == Some(VmState::Saved) => {
             Action::Advance(StepEvent::RunnerLost { node: runner.node })
         }
@@ -522,7 +525,7 @@ pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
     let heard_at = observed.nodes.get(&runner.node).map_or(0, |report| report.heard_at);
     match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
         Seen::Ended => Action::Advance(StepEvent::GuestEnded),
-        // Gone without a trace; a report of before the guest was asked may not have known it yet.
+        // The VMM is gone. Only a report newer than the request counts: an older one may predate the VMM.
         Seen::Absent if heard_at > vm.changed_at => Action::Advance(StepEvent::GuestEnded),
         _ => Action::Wait { until: u64::MAX },
     }
@@ -541,11 +544,11 @@ pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent
     }
 }
 
-/// Letting go of a node that is lost cannot wait for an answer: where the VM is sealed none is
-/// needed, because the next runner takes the locks.
+/// Releases a runner. If the VM is sealed and the node is lost, no reply is needed, because the next runner takes the
+/// locks.
 fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Runner) -> Action {
     let lost = state.nodes.get(&runner.node).is_none_or(|node| !node.is_online());
-    // A seal whose task had ended before it: nobody stopped the VM, so its memory is worth saving.
+    // The seal completed after its task had ended. Nobody stopped the VM, so preserve its memory.
     let unwanted_seal = task.kind == TaskKind::Settle
         && vm.desired == Desired::Running
         && vm.place.runner() == Some(runner)
@@ -563,11 +566,11 @@ fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Ru
 pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match (&task.step, &vm.place) {
-        // The leader that asks has not told the destination to run, so the source can resume without fencing.
+        // This leader has not told the destination to run, so the source can resume without fencing.
         (Step::Resume { .. }, _) => Some(StepEvent::Failed { error, retry: Retry::OtherNode }),
         (_, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => None,
         (Step::Choose, Place::Revoked(old)) if state.holds_failover(vm.id, old) => None,
-        // No answer proves nothing, so the locks have to: they are busy for as long as it lives.
+        // Silence proves nothing, so try the locks: they stay held for as long as the old runner lives.
         (Step::Choose, Place::Revoked(old))
             if task.proof.is_none() && vm.arbiter() == Arbiter::Storage =>
         {
@@ -590,10 +593,11 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
         }
         (Step::ClaimBack { source, .. }, _) => Some(StepEvent::RunnerLost { node: source.node }),
         (Step::Release(runner), _) => Some(StepEvent::RunnerLost { node: runner.node }),
-        // A guest that went on is reinstated then; one that stands sealed is found again.
+        // The failover then reinstates a guest that kept running, or recovers the state of one that is sealed.
         (Step::Seal(_), Place::Runner(runner)) => Some(StepEvent::RunnerLost { node: runner.node }),
         (Step::AskGuest, _) => Some(StepEvent::TimedOut),
-        // A machine that has got a disk which the state does not know would not fit its next one.
+        // Keep retrying these. For example, a hotplugged disk that the state does not record would be missing from the
+        // VM's next VMM.
         (
             Step::Choose
             | Step::Seal(_)
@@ -607,7 +611,7 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
     }
 }
 
-/// Whether the sealer of a VM that was running still holds it, and can be asked to go on.
+/// The sealer and its file, if the VM was running, and the sealer still holds it and may resume it.
 pub(crate) fn can_claim_back(
     state: &State,
     task: &Task,
@@ -629,8 +633,8 @@ pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, 
     alive.then_some((sealer, file))
 }
 
-/// What an abandoned attempt means for the task. What the cluster began by itself it tries for
-/// ever; a person gets an answer.
+/// Decides whether a task retries after an abandoned attempt. The cluster retries its own tasks indefinitely, whereas
+/// an operator gets an error.
 pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
     let patient = task.by == Actor::Cluster;
     let named = task.wanted.is_some();
@@ -646,7 +650,7 @@ pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
     }
 }
 
-/// The step in which a running VM is brought into a file, as its rule says.
+/// The first step of writing a running VM's state, according to its pre-copy rule.
 pub(crate) fn stop_for(vm: &Vm, kind: TaskKind, load_at: Option<Attempt>) -> Step {
     match vm.rules.pre_copy {
         PreCopy::Never => stopped_for(kind, load_at),
@@ -654,7 +658,7 @@ pub(crate) fn stop_for(vm: &Vm, kind: TaskKind, load_at: Option<Attempt>) -> Ste
     }
 }
 
-/// The step for which the guest is stopped.
+/// The step in which the guest is paused.
 pub(crate) fn stopped_for(kind: TaskKind, load_at: Option<Attempt>) -> Step {
     match kind {
         TaskKind::Checkpoint => Step::Checkpoint,

@@ -18,7 +18,8 @@ fn is_proof_only(vm: &Vm) -> bool {
     matches!(vm.place, Place::Revoked(_)) && vm.desired == Desired::Stopped
 }
 
-/// What follows when no node could run the VM: usually the task waits, but a proof needs no such node.
+/// The event when no node could run the VM. Usually the task waits, but a node that only takes the locks need not be
+/// able to run it.
 ///
 /// The event is `Chosen`, because `State::apply` checks a `Placed` node against the placement rules again.
 pub(crate) fn without_placement(state: &State, wish: &Wish<'_>, none: &NoNode) -> StepEvent {

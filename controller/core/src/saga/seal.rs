@@ -19,13 +19,13 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// A lost runner turns out to be sealed: its memory is the VM, wherever it goes on.
+    /// Handles a lost runner that turns out to have sealed the VM. The VM resumes from that state, on whichever node.
     pub(crate) fn recovered(&mut self, file: StateFileRef, measures: Measures) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         if file.epoch != old.epoch {
             return Next::Ignore;
         }
-        // A stop came first: its node lets go of it next, and nobody needs the memory.
+        // A stop came first. The node releases the VM next, and the memory is not needed.
         if self.vm.desired != Desired::Running {
             return Next::Step(Step::Choose);
         }
@@ -44,7 +44,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Whoever sealed the VM and still holds it is back before any node has loaded its memory: it has that at hand.
+    /// Lets the sealer resume the VM if it is reachable again before any other node has loaded the memory, which it
+    /// still holds.
     pub(crate) fn taken_back(&mut self) -> Option<Next> {
         let (sealer, file) = saga::can_claim_back(self.state, &self.task, &self.vm)?;
         self.say(format!(
@@ -56,11 +57,11 @@ impl Transition<'_> {
         Some(self.claim_back(&sealer, file, error))
     }
 
-    /// The attempt holds the locks, and with the claim came the old runner's memory. From here on it
+    /// The attempt holds the locks, and the claim names a state file that the old runner sealed. From here on the task
     /// is a restore, by this attempt or by any other.
     pub(crate) fn handed_over(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
-        // Of another runner it says nothing, and a VM that is not to run needs no memory.
+        // Ignore a file of another runner. A VM that is not to run does not need its memory.
         if file.epoch != old.epoch || self.vm.desired != Desired::Running {
             return self.held(attempt);
         }
@@ -78,7 +79,8 @@ impl Transition<'_> {
         Next::Step(Step::Load(attempt))
     }
 
-    /// The attempt holds the locks, and the old runner was lost before its guest went on: the file is the VM still.
+    /// The attempt holds the locks, and the old runner was lost before it resumed the guest, so the state file is still
+    /// current.
     pub(crate) fn unresumed(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         if self.vm.desired != Desired::Running {
@@ -94,7 +96,7 @@ impl Transition<'_> {
         Next::Step(Step::Load(attempt))
     }
 
-    /// The guest may be stopped. What was measured on the way stays with the VM.
+    /// The pre-copy is done, and the guest may be paused. Its measurements are stored with the VM.
     pub(crate) fn pre_copied(&mut self, to: Option<Attempt>, measures: Measures) -> Next {
         if let Some(summary) = pre_copy_summary(&measures) {
             self.say(summary);
@@ -112,7 +114,7 @@ impl Transition<'_> {
                 self.task.measures.extend(measures);
                 self.assign(attempt)
             }
-            // No other way leads to a sealed VM with this proof than that of `unresumed`.
+            // Only `unresumed` leads to a sealed VM with this proof.
             StepEvent::Failed { error, .. }
                 if matches!(self.task.proof, Some(FenceProof::Storage { .. })) =>
             {
@@ -122,8 +124,8 @@ impl Transition<'_> {
         }
     }
 
-    /// The seal, and with it the claim of the attempt, which reads the file meanwhile. One whose node is lost would
-    /// not go on from it.
+    /// Applies the seal and, in the same commit, makes the attempt the runner while it loads the file. An attempt whose
+    /// node is lost is not made the runner, because it would not resume the guest.
     pub(crate) fn sealed_for(&mut self, (attempt, term): (Attempt, u64), seal: StepEvent) -> Next {
         let lives = self.state.nodes.get(&attempt.node).is_some_and(Node::is_online);
         let next = self.sealed(Some(attempt), seal);
@@ -138,7 +140,7 @@ impl Transition<'_> {
         }
     }
 
-    /// What comes of a claim that was committed with the seal.
+    /// Handles an event in the step `Resume`, whose runner was committed with the seal.
     pub(crate) fn resumed(
         &mut self,
         (attempt, from, file): (Attempt, Runner, StateFileRef),
@@ -148,7 +150,7 @@ impl Transition<'_> {
             StepEvent::Adopted => {
                 Next::Step(Step::Activate { attempt, from: Some(from), file: Some(file) })
             }
-            // It was not told to run, and its source was not told to let go.
+            // The destination was not told to run, and the source was not told to release the VM.
             StepEvent::Failed { .. } => {
                 self.vm.place = Place::Sealed { file, sealer: Some(from) };
                 self.not_loaded(attempt, event)
@@ -157,7 +159,7 @@ impl Transition<'_> {
         }
     }
 
-    /// The attempt cannot go on from the sealed file: the source does, if it still can.
+    /// The attempt cannot resume from the sealed file. The source resumes the VM instead, if it still can.
     fn not_loaded(&mut self, attempt: Attempt, event: StepEvent) -> Next {
         match (event, saga::can_claim_back(self.state, &self.task, &self.vm)) {
             (StepEvent::Failed { error, .. }, Some((sealer, file))) => {
@@ -168,8 +170,8 @@ impl Transition<'_> {
         }
     }
 
-    /// A failover has one try at a file that nobody resumed. Perhaps no node that is left can load it, and the VM must
-    /// not wait for that: its old runner is proven gone, so it boots as after any other loss.
+    /// A failover tries only once to load a file that nobody resumed. Perhaps no remaining node can load it, and the VM
+    /// must not wait for one: its old runner is proven gone, so it boots as after any other loss.
     fn boot_instead(&mut self, attempt: Attempt, error: String) -> Next {
         self.say(format!("{error}; the saved memory is discarded"));
         self.vm.place = Place::Stopped;
@@ -256,7 +258,7 @@ impl Transition<'_> {
                     &format!("the source could not take the VM back: {error}"),
                 )
             }
-            // It did not run again, so the sealed file still is the VM.
+            // The guest did not resume, so the sealed file is still current.
             StepEvent::Failed { error, .. } => {
                 self.vm.place = Place::Sealed { file, sealer: None };
                 self.vm.desired = Desired::Running;
@@ -279,7 +281,7 @@ impl Transition<'_> {
     }
 }
 
-/// What a pre-copy has measured, in a sentence; none if there was none.
+/// A one-line summary of a pre-copy's measurements; `None` if there was no pre-copy.
 fn pre_copy_summary(measures: &Measures) -> Option<String> {
     let part = |name: &str| measures.get(name).copied();
     let (rounds, bytes) = (part("precopy_rounds")?, part("precopy_bytes")?);

@@ -9,12 +9,12 @@ use crate::state::{Desired, Place, Runner, Wait};
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
 use crate::version::FACTS;
 
-/// A VM that ran this long before it ended is not one that keeps failing.
+/// A VM that ran for this long before it ended has its count of failures reset.
 const RAN_WELL_MS: u64 = 300_000;
 
 impl Transition<'_> {
     pub(crate) fn take(&mut self, event: StepEvent) -> Next {
-        // Any event that counts ends that wait.
+        // Any event that is not ignored ends the wait for the destination.
         self.vm.end_wait(&Wait::Destination);
         if let StepEvent::RunnerLost { node } = event {
             return self.runner_lost(node);
@@ -33,7 +33,7 @@ impl Transition<'_> {
                 let seal = StepEvent::Sealed { file, measures };
                 self.sealed_for((attempt, term), seal)
             }
-            // A log of before this step goes from Prepared to what came of the seal.
+            // Logs from before the step `PreCopy` existed go straight from `Prepared` to the result of the seal.
             (Step::Seal(attempt) | Step::PreCopy(attempt), event) => self.sealed(attempt, event),
             (Step::Checkpoint, event) => self.kept(event),
             (Step::Cancel(error), _) => Next::Failed(error),
@@ -78,7 +78,7 @@ impl Transition<'_> {
             (Step::Purge(_), StepEvent::Purged) => Next::Deleted,
             (Step::Purge(node), StepEvent::Failed { error, .. }) => self.not_removed(node, error),
             (Step::Purge(_), _) => Next::Ignore,
-            // `advance_disk_move` has these, because they also change volumes.
+            // `advance_disk_move` handles these steps, because they also change volumes.
             (Step::CopyDisk | Step::SettleDisk { .. }, _) => Next::Ignore,
             (Step::Plug { .. }, event) => self.plugged(event),
         }
@@ -148,7 +148,7 @@ impl Transition<'_> {
             StepEvent::HeldWithState { file } => self.handed_over(attempt, file),
             StepEvent::HeldUnresumed { file } => self.unresumed(attempt, file),
             StepEvent::Busy { holder } => {
-                // All else went well: what is left to wait for may be over at any moment.
+                // Only the locks were in the way, and they may be freed at any moment, so reset the backoff.
                 self.task.failures = 0;
                 let error = format!("the old runner still holds the VM's locks ({holder})");
                 Next::Step(Step::Abandon { attempt, error, then: Then::Retry })
@@ -222,7 +222,7 @@ impl Transition<'_> {
         }
     }
 
-    /// What a task that gives up leaves behind, so that the reconciler does not start it over at once.
+    /// Sets the desired state after a failed task, so that the reconciler does not begin the task again at once.
     pub(crate) fn fail(&mut self, error: String) -> String {
         match &self.vm.place {
             Place::Stopped => {
@@ -262,8 +262,8 @@ impl Transition<'_> {
         }
     }
 
-    /// What the VM was made of is as good as before. But its source was told to let go at the same time, and one that
-    /// has done so cannot take its VM back.
+    /// Restores the place after an attempt that never ran. A state file is still current, but the source was told to
+    /// release the VM at the same time, and so can no longer claim it back.
     fn never_ran(&mut self, file: Option<StateFileRef>) {
         self.vm.place = match file {
             Some(file) => Place::Sealed { file, sealer: None },
@@ -272,8 +272,8 @@ impl Transition<'_> {
         self.task.proof = self.task.proof.take().filter(|_| self.vm.place == Place::Stopped);
     }
 
-    /// The storage may be away, for this node or for all: another one is asked next, and when all have
-    /// failed they are asked again.
+    /// Retries a failed removal on another node, because the storage may be unreachable from this one. When all nodes
+    /// have failed, they are tried again.
     fn not_removed(&mut self, node: NodeId, error: String) -> Next {
         if !self.task.tried.insert(node) {
             self.task.tried = [node].into();
@@ -372,14 +372,14 @@ impl Transition<'_> {
     }
 }
 
-/// Whether a proof says nothing of the storage: a host that is off may have left locks there, and
-/// nobody knows when an NFS server gives them up. Until then the pauses stay short.
+/// Whether the old runner may still have locks despite this proof: nobody knows when an NFS server releases those of a
+/// host that is off. The retry delay stays short meanwhile.
 fn may_meet_locks(proof: Option<&FenceProof>) -> bool {
     use FenceProof::{Operator, Power, Watchdog};
     matches!(proof, Some(Operator { .. } | Power { .. } | Watchdog { .. }))
 }
 
-/// Whether a VMM has ended because its guest shut itself down: nobody wants that VM back.
+/// Whether a VMM ended because its guest shut itself down. Such a VM is not restarted.
 pub(crate) fn is_by_guest(reason: &str) -> bool {
     VmmReason::of(reason) == VmmReason::GuestShutdown
 }

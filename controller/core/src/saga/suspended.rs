@@ -46,7 +46,8 @@ pub(super) fn wait_of(state: &State, task: &Task, vm: &Vm) -> Wait {
     }
 }
 
-/// Waits for an unreachable runner. The guest of a stranded migration may be paused meanwhile, so that says why.
+/// Waits for an unreachable runner. The guest of a stranded migration may be paused meanwhile, so the reason is
+/// recorded for the operator.
 pub(super) fn await_runner(state: &State, task: &Task, vm: &Vm, lost: &Runner) -> Action {
     if !is_stranded(state, task) {
         return Action::Wait { until: u64::MAX };

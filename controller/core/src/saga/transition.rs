@@ -13,14 +13,14 @@ use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
 
 // These times are constants and not configuration: every controller must come to the same state.
 
-/// The first pause before something that could not be done is tried again, milliseconds.
+/// The first delay before a retry.
 const RETRY_MS: u64 = 1_000;
-/// The longest such pause.
+/// The longest delay before a retry.
 pub(crate) const BACKOFF_MS_MAX: u64 = 60_000;
-/// The first pause before a VM that could not be moved is tried again, milliseconds.
+/// The first delay before a failed automatic migration is retried.
 const DRAIN_PAUSE_MS: u64 = 5_000;
 
-/// Where a transition leads.
+/// The result of a transition.
 pub(crate) enum Next {
     Step(Step),
     /// Retry after a delay, for this reason; the delay grows with every failed attempt.
@@ -32,13 +32,13 @@ pub(crate) enum Next {
     Failed(String),
     /// The VM is gone from the state, and the task with it.
     Deleted,
-    /// The event does not fit the step: it came late.
+    /// The event does not match the step, because it arrived late.
     Ignore,
 }
 
 /// The context of all transitions.
 pub(crate) struct Transition<'a> {
-    /// As it was before the event.
+    /// The state before the event.
     pub state: &'a State,
     /// The command's time.
     pub at: u64,
@@ -76,7 +76,7 @@ impl State {
         let next = transition.look_at_devices(next);
         let Transition { task, mut vm, .. } = transition;
         if matches!(next, Next::Ignore) {
-            // Even an event that does not fit can mean that a checkpoint restore has written a disk.
+            // Even an ignored event can mean that a checkpoint restore has written a disk.
             self.vms.entry(vm.id).and_modify(|kept| kept.untouched = vm.untouched);
             return Ok(Outcome::Unchanged);
         }
@@ -126,7 +126,7 @@ impl State {
                 news = Some((Level::Error, text.clone()));
                 end(at, &mut task, &mut vm, Err(text.clone()), text);
                 if task.kind == TaskKind::Migrate {
-                    // A drain or a failback asks again, but not at once.
+                    // A drain or a failback retries, but only after a delay.
                     vm.retry_at = at + self.move_pause_ms(vm_id);
                 }
             }
@@ -151,8 +151,8 @@ impl State {
         }
     }
 
-    /// The pause after a failed move. One that fails again and again is tried less and less often: each
-    /// try may write all of the VM's memory.
+    /// The delay after a failed migration. It grows with consecutive failures, because each attempt may write all of
+    /// the VM's memory.
     fn move_pause_ms(&self, vm: VmId) -> u64 {
         let ended = self.tasks.values().rev().filter(|task| task.vm == vm);
         let ended = ended.filter_map(|task| Some((task.kind, task.outcome.as_ref()?)));
@@ -172,8 +172,8 @@ fn end(at: u64, task: &mut Task, vm: &mut Vm, outcome: Result<(), String>, text:
     vm.task = None;
 }
 
-/// Whether a time to try again has come. The next leader's clock may differ from the one that
-/// wrote it, so a pause that looks longer than any that is given out is over.
+/// Whether it is time to retry. Another leader's clock may have written `retry_at`, so a delay that appears longer than
+/// the maximum counts as over.
 pub(crate) fn is_due(retry_at: u64, now: u64) -> bool {
     retry_at <= now || is_from_another_clock(retry_at, now)
 }
@@ -183,7 +183,7 @@ pub(crate) fn is_from_another_clock(at: u64, now: u64) -> bool {
     at.saturating_sub(now) > BACKOFF_MS_MAX
 }
 
-/// 0, 1, 2, 4 … seconds, to a minute: the first crash is mended at once.
+/// The delay after this many failures: 0, 1, 2, 4 … seconds, up to a minute. The first crash is restarted at once.
 pub(crate) fn backoff_ms(failures: u32) -> u64 {
     failures.checked_sub(1).map_or(0, |retries| pause_ms(RETRY_MS, retries))
 }

@@ -9,9 +9,9 @@ use crate::placement::planner;
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::tasks::task::{Step, StepEvent, Task};
 
-/// Whether a node that is back has not let the guest go on from its file, as far as it reports. A release would prove
-/// it gone and lose the memory; a takeover finds out more. That is tried once, since this node may hold the locks,
-/// and only if some node has room for it now.
+/// Whether to try a takeover before releasing an old runner whose node is back, and reports that the guest has not
+/// resumed from its file. A release would give a proof but lose the memory, whereas the claim can show that the file is
+/// still current. It is tried only once, since this node may hold the locks, and only if some node has capacity now.
 pub(super) fn asks_claim_first(
     state: &State,
     observed: &Observed,
@@ -26,7 +26,7 @@ pub(super) fn asks_claim_first(
         && planner::choose(state, &planner::Wish::of(task, vm)).is_ok()
 }
 
-/// The file from which a runner was to go on when it was lost. Only the task that ended by that knows it.
+/// The file from which a runner was about to resume when it was lost. Only the task that failed then records it.
 fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a StateFileRef> {
     let failed = |task: &&Task| task.vm == vm.id && matches!(task.outcome, Some(Err(_)));
     state.tasks.values().rev().filter(failed).find_map(|task| match &task.step {

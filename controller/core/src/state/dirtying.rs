@@ -4,20 +4,20 @@
 
 use crate::tasks::task::Measures;
 
-/// All of what the storage takes, in the unit of [`Dirtying::permyriad`].
+/// The whole storage bandwidth, in the unit of [`Dirtying::permyriad`].
 pub const ALL: u64 = 10_000;
 
-/// What the last pre-copy of a VM has measured.
+/// The dirty rate that a VM's last pre-copy measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dirtying {
     pub bytes_per_s: u64,
-    /// What the storage took from its node meanwhile.
+    /// The storage bandwidth of its node during that pre-copy.
     pub bandwidth_bytes_per_s: u64,
     pub at: u64,
 }
 
 impl Dirtying {
-    /// None where nothing was measured: a side that does not know pre-copy leaves all to the seal.
+    /// `None` if nothing was measured, as when an agent or VMM without pre-copy writes all memory in the seal.
     pub fn measured(measures: &Measures, at: u64) -> Option<Self> {
         let bytes_per_s = *measures.get("dirty_bytes_per_s")?;
         let bandwidth_bytes_per_s =
@@ -25,8 +25,8 @@ impl Dirtying {
         Some(Self { bytes_per_s, bandwidth_bytes_per_s, at })
     }
 
-    /// The part of what the storage takes that this guest alone changes, in ten-thousandths. A guest
-    /// cannot be worse than one that changes all of it: then its memory is never copied anyway.
+    /// The dirty rate in ten-thousandths of the storage bandwidth. It is capped at the whole bandwidth, at which a
+    /// pre-copy already fails to converge.
     pub fn permyriad(&self) -> u64 {
         let part = u128::from(self.bytes_per_s) * u128::from(ALL)
             / u128::from(self.bandwidth_bytes_per_s.max(1));
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_never_more_than_all_and_needs_a_bandwidth() {
+    fn dirty_share_is_capped_and_needs_a_measured_bandwidth() {
         let measured = |dirty, bandwidth| {
             let parts = [("dirty_bytes_per_s", dirty), ("bandwidth_bytes_per_s", bandwidth)];
             let measures = parts.map(|(name, value)| (name.to_owned(), value));

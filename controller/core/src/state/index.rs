@@ -19,16 +19,15 @@ use crate::placement::topology::{Position, positions};
 use crate::tasks::task::{Task, TaskKind};
 use crate::vm::hardware::needs::reserved_mib;
 
-/// What the VMs of one node take from it.
+/// The resources that the VMs of one node use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NodeLoad {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub vms: usize,
-    /// What their guests change of what the storage takes, in ten-thousandths; together it can be more
-    /// than all of it.
+    /// The sum of their dirty rates, in ten-thousandths of the storage bandwidth. It can exceed the bandwidth.
     pub dirty_permyriad: u64,
-    /// VMs that it may run, has sealed and still holds, or gets back if their migration fails.
+    /// The number of VMs that the node may run, has sealed and still holds, or gets back if their migration fails.
     pub(crate) keep_it_busy: usize,
 }
 
@@ -41,11 +40,11 @@ impl NodeLoad {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Members {
     pub all: u32,
-    /// Those that insist on being apart.
+    /// The members for which the group is hard.
     pub hard: u32,
 }
 
-/// What each lease renewal needs of a VM that has a runner. The entries of a node are adjacent, unlike its VMs.
+/// The fields of a running VM that each lease renewal reads. The entries of one node are adjacent, unlike its VMs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Run {
     pub boot_id: BootId,
@@ -78,15 +77,15 @@ pub struct Index {
     pub(crate) positions: BTreeMap<NodeId, Position>,
     runs: BTreeMap<(NodeId, VmId), Run>,
     groups: BTreeMap<String, BTreeMap<NodeId, Members>>,
-    /// Who is started only after a VM: pairs of that VM and the one that waits.
+    /// Start dependencies, as pairs of a VM and a VM that starts after it.
     after: BTreeSet<(VmId, VmId)>,
     active: BTreeSet<TaskId>,
     ended: BTreeSet<TaskId>,
     /// How many VMs each boot of a node runs.
     runners: BTreeMap<(NodeId, BootId), u32>,
-    /// VMs that need a task, or will after a pause, and have none that is in its way.
+    /// VMs that need a task now or after a delay, and have no task that would block it.
     unsettled: BTreeSet<VmId>,
-    /// VMs that are to go back to a node that they like better.
+    /// VMs that should fail back to a more preferred owner.
     away: BTreeSet<VmId>,
     /// VMs whose disks are being filled from a backup.
     restoring: BTreeSet<VmId>,
@@ -99,7 +98,7 @@ pub struct Index {
     pub(crate) rules: RuleIndex,
 }
 
-/// The nodes on which a VM takes room: where it runs or may still run, and where it is going.
+/// The nodes on which a VM uses capacity: where it runs or may still run, and where it is going.
 pub(crate) fn nodes_of(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = NodeId> {
     let at = match &vm.place {
         Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
@@ -111,7 +110,7 @@ pub(crate) fn nodes_of(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = Nod
 }
 
 impl Index {
-    /// The index of a state, found by walking through all of it.
+    /// Builds the index by scanning the whole state.
     pub fn of(state: &State) -> Self {
         let mut index =
             Self { positions: positions(state), pools: Usage::of(state), ..Self::default() };
@@ -141,7 +140,7 @@ impl Index {
         self.replicated.get(&vm)
     }
 
-    /// Adds what follows from a VM and its task.
+    /// Adds the entries of a VM and its task.
     pub(crate) fn put_in(&mut self, vm: &Vm, state: &State) {
         self.names.insert(vm.spec.name.clone(), vm.id);
         self.rules.put_in(vm);
@@ -207,7 +206,7 @@ impl Index {
         self.runs.insert((runner.node, vm.id), run);
     }
 
-    /// Takes out again what [`Index::put_in`] has added.
+    /// Removes the entries that [`Index::put_in`] added.
     pub(crate) fn take_out(&mut self, vm: &Vm, state: &State) {
         self.names.remove(&vm.spec.name);
         self.rules.take_out(vm);
@@ -296,7 +295,7 @@ impl Index {
         };
     }
 
-    /// The oldest ended task when there are more than so many; it is not known here any more.
+    /// Removes and returns the oldest ended task, if there are more than `max`.
     pub(crate) fn pop_ended(&mut self, max: usize) -> Option<TaskId> {
         if self.ended.len() > max { self.ended.pop_first() } else { None }
     }
@@ -358,12 +357,12 @@ impl Index {
         self.runners.keys().copied()
     }
 
-    /// VMs that need a task, or will after a pause, and have none that is in its way.
+    /// VMs that need a task now or after a delay, and have no task that would block it.
     pub(crate) fn unsettled(&self) -> impl Iterator<Item = VmId> {
         self.unsettled.iter().copied()
     }
 
-    /// VMs that are to go back to a node that they like better.
+    /// VMs that should fail back to a more preferred owner.
     pub(crate) fn away(&self) -> impl Iterator<Item = VmId> {
         self.away.iter().copied()
     }

@@ -52,7 +52,7 @@ pub const EVENTS_MAX: usize = 2_000;
 /// How many ended tasks are kept.
 pub const ENDED_TASKS_MAX: usize = 500;
 
-/// Everything that the controllers agree upon.
+/// The state that the controllers replicate.
 #[derive(Clone, PartialEq, Debug)]
 pub struct State {
     /// The cluster version; see [`crate::version`].
@@ -72,7 +72,7 @@ pub struct State {
     pub settings: ClusterSettings,
     pub policy: Policy,
     pub placement: Placement,
-    /// Members that were removed. Their certificates are still good, so their numbers are never given out again.
+    /// Members that were removed. Their certificates are still valid, so their IDs are never reused.
     pub removed: BTreeSet<(MemberRole, u64)>,
     pub topology: Topology,
     pub catalog: Catalog,
@@ -94,7 +94,7 @@ pub struct State {
     pub ha: Ha,
     pub recovery: Recovery,
     pub readiness: Readiness,
-    /// Found from the rest when it is loaded, and kept right by every command.
+    /// Derived from the other fields when the state is loaded, and updated by every command.
     pub index: Index,
 }
 
@@ -155,7 +155,7 @@ pub struct Member {
     pub ports: Ports,
 }
 
-/// A single-use leave to join.
+/// A single-use join token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub role: MemberRole,
@@ -169,7 +169,7 @@ pub struct Token {
     pub host_secret_hash: Option<[u8; 32]>,
 }
 
-/// What the cluster holds of a node's life. Time-bounded leases are in the leader's memory.
+/// A node's replicated liveness. The time-limited leases are only in the leader's memory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Liveness {
     /// It has a certificate and has not registered yet.
@@ -192,21 +192,21 @@ pub struct Node {
     pub address: String,
     pub agent_port: u16,
     pub liveness: Liveness,
-    /// An administrator wants it empty.
+    /// Whether it is being drained or is in maintenance.
     pub cordoned: bool,
     pub boot_id: Option<BootId>,
-    /// Boots that a later one has ended, the newest last: a late message of one proves nothing.
+    /// Its earlier boots, the newest last. A late message from one of them proves nothing.
     pub past_boots: Vec<BootId>,
     pub memory_mib: u64,
     pub vcpus: u32,
     pub version: String,
-    /// When it was lost, within the window that counts; the newest last.
+    /// The times at which it became unreachable within the quarantine window, the newest last.
     pub losses: Vec<u64>,
-    /// It was lost too often: until then no VM is placed on it.
+    /// If it was lost too often, the time until which no VM is placed on it.
     pub quarantined_until: Option<u64>,
-    /// What its fencer promises of its watchdog.
+    /// The watchdog promise of its fencer.
     pub watchdog: Option<NodeWatchdog>,
-    /// What is known of its access to the storage in its present boot.
+    /// The status of its access to the shared storage, in its current boot.
     pub access: Option<StorageAccess>,
     /// The CPU features that it can offer to guests.
     pub processor: Option<Processor>,
@@ -238,7 +238,7 @@ impl Node {
         }
     }
 
-    /// The word for this node's state; `vms` is [`State::load_of`] it.
+    /// The node's phase as users see it. `vms` is its [`State::load_of`].
     pub fn phase(&self, vms: usize) -> NodePhase {
         match (&self.liveness, self.cordoned) {
             (Liveness::Joining, _) => NodePhase::Joining,
@@ -260,7 +260,7 @@ impl Node {
     }
 }
 
-/// What the administrator wants of a VM.
+/// The state in which a VM should be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Desired {
     Running,
@@ -299,7 +299,7 @@ pub struct Runner {
 ///      \----- Revoked(n, e) --/   only with a FenceProof, under a higher epoch
 /// ```
 ///
-/// A person can give the memory in the file up: that leads from Sealed to Stopped.
+/// An operator can discard the memory in the file, which leads from Sealed to Stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Place {
     /// Nobody may run it, and no memory is kept.
@@ -310,7 +310,7 @@ pub enum Place {
         file: StateFileRef,
         sealer: Option<Runner>,
     },
-    /// The runner gets no grant any more, and no proof exists yet that it is gone.
+    /// The runner gets no more leases, but there is no fence proof for it yet.
     Revoked(Runner),
 }
 
@@ -322,7 +322,7 @@ impl Place {
         }
     }
 
-    /// Nobody needs whoever sealed the VM any more: it is released, wherever it still holds the locks.
+    /// Forgets the sealer, which is no longer needed. If it still holds the locks, it is then released.
     pub(crate) fn forget_sealer(&mut self) {
         if let Self::Sealed { sealer, .. } = self {
             *sealer = None;
@@ -333,7 +333,7 @@ impl Place {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Vm {
     pub id: VmId,
-    /// What it is made of now; see [`crate::vm::hardware`].
+    /// Its current specification; see [`crate::vm::hardware`].
     pub spec: VmSpec,
     pub desired: Desired,
     /// The administrator paused it.
@@ -348,29 +348,29 @@ pub struct Vm {
     pub pending: Option<String>,
     /// What `pending` is about, from cluster version 3 on. It means nothing while that is `None`.
     pub wait: Option<Wait>,
-    /// Failed starts and crashes since it last ran well.
+    /// The number of failed starts and crashes since it last ran for a while.
     pub failures: u32,
     /// No automatic start before this time.
     pub retry_at: u64,
     pub changed_at: u64,
     pub rules: VmRules,
-    /// When the cluster brought it up again, within the period of its limit; the newest last.
+    /// The times of its automatic restarts within the period of its restart limit, the newest last.
     pub restarts: Vec<u64>,
     /// Why the cluster has stopped restarting it. A start by an operator clears this.
     pub halted: Option<String>,
-    /// Why it is where it is.
+    /// The decision that placed it on its node.
     pub placed: Option<Placed>,
     /// What decides whether it keeps running when its node has lost its lease.
     pub arbiter: Arbiter,
     /// The dirty page rate that its last pre-copy measured.
     pub dirtying: Option<Dirtying>,
-    /// Changes that wait until it is off.
+    /// Hardware changes that are pending until it is off.
     pub changes: Vec<HardwareChange>,
     /// The CPU that its guest has seen, while the guest runs or its memory is kept.
     pub shown: Option<Processor>,
     /// The CPU that a guest would see if it booted in the attempt under way.
     pub to_show: Option<Processor>,
-    /// The oldest first, with one that is being taken.
+    /// Its checkpoints, the oldest first, including one that is being taken.
     pub checkpoints: Vec<Checkpoint>,
     /// Its specification from before a checkpoint restore, while that restore has written no disk and so can
     /// still be undone.
@@ -392,7 +392,7 @@ pub struct Placed {
     pub by: Actor,
     /// Whether the request named the node. Set from cluster version 3 on.
     pub is_named: Option<bool>,
-    /// What spoke for this node, and against the others.
+    /// Why this node was chosen over the others.
     pub why: String,
 }
 
@@ -445,13 +445,13 @@ impl Vm {
         self.dirtying.as_ref().map_or(0, Dirtying::permyriad)
     }
 
-    /// Shared storage, unless an operator has chosen otherwise: disks on shared storage carry exact locks, and for a
-    /// VM without a writable disk the claim file does.
+    /// The VM's arbiter: the storage, unless an operator has chosen otherwise. Locks on the disks then exclude a second
+    /// runner, and for a VM without a writable disk the lock on the claim file does.
     pub fn arbiter(&self) -> Arbiter {
         self.arbiter
     }
 
-    /// Whether it needs no report to see that something is to be done for it, perhaps after a pause.
+    /// Whether the state alone, without any report, shows that the VM needs a task, now or after a delay.
     pub(crate) fn is_unsettled(&self) -> bool {
         match &self.place {
             Place::Revoked(_) => true,
@@ -557,7 +557,7 @@ impl State {
         self.index.sealed().filter_map(|id| self.vms.get(&id))
     }
 
-    /// Whether what a VM needs can begin: no task works on it, or one that gives way to all.
+    /// Whether a new task can begin: the VM has no task, or one that yields to any other.
     pub(crate) fn is_free(&self, vm: &Vm) -> bool {
         vm.task.and_then(|id| self.tasks.get(&id)).is_none_or(Task::gives_way)
     }
@@ -577,7 +577,7 @@ impl State {
         self.index.load(node).map_or(0, |load| load.keep_it_busy)
     }
 
-    /// What the VMs of a node use, those included that are under way to it or may still be there.
+    /// The resources that a node's VMs use, including those that are on their way to it or may still run there.
     pub fn used_on(&self, node: NodeId) -> NodeLoad {
         self.index.load(node).copied().unwrap_or_default()
     }

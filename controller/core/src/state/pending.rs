@@ -1,4 +1,4 @@
-//! What a VM waits for while it does not run as it should.
+//! The reasons for which a VM that should run is waiting.
 
 use super::Vm;
 use crate::{legacy, version};

@@ -13,14 +13,14 @@ fn silent(silent_ms: u64) -> AccessReport {
     AccessReport { silent_ms, problem: "no answer for 5 s".into() }
 }
 
-/// Each of these nodes says how long the storage has not taken its heartbeat.
+/// Makes each of these nodes report how long its heartbeat writes have failed.
 fn say(model: &mut Model, silences: &[(u64, u64)]) {
     for (node, silent_ms) in silences {
         model.observed.witness.hear(NodeId(*node), silent(*silent_ms), vec![], model.now);
     }
 }
 
-/// So many rounds of a model are as long as a node has to be without the storage.
+/// The number of model rounds after which a node counts as without storage.
 const LOST: usize = 120;
 
 fn events(model: &Model, text: &str) -> usize {
@@ -37,7 +37,7 @@ fn started(nodes: u64) -> (Model, VmId, NodeId) {
 }
 
 #[test]
-fn a_node_that_alone_is_without_the_storage_gives_its_vms_away_and_gets_none() {
+fn the_only_node_without_storage_fails_its_vms_over_and_gets_no_new_ones() {
     let (mut model, vm, node) = started(3);
     assert_eq!(node, NodeId(1));
     say(&mut model, &[(1, 500), (2, 500), (3, 500)]);
@@ -75,7 +75,7 @@ fn storage_that_most_nodes_miss_restarts_nothing() {
 }
 
 #[test]
-fn the_last_node_to_have_the_storage_back_keeps_its_vms() {
+fn the_last_node_to_regain_storage_keeps_its_vms() {
     let (mut model, vm, node) = started(3);
     say(&mut model, &[(1, 500), (2, 500), (3, 500)]);
     model.settle(LOST);
@@ -84,26 +84,26 @@ fn the_last_node_to_have_the_storage_back_keeps_its_vms() {
     say(&mut model, &[(1, 64_000), (2, 400), (3, 400)]);
     model.settle(LOST - 1);
     assert_eq!(model.place(vm).runner().unwrap().node, node);
-    // It stays alone.
+    // It remains the only node without storage.
     model.settle(4);
     assert_ne!(model.place(vm).runner().unwrap().node, node);
 }
 
-/// One node has read the heartbeat of another one's present boot.
+/// Reports that `from` has read the heartbeat of another node's current boot.
 fn tell(model: &mut Model, from: NodeId, (node, count, leased_running): (NodeId, u64, u32)) {
     let beat = Beat { node, boot_id: model.hosts[&node].boot, count, leased_running };
     model.observed.witness.hear(from, silent(0), vec![beat], model.now);
 }
 
 #[test]
-fn a_silent_nodes_heartbeat_is_watched_by_others_and_told_of_once() {
+fn other_nodes_watch_a_silent_nodes_heartbeat_and_one_event_reports_it() {
     let (mut model, _, node) = started(5);
     assert!(to_watch(&model.state, NodeId(2)).is_empty());
     model.hosts.get_mut(&node).unwrap().connected = false;
     model.settle(8);
     let asked = (1..=5).filter(|id| to_watch(&model.state, NodeId(*id)) == [node]);
     assert_eq!(asked.collect::<Vec<_>>(), [2, 3, 4]);
-    // What was there before, and what was on its way when it fell silent, are no life.
+    // The old value, and a write that was in flight when the node fell silent, do not show that it is alive.
     for count in [7, 7, 8] {
         tell(&mut model, NodeId(2), (node, count, 0));
         model.settle(1);
@@ -119,7 +119,7 @@ fn a_silent_nodes_heartbeat_is_watched_by_others_and_told_of_once() {
 }
 
 #[test]
-fn no_time_proves_that_guests_stand_still_which_the_nodes_heartbeat_shows_running() {
+fn no_watchdog_proof_while_the_storage_heartbeat_shows_running_guests() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Ok(BOUND));
     model.hosts.get_mut(&node).unwrap().connected = false;
     for count in 1..200 {
@@ -130,7 +130,7 @@ fn no_time_proves_that_guests_stand_still_which_the_nodes_heartbeat_shows_runnin
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("its storage heartbeat is active"), "{pending}");
-    // It says that its VMMs have stopped: the time that has passed stands for what it cannot tell.
+    // The heartbeat now shows no running VMs, so the elapsed time is a proof again.
     tell(&mut model, NodeId(2), (node, 200, 0));
     let task = model.state.active_tasks().next().unwrap();
     let next = next_action(&model.state, &model.observed, task, model.now);
@@ -138,7 +138,7 @@ fn no_time_proves_that_guests_stand_still_which_the_nodes_heartbeat_shows_runnin
 }
 
 #[test]
-fn a_node_with_another_storage_gets_no_vm_until_a_trial_succeeds() {
+fn a_node_that_failed_the_storage_probe_gets_no_vm_until_it_passes() {
     let mut model = Model::new(2);
     let tried = |model: &mut Model, node, found: Result<&str, &str>| {
         let news = AccessNews::Tried(found.map(str::to_owned).map_err(str::to_owned));
@@ -155,7 +155,7 @@ fn a_node_with_another_storage_gets_no_vm_until_a_trial_succeeds() {
     assert_eq!(refused, Some("these are two storages"));
     assert_eq!(tried(&mut model, NodeId(1), Ok("one storage")), Outcome::Done);
     assert_eq!(model.state.nodes[&NodeId(1)].storage_refusal(), None);
-    // Each boot is tried anew.
+    // A reboot clears the result of the probe.
     model.power_off(NodeId(1));
     model.power_on(NodeId(1));
     model.settle(8);

@@ -99,7 +99,7 @@ fn bad_users_roles_and_grants_change_nothing() {
 }
 
 #[test]
-fn a_code_works_once_and_a_stale_check_opens_no_session() {
+fn a_totp_code_works_once_and_a_stale_password_check_opens_no_session() {
     let mut state = with_ada("viewer");
     apply(&mut state, 1, login("first", 1, None)).unwrap();
     let (key, secret) = (|| "first".to_owned(), || Secret(vec![7]));
@@ -130,7 +130,7 @@ fn sessions_are_bounded_and_expire() {
 }
 
 #[test]
-fn a_token_never_outgrows_its_creator_and_ends_with_its_owner() {
+fn a_token_is_limited_to_its_creators_rights_and_deleted_with_its_owner() {
     let mut state = with_ada("viewer");
     apply(&mut state, 1, helpdesk(&["vm.view"])).unwrap();
     let token = ApiToken {
@@ -197,7 +197,7 @@ fn viewer_token(name: &str) -> ApiToken {
 }
 
 #[test]
-fn a_revoked_certificate_takes_its_tokens_with_it() {
+fn revoking_a_certificate_deletes_its_tokens() {
     let mut state = with_ada("admin");
     let create = |key: &str, name: &str, not_before_ms| {
         let certificate = Some(CertificateId { name: name.into(), not_before_ms });

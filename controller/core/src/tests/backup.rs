@@ -130,7 +130,7 @@ fn no_secret_is_in_a_debug_form_or_a_refusal() {
 }
 
 #[test]
-fn a_repository_has_one_place_and_one_name() {
+fn a_repository_has_one_location_and_a_unique_name() {
     let mut model = with_repository(1);
     assert_refused(add(&mut model, "b", repository("2", "/b", "s3://b")), "either");
     assert_refused(add(&mut model, "b", repository("2", "/a/../b", "")), "absolute path");
@@ -177,7 +177,7 @@ fn the_last_good_backup_falls_back_to_another_repository() {
 }
 
 #[test]
-fn a_correction_yields_to_a_later_deletion_and_a_later_backup() {
+fn a_last_backup_correction_is_ignored_after_a_later_deletion_or_backup() {
     let mut model = with_repository(1);
     let [a, b] = ["a", "b"].map(|name| model.create(name));
     note_backup(&mut model, a, NAS, 10);
@@ -234,7 +234,7 @@ fn the_source_of_a_restore_is_the_last_backup_of_a_vm_that_has_none() {
 }
 
 #[test]
-fn only_a_complete_verification_forgets_damage() {
+fn only_a_complete_verification_clears_recorded_damage() {
     let mut model = with_repository(1);
     let mut verify = |damaged: &[&str], is_complete| {
         let (repository, damaged) = (NAS.into(), damaged.iter().map(ToString::to_string).collect());
@@ -292,7 +292,7 @@ fn disks_that_lack_blocks_are_not_copied_detached_or_shared() {
 }
 
 #[test]
-fn a_deleted_vm_takes_its_disks_along_only_while_they_lack_blocks() {
+fn deleting_a_vm_deletes_its_disks_only_during_an_instant_restore() {
     for (is_complete, left) in [(false, VolumeState::Deleting), (true, VolumeState::Ready)] {
         let mut model = with_repository(1);
         let (vm, disk) = restoring(&mut model);
@@ -388,7 +388,7 @@ impl Hourly {
         );
     }
 
-    /// Takes all steps that are due.
+    /// Takes all steps that are due, and returns them.
     fn tick(&mut self, now: u64, mut is_under_way: bool) -> Vec<RunStep> {
         let mut steps = Vec::new();
         loop {
@@ -404,7 +404,7 @@ impl Hourly {
 }
 
 #[test]
-fn runs_that_were_missed_without_a_leader_are_made_up_for_once() {
+fn runs_missed_without_a_leader_get_one_catch_up_run() {
     let mut hourly = Hourly::new();
     assert_eq!(hourly.tick(HOUR_MS - 1, false), []);
     assert_eq!(hourly.tick(HOUR_MS + LATENESS_MS_MAX, false), [RunStep::Begin]);
@@ -440,7 +440,7 @@ fn a_run_that_brings_down_every_leader_is_repeated_only_once() {
 }
 
 #[test]
-fn a_new_schedule_has_missed_nothing_and_a_wrong_clock_stops_nothing() {
+fn a_new_schedule_has_no_missed_runs_and_survives_a_clock_set_back() {
     let mut hourly = Hourly::new();
     hourly.set(1_000 * HOUR_MS + 60_000, "0 * * * *");
     assert_eq!(hourly.tick(1_000 * HOUR_MS + 61_000, false), []);

@@ -49,7 +49,7 @@ impl Cluster {
         balance::plan(&self.model.state, &self.loads(0), Mode::Requested, self.model.now)
     }
 
-    /// By the VM's index and its destination.
+    /// The planned migrations, as pairs of the VM's index and its destination.
     fn moves(&self) -> Vec<(usize, u64)> {
         let index = |id| self.vms.iter().position(|(vm, _)| *vm == id).unwrap();
         self.plan().moves.iter().map(|it| (index(it.vm), it.to.0)).collect()
@@ -88,7 +88,7 @@ fn a_vm_that_prefers_its_node_or_dirties_too_fast_or_is_suspended_stays() {
 }
 
 #[test]
-fn the_only_room_for_the_failover_of_a_large_vm_is_kept() {
+fn balancing_keeps_the_failover_reserve_for_a_large_vm() {
     let vms = [(1, 3_500, 30), (2, 1_024, 30), (2, 1_024, 30)];
     let mut cluster = Cluster::of(3, &vms);
     assert_eq!(cluster.moves().len(), 1);
@@ -98,7 +98,7 @@ fn the_only_room_for_the_failover_of_a_large_vm_is_kept() {
 }
 
 #[test]
-fn it_is_paused_during_a_drain_or_a_suspension_and_without_measurements() {
+fn balancing_pauses_during_a_drain_or_suspension_and_without_measurements() {
     let cluster = || Cluster::of(3, &[(1, 64, 30), (1, 64, 30)]);
     let (mut drained, mut suspended, stale) = (cluster(), cluster(), cluster());
     drained.model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
@@ -114,7 +114,7 @@ fn it_is_paused_during_a_drain_or_a_suspension_and_without_measurements() {
 }
 
 #[test]
-fn the_automatic_mode_needs_its_setting_a_history_and_a_rested_vm() {
+fn automatic_balancing_needs_its_setting_a_load_history_and_the_cool_down() {
     let mut cluster = Cluster::of(2, &[(1, 64, 30), (1, 64, 30)]);
     let begun = |cluster: &Cluster, minutes| {
         let Model { state, now, .. } = &cluster.model;

@@ -35,7 +35,7 @@ fn stop(model: &mut Model, vm: VmId) {
 }
 
 #[test]
-fn a_vm_goes_on_after_a_checkpoint_and_comes_back_to_it_again_and_again() {
+fn a_vm_keeps_running_after_a_checkpoint_and_can_be_reverted_repeatedly() {
     let (mut model, vm, memory) = kept("before");
     assert_eq!(model.memory(vm), Some(memory), "it never stopped");
     assert!(model.state.vms[&vm].checkpoints[0].taken.is_some());
@@ -61,7 +61,7 @@ fn a_vm_goes_on_after_a_checkpoint_and_comes_back_to_it_again_and_again() {
 }
 
 #[test]
-fn what_would_lose_something_is_refused() {
+fn invalid_or_destructive_checkpoint_requests_are_refused() {
     let (mut model, vm, _) = kept("a");
     let (taken, conflict) = (RejectionKind::AlreadyExists, RejectionKind::Conflict);
     refused(begin(&mut model, vm, TaskKind::Checkpoint, "a"), taken, "another name");
@@ -88,7 +88,7 @@ fn what_would_lose_something_is_refused() {
 }
 
 #[test]
-fn a_checkpoint_that_is_interrupted_never_was() {
+fn an_interrupted_checkpoint_leaves_no_record() {
     // Its node dies.
     let (mut model, vm, node) = running();
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
@@ -109,16 +109,16 @@ fn a_checkpoint_that_is_interrupted_never_was() {
     model.step(task, Fate::Refused);
     assert!(model.state.tasks[&task].outcome.clone().unwrap().is_err());
     assert!(model.state.vms[&vm].checkpoints.is_empty());
-    // It is switched off.
+    // The VM is stopped.
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
     until(&mut model, vm, "checkpoint");
     stop(&mut model, vm);
     assert!(model.state.vms[&vm].checkpoints.is_empty());
 }
 
-/// What keeps its files on the storage may keep them for ever, and kept a VM that had crashed down.
+/// Deleting a checkpoint can block on the storage indefinitely, and must not keep a crashed VM down.
 #[test]
-fn a_vm_comes_back_while_its_checkpoints_are_being_deleted() {
+fn a_crashed_vm_restarts_while_its_checkpoints_are_being_deleted() {
     let (mut model, vm, _) = kept("a");
     begin(&mut model, vm, TaskKind::Checkpoint, "b");
     model.settle(4);
@@ -139,7 +139,7 @@ fn a_vm_comes_back_while_its_checkpoints_are_being_deleted() {
 }
 
 #[test]
-fn disks_that_are_half_back_are_never_run_on() {
+fn a_vm_never_runs_on_partly_reverted_disks() {
     let (mut model, vm, memory) = kept("a");
     stop(&mut model, vm);
     let Outcome::Task(task) = begin(&mut model, vm, TaskKind::Restore, "a") else { panic!() };
@@ -148,7 +148,7 @@ fn disks_that_are_half_back_are_never_run_on() {
     for kind in [TaskKind::Start, TaskKind::Discard] {
         assert!(matches!(model.begin(vm, kind), Outcome::Rejected(_)), "{kind:?}");
     }
-    // Nobody can take it, and whoever asked gives up.
+    // No node can take it, and the operator gives up.
     for node in [1, 2, 3].map(NodeId) {
         model.apply(Change::Cordon { node, cordoned: true });
     }
@@ -168,9 +168,9 @@ fn disks_that_are_half_back_are_never_run_on() {
     assert_eq!(model.memory(vm), Some(memory));
 }
 
-/// From then on it is a saved VM like any other.
+/// Once its disks are reverted, it is a saved VM like any other.
 #[test]
-fn disks_that_are_back_can_be_booted_from() {
+fn a_vm_can_boot_from_fully_reverted_disks() {
     let (mut model, vm, memory) = kept("a");
     stop(&mut model, vm);
     begin(&mut model, vm, TaskKind::Restore, "a");
@@ -188,7 +188,7 @@ fn disks_that_are_back_can_be_booted_from() {
     assert!(model.memory(vm).is_some_and(|now| now != memory));
 }
 
-/// A disk of then is gone: no node can prepare the VM, and nobody has touched the disks that it has now.
+/// A disk of the checkpoint is gone, so no node can prepare the VM. Its current disks have not been touched.
 #[test]
 fn a_restore_that_cannot_begin_leaves_the_vm_as_it_was() {
     let (mut model, vm, memory) = kept("a");
@@ -211,7 +211,7 @@ fn a_restore_that_cannot_begin_leaves_the_vm_as_it_was() {
     assert_eq!(model.state.vms[&vm].spec.memory_mib, 1_024);
 }
 
-/// Another VMM holds the disks' locks, of which nobody else can tell more: this attempt has written none.
+/// Another VMM holds the disks' locks. Only this attempt knows that it has written no disk.
 #[test]
 fn a_restore_that_gets_no_locks_leaves_the_vm_as_it_was() {
     let (mut model, vm, memory) = kept("a");
@@ -234,9 +234,9 @@ fn a_restore_that_gets_no_locks_leaves_the_vm_as_it_was() {
     assert!(model.memory(vm).is_some_and(|now| now != memory));
 }
 
-/// A device has become too small, which shows before any disk is written; unless an attempt before has.
+/// A device has become too small. An attempt detects that before it writes, but an earlier attempt may have written.
 #[test]
-fn disks_that_cannot_come_back_stay_as_they_were_unless_some_are_half_back() {
+fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
     for is_half in [false, true] {
         let (mut model, vm, _) = kept("a");
         stop(&mut model, vm);
@@ -259,9 +259,9 @@ fn disks_that_cannot_come_back_stay_as_they_were_unless_some_are_half_back() {
     }
 }
 
-/// An order to remove the files of all epochs so far, as a discard gives it, may still be on its way.
+/// A command to remove the files of all epochs so far, such as a discard sends, may still be in flight.
 #[test]
-fn a_restore_makes_a_file_that_no_earlier_order_removes() {
+fn a_restore_names_its_file_so_that_no_earlier_purge_removes_it() {
     let (mut model, vm, _) = kept("a");
     stop(&mut model, vm);
     let next = model.state.vms[&vm].epoch.next();

@@ -1,4 +1,4 @@
-//! Migrations over the network: which path a task takes, and that state in no file never leaves a VM saved.
+//! Migrations over the network: which path a task takes, and that a VM is never left saved without a state file.
 
 use bellwether_types::{NodeId, PreCopy, StateFileRef, TaskId, VmId, VmPatch};
 
@@ -106,7 +106,7 @@ fn the_source_resumes_if_the_destination_is_lost_before_the_seal_is_committed() 
 }
 
 #[test]
-fn a_source_that_cannot_take_its_vm_back_is_failed_over() {
+fn a_source_whose_claim_back_fails_is_failed_over() {
     let mut it = Sealing::new();
     it.seal("/s/f.direct");
     it.fail();
@@ -131,7 +131,7 @@ fn a_lost_source_is_failed_over_and_resumes_if_it_returns() {
 }
 
 #[test]
-fn a_source_that_was_told_to_let_go_is_failed_over() {
+fn a_source_that_was_told_to_release_is_failed_over() {
     let mut it = Sealing::new();
     it.seal("/s/f.direct");
     it.advance(StepEvent::Adopted);

@@ -10,7 +10,7 @@ use crate::state::{ALL, Dirtying};
 use crate::tasks::task::Measures;
 use crate::{StepEvent, TaskKind, Timing};
 
-/// A guest that changes so many hundredths of what the storage takes.
+/// Sets a guest's dirty rate to this percentage of the storage bandwidth.
 fn changes(model: &mut Model, vm: VmId, percent: u64) {
     let (bytes_per_s, bandwidth_bytes_per_s) = ((10 * percent) << 20, 1_000 << 20);
     let dirtying = Dirtying { bytes_per_s, bandwidth_bytes_per_s, at: model.now };
@@ -29,7 +29,7 @@ fn start(model: &mut Model, vm: VmId) -> NodeId {
 
 /// By memory and vCPUs alone the third VM would join the small one.
 #[test]
-fn a_busy_guest_goes_where_the_others_change_less() {
+fn a_guest_with_a_high_dirty_rate_goes_to_the_node_with_the_lowest() {
     for percent in [0, 90] {
         let mut model = Model::new(2);
         let (small, large) = (model.create("small"), model.create_of("large", 2_048, 1));
@@ -46,7 +46,7 @@ fn a_busy_guest_goes_where_the_others_change_less() {
 }
 
 #[test]
-fn a_pre_copy_says_how_busy_its_guest_is_and_a_deleted_vm_leaves_nothing() {
+fn a_pre_copy_records_the_dirty_rate_and_deleting_the_vm_clears_it() {
     let mut model = Model::new(2);
     let vm = model.create("web");
     start(&mut model, vm);
@@ -69,7 +69,7 @@ fn a_pre_copy_says_how_busy_its_guest_is_and_a_deleted_vm_leaves_nothing() {
 }
 
 #[test]
-fn a_forecast_knows_that_a_busy_guest_moves_slowly_or_not_at_all() {
+fn a_forecast_shows_that_a_high_dirty_rate_slows_or_prevents_migration() {
     let moved = |percent, how| {
         let mut model = Model::new(2);
         let vm = model.create_of("web", 1_024, 1);
@@ -87,14 +87,17 @@ fn a_forecast_knows_that_a_busy_guest_moves_slowly_or_not_at_all() {
     assert!((2_800..3_400).contains(&longer), "nearly four times as much is written: {longer}");
     assert!(busy.1 <= calm.1 + 50, "{busy:?} {calm:?}");
     let whole = ALL / 100;
-    assert!(moved(whole, PreCopy::Finish).unwrap().1 >= calm.1 + 1_024, "it stands still for it");
+    assert!(
+        moved(whole, PreCopy::Finish).unwrap().1 >= calm.1 + 1_024,
+        "the guest is paused for the copy"
+    );
     assert_eq!(moved(whole, PreCopy::GiveUp), None);
 }
 
-/// Each try writes all of its memory to the storage; it was once made every five seconds (seed 165 of
-/// the simulation).
+/// Each attempt writes all of its memory to the storage, so it must not be repeated every few seconds (simulation seed
+/// 165).
 #[test]
-fn a_guest_that_is_too_busy_to_leave_says_so_and_is_left_alone() {
+fn a_drain_skips_a_guest_with_too_high_a_dirty_rate_and_records_why() {
     let mut model = Model::new(2);
     let vm = model.create("web");
     let node = start(&mut model, vm);

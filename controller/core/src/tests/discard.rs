@@ -8,7 +8,7 @@ use crate::command::Change;
 use crate::tasks::task::Retry;
 use crate::{Outcome, Place, StepEvent, TaskKind};
 
-/// A VM that stands in a file, and what its memory was.
+/// A saved VM, and the identity of its memory.
 fn saved() -> (Model, VmId, u64) {
     let (mut model, vm, _) = running();
     let memory = model.memory(vm).unwrap();
@@ -18,7 +18,7 @@ fn saved() -> (Model, VmId, u64) {
     (model, vm, memory)
 }
 
-/// The step of the VM's task fails.
+/// Fails the current step of the VM's task.
 fn fail(model: &mut Model, vm: VmId, retry: Retry) {
     let task = model.state.vms[&vm].task.unwrap();
     let step_no = model.state.tasks[&task].step_no;
@@ -27,7 +27,7 @@ fn fail(model: &mut Model, vm: VmId, retry: Retry) {
 }
 
 #[test]
-fn a_vm_whose_memory_is_given_up_is_stopped_and_boots_next() {
+fn a_discarded_vm_is_stopped_and_boots_at_its_next_start() {
     let (mut model, vm, memory) = saved();
     let Outcome::Task(task) = model.begin(vm, TaskKind::Discard) else { panic!("refused") };
     assert_eq!(*model.place(vm), Place::Stopped, "nobody may load the file any more");
@@ -42,7 +42,7 @@ fn a_vm_whose_memory_is_given_up_is_stopped_and_boots_next() {
 }
 
 #[test]
-fn only_a_saved_vm_has_memory_to_give_up() {
+fn only_a_saved_vm_can_be_discarded() {
     let (mut model, vm, _) = running();
     let refused = model.begin(vm, TaskKind::Discard);
     assert!(matches!(refused, Outcome::Rejected(why) if why.text.contains("not saved")));
@@ -50,7 +50,7 @@ fn only_a_saved_vm_has_memory_to_give_up() {
 }
 
 #[test]
-fn a_storage_that_is_away_is_asked_again_through_every_node() {
+fn a_failed_purge_is_retried_on_each_node_in_turn() {
     let (mut model, vm, _) = saved();
     let Outcome::Task(task) = model.begin(vm, TaskKind::Discard) else { panic!("refused") };
     let mut asked = Vec::new();
@@ -87,7 +87,7 @@ fn a_start_or_a_delete_does_not_wait_for_the_removal() {
 }
 
 #[test]
-fn a_restore_that_fails_for_its_file_names_what_to_do() {
+fn a_restore_that_cannot_load_its_file_suggests_a_discard() {
     let (mut model, vm, _) = saved();
     let Outcome::Task(task) = model.begin(vm, TaskKind::Restore) else { panic!("refused") };
     until(&mut model, vm, "load");
@@ -98,9 +98,9 @@ fn a_restore_that_fails_for_its_file_names_what_to_do() {
     assert!(error.contains(&format!("`bell vm discard {name}`")), "{error}");
 }
 
-/// A cluster that tries a restore again and again is no obstacle.
+/// A restore that keeps retrying does not block a discard.
 #[test]
-fn a_restore_that_only_waits_is_called_off() {
+fn a_discard_cancels_a_restore_that_is_waiting_for_a_node() {
     let (mut model, vm, _) = saved();
     for node in [1, 2, 3].map(bellwether_types::NodeId) {
         model.apply(Change::Cordon { node, cordoned: true });

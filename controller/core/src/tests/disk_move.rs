@@ -112,7 +112,7 @@ fn a_cancellation_keeps_what_was_switched_and_drops_the_other_targets() {
 }
 
 #[test]
-fn a_runner_that_was_only_silent_is_told_the_decision_before_anything_else() {
+fn a_reinstated_runner_gets_the_disk_move_decision_before_any_other_task() {
     for switch in [false, true] {
         let (mut model, vm, disks) = setup(true);
         let (disk, task) = (&disks[0], begin(&mut model, vm, &disks));
@@ -175,7 +175,7 @@ fn the_copy_of_a_stopped_vm_counts_only_if_the_vm_has_not_run_since() {
 }
 
 #[test]
-fn what_records_the_path_of_a_disk_prevents_its_move() {
+fn pending_changes_saved_state_and_checkpoints_prevent_a_disk_move() {
     let (mut model, vm, disks) = setup(true);
     change(&mut model, vm, HardwareChange::RemoveDisk(disks[1].from.clone().into()));
     assert_refused(request(&mut model, vm, &disks, false), "pending changes");

@@ -1,4 +1,4 @@
-//! Whose Ceph clients are evicted, and by whom.
+//! Which Ceph clients are evicted, and by which node.
 
 use bellwether_types::{Arbiter, NodeId};
 
@@ -78,7 +78,7 @@ fn an_unreachable_node_is_watched_with_its_own_claims_and_evicted_once() {
 }
 
 #[test]
-fn attempts_slow_down_and_go_round_the_nodes_that_can_evict() {
+fn attempts_back_off_and_rotate_among_the_nodes_that_can_evict() {
     let mut model = cluster();
     lose(&mut model, 2);
     let attempt = |model: &mut Model| {

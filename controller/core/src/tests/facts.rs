@@ -36,7 +36,7 @@ fn an_error_of_a_node_called_paused_is_not_a_pause() {
 }
 
 #[test]
-fn only_a_request_names_a_node() {
+fn whether_a_node_was_named_comes_from_the_request_and_not_the_text() {
     for (cluster_version, is_chosen) in [(RELEASED, true), (version::FACTS, false)] {
         let (mut model, vm) = starting(cluster_version);
         let why = format!("n2 (its test has failed: {})", legacy::NOT_WANTED);

@@ -30,7 +30,7 @@ fn promise(model: &mut Model, node: NodeId, nonce: u64, promise: Promise) -> Out
     model.apply(Change::NoteWatchdog { node, said })
 }
 
-/// A VM that runs on a node, where every node has promised this.
+/// A running VM, in a cluster in which every node has made this watchdog promise.
 pub(super) fn running(arbiter: Arbiter, promised: &Promise) -> (Model, VmId, NodeId) {
     let mut model = Model::new(3);
     model.observed.leader_timing = Some(leader_timing(0));
@@ -39,7 +39,7 @@ pub(super) fn running(arbiter: Arbiter, promised: &Promise) -> (Model, VmId, Nod
     }
     let vm = model.create("web");
     if arbiter == Arbiter::Lease {
-        // As `CreateVm` makes one.
+        // The arbiter is set when a VM is created.
         let (mut spec, id) =
             (model.state.vms[&vm].spec.clone(), VmId::from_uuid(uuid::Uuid::from_u128(77)));
         spec.name = "leased".into();
@@ -57,7 +57,7 @@ pub(super) fn running(arbiter: Arbiter, promised: &Promise) -> (Model, VmId, Nod
     (model, vm, node)
 }
 
-/// Runs until the VM has a proof; how long after the last word of its node that was.
+/// Runs until the VM has a fence proof, and returns the time since its node's last report.
 fn until_proven(model: &mut Model, vm: VmId, node: NodeId) -> u64 {
     for _ in 0..400 {
         model.settle(1);
@@ -69,7 +69,7 @@ fn until_proven(model: &mut Model, vm: VmId, node: NodeId) -> u64 {
 }
 
 #[test]
-fn a_silent_node_with_a_watchdog_is_proven_gone_when_the_time_has_passed_and_not_before() {
+fn the_watchdog_proof_exists_after_the_waiting_time_and_not_before() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Ok(BOUND));
     model.power_off(node);
     let waited = until_proven(&mut model, vm, node);
@@ -86,7 +86,7 @@ fn a_new_leader_waits_anew() {
     model.power_off(node);
     model.settle(36);
     assert!(matches!(model.place(vm), Place::Revoked(_)));
-    // It has heard nobody, and an earlier leader may have granted until it was elected.
+    // The new leader has no reports, and its predecessor may have granted leases up to the election.
     let elected = model.now;
     model.observed.leader_timing = Some(leader_timing(elected));
     model.observed.nodes.remove(&node);
@@ -99,11 +99,11 @@ fn a_new_leader_waits_anew() {
 }
 
 #[test]
-fn without_an_armed_hardware_watchdog_only_a_person_can_tell() {
+fn without_an_armed_hardware_watchdog_only_an_operator_gives_a_proof() {
     for promised in [Err("no watchdog is armed".to_owned()), Ok(BOUND)] {
         let (mut model, vm, node) = running(Arbiter::Lease, &promised);
         if promised.is_ok() {
-            // It was taken back with a later renewal.
+            // A later renewal withdraws the promise.
             assert_eq!(
                 promise(&mut model, node, 2, Err("no watchdog is armed".into())),
                 Outcome::Done
@@ -139,7 +139,7 @@ fn a_watchdog_that_the_waiting_time_does_not_cover_proves_nothing() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
 }
 
-/// Its node's watchdog is petted for it, lease or not.
+/// The node keeps petting its watchdog for such a VM, with or without a lease.
 #[test]
 fn time_proves_nothing_about_a_vm_under_the_storage_arbiter() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Ok(BOUND));
@@ -151,7 +151,7 @@ fn time_proves_nothing_about_a_vm_under_the_storage_arbiter() {
 }
 
 #[test]
-fn a_node_that_is_heard_again_in_time_keeps_its_vm() {
+fn a_node_that_reconnects_in_time_keeps_its_vm() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Ok(BOUND));
     model.hosts.get_mut(&node).unwrap().connected = false;
     model.settle(30);
@@ -163,7 +163,7 @@ fn a_node_that_is_heard_again_in_time_keeps_its_vm() {
 }
 
 #[test]
-fn a_promise_is_committed_before_anything_is_granted_on_it_and_a_late_one_says_nothing() {
+fn a_watchdog_promise_is_committed_before_a_grant_and_a_stale_one_is_ignored() {
     let (mut model, _, node) = running(Arbiter::Storage, &Ok(BOUND));
     let (boot, now) = (model.hosts[&node].boot, model.now);
     let mut renewal =
@@ -175,11 +175,11 @@ fn a_promise_is_committed_before_anything_is_granted_on_it_and_a_late_one_says_n
     };
     assert_eq!(model.apply(change), Outcome::Done);
     assert!(matches!(renewal.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
-    // One that was sent before it comes late.
+    // An earlier renewal arrives late.
     assert_eq!(promise(&mut model, node, now + 8, Ok(BOUND)), Outcome::Unchanged);
     let known = model.state.nodes[&node].watchdog.clone().unwrap();
     assert_eq!(known.promise, Err("disarmed".to_owned()));
-    // A node without any says so with every renewal, and nothing is written for that.
+    // A node without a watchdog reports that in every renewal, and nothing is committed for it.
     let mut again =
         Contact::renewal(node, boot, now + 10, vec![]).with_promise(Err("disarmed".into()));
     again.confirmed(4);
@@ -187,9 +187,9 @@ fn a_promise_is_committed_before_anything_is_granted_on_it_and_a_late_one_says_n
     assert!(matches!(again.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
 }
 
-/// Two renewals of one node overtake each other: what it said last is what counts.
+/// Two renewals of one node arrive out of order. The one that was sent last wins.
 #[test]
-fn a_promise_that_was_taken_back_is_not_counted_on_when_it_comes_late() {
+fn a_withdrawn_watchdog_promise_is_ignored_if_it_arrives_late() {
     let disarmed = || Err("disarmed".to_owned());
     for is_on_its_way in [false, true] {
         let (mut model, _, node) = running(Arbiter::Lease, &disarmed());
@@ -208,7 +208,7 @@ fn a_promise_that_was_taken_back_is_not_counted_on_when_it_comes_late() {
             }
         };
         let (older, newer) = match is_on_its_way {
-            // The older one was begun, and is committed behind the newer one.
+            // The commit of the older one begins first, but completes after that of the newer one.
             true => {
                 let older = taken(&mut model, now + 1, Ok(BOUND));
                 assert!(older.is_some());
@@ -250,12 +250,12 @@ fn switched_off(model: &mut Model, node: NodeId) -> Outcome {
 const NO_WATCHDOG: &str = "no watchdog is armed";
 
 #[test]
-fn a_silent_host_is_switched_off_and_its_vm_runs_elsewhere_on_that_proof() {
+fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     model.settle(4);
     assert_eq!(wanted(&model), []);
-    // A host that is heard from is not switched off on anybody's word.
+    // A reported power-off is ignored for a host that is reachable.
     assert_eq!(switched_off(&mut model, node), Outcome::Unchanged);
     model.power_off(node);
     model.settle(40);
@@ -263,7 +263,7 @@ fn a_silent_host_is_switched_off_and_its_vm_runs_elsewhere_on_that_proof() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("fence_ipmilan will power off"), "{pending}");
-    // That is no choice of a node, which is left to the rounds: the task's own executor says it.
+    // This `NoNode` is not a placement, so the task's own executor records it, and not a planning round.
     model.state.vms.get_mut(&vm).unwrap().pending = None;
     let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
     let action = next_action(&model.state, &model.observed, task, u64::MAX);
@@ -272,7 +272,7 @@ fn a_silent_host_is_switched_off_and_its_vm_runs_elsewhere_on_that_proof() {
     model.observed.switches.get_mut(&node).unwrap().is_switching = true;
     assert_eq!(wanted(&model), []);
 
-    // Whoever is about to switch it off looks once more: it may be another boot by then, or proven.
+    // The condition is checked again just before the power-off: the host may have rebooted, or been proven off.
     let boot = model.state.nodes[&node].boot_id.unwrap();
     let old = bellwether_types::BootId::from_uuid(uuid::Uuid::from_u128(99));
     assert!(awaits(&model, node, boot) && !awaits(&model, node, old));
@@ -287,7 +287,7 @@ fn a_silent_host_is_switched_off_and_its_vm_runs_elsewhere_on_that_proof() {
     assert_ne!(model.place(vm).runner().unwrap().node, node);
 }
 
-/// Its guests go on meanwhile: an agent that crashed is back after a second or two.
+/// Its guests keep running meanwhile, and an agent that crashed is back after a second or two.
 #[test]
 fn a_host_whose_agent_restarts_keeps_its_power() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
@@ -303,7 +303,7 @@ fn a_host_whose_agent_restarts_keeps_its_power() {
         model.settle(1);
     }
     assert_eq!(wanted(&model), [node]);
-    // A new leader has heard nobody yet.
+    // A new leader has no reports yet, and starts the grace period again.
     model.observed.leader_timing = Some(leader_timing(model.now));
     assert_eq!(wanted(&model), []);
 }
@@ -348,7 +348,7 @@ fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
 
 /// As when a host was replaced, and the settings still name the old one's BMC.
 #[test]
-fn a_switch_that_says_off_of_a_host_that_reports_is_not_used_until_it_says_on() {
+fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     let hear = |model: &mut Model, is_on| {
@@ -356,13 +356,13 @@ fn a_switch_that_says_off_of_a_host_that_reports_is_not_used_until_it_says_on() 
         let switch = model.observed.switches.get_mut(&node).unwrap();
         switch.hear(model.now, Ok(is_on), is_online)
     };
-    // Only the first time is news.
+    // Only the first such status returns true.
     assert!(hear(&mut model, false) && !hear(&mut model, false));
     model.settle(4);
     let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = told.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("another host"), "{power:?}");
-    // What it says of a silent host changes nothing: that may be the other one, which somebody has started.
+    // A status for an unreachable host changes nothing: somebody may have powered on the other host.
     model.hosts.get_mut(&node).unwrap().agent = false;
     for is_on in [false, true] {
         model.settle(80);
@@ -380,9 +380,9 @@ fn a_switch_that_says_off_of_a_host_that_reports_is_not_used_until_it_says_on() 
     assert_eq!(wanted(&model), [node]);
 }
 
-/// A new leader tests all switches at once, before it misses the host that has died with the last one.
+/// A new leader tests all fence devices at once, before it notices that the previous leader's host has died.
 #[test]
-fn a_switch_that_says_off_of_a_host_that_has_just_died_is_used() {
+fn a_fence_device_that_reports_off_for_a_host_that_just_died_is_used() {
     let (mut model, _, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     model.power_off(node);
@@ -394,7 +394,7 @@ fn a_switch_that_says_off_of_a_host_that_has_just_died_is_used() {
 }
 
 #[test]
-fn only_a_status_of_off_behind_an_off_proves_anything() {
+fn only_an_off_status_after_the_power_off_is_a_proof() {
     let said = |is_on, after_ms| switch_step(SwitchAnswer::Status { is_on }, after_ms, 5_000);
     assert_eq!(switch_step(SwitchAnswer::Off, 0, 5_000), SwitchStep::AskStatus);
     assert_eq!(said(false, 9_000), SwitchStep::Proven);
@@ -402,7 +402,7 @@ fn only_a_status_of_off_behind_an_off_proves_anything() {
     assert_eq!(said(true, 5_000), SwitchStep::StillOn);
 }
 
-/// A controller on the host of each node, and how its leader hears them.
+/// Puts a controller on each node's host, and sets which of them the leader can reach.
 fn with_controllers(model: &mut Model, are_heard: [bool; 3]) {
     let first = model.state.controllers[&1].clone();
     for id in 2..=3 {
@@ -411,9 +411,9 @@ fn with_controllers(model: &mut Model, are_heard: [bool; 3]) {
     model.observed.voters = Voters((1..).zip(are_heard).collect());
 }
 
-/// The cluster lost its majority with the host, so that the VM could be started nowhere.
+/// Powering the host off would lose the quorum, and the VM could then be started nowhere.
 #[test]
-fn a_host_without_whose_controller_nobody_could_decide_keeps_its_power() {
+fn a_host_whose_controller_is_needed_for_quorum_is_not_powered_off() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     assert_ne!(node, NodeId(3));
@@ -421,7 +421,7 @@ fn a_host_without_whose_controller_nobody_could_decide_keeps_its_power() {
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(80);
     assert_eq!(wanted(&model), []);
-    // It may have fallen silent since somebody began to switch the host off.
+    // The other controller may have become unreachable after the power-off was planned.
     let boot_id = model.state.nodes[&node].boot_id.unwrap();
     assert!(!awaits(&model, node, boot_id));
     let pending = model.state.vms[&vm].pending.clone().unwrap();
@@ -432,7 +432,7 @@ fn a_host_without_whose_controller_nobody_could_decide_keeps_its_power() {
 
 /// As when a faulty update ends all agents at once.
 #[test]
-fn of_three_hosts_with_controllers_one_is_switched_off() {
+fn only_one_of_three_hosts_with_controllers_is_powered_off() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     let mut spec = model.state.vms[&vm].spec.clone();
     spec.name = "another".into();
@@ -453,7 +453,7 @@ fn of_three_hosts_with_controllers_one_is_switched_off() {
 }
 
 #[test]
-fn no_host_is_switched_off_for_a_vm_under_the_storage_arbiter() {
+fn no_host_is_powered_off_for_a_vm_under_the_storage_arbiter() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     model.hosts.get_mut(&node).unwrap().agent = false;
@@ -476,9 +476,9 @@ fn gate_says(model: &mut Model, node: NodeId, is_on: bool) {
     model.observed.gates.get_mut(&node).unwrap().said = word;
 }
 
-/// The storage gives up its locks sooner only when it is proven off.
+/// The storage releases the host's locks early only once the host is proven off.
 #[test]
-fn a_dead_host_is_switched_off_and_shut_out_of_the_storage_until_it_is_back() {
+fn a_dead_host_is_powered_off_and_blocked_from_storage_until_it_returns() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
     with_gates(&mut model);
     fall_silent(&mut model, node);
@@ -488,7 +488,8 @@ fn a_dead_host_is_switched_off_and_shut_out_of_the_storage_until_it_is_back() {
         model.settle(1);
     }
     assert!(matches!(model.place(vm), Place::Revoked(_)));
-    // It may live, and its guest execute, until its own clock says that the server's lease is over.
+    // Until it is powered off, the host may be alive, and its guest runs until its own clock shows that the server's
+    // lease has expired.
     assert_eq!((wanted(&model), turns(&model)), (vec![node], vec![]));
     model.power_off(node);
     assert_eq!(switched_off(&mut model, node), Outcome::Done);
@@ -505,13 +506,13 @@ fn a_dead_host_is_switched_off_and_shut_out_of_the_storage_until_it_is_back() {
     assert_eq!(turns(&model), []);
 }
 
-/// Of the controllers and the storage it has neither.
+/// Cuts a node off from both the controllers and the storage.
 fn fall_silent(model: &mut Model, node: NodeId) {
     let host = model.hosts.get_mut(&node).unwrap();
     (host.agent, host.storage) = (false, false);
 }
 
-/// Their guests are well.
+/// Their guests are healthy.
 #[test]
 fn a_host_whose_vms_write_their_claims_keeps_its_power_without_an_agent() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
@@ -529,7 +530,7 @@ fn a_host_whose_vms_write_their_claims_keeps_its_power_without_an_agent() {
 }
 
 #[test]
-fn a_host_keeps_its_power_while_one_of_its_missing_vms_writes() {
+fn a_host_is_not_powered_off_while_a_revoked_runner_writes_its_claim() {
     let (mut model, _, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
     let neighbour = start_on(&mut model, node);
     with_gates(&mut model);
@@ -541,7 +542,7 @@ fn a_host_keeps_its_power_while_one_of_its_missing_vms_writes() {
     model.observed.holders.meet(neighbour, &old, true);
     assert_eq!(wanted(&model), []);
     model.observed.holders.meet(neighbour, &old, false);
-    // What was seen of one that is not missed any more says nothing.
+    // Observations of a VM whose runner is no longer revoked are ignored.
     let gone = VmId::from_uuid(uuid::Uuid::from_u128(78));
     model.observed.holders.meet(gone, &old, true);
     assert_eq!(wanted(&model), [node]);
@@ -560,7 +561,7 @@ fn start_on(model: &mut Model, node: NodeId) -> VmId {
     panic!("no VM was placed on {node}");
 }
 
-/// Its guests would lose their memory, which it hands over by itself.
+/// A power-off would destroy the guests' memory, which the host hands over by itself.
 #[test]
 fn a_host_that_is_only_cut_off_keeps_its_power() {
     let (mut model, _, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
@@ -587,7 +588,7 @@ fn a_host_that_is_proven_off_is_shut_out_at_once() {
     assert_eq!(turns(&model), []);
     switched_off(&mut model, node);
     assert_eq!(turns(&model), [(node, Turn::Shut)]);
-    // Whoever never led has heard nobody, and does nothing.
+    // A controller that has never led has no reports, and does nothing.
     model.observed.leader_timing = None;
     assert_eq!(turns(&model), []);
 }

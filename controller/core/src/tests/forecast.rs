@@ -31,7 +31,7 @@ fn busy(nodes: u64, vms: usize) -> (Model, Vec<VmId>) {
 }
 
 #[test]
-fn what_a_lost_node_leads_to_is_what_then_happens() {
+fn the_forecast_of_a_node_loss_matches_the_actual_failover() {
     let (mut model, vms) = busy(4, 13);
     let before = model.state.clone();
     let told = of(&model, Scenario::NodesDown(nodes(&[1, 2])));
@@ -39,7 +39,7 @@ fn what_a_lost_node_leads_to_is_what_then_happens() {
     assert!(told.finished && told.stuck.is_empty(), "{told:?}");
     let lost: usize = [1, 2].iter().map(|n| model.state.vms_of(NodeId(*n)).count()).sum();
     assert_eq!(told.moves.len(), lost);
-    // Suspicion, then preparing, the locks and the start, each with its commit.
+    // The downtime is the detection timeout, then the prepare, the takeover and the start, each with its commit.
     for one in &told.moves {
         assert!((1_500..2_500).contains(&one.outage_ms), "{one:?}");
     }
@@ -57,7 +57,7 @@ fn what_a_lost_node_leads_to_is_what_then_happens() {
 }
 
 #[test]
-fn what_finds_no_room_is_named_with_the_reason() {
+fn vms_that_fit_nowhere_are_listed_with_the_reason() {
     let (model, _) = busy(2, 14);
     let told = of(&model, Scenario::NodesDown(nodes(&[2])));
     // Each node has 8 vCPUs: 1 of 7 is free.
@@ -68,7 +68,7 @@ fn what_finds_no_room_is_named_with_the_reason() {
 }
 
 #[test]
-fn a_drain_takes_its_time_and_keeps_to_its_pace() {
+fn a_drain_forecast_respects_the_limit_of_parallel_migrations() {
     let (model, _) = busy(3, 12);
     let told = of(&model, Scenario::Drain(nodes(&[3])));
     assert_eq!(told.moves.len(), 4);
@@ -80,7 +80,7 @@ fn a_drain_takes_its_time_and_keeps_to_its_pace() {
 }
 
 #[test]
-fn a_sample_counts_instead_of_what_the_last_copy_has_measured() {
+fn a_sampled_dirty_rate_overrides_that_of_the_last_pre_copy() {
     let (mut model, vms) = busy(3, 5);
     let vm = vms[0];
     let effort = |model: &Model, sampled| {
@@ -105,7 +105,7 @@ fn a_sample_counts_instead_of_what_the_last_copy_has_measured() {
 }
 
 #[test]
-fn a_move_is_planned_as_it_is_then_made() {
+fn a_migration_dry_run_matches_the_actual_migration() {
     let (mut model, vms) = busy(3, 5);
     let vm = vms[0];
     let plan = |model: &Model, node| {
@@ -121,7 +121,7 @@ fn a_move_is_planned_as_it_is_then_made() {
     let here = model.place(vm).runner().unwrap().node;
     assert!(plan(&model, Some(here)).refusals[0].contains("already"));
 
-    // That this one writes little says nothing of the next: the guest may fill its memory meanwhile.
+    // A small pre-copy does not predict the next one: the guest may fill its memory meanwhile.
     let measures = [
         ("precopy_bytes", 9 << 20),
         ("dirty_bytes_per_s", 2_000 << 20),
@@ -139,7 +139,7 @@ fn a_move_is_planned_as_it_is_then_made() {
 }
 
 #[test]
-fn a_destination_that_held_a_move_back_counts_for_the_next() {
+fn a_slow_destination_lowers_the_throughput_of_the_next_forecast() {
     let after_waiting = |held_back_us| {
         let (mut model, vms) = busy(3, 5);
         let vm = vms[0];
@@ -159,7 +159,7 @@ fn a_destination_that_held_a_move_back_counts_for_the_next() {
     assert_eq!(after_waiting(3_000_000), (Some(250 << 20), false));
 }
 
-/// Moves a VM, with a pre-copy that measures this.
+/// Migrates a VM, with a pre-copy that reports these measurements.
 fn move_with(model: &mut Model, vm: VmId, measures: &[(&str, u64)]) {
     model.begin(vm, TaskKind::Migrate);
     super::scenarios::until(model, vm, "pre-copy");
@@ -188,7 +188,7 @@ fn a_vm_that_is_to_be_added_is_placed_or_refused() {
 }
 
 #[test]
-fn rules_count_in_a_forecast() {
+fn a_forecast_applies_placement_rules() {
     let (mut model, vms) = busy(3, 3);
     for vm in &vms {
         let anti_affinity = Some([("web".to_owned(), Strength::Hard)].into());
@@ -201,7 +201,7 @@ fn rules_count_in_a_forecast() {
 }
 
 #[test]
-fn a_place_is_explained() {
+fn a_placement_is_explained() {
     let (mut model, vms) = busy(3, 3);
     let vm = vms[0];
     let here = model.place(vm).runner().unwrap().node;
@@ -237,7 +237,7 @@ fn a_failover_is_explained_by_the_loss_of_its_node() {
 }
 
 #[test]
-fn a_drain_lists_the_vms_that_stay_with_what_keeps_them() {
+fn a_drain_forecast_lists_the_vms_that_cannot_leave_with_reasons() {
     let (mut model, _) = busy(2, 6);
     let [pinned, paused, free] =
         model.state.vms_of(NodeId(1)).map(|vm| vm.id).collect::<Vec<_>>()[..]

@@ -50,7 +50,7 @@ fn a_dead_host_keeps_its_vm_and_is_not_counted_until_the_suspension_expires() {
 }
 
 #[test]
-fn an_operator_can_confirm_a_host_down_all_the_same() {
+fn an_operator_can_confirm_a_host_down_during_a_suspension() {
     let (mut model, vm, node) = cluster(Arbiter::Storage);
     suspend(&mut model, None, MINUTE_MS);
     model.power_off(node);

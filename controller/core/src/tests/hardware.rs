@@ -46,9 +46,9 @@ fn a_vm_that_is_off_changes_at_once() {
     assert_eq!(said, "VM web was reconfigured: 512 MiB of memory, 2 vCPUs");
 }
 
-/// The model refuses memory in a VMM that was made otherwise than the one that saved it.
+/// The model refuses to load memory into a VMM whose hardware differs from that of the VMM that saved it.
 #[test]
-fn a_vm_that_runs_moves_is_saved_and_fails_over_as_it_is() {
+fn a_running_vm_keeps_its_hardware_across_migration_save_and_failover() {
     let mut model = Model::new(3);
     let vm = started(&mut model, "web");
     assert_eq!(reconfigure(&mut model, vm, larger()), Outcome::Done);
@@ -76,7 +76,7 @@ fn a_vm_that_runs_moves_is_saved_and_fails_over_as_it_is() {
 }
 
 #[test]
-fn a_change_is_taken_back_by_the_value_of_today() {
+fn setting_the_current_value_cancels_a_pending_change() {
     let mut model = Model::new(1);
     let vm = started(&mut model, "web");
     let disk = || DiskSpec::raw("/d");
@@ -87,7 +87,7 @@ fn a_change_is_taken_back_by_the_value_of_today() {
     assert_eq!(model.state.vms[&vm].changes, []);
 }
 
-/// A start that waits for room is helped by a smaller VM, not by one that is smaller later.
+/// A start that waits for capacity benefits from a smaller VM only if the change applies at once.
 #[test]
 fn a_vm_that_waits_for_a_node_changes_at_once() {
     let mut model = Model::new(1);
@@ -113,14 +113,14 @@ fn disks(model: &Model, vm: VmId) -> Vec<String> {
 }
 
 #[test]
-fn a_vm_that_runs_gets_its_disks_at_once_and_the_rest_later() {
+fn a_running_vm_hotplugs_disks_and_defers_other_changes() {
     let mut model = Model::new(2);
     let vm = started(&mut model, "web");
     let add = |path| HardwareChange::AddDisk(DiskSpec::raw(path));
     let wanted = vec![add("/a"), add("/b"), HardwareChange::Vcpus(4)];
     assert!(matches!(reconfigure_now(&mut model, vm, wanted), Outcome::Task(_)));
     assert!(model.state.vms[&vm].spec.disks.is_empty(), "the machine has not got them yet");
-    // Nobody moves it meanwhile.
+    // The VM cannot migrate during the hotplug.
     assert_eq!(refused(model.begin(vm, TaskKind::Migrate)).kind, RejectionKind::Conflict);
     model.settle(2);
     assert_eq!(disks(&model, vm), ["/a", "/b"]);
@@ -138,7 +138,7 @@ fn a_vm_that_runs_gets_its_disks_at_once_and_the_rest_later() {
 }
 
 #[test]
-fn what_a_guest_does_not_let_go_waits_for_its_stop_and_can_be_asked_again() {
+fn a_failed_unplug_stays_pending_and_can_be_retried() {
     let mut model = Model::new(1);
     let vm = started(&mut model, "web");
     reconfigure_now(&mut model, vm, vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))]);
@@ -153,13 +153,13 @@ fn what_a_guest_does_not_let_go_waits_for_its_stop_and_can_be_asked_again() {
         said,
         "VM web has changes pending until its next stop: remove disk /a (hotplug failed: it clings)"
     );
-    // Taken back, it stays where it is.
+    // Adding the disk again cancels the pending removal.
     let back = vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))];
     assert_eq!(reconfigure_now(&mut model, vm, back), Outcome::Done);
     assert_eq!(model.state.vms[&vm].changes, []);
     reconfigure_now(&mut model, vm, away());
     model.settle(2);
-    // A new disk keeps off the slot, however long that takes.
+    // A new disk does not take the slot of one whose removal is pending.
     reconfigure_now(&mut model, vm, vec![HardwareChange::AddDisk(DiskSpec::raw("/b"))]);
     model.settle(2);
     assert_eq!(disks(&model, vm), ["/a", "/b"]);
@@ -169,9 +169,9 @@ fn what_a_guest_does_not_let_go_waits_for_its_stop_and_can_be_asked_again() {
     assert_eq!((disks(&model, vm), model.state.vms[&vm].changes.len()), (vec!["/b".into()], 0));
 }
 
-/// Its node is cut off when the disk is there and nobody knows it yet: it seals the guest and hands it over.
+/// The node is cut off after the disk is plugged in and before the leader knows. It seals the guest and hands it over.
 #[test]
-fn a_guest_that_is_handed_over_in_the_middle_keeps_the_disk_that_it_knows() {
+fn a_guest_handed_over_during_hotplug_keeps_the_new_disk() {
     let mut model = Model::new(2);
     let vm = started(&mut model, "web");
     reconfigure_now(&mut model, vm, vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))]);
@@ -187,7 +187,7 @@ fn a_guest_that_is_handed_over_in_the_middle_keeps_the_disk_that_it_knows() {
 }
 
 #[test]
-fn a_stop_takes_the_place_of_a_change_of_devices_and_makes_it() {
+fn a_stop_replaces_a_hotplug_task_and_applies_its_changes() {
     let mut model = Model::new(1);
     let vm = started(&mut model, "web");
     reconfigure_now(&mut model, vm, vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))]);
@@ -200,9 +200,9 @@ fn a_stop_takes_the_place_of_a_change_of_devices_and_makes_it() {
     assert_eq!(disks(&model, vm).len(), 2);
 }
 
-/// A disk waits for the guest when its node is lost, so the failover ends with the question what its machine has.
+/// A hotplug is pending when the node is lost, so the failover ends by querying the VMM's devices.
 #[test]
-fn a_stop_takes_the_place_of_a_failover_that_only_asks_for_devices() {
+fn a_stop_replaces_a_failover_that_only_queries_devices() {
     let mut model = Model::new(1);
     let vm = started(&mut model, "web");
     reconfigure(&mut model, vm, vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))]);
@@ -220,7 +220,7 @@ fn a_stop_takes_the_place_of_a_failover_that_only_asks_for_devices() {
 }
 
 #[test]
-fn what_comes_of_a_change_is_checked_as_a_new_vm_is() {
+fn a_changed_specification_is_validated_like_a_new_vm() {
     let mut model = Model::new(1);
     let (web, db) = (started(&mut model, "web"), model.create("db"));
     for (change, said) in [
@@ -234,7 +234,7 @@ fn what_comes_of_a_change_is_checked_as_a_new_vm_is() {
         let text = refused(reconfigure(&mut model, web, vec![change])).text;
         assert!(text.contains(said), "{text}");
     }
-    // Also a disk that waits belongs to its VM.
+    // A disk whose addition is pending also belongs to its VM.
     let disk = || vec![HardwareChange::AddDisk(DiskSpec::raw("/d"))];
     assert_eq!(reconfigure(&mut model, web, disk()), Outcome::Done);
     assert_eq!(refused(reconfigure(&mut model, db, disk())).kind, RejectionKind::Conflict);
@@ -247,7 +247,7 @@ fn what_comes_of_a_change_is_checked_as_a_new_vm_is() {
 }
 
 #[test]
-fn devices_keep_their_names_when_others_go() {
+fn devices_keep_their_serials_and_macs_when_others_are_removed() {
     let mut model = Model::new(1);
     let vm = model.create("web");
     let disks = ["/a", "/b", "/c"].map(|path| HardwareChange::AddDisk(DiskSpec::raw(path)));
@@ -260,7 +260,7 @@ fn devices_keep_their_names_when_others_go() {
     let serials: Vec<_> = spec.disks.iter().zip(0..).map(|(disk, at)| disk.serial_at(at)).collect();
     assert_eq!(serials, ["bellwether-disk1", "bellwether-disk2"]);
     assert_eq!([spec.nics[0].mac, spec.nics[1].mac], [None, Some(Mac::of(vm, 2))]);
-    // New ones take names that are free.
+    // New devices get unused serial numbers and MAC addresses.
     let (disk, nic) = (DiskSpec::raw("/d"), NicSpec::on("br1"));
     reconfigure(&mut model, vm, vec![HardwareChange::AddDisk(disk), HardwareChange::AddNic(nic)]);
     let spec = &model.state.vms[&vm].spec;
@@ -310,7 +310,7 @@ fn a_saved_vm_keeps_the_hardware_of_its_memory() {
 }
 
 #[test]
-fn what_a_guest_is_to_do_with_changes_at_once_and_goes_with_the_memory() {
+fn the_balloon_target_applies_at_once_and_is_cleared_if_memory_shrinks_below_it() {
     let mut model = Model::new(1);
     let vm = started(&mut model, "web");
     let target = |model: &Model| model.state.vms[&vm].spec.options.memory_target_mib;
@@ -327,7 +327,7 @@ fn what_a_guest_is_to_do_with_changes_at_once_and_goes_with_the_memory() {
 }
 
 #[test]
-fn a_guest_that_is_asked_for_another_part_of_its_memory_is_noticed() {
+fn a_reported_balloon_target_that_differs_from_the_state_is_detected() {
     let mut model = Model::new(1);
     let vm = started(&mut model, "web");
     let node = model.place(vm).runner().unwrap().node;

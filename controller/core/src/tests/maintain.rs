@@ -236,5 +236,5 @@ fn drained_hosts_go_first_and_the_leader_last() {
     assert_eq!(order(&model.state, &nodes, &leading), [3, 2, 1].map(NodeId));
     pass(&mut model);
     let moved = next_action(&model.state, &current(&model), &leading);
-    assert_eq!(moved, Action::MoveLeadership { to: 3 }, "to the host that has no turn");
+    assert_eq!(moved, Action::MoveLeadership { to: 3 }, "to the host that needs no maintenance");
 }

@@ -29,7 +29,7 @@ pub enum Phase {
     Locked,
     Loaded,
     Running,
-    /// Its memory is being written; the guest stands, or is about to.
+    /// Its memory is being written. The guest is paused, or is about to be.
     Sealing,
     Sealed,
     Ended,
@@ -54,7 +54,7 @@ pub struct Host {
     /// The agent process; VMMs outlive it.
     pub agent: bool,
     pub connected: bool,
-    /// Its order port can be reached; without it the node renews and answers nothing.
+    /// Whether its agent port is reachable. If not, the node renews its lease but answers no command.
     pub orders: bool,
     /// Its VMMs write their claims.
     pub storage: bool,
@@ -62,7 +62,7 @@ pub struct Host {
     floors: BTreeMap<VmId, Epoch>,
 }
 
-/// How an order fares on its way.
+/// The outcome of sending a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
     Done,
@@ -83,38 +83,37 @@ pub struct Model {
     /// Who holds the locks of each VM, and the epoch in its claim.
     locks: BTreeMap<VmId, (NodeId, Epoch)>,
     claims: BTreeMap<VmId, Epoch>,
-    /// Whose sealed state the claim says was handed over.
+    /// The epoch of the sealed state that each VM's claim records as handed over.
     handovers: BTreeMap<VmId, Epoch>,
     /// State files by VM and sealing epoch, with their memory; and those from which a guest ran.
     files: BTreeMap<(VmId, Epoch), u64>,
     resumed: BTreeSet<(VmId, Epoch)>,
-    /// What checkpoints have kept, by their tasks: a guest's memory, and what its machine was made of. The disks
-    /// are those of its epoch.
+    /// The contents of each checkpoint, by its task: the guest's memory, and its hardware.
     kept: BTreeMap<TaskId, (u64, (u64, Plugged))>,
-    /// How much memory each incarnation was made with, and the devices that it has.
+    /// The memory size and the devices of each incarnation.
     made: BTreeMap<(VmId, Epoch), (u64, Plugged)>,
     /// The storage keeps the locks of a host that has died, until [`Model::revoke`].
     pub keeps_locks: bool,
-    /// Guests that do not let go of anything.
+    /// Whether guests refuse to release devices on a hot-unplug.
     pub clinging: bool,
     /// How many of eight requests are about checkpoints.
     pub keeping: u64,
-    /// The last epoch whose guest ran: what the disks belong to.
+    /// The last epoch under which each guest ran, which identifies the contents of its disks.
     ran: BTreeMap<VmId, Epoch>,
     reply_timer: BTreeMap<TaskId, StepTimer>,
     waiting: BTreeMap<TaskId, StepTimer>,
-    /// Seals that were ordered and are still on their way.
+    /// Seal commands that are still in flight.
     late_seals: Vec<(VmId, NodeId, Epoch)>,
     pub now: u64,
     next_uuid: u128,
 }
 
-/// What disks belong to that are on their way back to a checkpoint.
+/// The entry in `ran` for disks that are partly reverted to a checkpoint.
 const HALF: Epoch = Epoch(0);
 
 type NextAction = fn(&State, &Observed, &Task, u64) -> Action;
 
-/// Why an order was not carried out.
+/// Why a command was not executed.
 enum Miss {
     Refused,
     Busy,
@@ -225,7 +224,7 @@ impl Model {
         }
     }
 
-    /// What the node's agent registers with, when it has learnt which boot it replaces.
+    /// The registration that the node's agent sends once it knows which boot it replaces.
     pub fn registration(&self, node: NodeId) -> Registration {
         Registration {
             node,
@@ -240,7 +239,7 @@ impl Model {
         }
     }
 
-    /// What the node's agent says now, if anybody hears it.
+    /// Delivers the agent's current report, if it can reach the leader.
     pub fn report(&mut self, node: NodeId) {
         let host = &self.hosts[&node];
         if !(host.up && host.agent && host.connected) {
@@ -298,7 +297,7 @@ impl Model {
         self.hosts.get(&node).is_some_and(reachable)
     }
 
-    /// One step of one task, whose order meets this fate. Returns whether the task moved.
+    /// Runs one step of one task, whose command has this outcome. Returns whether the task advanced.
     pub fn step(&mut self, id: TaskId, fate: Fate) -> bool {
         self.step_as(next_action, id, fate)
     }
@@ -329,7 +328,8 @@ impl Model {
         moved
     }
 
-    /// The leader that has committed a claim with its seal knows what it has ordered since. A slow one is deposed.
+    /// Runs the step `Resume` as the leader that committed it, which knows what it has sent since. `Fate::Slow` stands
+    /// for a change of leader.
     fn resume(&mut self, vm: VmId, step: &Step, fate: Fate) -> Option<StepEvent> {
         let Step::Resume { attempt, from, file, .. } = step else { return None };
         let is_lost = !self.state.nodes[&attempt.node].is_online();
@@ -347,7 +347,7 @@ impl Model {
         Some(activated.unwrap_or(StepEvent::Adopted))
     }
 
-    /// What the executor makes of an order without an answer.
+    /// The executor's event, if any, for a command that got no reply.
     fn lose_patience(&mut self, id: TaskId) -> Option<StepEvent> {
         let (reply_timer, task) = (self.reply_timer.entry(id).or_default(), &self.state.tasks[&id]);
         reply_timer.unanswered(&self.state, &self.observed, task, "no answer".into(), self.now)
@@ -387,7 +387,7 @@ impl Model {
             return (fate == Fate::Refused).then_some(failed);
         }
         if fate == Fate::Refused && self.may_refuse(vm, &action) {
-            // Its source hears another order, at the same time.
+            // The source is sent a separate release command at the same time.
             if let Action::Activate { release: Some(source), .. } = &action {
                 self.let_go(vm, source);
             }
@@ -465,7 +465,7 @@ impl Model {
                 self.report(runner.node);
                 Ok(StepEvent::Asked { until: self.now + 1_000 })
             }
-            // A claim that somebody holds stays, and a VM is not gone without it.
+            // A claim that is held cannot be removed, so the deletion fails.
             Action::Purge(_) if self.is_deleted(vm) && self.locks.contains_key(&vm) => {
                 Err(Miss::Refused)
             }
@@ -496,7 +496,7 @@ impl Model {
     fn prepare(&mut self, vm: VmId, attempt: Attempt) -> Result<StepEvent, Miss> {
         let host = self.host(attempt.node);
         let has_passed = host.floors.get(&vm).is_some_and(|floor| attempt.epoch <= *floor);
-        // An earlier one that has run lives until it is released.
+        // An earlier incarnation that may have run blocks this one until it is released.
         let lower_lives = host.vmms.iter().any(|((of, epoch), vmm)| {
             let may_have_run = matches!(vmm.phase, Phase::Running | Phase::Sealing | Phase::Sealed);
             *of == vm && *epoch < attempt.epoch && may_have_run
@@ -512,7 +512,7 @@ impl Model {
         Ok(StepEvent::Prepared)
     }
 
-    /// The guest runs on, and a destination that is gone is noticed.
+    /// The guest keeps running. The pre-copy fails if its destination is gone.
     fn pre_copy(
         &mut self,
         vm: VmId,
@@ -530,7 +530,7 @@ impl Model {
         }
     }
 
-    /// What an agent says of whoever holds the locks.
+    /// Reports to the leader whether the holder of the locks still writes its claim.
     fn meet_holder(&mut self, vm: VmId) {
         if let Place::Revoked(old) = &self.state.vms[&vm].place {
             let lives = self.hosts.get(&old.node).is_some_and(|host| host.up && host.storage);
@@ -564,7 +564,7 @@ impl Model {
             vmm.filter(|vmm| matches!(vmm.phase, Phase::Prepared | Phase::Locked | Phase::Loaded));
         let (vmm, memory) = vmm.zip(memory).ok_or(Miss::Refused)?;
         let [Some(here), Some(there)] = made else { return Err(Miss::Refused) };
-        assert_eq!(here.0, there.0, "a guest would go on with other hardware");
+        assert_eq!(here.0, there.0, "a guest would resume with other hardware");
         (vmm.phase, vmm.from, vmm.memory) = (Phase::Loaded, Some(file.epoch), memory);
         // The machine gets the devices that the guest knows.
         self.made.insert((vm, attempt.epoch), there);
@@ -614,7 +614,7 @@ impl Model {
         done
     }
 
-    /// The guest goes on. Its memory and disks are those of its epoch.
+    /// Takes a checkpoint. The guest keeps running.
     fn keep(&mut self, vm: VmId, runner: &Runner) -> Result<StepEvent, Miss> {
         let vmm = self.host(runner.node).vmms.get(&(vm, runner.epoch));
         let vmm = vmm.filter(|vmm| vmm.phase == Phase::Running).ok_or(Miss::Refused)?;
@@ -625,7 +625,7 @@ impl Model {
         Ok(StepEvent::Kept { file, bytes: 1, measures })
     }
 
-    /// The disks are what they were, and there is a file of their own for one resume.
+    /// Reverts the disks to a checkpoint, and provides a state file that can be resumed once.
     fn bring_back(
         &mut self,
         vm: VmId,
@@ -652,7 +652,7 @@ impl Model {
         }
     }
 
-    /// Asked again it answers as before, also for a VMM that was sealed and has ended since.
+    /// Idempotent, even for a VMM that was sealed and has ended since.
     fn seal(&mut self, vm: VmId, node: NodeId, epoch: Epoch) -> Result<StepEvent, Miss> {
         self.begin_seal(vm, node, epoch);
         self.end_seal(node, vm, epoch, true);
@@ -663,7 +663,7 @@ impl Model {
         Ok(StepEvent::Sealed { file: file_of(epoch), measures: Measures::new() })
     }
 
-    /// A seal that is under way succeeds, or fails and the guest goes on.
+    /// Ends a seal in progress. If it fails, the guest resumes.
     pub fn end_seal(&mut self, node: NodeId, vm: VmId, epoch: Epoch, good: bool) {
         let vmm = self.host(node).vmms.get_mut(&(vm, epoch));
         let Some(vmm) = vmm.filter(|vmm| vmm.phase == Phase::Sealing) else { return };
@@ -690,7 +690,7 @@ impl Model {
         self.ran.insert(vm, epoch);
     }
 
-    /// A seal order that was held up arrives after all, whatever has become of its task.
+    /// Delivers a delayed seal command, whatever has become of its task.
     pub fn deliver_late_seal(&mut self) {
         let Some((vm, node, epoch)) = self.late_seals.pop() else { return };
         if self.hosts[&node].up && self.hosts[&node].agent {
@@ -698,7 +698,7 @@ impl Model {
         }
     }
 
-    /// A guest that listens lets go of what it is asked for, unless it clings to it.
+    /// Hotplugs devices. The guest releases those that are removed, unless `clinging` is set.
     fn plug(&mut self, vm: VmId, runner: &Runner, ask: bool) -> Result<StepEvent, Miss> {
         let vmm = self.host(runner.node).vmms.get(&(vm, runner.epoch));
         if vmm.is_none_or(|vmm| vmm.phase != Phase::Running) {
@@ -749,7 +749,7 @@ impl Model {
                 host.vmms.insert((vm, sealed), vmm);
                 Err(Miss::Refused)
             }
-            // Whether it went on before it ended is not known.
+            // It is unknown whether the guest resumed before its VMM ended.
             None => Ok(StepEvent::TimedOut),
         }
     }
@@ -759,7 +759,7 @@ impl Model {
         task.is_some_and(|task| task.kind == TaskKind::Delete)
     }
 
-    /// A source is told that its VM goes on elsewhere.
+    /// Tells a migration's source to release the VM.
     fn let_go(&mut self, vm: VmId, source: &Runner) {
         if self.reachable(source.node) {
             self.release(vm, Attempt { node: source.node, epoch: source.epoch });
@@ -844,7 +844,7 @@ impl Model {
         all.filter(|(of, ..)| *of == vm).map(|(_, node, epoch)| (node, epoch)).collect()
     }
 
-    /// What must hold at every moment.
+    /// Checks the invariants that must hold at every moment.
     pub fn check(&self) {
         for vm in self.state.vms.keys() {
             let running = self.running(*vm);
@@ -855,13 +855,13 @@ impl Model {
         }
     }
 
-    /// Lets everything go well until nothing is left to do.
+    /// Runs this many rounds without faults.
     pub fn settle(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.now += 250;
             let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
             nodes.iter().for_each(|node| self.report(*node));
-            // What begins a task, and what gives it a node.
+            // One round begins a task, and the next gives it a node.
             (0..2).for_each(|_| self.plan());
             let tasks: Vec<TaskId> = self.state.active_tasks().map(|task| task.id).collect();
             for task in tasks {

@@ -21,7 +21,7 @@ fn the_load_is_even() {
     assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
 }
 
-/// vCPUs count as much as memory: whichever a VM takes the larger share of.
+/// The load is the larger of the shares of memory and of vCPUs.
 #[test]
 fn a_node_whose_vcpus_are_taken_is_not_the_emptiest() {
     let mut model = Model::new(2);
@@ -35,9 +35,9 @@ fn a_node_whose_vcpus_are_taken_is_not_the_emptiest() {
     assert_ne!(of(hungry), of(fat));
 }
 
-/// Whatever the load looks like, a VM that runs well is not moved.
+/// Without load balancing, an uneven load migrates no VM.
 #[test]
-fn a_crooked_cluster_is_left_alone() {
+fn an_unbalanced_cluster_is_left_alone() {
     let mut model = Model::new(3);
     let vms: Vec<VmId> = (0..6).map(|n| model.create(&format!("vm-{n}"))).collect();
     for vm in &vms {

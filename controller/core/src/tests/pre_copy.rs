@@ -9,7 +9,7 @@ use crate::saga::{self, Action};
 use crate::tasks::task::Measures;
 use crate::{Place, Step, StepEvent, Task, TaskKind};
 
-/// A task that has come to the step.
+/// A task that has reached the pre-copy step.
 fn copying(kind: TaskKind) -> (Model, VmId, NodeId, u64) {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm).unwrap();
@@ -24,7 +24,7 @@ fn outcome(model: &Model, kind: TaskKind) -> Option<Result<(), String>> {
 }
 
 #[test]
-fn a_move_and_a_save_pre_copy_and_then_seal() {
+fn a_migration_and_a_save_pre_copy_and_then_seal() {
     for kind in [TaskKind::Migrate, TaskKind::Save] {
         let (mut model, vm, node, memory) = copying(kind);
         assert!(matches!(model.place(vm), Place::Runner(runner) if runner.node == node));
@@ -52,7 +52,7 @@ fn a_vm_that_is_never_pre_copied_is_sealed_at_once() {
 }
 
 #[test]
-fn one_that_is_refused_leaves_the_guest_as_it_was() {
+fn a_refused_pre_copy_leaves_the_guest_running() {
     let (mut model, vm, node, memory) = copying(TaskKind::Migrate);
     let task = model.state.vms[&vm].task.unwrap();
     let to = model.state.tasks[&task].step.attempt().unwrap();
@@ -69,7 +69,7 @@ fn one_that_is_refused_leaves_the_guest_as_it_was() {
 }
 
 #[test]
-fn a_destination_that_dies_meanwhile_costs_the_guest_nothing() {
+fn the_guest_keeps_running_if_the_destination_dies_during_pre_copy() {
     for whole_node in [true, false] {
         let (mut model, vm, node, memory) = copying(TaskKind::Migrate);
         let task = model.state.vms[&vm].task.unwrap();
@@ -86,7 +86,7 @@ fn a_destination_that_dies_meanwhile_costs_the_guest_nothing() {
 }
 
 #[test]
-fn a_source_that_dies_meanwhile_is_failed_over() {
+fn a_source_that_dies_during_pre_copy_is_failed_over() {
     let (mut model, vm, node, _) = copying(TaskKind::Migrate);
     model.power_off(node);
     model.settle(60);
@@ -95,7 +95,7 @@ fn a_source_that_dies_meanwhile_is_failed_over() {
 }
 
 #[test]
-fn an_order_without_an_answer_is_given_again_but_not_for_ever() {
+fn an_unanswered_pre_copy_is_retried_until_the_timeout() {
     let (mut model, vm, _, memory) = copying(TaskKind::Migrate);
     let task = model.state.vms[&vm].task.unwrap();
     for _ in 0..200 {
@@ -109,9 +109,9 @@ fn an_order_without_an_answer_is_given_again_but_not_for_ever() {
     assert_eq!(model.memory(vm), Some(memory));
 }
 
-/// Before there was this step, `Sealed` and `Failed` followed upon `Prepared`.
+/// In logs from before this step existed, `Sealed` and `Failed` directly follow `Prepared`.
 #[test]
-fn a_log_of_before_it_means_the_same() {
+fn a_log_without_the_pre_copy_step_still_applies() {
     let (mut model, vm, _, _) = copying(TaskKind::Migrate);
     let task = model.state.vms[&vm].task.unwrap();
     let step_no = model.state.tasks[&task].step_no;
@@ -142,7 +142,7 @@ fn the_answer_of_a_node_that_is_lost_is_not_waited_for() {
     assert!(is_overtaken(&model, &task), "it has passed");
 }
 
-/// Nothing runs, so there is nothing to wait for but the VM itself.
+/// No guest runs on that node, so waiting for it would only keep the VM down.
 #[test]
 fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
     let (mut model, vm, node) = running();
@@ -161,10 +161,10 @@ fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
     assert!(matches!(next, Action::Advance(StepEvent::Failed { .. })), "{next:?}");
 }
 
-/// It was once tried every five seconds, for ever (seed 1903 of the simulation: a disk that does not
+/// Without a backoff it would be retried every five seconds indefinitely (simulation seed 1903: a disk that does not
 /// sync).
 #[test]
-fn a_move_that_always_fails_is_tried_less_and_less_often() {
+fn a_migration_that_keeps_failing_backs_off() {
     let (mut model, vm, node) = running();
     model.apply(Change::Cordon { node, cordoned: true });
     for _ in 0..4 * 240 {

@@ -16,7 +16,7 @@ fn processor(level: CpuModel) -> Processor {
     }
 }
 
-/// Nodes whose processors have these levels.
+/// Nodes whose CPUs have these levels.
 fn nodes(levels: &[CpuModel]) -> Model {
     let mut model = Model::new(levels.len() as u64);
     for (node, level) in (1..).map(NodeId).zip(levels) {
@@ -33,7 +33,7 @@ fn set_cpu(model: &mut Model, vm: VmId, cpu: CpuModel) -> Outcome {
     model.apply(Change::Reconfigure { vm, name: None, patch: VmPatch::default(), hardware })
 }
 
-/// On the first node, which prefers nobody.
+/// A VM with this CPU model, started on the first node.
 fn started(model: &mut Model, cpu: CpuModel) -> VmId {
     let vm = model.create("web");
     set_cpu(model, vm, cpu);
@@ -50,7 +50,7 @@ fn started(model: &mut Model, cpu: CpuModel) -> VmId {
 }
 
 #[test]
-fn what_all_nodes_have_can_go_to_each_of_them() {
+fn a_vm_with_the_common_cpu_model_migrates_to_any_node() {
     let mut model = nodes(&[CpuModel::V4, CpuModel::V2]);
     let vm = started(&mut model, CpuModel::Common);
     assert_eq!(model.state.vms[&vm].shown.as_ref().unwrap().level(), "x86-64-v2");
@@ -63,7 +63,7 @@ fn what_all_nodes_have_can_go_to_each_of_them() {
 }
 
 #[test]
-fn a_vmm_is_asked_for_a_pace_only_if_its_guest_goes_on() {
+fn the_tsc_frequency_is_required_only_for_a_guest_that_resumes() {
     let mut model = nodes(&[CpuModel::V2]);
     let id = started(&mut model, CpuModel::Common);
     let mut vm = model.state.vms.get(&id).cloned().unwrap();
@@ -74,7 +74,7 @@ fn a_vmm_is_asked_for_a_pace_only_if_its_guest_goes_on() {
 }
 
 #[test]
-fn a_move_that_cannot_work_stops_nothing_and_says_what_is_missing() {
+fn a_migration_to_an_incompatible_cpu_fails_early_and_names_the_features() {
     let mut model = nodes(&[CpuModel::V4, CpuModel::V2]);
     let vm = started(&mut model, CpuModel::Host);
     let Outcome::Task(task) = model.begin(vm, TaskKind::Migrate) else { panic!() };
@@ -83,7 +83,7 @@ fn a_move_that_cannot_work_stops_nothing_and_says_what_is_missing() {
     let error = task.outcome.clone().unwrap().unwrap_err();
     assert!(error.contains("n2 (lacks") && error.contains("CPU features of the guest"), "{error}");
     assert_eq!((task.step.name(), model.running(vm).len()), ("choose", 1));
-    // Its memory is bound to the processor, the VM is not: after the loss of its node it boots.
+    // Only its memory depends on those CPU features. After the loss of its node it boots with others.
     model.power_off(NodeId(1));
     model.settle(20);
     assert_eq!(model.place(vm).runner().unwrap().node, NodeId(2));
@@ -91,7 +91,7 @@ fn a_move_that_cannot_work_stops_nothing_and_says_what_is_missing() {
 }
 
 #[test]
-fn saved_memory_waits_for_a_node_that_has_all_that_it_saw() {
+fn a_saved_vm_waits_for_a_node_with_all_its_cpu_features() {
     let mut model = nodes(&[CpuModel::V3, CpuModel::V2]);
     let vm = started(&mut model, CpuModel::Host);
     model.begin(vm, TaskKind::Save);
@@ -108,7 +108,7 @@ fn saved_memory_waits_for_a_node_that_has_all_that_it_saw() {
 }
 
 #[test]
-fn a_level_is_required_of_each_node_and_of_one_at_least() {
+fn a_cpu_model_limits_placement_and_needs_at_least_one_node() {
     let mut model = nodes(&[CpuModel::V3, CpuModel::V2, CpuModel::V4]);
     let vm = started(&mut model, CpuModel::V3);
     assert_eq!(model.state.vms[&vm].shown.as_ref().unwrap().level(), "x86-64-v3");

@@ -10,7 +10,7 @@ use crate::tasks::task::TaskRequest;
 use crate::vm::hardware::Plugged;
 use crate::{HardwareChange, Outcome, Place, TaskKind};
 
-/// A small generator (xorshift64*), so that a run is its seed.
+/// A small RNG (xorshift64*), so that the seed determines a run.
 pub struct Chance(pub u64);
 
 impl Chance {
@@ -97,7 +97,7 @@ fn request(model: &mut Model, chance: &mut Chance, vms: &[VmId]) {
     model.begin(vm, kind);
 }
 
-/// Takes one of a VM's two checkpoints, goes back to it, for which the VM has to be off, or deletes it.
+/// Takes, restores or deletes one of a VM's two checkpoints. A restore stops the VM first.
 fn checkpoint(model: &mut Model, chance: &mut Chance, vm: VmId) {
     let kinds = [
         TaskKind::Checkpoint,

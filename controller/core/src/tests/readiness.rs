@@ -1,4 +1,4 @@
-//! What makes a VM ready to fail over, and what the planner and the forecast make of the findings.
+//! The conditions under which a VM is ready to fail over, and how the planner and the forecast use the findings.
 
 use bellwether_types::{Arbiter, NodeId, RestartLimit, RestartPolicy, VmId, VmPatch};
 

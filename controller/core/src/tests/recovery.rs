@@ -1,4 +1,4 @@
-//! Recovery from a lost quorum: an old state meets what the nodes and the claims say.
+//! Recovery from a lost quorum: an old state is reconciled with the nodes' reports and the claims.
 
 use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmState};

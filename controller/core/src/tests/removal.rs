@@ -45,7 +45,7 @@ fn running_on(model: &mut Model, node: u64) -> VmId {
 }
 
 #[test]
-fn a_node_goes_when_nothing_can_run_there() {
+fn a_node_is_removed_only_when_no_vm_can_run_there() {
     let mut model = Model::new(3);
     let vm = running_on(&mut model, 3);
     let refused = remove_node(&mut model, 3).unwrap_err();
@@ -91,20 +91,20 @@ fn a_vm_is_never_left_without_a_node_that_may_run_it() {
 }
 
 #[test]
-fn nobody_gets_the_number_of_a_member_that_was_removed() {
+fn the_id_of_a_removed_member_is_never_reused() {
     let mut model = Model::new(3);
     model.state.next_member = 4;
     (1..=3).for_each(|id| controller(&mut model, id));
     model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
     remove_node(&mut model, 3).unwrap();
-    // The controller of that host is still there, and would share its number.
+    // That host's controller is still a member, and a new agent would normally share its ID.
     assert_eq!(join(&mut model, MemberRole::Agent, "n3"), 4);
     remove(&mut model, MemberRole::Controller, 3).unwrap();
     assert_eq!(join(&mut model, MemberRole::Controller, "n3"), 4, "with the new agent of its name");
 }
 
 #[test]
-fn the_last_controller_stays() {
+fn the_last_controller_cannot_be_removed() {
     let mut model = Model::new(1);
     (1..=2).for_each(|id| controller(&mut model, id));
     remove(&mut model, MemberRole::Controller, 2).unwrap();

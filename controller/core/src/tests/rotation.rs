@@ -153,7 +153,7 @@ fn all_members_trust_each_other_whichever_step_is_interrupted() {
 }
 
 #[test]
-fn an_old_agent_refuses_the_rotation_and_a_missing_one_is_named() {
+fn an_old_agent_prevents_the_rotation_and_a_missing_one_is_named() {
     let mut state = cluster();
     state.nodes.get_mut(&NodeId(2)).unwrap().capabilities.clear();
     assert!(refusal(begin(&mut state)).contains("agents of n2 cannot"));

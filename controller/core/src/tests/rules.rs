@@ -24,9 +24,9 @@ fn after(others: &[VmId]) -> VmPatch {
     VmPatch { start_after: Some(others.iter().copied().collect()), ..VmPatch::default() }
 }
 
-/// Seed 769 of the simulator: the delete was refused, and the VM was stopped nevertheless.
+/// A rejected delete must not stop the VM (simulation seed 769).
 #[test]
-fn a_delete_that_others_forbid_calls_nothing_off() {
+fn a_delete_rejected_for_a_start_dependency_cancels_nothing() {
     let mut model = Model::new(1);
     let (first, second) = (model.create("first"), model.create("second"));
     assert_eq!(set(&mut model, second, after(&[first])), Outcome::Done);
@@ -58,7 +58,7 @@ fn rejection(outcome: Outcome) -> crate::Rejection {
     }
 }
 
-/// How many events of this level say this.
+/// The number of events of this level that contain `text`.
 fn said(model: &Model, level: Level, text: &str) -> usize {
     model.state.events.iter().filter(|e| e.level == level && e.text.contains(text)).count()
 }
@@ -77,11 +77,11 @@ fn a_vm_runs_on_the_best_of_its_preferred_owners_and_says_why() {
 }
 
 #[test]
-fn a_vm_that_the_cluster_moved_goes_back_when_it_may() {
+fn a_vm_that_the_cluster_moved_fails_back_when_its_rule_allows() {
     for (failback, goes_back) in [
         (Failback::Never, false),
         (Failback::Immediately, true),
-        // The model's clock stands in the first hour of the first day.
+        // The model's clock is in the first hour of the first day.
         (Failback::Within { from: 0, to: 1 }, true),
         (Failback::Within { from: 1, to: 2 }, false),
     ] {
@@ -98,7 +98,7 @@ fn a_vm_that_the_cluster_moved_goes_back_when_it_may() {
 }
 
 #[test]
-fn a_vm_that_a_person_moved_stays() {
+fn a_vm_that_an_operator_migrated_does_not_fail_back() {
     let mut model = Model::new(3);
     let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
     let request = crate::tasks::task::TaskRequest {
@@ -169,7 +169,7 @@ fn refused(model: &mut Model, vm: VmId) {
 }
 
 #[test]
-fn a_vm_that_a_person_could_not_move_still_goes_back() {
+fn a_vm_still_fails_back_after_an_operators_failed_migration() {
     let mut model = Model::new(3);
     let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
     model.power_off(NodeId(3));
@@ -181,9 +181,9 @@ fn a_vm_that_a_person_could_not_move_still_goes_back() {
     assert_eq!(node_of(&model, vm), 3);
 }
 
-/// Neither a drain that did not get it away nor a false alarm makes it the cluster's to place.
+/// Neither a failed drain nor a false alarm hands the choice of its node back to the cluster.
 #[test]
-fn a_vm_that_a_person_moved_stays_whatever_the_cluster_has_tried() {
+fn an_operators_placement_survives_a_failed_drain_and_a_false_alarm() {
     for is_drained in [true, false] {
         let mut model = Model::new(3);
         let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
@@ -207,7 +207,7 @@ fn a_vm_that_a_person_moved_stays_whatever_the_cluster_has_tried() {
 }
 
 #[test]
-fn a_group_is_kept_apart_softly_or_hard() {
+fn soft_anti_affinity_is_a_preference_and_hard_a_requirement() {
     let mut model = Model::new(2);
     let soft = || apart("web", Strength::Soft);
     let first = started(&mut model, "a", soft());
@@ -219,14 +219,14 @@ fn a_group_is_kept_apart_softly_or_hard() {
     assert_eq!(node_of(&model, insists), 0, "hard does not");
     let pending = model.state.vms[&insists].pending.clone().unwrap();
     assert!(pending.contains("group web"), "{pending}");
-    // It is changed while it waits, and the others run.
+    // Its rule is changed while it waits.
     set(&mut model, insists, apart("db", Strength::Hard));
     model.settle(8);
     assert_ne!(node_of(&model, insists), 0);
 }
 
 #[test]
-fn who_insists_keeps_later_ones_away_too() {
+fn a_hard_anti_affinity_member_also_excludes_soft_members() {
     let mut model = Model::new(1);
     started(&mut model, "a", apart("web", Strength::Hard));
     let second = started(&mut model, "b", apart("web", Strength::Soft));
@@ -270,7 +270,7 @@ fn a_failover_keeps_the_order_of_starts() {
 }
 
 #[test]
-fn a_circle_of_starts_is_refused_by_name() {
+fn a_start_dependency_cycle_is_rejected_with_its_vms() {
     let mut model = Model::new(1);
     let [a, b, c] = ["a", "b", "c"].map(|name| model.create(name));
     assert_eq!(set(&mut model, a, after(&[b])), Outcome::Done);
@@ -285,7 +285,7 @@ fn a_circle_of_starts_is_refused_by_name() {
 }
 
 #[test]
-fn a_vm_that_ends_too_often_is_left_to_a_person() {
+fn a_vm_at_its_restart_limit_waits_for_an_operator() {
     let mut model = Model::new(2);
     let limit = Some(Some(RestartLimit { times: 2, period_s: 3_600 }));
     let vm = started(&mut model, "web", VmPatch { restart_limit: limit, ..VmPatch::default() });
@@ -305,7 +305,7 @@ fn a_vm_that_ends_too_often_is_left_to_a_person() {
 }
 
 #[test]
-fn restarts_that_lie_far_apart_are_not_too_many() {
+fn restarts_outside_the_period_do_not_count_towards_the_limit() {
     let mut model = Model::new(2);
     let limit = Some(Some(RestartLimit { times: 1, period_s: 60 }));
     let vm = started(&mut model, "web", VmPatch { restart_limit: limit, ..VmPatch::default() });
@@ -328,13 +328,13 @@ fn lose(model: &mut Model, node: u64) {
 }
 
 #[test]
-fn a_node_that_is_lost_again_and_again_gets_no_vms_for_a_while() {
+fn a_node_that_is_lost_repeatedly_is_quarantined_for_a_while() {
     let mut model = Model::new(4);
     (0..3).for_each(|_| lose(&mut model, 1));
     assert!(model.state.nodes[&NodeId(1)].quarantined_until.is_some());
     let vm = started(&mut model, "web", prefers(&[1], Failback::Immediately));
     assert_ne!(node_of(&model, vm), 1);
-    // A quarter of the nodes is the most.
+    // At most a quarter of the nodes are quarantined.
     (0..3).for_each(|_| lose(&mut model, 2));
     assert_eq!(model.state.nodes[&NodeId(2)].quarantined_until, None);
     assert_eq!(said(&model, Level::Error, "a quarter of the nodes"), 1);
@@ -347,7 +347,7 @@ fn a_node_that_is_lost_again_and_again_gets_no_vms_for_a_while() {
 }
 
 #[test]
-fn a_person_ends_a_quarantine_and_the_count_begins_anew() {
+fn lifting_a_quarantine_resets_the_count_of_losses() {
     let mut model = Model::new(4);
     (0..3).for_each(|_| lose(&mut model, 1));
     model.apply(Change::LiftQuarantine { node: NodeId(1), by: "kim".into() });
@@ -357,7 +357,7 @@ fn a_person_ends_a_quarantine_and_the_count_begins_anew() {
 }
 
 #[test]
-fn losses_that_lie_far_apart_are_no_reason() {
+fn losses_outside_the_window_cause_no_quarantine() {
     let mut model = Model::new(4);
     for _ in 0..5 {
         lose(&mut model, 1);
@@ -382,7 +382,7 @@ fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
     for said in ["loss of 1 node", "need 4352 MiB and 17 vCPUs", "have 8192 MiB and 16 vCPUs"] {
         assert!(refused.text.contains(said), "{refused}");
     }
-    // One that has to wait for another VM is weighed all the same, and may wait if there is room.
+    // A VM that waits for a start dependency is checked too, and is accepted if there is capacity.
     set(&mut model, vms[16], after(&[vms[15]]));
     assert!(matches!(model.begin(vms[16], TaskKind::Start), Outcome::Rejected(_)));
     model.begin(vms[15], TaskKind::Stop);
@@ -402,7 +402,7 @@ fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
 }
 
 #[test]
-fn rules_name_what_exists() {
+fn rules_that_name_unknown_nodes_or_vms_are_rejected() {
     let mut model = Model::new(1);
     let vm = model.create("web");
     let refused = rejection(set(&mut model, vm, prefers(&[9], Failback::Never)));
@@ -414,7 +414,7 @@ fn rules_name_what_exists() {
 
 /// Each task alone would have chosen the same node: the one with the most room.
 #[test]
-fn tasks_that_choose_at_the_same_time_do_not_share_the_same_room() {
+fn concurrent_placements_do_not_overcommit_a_node() {
     let mut model = Model::new(3);
     // Eight vCPUs a node: three VMs of five do not fit in pairs.
     let vms: Vec<VmId> = ["a", "b", "c"].iter().map(|name| model.create_of(name, 256, 5)).collect();
@@ -440,10 +440,10 @@ fn tasks_that_choose_at_the_same_time_do_not_share_the_same_room() {
     assert_eq!(nodes, [1, 2, 3]);
 }
 
-/// An NFS server keeps the locks of a dead host for 90 s: attempts meet them, pause, and leave their room
-/// meanwhile to whoever looks first.
+/// An NFS server keeps the locks of a dead host for 90 s. Attempts back off meanwhile, and another VM must not take
+/// their capacity.
 #[test]
-fn the_more_urgent_vm_gets_the_room_however_long_the_storage_keeps_its_locks() {
+fn the_higher_priority_vm_keeps_its_capacity_while_it_waits_for_locks() {
     for rounds in 0..40 {
         let mut model = Model::new(2);
         model.apply(Change::Cordon { node: NodeId(2), cordoned: true });

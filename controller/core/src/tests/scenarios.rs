@@ -17,7 +17,7 @@ pub fn running() -> (Model, bellwether_types::VmId, NodeId) {
     (model, vm, node)
 }
 
-/// Carries the VM's task to a step, all going well.
+/// Runs the VM's task without faults up to a step.
 pub fn until(model: &mut Model, vm: bellwether_types::VmId, step: &str) {
     let task = model.state.vms[&vm].task.unwrap();
     while model.state.tasks[&task].step.name() != step {
@@ -25,13 +25,13 @@ pub fn until(model: &mut Model, vm: bellwether_types::VmId, step: &str) {
     }
 }
 
-/// Carries a move to its claim, which another leader then finds.
+/// Runs a migration until its destination is the runner, and then has a new leader adopt it.
 pub fn until_adopted(model: &mut Model, vm: bellwether_types::VmId) {
     until(model, vm, "resume");
     model.step(model.state.vms[&vm].task.unwrap(), Fate::Slow);
 }
 
-/// The task fails at a step, and goes on to `next` after all pauses.
+/// Fails the task's current step, and runs it through its retry delays up to the step `next`.
 pub fn refused_until(model: &mut Model, vm: bellwether_types::VmId, next: &str) {
     let task = model.state.vms[&vm].task.unwrap();
     model.step(task, Fate::Refused);
@@ -178,7 +178,7 @@ fn a_crashed_vmm_is_restarted() {
     assert!(model.state.vms[&vm].epoch > epoch);
 }
 
-/// A report from before the start shows the VM as starting; it was once taken for its end.
+/// A report from before the start shows the VM as starting, which must not be mistaken for its end.
 #[test]
 fn a_report_older_than_the_start_does_not_end_the_vm() {
     let mut model = Model::new(1);
@@ -213,7 +213,7 @@ fn a_drained_node_becomes_empty_and_gets_nothing() {
     let here = model.place(vm).runner().unwrap().node;
     let name = model.state.node_name(here);
     let events = told(&model);
-    assert_eq!(events.len(), 1, "it is said once: {events:?}");
+    assert_eq!(events.len(), 1, "one event only: {events:?}");
     assert!(events[0].contains(&format!("stays on {name}, which is draining: ")), "{events:?}");
     assert!(events[0].contains("(draining or in maintenance)"), "{events:?}");
     model.apply(Change::Cordon { node: here, cordoned: false });
@@ -225,9 +225,9 @@ fn a_drained_node_becomes_empty_and_gets_nothing() {
     assert!(events.len() == 2 && events[1].contains("it is paused; resume it"), "{events:?}");
 }
 
-/// What a VMM says of its guest reaches whoever reads the events, once.
+/// A pause that a VMM reports raises exactly one event.
 #[test]
-fn a_guest_that_its_disk_holds_is_told_of_until_it_runs_again() {
+fn a_pause_for_a_disk_error_is_reported_until_the_guest_resumes() {
     let (mut model, vm, node) = running();
     let told = |model: &mut Model, state, reason: &str| {
         let mut report = model.observed.nodes[&node].clone();
@@ -249,10 +249,10 @@ fn a_guest_that_its_disk_holds_is_told_of_until_it_runs_again() {
     assert_eq!(told(&mut model, VmState::Paused, "administrator"), [""; 0]);
 }
 
-/// Its last report stands for as long as the leader leads. Each round wrote it to the log once more, which began
-/// the next round at once.
+/// A dead node's last report stays for as long as the leader leads. Committing it in each round would start the next
+/// round at once, in an endless loop.
 #[test]
-fn what_a_dead_node_said_of_its_guest_is_not_said_again_for_ever() {
+fn a_dead_nodes_last_report_is_not_committed_repeatedly() {
     let (mut model, vm, node) = running();
     let mut report = model.observed.nodes[&node].clone();
     report.nonce += 1;
@@ -267,7 +267,7 @@ fn what_a_dead_node_said_of_its_guest_is_not_said_again_for_ever() {
 }
 
 #[test]
-fn an_operators_word_is_a_proof_and_a_living_runner_still_wins_by_its_lock() {
+fn confirm_down_is_a_proof_but_a_live_runner_keeps_its_vm_by_its_lock() {
     let (mut model, vm, node) = running();
     model.hosts.get_mut(&node).unwrap().connected = false;
     model.settle(8);
@@ -299,9 +299,9 @@ fn begin_on(model: &mut Model, vm: bellwether_types::VmId, kind: TaskKind, node:
     model.apply(Change::BeginTask(crate::tasks::task::TaskRequest { vm, kind, node, by }))
 }
 
-/// A start that no node could serve was once begun again for ever.
+/// The reconciler must not keep repeating a start that no node could serve.
 #[test]
-fn a_persons_start_that_fails_is_not_repeated() {
+fn an_operators_failed_start_is_not_repeated() {
     let mut model = Model::new(2);
     let vm = model.create("web");
     model.apply(Change::Cordon { node: NodeId(2), cordoned: true });
@@ -313,7 +313,7 @@ fn a_persons_start_that_fails_is_not_repeated() {
 }
 
 #[test]
-fn a_stop_calls_off_a_start_that_only_waits() {
+fn a_stop_cancels_a_start_that_is_waiting_for_a_node() {
     let mut model = Model::new(1);
     let vm = model.create("web");
     model.apply(Change::Cordon { node: NodeId(1), cordoned: true });
@@ -327,9 +327,9 @@ fn a_stop_calls_off_a_start_that_only_waits() {
     assert_eq!(model.place(vm), &Place::Stopped, "it stays off");
 }
 
-/// Seed 605 of the simulator: the delete was refused, and the VM was stopped nevertheless.
+/// A rejected delete must not stop the VM (simulation seed 605).
 #[test]
-fn a_delete_that_is_refused_calls_nothing_off() {
+fn a_rejected_delete_cancels_nothing() {
     let (mut model, vm, _) = running();
     assert!(matches!(model.begin(vm, TaskKind::Migrate), Outcome::Task(_)));
     let before = model.state.clone();
@@ -370,10 +370,10 @@ fn a_late_registration_of_an_ended_boot_is_no_proof() {
     assert_eq!(model.running(vm).len(), 1);
 }
 
-/// Seed 536 of the simulator: the cluster had never heard of the boot, so it was not among the ended
-/// ones, and the living boot was locked out by it.
+/// The cluster never knew this boot, so it is not among the ended ones. It must still not displace the live boot
+/// (simulation seed 536).
 #[test]
-fn a_late_registration_of_a_boot_that_nobody_knew_is_no_news() {
+fn a_late_registration_of_an_unknown_boot_does_not_replace_the_live_one() {
     let (mut model, _, node) = running();
     let new = model.state.nodes[&node].boot_id;
     let unknown = Registration {
@@ -396,7 +396,7 @@ fn a_late_registration_of_a_boot_that_nobody_knew_is_no_news() {
 }
 
 #[test]
-fn a_report_that_was_held_up_is_not_news() {
+fn a_delayed_report_is_ignored() {
     let (mut model, _, node) = running();
     let now = model.observed.nodes[&node].clone();
     let stale = crate::observe::NodeReport { nonce: now.nonce - 1, vms: vec![], ..now.clone() };
@@ -404,9 +404,10 @@ fn a_report_that_was_held_up_is_not_news() {
     assert_eq!(model.observed.nodes[&node], now);
 }
 
-/// As its agent has started, without any VM: it came when one had run there for a while, which was ended then.
+/// The registration lists no VMs, because the agent sent it at its start. Arriving late, it must not end a VM that has
+/// started there since.
 #[test]
-fn a_registration_that_was_held_up_is_not_news() {
+fn a_delayed_registration_does_not_end_running_vms() {
     let (mut model, vm, node) = running();
     let nonce = model.observed.nodes[&node].nonce - 1;
     model.settle(12);
@@ -433,7 +434,7 @@ fn a_vm_that_keeps_crashing_is_restarted_more_and_more_slowly() {
     assert!(model.state.vms[&vm].failures >= 3, "{}", model.state.vms[&vm].failures);
 }
 
-/// The stop was answered as if nothing was to be done, and the VM started again when its pause was over.
+/// The stop must cancel the pending restart, although the VM is already off.
 #[test]
 fn a_vm_that_waits_for_its_restart_after_a_crash_can_be_stopped() {
     let (mut model, vm, _) = running();
@@ -445,19 +446,23 @@ fn a_vm_that_waits_for_its_restart_after_a_crash_can_be_stopped() {
     let known = &model.state.vms[&vm];
     assert!(known.task.is_none() && known.retry_at > model.now, "{known:?}");
     assert_eq!(model.begin(vm, TaskKind::Stop), Outcome::Done);
-    assert_eq!(model.begin(vm, TaskKind::Stop), Outcome::Unchanged, "it is said once");
+    assert_eq!(
+        model.begin(vm, TaskKind::Stop),
+        Outcome::Unchanged,
+        "a repeated stop changes nothing"
+    );
     model.now += 61_000;
     model.settle(8);
     assert_eq!((model.place(vm), model.running(vm).len()), (&Place::Stopped, 0));
 }
 
 #[test]
-fn a_move_to_a_named_node_that_fails_late_still_ends_with_the_vm_running() {
+fn a_migration_to_a_named_node_that_fails_late_leaves_the_vm_running() {
     let (mut model, vm, node) = running();
     let target = NodeId(node.0 % 3 + 1);
     begin_on(&mut model, vm, TaskKind::Migrate, target.0);
     until_adopted(&mut model, vm);
-    // The source lets go, and then the destination refuses to run the VM.
+    // The source releases the VM, and then the destination refuses to run it.
     let task = model.state.vms[&vm].task.unwrap();
     model.power_off(node);
     model.step(task, Fate::Refused);
@@ -467,7 +472,7 @@ fn a_move_to_a_named_node_that_fails_late_still_ends_with_the_vm_running() {
     assert_eq!(model.state.vms[&vm].desired, Desired::Running);
 }
 
-/// Carries a shutdown to where the guest is waited for.
+/// Runs a shutdown up to the step that waits for the guest.
 fn asked(model: &mut Model, vm: bellwether_types::VmId) -> bellwether_types::TaskId {
     model.begin(vm, TaskKind::Shutdown);
     let task = model.state.vms[&vm].task.unwrap();
@@ -477,9 +482,9 @@ fn asked(model: &mut Model, vm: bellwether_types::VmId) -> bellwether_types::Tas
     task
 }
 
-/// A VMM that its agent does not even name any more once kept the task waiting for ever.
+/// The task must not wait indefinitely for a VMM that its agent no longer reports at all.
 #[test]
-fn a_guest_that_is_gone_without_a_trace_has_shut_down() {
+fn a_shutdown_completes_when_the_vmm_is_no_longer_reported() {
     let (mut model, vm, node) = running();
     let epoch = model.state.vms[&vm].epoch;
     let task = asked(&mut model, vm);
@@ -493,7 +498,7 @@ fn a_guest_that_is_gone_without_a_trace_has_shut_down() {
 }
 
 #[test]
-fn a_leader_with_another_clock_gives_a_guest_its_time_anew() {
+fn a_leader_with_another_clock_restarts_the_guests_shutdown_timeout() {
     for clock in [0, 500_000, 5_000_000] {
         let (mut model, vm, _) = running();
         let task = asked(&mut model, vm);
@@ -522,7 +527,7 @@ fn a_delete_during_a_failover_says_what_is_in_the_way() {
     assert_eq!(model.state.vms[&vm].desired, Desired::Running, "nothing has changed");
 }
 
-/// Found by seed 4806 of the simulator: the VM stayed down until the new leader's clock had caught up.
+/// The VM must not stay down until the new leader's clock has caught up (simulation seed 4806).
 #[test]
 fn a_leader_whose_clock_is_behind_restarts_a_vm_that_is_gone() {
     const SKEW_MS: u64 = 18 * 60_000;

@@ -14,8 +14,7 @@ use crate::{Outcome, Place, Step, StepEvent, TaskKind, reconcile};
 /// Rounds of the model (250 ms) in which the reply timeout expires, with some to spare.
 const OUT_OF_PATIENCE: usize = 140;
 
-/// A migration whose seal has this fate, and whose source is cut off right then, until the leader
-/// has revoked it.
+/// A migration whose seal command has this outcome. Its source is then cut off until the leader has revoked it.
 fn lost_in_seal(fate: Fate) -> (Model, VmId, NodeId, u64) {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm).unwrap();
@@ -44,18 +43,18 @@ fn revoked(model: &Model, vm: VmId) -> bellwether_types::Epoch {
 }
 
 #[test]
-fn a_source_that_is_silent_while_it_seals_goes_on_with_its_memory() {
+fn a_source_cut_off_during_its_seal_resumes_with_its_memory() {
     let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
-    assert!(model.running(vm).is_empty(), "it stands sealed");
+    assert!(model.running(vm).is_empty(), "the guest is sealed");
     cut(&mut model, node, false);
     model.settle(12);
     assert_eq!(model.memory(vm), Some(memory), "{:?}", model.place(vm));
-    assert_eq!(model.place(vm).runner().unwrap().node, node, "its own memory is the nearest");
+    assert_eq!(model.place(vm).runner().unwrap().node, node, "the source still holds the memory");
     assert_eq!(model.state.vms[&vm].task, None);
 }
 
 #[test]
-fn one_that_still_seals_when_it_is_back_is_waited_for() {
+fn a_returning_source_that_is_still_sealing_is_waited_for() {
     for good in [true, false] {
         let (mut model, vm, node, memory) = lost_in_seal(Fate::Slow);
         let epoch = revoked(&model, vm);
@@ -68,9 +67,9 @@ fn one_that_still_seals_when_it_is_back_is_waited_for() {
     }
 }
 
-/// A save of much memory takes longer than any one order may, and was revoked in the middle of it.
+/// Saving a large memory takes longer than the reply timeout, and its runner must not be revoked for that.
 #[test]
-fn a_seal_that_goes_on_is_waited_for_however_long_it_takes() {
+fn a_seal_in_progress_never_times_out() {
     let (mut model, vm, node) = running();
     model.begin(vm, TaskKind::Save);
     until(&mut model, vm, "seal");
@@ -88,7 +87,7 @@ fn a_seal_that_goes_on_is_waited_for_however_long_it_takes() {
 }
 
 #[test]
-fn a_load_has_time_for_all_memory_unless_its_source_can_go_on() {
+fn a_load_gets_time_to_read_all_memory_unless_the_source_can_resume() {
     let (mut model, vm, node) = running();
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "seal");
@@ -138,8 +137,7 @@ fn a_takeover_that_came_first_forfeits_the_memory() {
     assert!(model.memory(vm).is_some_and(|now| now != memory));
 }
 
-/// Every crash on the way: the answer is lost, the order is lost, the agent refuses, the node falls
-/// silent again.
+/// The faults: the reply is lost, the command is lost, the agent refuses, or the node falls silent again.
 #[test]
 fn every_step_of_the_recovery_may_fail() {
     for fault in 0..5 {
@@ -177,7 +175,7 @@ fn every_step_of_the_recovery_may_fail() {
     }
 }
 
-/// A file that its agent does not give, or that the leader does not take, must not hold up the VM.
+/// If the agent does not return the file, or the leader rejects it, the failover must continue without it.
 #[test]
 fn a_seal_that_is_refused_is_given_up() {
     let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
@@ -214,9 +212,9 @@ fn a_late_answer_to_a_seal_of_another_epoch_changes_nothing() {
     assert!(matches!(model.place(vm), Place::Revoked(old) if old.epoch == epoch));
 }
 
-/// Its task has long ended, with the guest running: then the order to seal comes after all.
+/// The seal command arrives long after its task has ended with the guest running.
 #[test]
-fn a_seal_that_comes_after_its_task_costs_no_memory() {
+fn a_seal_that_arrives_after_its_task_loses_no_memory() {
     let (mut model, vm, node, memory) = lost_in_seal(Fate::Lost);
     cut(&mut model, node, false);
     model.settle(12);
@@ -230,7 +228,7 @@ fn a_seal_that_comes_after_its_task_costs_no_memory() {
 }
 
 #[test]
-fn a_sealed_vm_that_is_not_wanted_any_more_is_let_go() {
+fn a_sealed_vm_that_was_stopped_meanwhile_is_released() {
     let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
     while !matches!(model.begin(vm, TaskKind::Stop), crate::Outcome::Task(_)) {
         model.settle(1);
@@ -240,9 +238,9 @@ fn a_sealed_vm_that_is_not_wanted_any_more_is_let_go() {
     assert_eq!((model.place(vm), model.running(vm).len()), (&Place::Stopped, 0));
 }
 
-/// The node was asked for its file, and gave it, before anybody wanted the VM stopped.
+/// The node had already returned its file when the stop was requested.
 #[test]
-fn a_file_that_comes_behind_a_stop_starts_nothing() {
+fn a_seal_reply_after_a_stop_starts_nothing() {
     let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
     cut(&mut model, node, false);
     let (task, epoch) = (model.state.vms[&vm].task.unwrap(), revoked(&model, vm));
@@ -256,9 +254,9 @@ fn a_file_that_comes_behind_a_stop_starts_nothing() {
     assert_eq!((model.place(vm), model.running(vm).len()), (&Place::Stopped, 0));
 }
 
-/// The failover once asked such a node for its release for ever.
+/// The failover must not ask such a node for a release indefinitely.
 #[test]
-fn a_node_that_answers_no_order_is_taken_over_by_the_lock() {
+fn a_node_that_answers_no_command_is_taken_over_by_the_lock() {
     let (mut model, vm, node) = running();
     orders(&mut model, node, false);
     let epoch = model.state.vms[&vm].epoch;
@@ -272,7 +270,7 @@ fn a_node_that_answers_no_order_is_taken_over_by_the_lock() {
 }
 
 #[test]
-fn one_whose_vmm_lives_keeps_its_vm_and_its_memory() {
+fn an_unresponsive_node_with_a_live_vmm_keeps_its_vm_and_memory() {
     let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
     orders(&mut model, node, false);
     cut(&mut model, node, false);
@@ -286,7 +284,7 @@ fn one_whose_vmm_lives_keeps_its_vm_and_its_memory() {
 }
 
 #[test]
-fn a_seal_and_a_shutdown_that_have_no_answer_end() {
+fn an_unanswered_seal_or_shutdown_times_out() {
     for kind in [TaskKind::Migrate, TaskKind::Save, TaskKind::Shutdown] {
         let (mut model, vm, node) = running();
         let memory = model.memory(vm);
@@ -313,7 +311,7 @@ fn revoked_alive() -> (Model, VmId, NodeId, u64) {
 }
 
 #[test]
-fn what_a_node_hands_over_goes_on_elsewhere_with_its_memory() {
+fn a_handed_over_vm_resumes_elsewhere_with_its_memory() {
     let (mut model, vm, node, memory) = revoked_alive();
     let epoch = revoked(&model, vm);
     model.hand_over(node, vm, epoch);
@@ -327,7 +325,7 @@ fn what_a_node_hands_over_goes_on_elsewhere_with_its_memory() {
     assert_eq!(model.memory(vm), Some(memory), "what comes back takes nothing");
 }
 
-/// A move whose destination was to run the guest and has fallen silent; the order has not reached it.
+/// A migration whose destination became unreachable before it received the command to run the guest.
 fn lost_before_it_ran() -> (Model, VmId, NodeId, Option<u64>) {
     let (mut model, vm, _) = running();
     let memory = model.memory(vm);
@@ -339,7 +337,7 @@ fn lost_before_it_ran() -> (Model, VmId, NodeId, Option<u64>) {
 }
 
 #[test]
-fn a_guest_whose_destination_is_lost_before_it_ran_goes_on_with_its_memory() {
+fn a_guest_whose_destination_is_lost_before_it_ran_resumes_with_its_memory() {
     let (mut model, vm, to, memory) = lost_before_it_ran();
     model.settle(200);
     assert_ne!(model.place(vm).runner().unwrap().node, to);
@@ -361,9 +359,9 @@ fn a_destination_that_is_back_before_the_takeover_costs_no_memory_either() {
     assert_eq!(model.memory(vm), memory, "{:?}", model.state.tasks);
 }
 
-/// A leader that has stood still calls all nodes unknown, so that its failover finds none at first.
+/// A leader that has stalled marks all nodes as unknown, so the failover finds no node at first.
 #[test]
-fn a_false_alarm_about_all_nodes_costs_a_moving_guest_no_memory() {
+fn a_migrating_guest_keeps_its_memory_when_all_nodes_are_falsely_lost() {
     let (mut model, vm, _, memory) = lost_before_it_ran();
     let nodes: Vec<NodeId> = model.state.nodes.keys().copied().collect();
     for node in nodes.iter().copied() {
@@ -401,7 +399,7 @@ fn a_vm_whose_unresumed_file_does_not_load_boots() {
 }
 
 #[test]
-fn only_the_file_that_a_lost_runner_was_to_go_on_from_is_resumed() {
+fn only_the_file_that_a_lost_runner_was_about_to_resume_is_used() {
     let (mut model, vm, _, _) = lost_before_it_ran();
     let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
     let Step::Activate { file: Some(file), .. } = task.step.clone() else { panic!("{task:?}") };
@@ -417,7 +415,7 @@ fn only_the_file_that_a_lost_runner_was_to_go_on_from_is_resumed() {
 }
 
 #[test]
-fn a_handover_that_is_heard_of_is_not_waited_for() {
+fn a_handover_by_a_node_that_reconnects_keeps_the_memory() {
     let (mut model, vm, node, memory) = revoked_alive();
     let epoch = revoked(&model, vm);
     model.hand_over(node, vm, epoch);
@@ -427,7 +425,7 @@ fn a_handover_that_is_heard_of_is_not_waited_for() {
 }
 
 #[test]
-fn a_vm_that_is_to_be_stopped_leaves_what_was_handed_over() {
+fn a_stopped_vm_is_not_resumed_from_its_handover() {
     let (mut model, vm, node, _) = revoked_alive();
     let epoch = revoked(&model, vm);
     model.apply(Change::BeginTask(TaskRequest {
@@ -442,9 +440,9 @@ fn a_vm_that_is_to_be_stopped_leaves_what_was_handed_over() {
     assert!(model.running(vm).is_empty());
 }
 
-/// A shutdown once asked such a guest for ever (seed 35 of the simulation).
+/// A shutdown must not keep asking such a guest (simulation seed 35).
 #[test]
-fn a_guest_that_its_node_has_sealed_goes_on_before_it_can_be_shut_down() {
+fn the_shutdown_of_a_handed_over_guest_fails_and_the_guest_resumes() {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm);
     let epoch = model.place(vm).runner().unwrap().epoch;
@@ -457,10 +455,10 @@ fn a_guest_that_its_node_has_sealed_goes_on_before_it_can_be_shut_down() {
     assert_eq!(model.memory(vm), memory, "{:?}", model.place(vm));
 }
 
-/// The source ends while the destination refuses to start. It was asked to take its VM back then, and as it could
-/// not say what had become of that, the memory was given up.
+/// The source exits while the destination refuses to start. A claim back would then have an unknown outcome, and the
+/// memory would be lost.
 #[test]
-fn a_source_that_has_let_go_is_not_asked_to_take_its_vm_back() {
+fn a_released_source_is_not_asked_to_claim_its_vm_back() {
     let (mut model, vm, _) = running();
     let memory = model.memory(vm);
     model.begin(vm, TaskKind::Migrate);
@@ -472,7 +470,7 @@ fn a_source_that_has_let_go_is_not_asked_to_take_its_vm_back() {
 }
 
 #[test]
-fn a_source_goes_on_when_the_destination_cannot_load_what_it_has_claimed() {
+fn the_source_resumes_if_the_destination_cannot_load_the_file() {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm);
     model.begin(vm, TaskKind::Migrate);
@@ -485,9 +483,9 @@ fn a_source_goes_on_when_the_destination_cannot_load_what_it_has_claimed() {
     assert_eq!(model.memory(vm), memory);
 }
 
-/// A deposed leader knows that it has ordered nothing, and says so when the next one may have.
+/// A deposed leader reports a failure because it has sent no command, but its successor may have sent one.
 #[test]
-fn what_a_deposed_leader_says_of_its_claim_comes_too_late() {
+fn a_deposed_leaders_failure_of_the_resume_step_is_ignored() {
     let (mut model, vm, _) = running();
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "resume");
@@ -502,7 +500,7 @@ fn what_a_deposed_leader_says_of_its_claim_comes_too_late() {
     assert_eq!(model.state.tasks[&task].step.name(), "activate");
 }
 
-/// A move that has failed behind its seal while its source was not heard from, and waits for a node.
+/// A migration that failed after its seal while its source was unreachable, and now waits for a node.
 fn waits_sealed() -> (Model, VmId, NodeId, u64) {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm).unwrap();
@@ -517,7 +515,7 @@ fn waits_sealed() -> (Model, VmId, NodeId, u64) {
 
 /// The source, which is back, still holds the claim.
 #[test]
-fn a_vm_whose_move_waits_after_its_seal_can_be_deleted() {
+fn a_vm_whose_migration_waits_after_its_seal_can_be_deleted() {
     let (mut model, vm, node, _) = waits_sealed();
     assert!(matches!(model.begin(vm, TaskKind::Delete), Outcome::Task(_)));
     model.report(node);
@@ -527,9 +525,10 @@ fn a_vm_whose_move_waits_after_its_seal_can_be_deleted() {
     assert!(!model.state.vms.contains_key(&vm));
 }
 
-/// A drained source gets no VM from the planner, nor does one without room for two of them: it stayed down.
+/// The planner would not choose a source that is drained, or that lacks capacity for a second copy of the VM. The VM
+/// must resume there anyway.
 #[test]
-fn a_vm_whose_move_waits_after_its_seal_goes_on_at_its_source() {
+fn a_vm_whose_migration_waits_after_its_seal_resumes_at_its_source() {
     for all_are_drained in [true, false] {
         let (mut model, vm, node, memory) = waits_sealed();
         for node in [1, 2, 3].map(NodeId) {

@@ -86,7 +86,7 @@ fn pin(model: &mut Model, vm: VmId, node: NodeId) {
 }
 
 #[test]
-fn a_start_brings_back_exactly_what_ran_in_order_with_its_memory() {
+fn a_cluster_start_restores_exactly_the_vms_that_ran_in_dependency_order() {
     let mut model = cluster(HostShutdown::Stop);
     let (db, web) = (run_on(&mut model, "db", N2), run_on(&mut model, "web", N2));
     let (off, saved) = (model.create("off"), run_on(&mut model, "saved", N1));

@@ -11,7 +11,7 @@ use crate::legacy::PAUSED;
 use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
 use crate::tasks::task::{Measures, Step, Task, TaskKind, TaskRequest};
 
-/// Why a task cannot begin, or that nothing is to be done.
+/// Why a task does not begin: there is nothing to do, or there is a reason against it.
 enum Refusal {
     Nothing,
     Because(String),
@@ -31,7 +31,7 @@ impl State {
         }
     }
 
-    /// The same for a VM that this site has a replica of.
+    /// The checks of [`Self::check_new_vm`] that also apply to a VM of which this site has a replica.
     pub fn check_replica_vm(&self, vm: &Vm) -> Result<(), Rejection> {
         let Vm { id, spec, rules, .. } = vm;
         let id = *id;
@@ -141,14 +141,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// It counts at once, also for a card whose other options wait for the VM's stop.
+    /// Sets a NIC's link state. It applies at once, even if the NIC's other options are pending until the VM stops.
     pub(crate) fn set_link(&mut self, at: u64, id: VmId, mac: Mac, link: LinkState) -> Applied {
         self.check_owned(id, "change")?;
         let Some(vm) = self.vms.get_mut(&id) else {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
         let name = vm.spec.name.clone();
-        // Who prepares it elsewhere meanwhile has read the old state.
+        // A task that is preparing the VM on another node has already read the old link state.
         if let Some(task) = vm.task {
             return Err(self.busy(&name, task));
         }
@@ -165,7 +165,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// What keeps a guest that is to run stands with its VM until it runs again.
+    /// Records why a VMM has paused a guest that should run, as the VM's pending reason, or clears that reason.
     pub(crate) fn guest_held(
         &mut self,
         at: u64,
@@ -212,7 +212,7 @@ impl State {
         if !self.vms.contains_key(&request.vm) {
             return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
         }
-        // What is refused calls nothing off.
+        // Validate first, so that a rejected request cancels nothing.
         self.check_replicated_task(&request)?;
         if matches!(request.kind, TaskKind::Delete | TaskKind::Discard) {
             self.check_begin(&request)?;
@@ -239,7 +239,7 @@ impl State {
         Ok(Outcome::Task(self.insert_task(at, request, step, because)))
     }
 
-    /// A VM that is off may only wait for its next restart after a crash: a stop calls that off.
+    /// Handles a stop of a VM that is off: it cancels the restart that may be pending after a crash.
     fn stay_off(&mut self, at: u64, request: &TaskRequest) -> Outcome {
         let is_halted = self.vms.get(&request.vm).is_some_and(|vm| self.is_halted_by_recovery(vm));
         let waits = |vm: &&mut Vm| {
@@ -259,8 +259,8 @@ impl State {
         Outcome::Done
     }
 
-    /// A discard that still removes files gives way: the next start of its VM removes them, as does its
-    /// deletion. So does a change of devices, which a stop makes, and a checkpoint, which a stop ends.
+    /// Ends a task that yields to a new one. A discard leaves its remaining files to the VM's next start or deletion. A
+    /// stop applies the remaining changes of a hotplug, and cancels a checkpoint.
     fn leave_removal(&mut self, at: u64, request: &TaskRequest) {
         let Some(vm) = self.vms.get_mut(&request.vm) else { return };
         let Some(task) = vm.task.take().and_then(|id| self.tasks.get_mut(&id)) else { return };
@@ -284,8 +284,8 @@ impl State {
         task.ended_at = at;
     }
 
-    /// A task that only waits for a node or a proof gives way to a stop or a delete; any other one
-    /// is waited for. Returns what is left to say, or that the new task may begin.
+    /// Cancels a task that only waits for a node or a proof in favour of a stop or a delete. Any other task makes the
+    /// request fail as busy. Returns the request's outcome, or `None` if the new task may begin.
     fn call_off(&mut self, at: u64, request: &TaskRequest) -> Result<Option<Outcome>, Rejection> {
         let Some(vm) = self.vms.get_mut(&request.vm) else {
             return Ok(None);
@@ -293,7 +293,7 @@ impl State {
         let Some(id) = vm.task else {
             return Ok(None);
         };
-        // Whatever can begin then takes its place.
+        // The new task replaces this one, if it can begin.
         if self.tasks.get(&id).is_some_and(|task| task.gives_way_to(request.kind)) {
             return Ok(None);
         }
@@ -303,14 +303,14 @@ impl State {
             TaskKind::Discard => matches!(vm.place, Place::Sealed { .. }),
             _ => false,
         };
-        // A stop of a VM whose runner is lost needs no pause of the failover: whatever that has under
-        // way only leads to the proof.
+        // A stop of a VM whose runner is lost need not wait for the failover to be idle: its current step only leads to
+        // the proof.
         let lost = matches!(vm.place, Place::Revoked(_)) && request.kind == TaskKind::Stop;
         let gives_way = |task: &&mut Task| ends_it && (task.is_waiting() || lost);
         let Some(task) = self.tasks.get_mut(&id).filter(gives_way) else {
             return Err(self.busy(&name, id));
         };
-        // A delete of a VM that runs would be refused afterwards, so it calls nothing off.
+        // A delete of a running VM would be rejected later, so it must not cancel anything.
         if request.kind == TaskKind::Delete && vm.place.runner().is_some() {
             return Err(self.busy(&name, id));
         }
@@ -323,7 +323,7 @@ impl State {
         }
         vm.desired = Desired::Stopped;
         if matches!(vm.place, Place::Revoked(_)) {
-            // The old runner still has to be proven gone: that goes on, and nothing starts after it.
+            // The failover continues until the old runner is proven gone, and then starts nothing.
             return Ok(Some(Outcome::Task(id)));
         }
         if matches!(vm.place, Place::Sealed { .. }) {
@@ -358,7 +358,7 @@ impl State {
         match request.kind {
             TaskKind::Start | TaskKind::Restore => vm.desired = Desired::Running,
             TaskKind::Stop => vm.desired = Desired::Stopped,
-            // From this commit on nobody may load its file; what is left to do is to remove that.
+            // From this commit on nobody may load the state file. The task only removes it.
             TaskKind::Discard => {
                 (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
                 vm.end_return();
@@ -370,7 +370,7 @@ impl State {
             TaskKind::Delete => vm.place.forget_sealer(),
             _ => {}
         }
-        // Revocation: from this commit on the lost runner is granted nothing.
+        // Revocation: from this commit on the lost runner gets no lease.
         if let (TaskKind::Failover, Place::Runner(runner)) = (request.kind, &vm.place) {
             vm.place = Place::Revoked(runner.clone());
         }

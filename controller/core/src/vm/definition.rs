@@ -1,4 +1,4 @@
-//! The portable definition of a VM: what its operator has set, without what the cluster does with it (ADR 0053).
+//! The portable definition of a VM: its operator's settings, without its runtime state (ADR 0053).
 //!
 //! ```text
 //!   Vm --of--> Definition --for_purpose--> Definition --into_vm--> Vm
@@ -59,7 +59,7 @@ pub struct Definition {
     pub pool: String,
 }
 
-/// What the cluster knows of a NIC besides its specification.
+/// A NIC's settings outside the VM's specification.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NicSettings {
     /// The address that the guest knows, even if the specification leaves it to the VM's ID.
@@ -98,7 +98,7 @@ impl Definition {
             // These belong to its files in this cluster.
             checkpoints: _, reverting: _, checkpoint_reserve_bytes: _, last_backups: _, backup_error: _, restoring: _,
             disk_move: _,
-            // What events have said.
+            // These only record which events were raised.
             heartbeat_lost: _, thaw_overdue: _,
         } = profile;
         let nic = |mac: Mac| NicSettings {
@@ -126,7 +126,7 @@ impl Definition {
         }
     }
 
-    /// Leaves out what a VM with this purpose does not get.
+    /// Removes the settings that a copy for this purpose does not keep.
     pub fn for_purpose(self, purpose: Purpose) -> Self {
         fn only_if<T: Default>(is_kept: bool, value: T) -> T {
             if is_kept { value } else { T::default() }
@@ -192,8 +192,8 @@ impl Definition {
 }
 
 impl Vm {
-    /// The hardware that it had at another time, such as that of a checkpoint, with its name and rules of today.
-    /// Everything outside the specification stays as it is today, too.
+    /// An earlier specification, such as that of a checkpoint, with the VM's current name and placement settings.
+    /// Everything outside the specification stays current too.
     pub fn spec_of(&self, then: &VmSpec) -> VmSpec {
         #[rustfmt::skip]
         let VmSpec {
@@ -206,8 +206,8 @@ impl Vm {
 }
 
 impl HardwareChange {
-    /// Whether it can wait at another site too. One that names a file or a bridge of this site cannot, nor can one
-    /// that may need an NVRAM disk.
+    /// Whether it can stay pending at another site. A change that names a file or a bridge of this site cannot, nor can
+    /// one that may need an NVRAM disk.
     pub fn is_portable(&self) -> bool {
         match self {
             Self::MemoryMib(_) | Self::Vcpus(_) | Self::Cmdline(_) | Self::Cpu(_) => true,
@@ -216,7 +216,7 @@ impl HardwareChange {
             Self::Kernel(_) | Self::Initrd(_) | Self::AddNic(_) | Self::SetNic(_) => false,
             Self::AddDisk(_) | Self::SetDisk(_) | Self::RemoveDisk(_) => false,
             Self::Firmware(_) | Self::Tpm(_) => false,
-            // It never waits.
+            // It is never pending.
             Self::MemoryTarget(_) => false,
         }
     }

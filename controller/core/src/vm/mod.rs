@@ -1,4 +1,4 @@
-//! What a VM is: its hardware, profile, checkpoints and portable definition.
+//! A VM's hardware, profile, checkpoints and portable definition.
 
 pub(crate) mod apply;
 pub mod checkpoint;

@@ -26,10 +26,11 @@ pub struct Audit {
     pub keys: Keys,
 }
 
-/// What the leader has queued since its last commit.
+/// The audit entries and key changes that the leader has queued since its last commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditChange {
-    /// The number of the newest entry. The change is refused if it is another, so the leader knows the new numbers.
+    /// The expected number of the log's newest entry. A mismatch rejects the change, so the leader knows which numbers
+    /// the new entries get.
     pub after: u64,
     /// Their numbers and hashes are assigned when the change is applied.
     pub entries: Vec<Entry>,
@@ -47,7 +48,7 @@ pub enum KeyChange {
 /// A request that came with an idempotency key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Key {
-    /// The hashes of the key and of the request.
+    /// The hash of the idempotency key; `request` is the hash of the request.
     pub id: Hash,
     pub request: Hash,
     pub at_ms: u64,
@@ -62,7 +63,7 @@ pub enum KeyAnswer {
     Reply(Vec<u8>),
     /// It succeeded, but the reply held a secret or was too large.
     Withheld,
-    /// With a gRPC code.
+    /// The request failed with this gRPC status code.
     Failed { code: u32, message: String },
 }
 
@@ -92,7 +93,7 @@ impl Log {
         self.segments.iter().flat_map(|segment| segment.iter())
     }
 
-    /// The entries with a higher number.
+    /// The entries whose number is higher than `seq`.
     pub fn after(&self, seq: u64) -> impl Iterator<Item = &Entry> {
         let is_older = |segment: &Arc<Vec<Entry>>| segment.last().is_some_and(|it| it.seq <= seq);
         let newer = self.segments.range(self.segments.partition_point(is_older)..);
@@ -109,8 +110,8 @@ impl Log {
         self.entries().next_back().map(|entry| (entry.seq, entry.hash)).unwrap_or_default()
     }
 
-    /// Adds an entry that is chained already. Segments begin at fixed numbers, so that a log that was loaded from a
-    /// snapshot drops the same entries as the others.
+    /// Adds an entry that already has its number and hash. Segments begin at fixed numbers, so that a log that was
+    /// loaded from a snapshot drops the same entries as the others.
     pub fn push(&mut self, entry: Entry) {
         self.bytes += entry.bytes();
         let seq = entry.seq;
@@ -166,8 +167,8 @@ impl Keys {
         }
     }
 
-    /// Drops expired keys. Beyond the limit, the caller who has the most loses their oldest, so that nobody can
-    /// displace the keys of others.
+    /// Drops expired keys. Above the size limit, it evicts the oldest key of the caller who uses the most space, so
+    /// that nobody can displace the keys of others.
     pub(crate) fn trim(&mut self, now_ms: u64) {
         self.0.retain(|_, own| {
             while let Some(bytes) =

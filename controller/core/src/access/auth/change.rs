@@ -2,7 +2,8 @@
 
 use super::{AdminCertificate, ApiToken, CustomRole, Grant, LoginMethod, PasswordHash, Secret};
 
-/// What the leader checked before it proposed a change. The change is refused if that is no longer current.
+/// The credentials that the leader verified before it proposed a change. The change is rejected if they are out of
+/// date.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct PasswordProof {
     /// The salt of the password that matched.
@@ -78,7 +79,7 @@ pub enum AuthChange {
         serial: String,
         certificate: AdminCertificate,
     },
-    /// Revokes a known certificate with its renewals. `current` is the serial number of the caller's.
+    /// Revokes a known certificate with its renewals. `current` is the serial number of the caller's own certificate.
     RevokeSerial {
         serial: String,
         current: Option<String>,

@@ -161,11 +161,11 @@ pub struct ApiToken {
     pub groups: Vec<String>,
     /// The certificate whose revocation deletes it.
     pub certificate: Option<CertificateId>,
-    /// The permissions that its creator had there. It gains no others when its role grows.
+    /// The permissions that its creator had in the token's scope. The token gains no others when its role grows.
     pub ceiling: BTreeSet<String>,
     pub created_at_ms: u64,
     pub expires_ms: u64,
-    /// Whether an event has said that it expires soon.
+    /// Whether the event that warns of its expiry has been raised.
     pub is_expiry_announced: bool,
 }
 
@@ -183,7 +183,7 @@ pub struct AdminCertificate {
     pub not_before_ms: u64,
     pub not_after_ms: u64,
     pub first_used_ms: u64,
-    /// A revoked one is never forgotten, because an expired certificate can be renewed.
+    /// A revoked certificate stays recorded permanently, because even an expired one can be renewed.
     pub revoked_ms: Option<u64>,
 }
 

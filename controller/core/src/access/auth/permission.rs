@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 macro_rules! permissions {
     ($($variant:ident $name:literal $least:ident $scope:ident $description:literal,)*) => {
-        /// Something that a role can allow. Its name is stored in roles and stands in the `.proto` files.
+        /// Something that a role can allow. Its name is stored in roles and appears in the `.proto` files.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Permission {
             $(#[doc = $description] $variant,)*
@@ -78,7 +78,7 @@ impl Permission {
     }
 }
 
-/// Each has all permissions of the one before it.
+/// Each role includes all permissions of the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum BuiltInRole {
     Viewer,
@@ -132,18 +132,18 @@ impl Rights {
         }
     }
 
-    /// Whether it is held on the whole cluster.
+    /// Whether the caller has the permission on the whole cluster.
     pub fn has(&self, permission: Permission) -> bool {
         self.cluster.contains(&permission)
     }
 
-    /// Whether it is held for something that is in this pool, or in none.
+    /// Whether the caller has the permission for an object in `pool`, or, with `None`, for one outside any pool.
     pub fn has_in(&self, permission: Permission, pool: Option<&str>) -> bool {
         let granted = pool.and_then(|pool| self.pools.get(pool));
         self.has(permission) || granted.is_some_and(|granted| granted.contains(&permission))
     }
 
-    /// Whether it is held on the cluster or on any pool.
+    /// Whether the caller has the permission on the cluster or on any pool.
     pub fn has_anywhere(&self, permission: Permission) -> bool {
         self.has(permission) || self.pools.values().any(|granted| granted.contains(&permission))
     }

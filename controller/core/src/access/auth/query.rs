@@ -105,7 +105,8 @@ impl Auth {
 }
 
 impl ApiToken {
-    /// Whether its expiry is to be announced now. A token of less than a day is not meant to be replaced.
+    /// Whether to announce its expiry now. A token that lives less than a day is not meant to be replaced, and gets no
+    /// warning.
     pub fn needs_expiry_event(&self, now_ms: u64) -> bool {
         let lifetime_ms = self.expires_ms.saturating_sub(self.created_at_ms);
         let left_ms = self.expires_ms.saturating_sub(now_ms);

@@ -17,7 +17,7 @@ use crate::vm::profile::check_text;
 const POOLS_MAX: usize = 1_000;
 /// The most networks, the most images and the most storages of one pool.
 const GRANTED_MAX: usize = 256;
-/// Leaves room for the anti-affinity groups of a pool, whose names begin with its name.
+/// Short enough to fit into the names of the pool's anti-affinity groups, which begin with the pool's name.
 const NAME_LEN_MAX: usize = 40;
 
 impl State {
@@ -110,7 +110,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks the quotas for volumes that are to get these sizes.
+    /// Checks that the pools' quotas allow these volumes to grow to these sizes.
     pub(crate) fn check_sizes_quota(&self, sizes: &Finished) -> Result<(), Rejection> {
         let mut growth = BTreeMap::<&str, Amounts>::new();
         for (path, bytes) in sizes {
@@ -133,7 +133,7 @@ impl State {
         self.check_quota(pool, Amounts::disk(bytes.fold(0, u64::saturating_add)))
     }
 
-    /// Logs an event that is about no VM or node, and that the users of a pool see.
+    /// Logs an event that concerns no VM or node, and makes it visible to the users of `pool`.
     pub(crate) fn done_in(&mut self, at: u64, pool: &str, text: String) -> Applied {
         let outcome = self.done(at, text);
         if let Some(event) = self.events.back_mut() {
@@ -167,7 +167,7 @@ impl State {
         Some((vm.profile.pool.clone(), vm.share()))
     }
 
-    /// Accounts for what a command has made of a VM, whose [`State::pool_share`] was `before`.
+    /// Updates pool usage after a command has changed a VM. `before` is the VM's earlier [`State::pool_share`].
     pub(crate) fn settle_pool(&mut self, id: VmId, before: Option<(String, Amounts)>) {
         if let Some((pool, share)) = before {
             self.index.pools.remove(&pool, share);
@@ -177,8 +177,8 @@ impl State {
         }
     }
 
-    /// Lets a VM's volumes follow it. One that it shared with a VM of another pool follows with the next change after
-    /// that has ended, whatever the quota: the VM has it already.
+    /// Moves a VM's volumes into its pool. A volume that it shared with a VM of another pool moves with the first
+    /// change after the sharing has ended, regardless of the quota, because the VM already uses it.
     pub(crate) fn move_volumes_to_pool(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id).filter(|_| !self.pools.all.is_empty()) else { return };
         let pool = vm.profile.pool.clone();
@@ -189,7 +189,8 @@ impl State {
     }
 }
 
-/// A new name must exist. One that the pool has already may stay, so that an image can be replaced.
+/// Checks that newly granted names exist. Names that the pool already has are not checked, so that an image can be
+/// replaced.
 fn check_granted(
     what: &str,
     names: &BTreeSet<String>,

@@ -3,7 +3,7 @@
 //! A VM names its pool in its profile, and a volume in its record. A volume follows the VMs that use it: when all
 //! of them are in one pool, or in none, so is the volume. A VM that has a disk only in a checkpoint does not count.
 //!
-//! The index keeps what each pool uses. `apply` refuses a command that would make this grow beyond the quota, so
+//! The index tracks each pool's usage. `apply` rejects a command that would raise it beyond the quota, so
 //! concurrent requests cannot exceed it together. A pool that is above a lowered quota keeps what it has.
 
 pub(crate) mod apply;
@@ -46,10 +46,10 @@ pub struct Pool {
     pub description: String,
     /// 0 in a field means no limit.
     pub quota: Amounts,
-    /// The names of what the pool's users may give to its VMs.
+    /// The networks that the pool's users may give to its VMs. The images and storages below work the same way.
     pub networks: BTreeSet<String>,
     pub images: BTreeSet<String>,
-    /// Empty for the default storage alone.
+    /// If empty, only the default storage is allowed.
     pub storages: BTreeSet<String>,
 }
 
@@ -83,7 +83,7 @@ impl Amounts {
         self.combine(other, u64::saturating_add)
     }
 
-    /// No field falls below 0.
+    /// Subtracts each field, saturating at 0.
     pub fn minus(self, other: Self) -> Self {
         self.combine(other, u64::saturating_sub)
     }
@@ -140,8 +140,8 @@ impl PoolChange {
 }
 
 impl Vm {
-    /// What it takes from a quota, without its volumes. Of the sizes that it has, will have after its pending
-    /// changes, or gets back if a checkpoint restore is undone, the largest counts.
+    /// The VM's quota usage, without its volumes. It counts the largest of the current size, the size after pending
+    /// changes, and the size that undoing a checkpoint restore would give it.
     pub fn share(&self) -> Amounts {
         let (mut vcpus, mut memory_mib) = (self.spec.vcpus, self.spec.memory_mib);
         if let Some(before) = &self.untouched {
@@ -166,7 +166,7 @@ impl Vm {
 }
 
 impl Volume {
-    /// What it takes from a quota. Seeds, kernels and NVRAM disks are too small to matter, and uploads
+    /// The volume's quota usage. Seeds, kernels and NVRAM disks are too small to matter, and uploads
     /// and exports are temporary.
     pub fn share(&self) -> Amounts {
         match self.kind {
@@ -188,7 +188,7 @@ impl State {
         self.index.pools.used(pool)
     }
 
-    /// Checks that a pool exists, and that its quota has room for this much more. An empty name is no pool.
+    /// Checks that a pool exists, and that its quota allows this growth. An empty name means no pool.
     pub fn check_quota(&self, pool: &str, growth: Amounts) -> Result<(), Rejection> {
         if pool.is_empty() {
             return Ok(());
@@ -258,7 +258,7 @@ impl State {
     }
 }
 
-/// What each pool uses. Unlike the rest of the index, it still counts a VM while a command changes that VM.
+/// Each pool's usage. Unlike the rest of the index, it still counts a VM while a command changes that VM.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Usage(BTreeMap<String, Amounts>);
 

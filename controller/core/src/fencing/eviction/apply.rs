@@ -21,7 +21,7 @@ impl State {
         if !is_current || self.ceph_clients.contains(&new) {
             return false;
         }
-        // A mount can outlast a boot only where a node is not a whole host.
+        // A mount outlasts a boot ID only if the node is not a whole host.
         let is_replaced = |it: &CephClient| it.node == new.node && it.is_same_mount(&new);
         self.ceph_clients.retain(|it| self.nodes.contains_key(&it.node) && !is_replaced(it));
         let of_node = || self.ceph_clients.iter().filter(|it| it.node == new.node);

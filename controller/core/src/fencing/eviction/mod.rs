@@ -27,7 +27,7 @@ use crate::version;
 
 /// The most clients that are kept for a node.
 pub const CLIENTS_MAX: usize = 16;
-/// The most that one renewal may name. It leaves room for those of earlier boots and mounts.
+/// The most clients that one renewal may report. The remaining slots hold those of earlier boots and mounts.
 pub const REPORTED_MAX: usize = 8;
 /// Two storage heartbeats.
 const QUIET_MIN_MS: u64 = 2_000;
@@ -59,7 +59,7 @@ pub enum CephChange {
     Gone(CephClient),
 }
 
-/// What a renewal says about Ceph.
+/// The Ceph clients that a node reports in a renewal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CephReport {
     pub boot_id: BootId,
@@ -68,7 +68,7 @@ pub struct CephReport {
     pub can_evict: bool,
 }
 
-/// An order to evict the clients of one boot.
+/// A command to evict the Ceph clients of one boot of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Eviction {
     pub node: NodeId,
@@ -110,7 +110,7 @@ struct Attempts {
     not_before: u64,
 }
 
-/// What a leader knows about evictions; in its memory alone.
+/// The leader's view of evictions. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Evictions {
     reports: BTreeMap<NodeId, CephReport>,
@@ -118,7 +118,7 @@ pub struct Evictions {
 }
 
 impl Evictions {
-    /// Takes in a renewal. `report` is none for a node without CephFS.
+    /// Records the Ceph report of a renewal. `report` is `None` for a node without CephFS.
     pub fn hear(&mut self, node: NodeId, report: Option<CephReport>) {
         let Some(mut report) = report else {
             self.reports.remove(&node);
@@ -167,7 +167,7 @@ impl Evictions {
         due
     }
 
-    /// An attempt has ended, with any result.
+    /// Records that an attempt has ended, with any result, and schedules the next one.
     pub fn end(&mut self, eviction: &Eviction, now: u64) {
         let attempts = self.attempts.entry((eviction.node, eviction.boot_id)).or_default();
         let delay_ms = attempts.ended.saturating_mul(RETRY_STEP_MS).min(RETRY_MAX_MS);
@@ -184,7 +184,8 @@ impl Evictions {
         reports.filter(move |(node, report)| is_online_in(state, *node, report.boot_id))
     }
 
-    /// The nodes take turns, beginning after the lost one, so that several losses spread over the cluster.
+    /// Chooses the node that evicts. The nodes take turns, starting after the lost one, so that the work for several
+    /// lost nodes is spread over the cluster.
     fn evictor(&self, state: &State, lost: NodeId, fsid: &str, turn: u64) -> Option<NodeId> {
         let able = self.of_online(state).filter(|(_, it)| it.can_evict && it.fsid == fsid);
         let mut able: Vec<NodeId> = able.map(|(node, _)| node).collect();
@@ -198,7 +199,8 @@ fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.is_online() && node.boot_id == Some(boot_id))
 }
 
-/// Nodes on one kernel can share a client. It is lost only with the last of them.
+/// Whether a client should be evicted. Nodes on one kernel can share a client, which is then lost only when none of
+/// them is online.
 fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
     let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
     let is_suspended = |node: &Node| {

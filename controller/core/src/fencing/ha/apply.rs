@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-/// In the largest unit that needs no fraction.
+/// Formats a duration in the largest unit that needs no fraction.
 fn duration(ms: u64) -> String {
     match ms / 1_000 {
         seconds if seconds.is_multiple_of(3_600) => format!("{} h", seconds / 3_600),

@@ -48,12 +48,13 @@ pub struct Suspension {
 }
 
 impl Suspension {
-    /// Never more than was asked for, even if this leader's clock is behind the one that began it.
+    /// The remaining time. It never exceeds the requested duration, even if this leader's clock is behind that of the
+    /// leader that began the suspension.
     pub fn remaining_ms(&self, now: u64) -> u64 {
         self.until.saturating_sub(now.max(self.since))
     }
 
-    /// A leader whose clock is far behind cannot tell how long it has lasted, and ends it.
+    /// Whether it has expired. A leader whose clock is far behind cannot tell how long it has lasted, and ends it.
     fn is_over(&self, now: u64) -> bool {
         self.until <= now || is_from_another_clock(self.since, now)
     }
@@ -102,7 +103,7 @@ pub enum HaChange {
     },
 }
 
-/// For how long an isolated agent must not hand its VMs over. Every reply to a renewal says it anew.
+/// How long an isolated agent must not hand its VMs over. Every reply to a renewal repeats it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HandoverHold {
     pub all_ms: u64,
@@ -120,7 +121,7 @@ impl State {
         self.is_shut_down() || self.ha.cluster.as_ref().is_some_and(|it| !it.is_over(now))
     }
 
-    /// The silence of a guest after which its VMM restarts it; 0 for never.
+    /// The seconds without a guest heartbeat after which the VMM restarts the guest; 0 for never.
     pub fn heartbeat_restart_s(&self, vm: &Vm, now: u64) -> u32 {
         if self.failover_suspended(vm.id, now) { 0 } else { vm.profile.heartbeat_restart_s }
     }
@@ -172,7 +173,7 @@ impl State {
         }
     }
 
-    /// What the reply to a node's renewal says about handovers.
+    /// The handover hold to send in the reply to a node's renewal.
     pub fn handover_hold(&self, node: NodeId, now: u64) -> HandoverHold {
         let all_ms = match self.is_shut_down() {
             true => DURATION_MS_MAX,

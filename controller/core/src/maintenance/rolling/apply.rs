@@ -54,7 +54,7 @@ impl State {
         if let Some(id) = hosts.iter().find(|id| !self.nodes.contains_key(id)) {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         }
-        // It replaces one that has failed. For the host which that one left drained, it is the second attempt.
+        // This replaces a failed maintenance, if any. For the host that was left drained, it is the second attempt.
         let drained = self.maintenance.take().and_then(|it| it.drained);
         let drained = drained.filter(|it| hosts.first() == Some(it));
         let task = self.begin_cluster_task(at, ClusterTaskKind::Maintain, work.to_string(), by);
@@ -164,8 +164,8 @@ impl State {
         self.end_cluster_task(at, it.task, Err(error));
     }
 
-    /// Before the work on a host has begun, it stops at once. Afterwards it first brings the host back, unless it is
-    /// cancelled a second time.
+    /// Cancels a maintenance. It stops at once if the work on the current host has not begun. Otherwise it first
+    /// returns the host to service, unless it is cancelled a second time.
     pub(crate) fn cancel_maintain(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         let Some(mut it) = self.running_maintenance().filter(|it| it.task == id).cloned() else {
             return Ok(Outcome::Unchanged);

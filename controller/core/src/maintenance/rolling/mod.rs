@@ -89,7 +89,7 @@ impl HostStep {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Maintenance {
     pub task: TaskId,
-    /// Tells it from a task of the same number, which a cluster that was restored from a backup can have.
+    /// Distinguishes it from another task with the same number, which can exist after a restore from a backup.
     pub begun_at: u64,
     pub work: HostWork,
     /// The hosts that are not done, the current one first. Never empty.
@@ -102,11 +102,11 @@ pub struct Maintenance {
     pub attempt: u32,
     /// Whether the command has succeeded on the current host.
     pub has_run: bool,
-    /// The boot of the current host that its reboot ends.
+    /// The boot ID that the current host had before its reboot.
     pub reboot_from: Option<BootId>,
     /// The current host, if this task has drained it and so has to resume it.
     pub drained: Option<NodeId>,
-    /// Who has asked to stop after the current host.
+    /// The operator who asked to stop after the current host.
     pub cancelled_by: Option<String>,
 }
 
@@ -115,7 +115,8 @@ impl Maintenance {
         self.hosts.first().copied()
     }
 
-    /// How long the current step may wait. What is wrong before or after the work seldom goes away by itself.
+    /// The timeout of the current step. The checks before and after the work get less time, because the problems that
+    /// they find seldom go away by themselves.
     pub fn timeout_ms(&self) -> u64 {
         match self.step {
             HostStep::Check | HostStep::MoveLeadership => self.work.step_timeout_ms.min(60_000),
@@ -152,7 +153,7 @@ pub enum HostEvent {
     Waiting {
         reason: String,
     },
-    /// `output` has the last lines of the command, if it was one that failed.
+    /// If the host command failed, `output` has its last lines.
     Failed {
         error: String,
         output: Vec<String>,

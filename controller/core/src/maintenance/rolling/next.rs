@@ -1,4 +1,4 @@
-//! What the leader does next for a maintenance.
+//! Decides the leader's next action in a rolling maintenance.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::members::voters::{Voters, controller_on};
 use crate::state::{Node, State};
 use crate::tasks::task::TaskKind;
 
-/// The controllers as the leader sees them, and which of them is on the host in question.
+/// The leader's view of the controllers, and of the hosts that they run on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Controllers {
     pub leader: u64,
@@ -102,7 +102,8 @@ fn step(
     }
 }
 
-/// Prefers a controller whose host has no turn left, so that one transfer is enough.
+/// Moves the leadership off this host. It prefers a controller whose host needs no more maintenance, so that one
+/// transfer is enough.
 fn move_leadership(
     maintenance: &Maintenance,
     controllers: &Controllers,

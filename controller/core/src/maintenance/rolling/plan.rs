@@ -1,4 +1,4 @@
-//! The order of the hosts, whether each can be spared, and what its turn costs.
+//! Orders the hosts, checks that the cluster can do without each, and forecasts the cost of draining it.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -42,7 +42,8 @@ fn left_drained(state: &State) -> Option<NodeId> {
 
 /// Whether the controller on a host may go down.
 ///
-/// One or two controllers have no quorum without either. That is allowed if all are up, and no VM needs its lease.
+/// A cluster of one or two controllers loses its quorum when any goes down. That is allowed if all are up, and no VM
+/// needs its lease.
 pub fn check_quorum(state: &State, controllers: &Controllers, node: NodeId) -> Result<(), String> {
     let Some(own) = controllers.by_node.get(&node) else { return Ok(()) };
     let voters = &controllers.voters;

@@ -60,7 +60,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// An operator's request to take a parked VM down outlasts the shutdown, even if the VM is down already.
+    /// Keeps a parked VM down after the shutdown if an operator asks to stop or save it, even if it is down already.
     pub(crate) fn keep_down(
         &mut self,
         at: u64,
@@ -135,7 +135,7 @@ impl State {
         let is_parking =
             |it: &&Parked| task.is_some() && it.stage.task(vm) == task.map(|it| it.kind);
         let stage = known.filter(is_parking).filter(|it| it.stage != ParkStage::Starting);
-        // An earlier shutdown's power-off has changed what is desired.
+        // A power-off by an earlier shutdown has overwritten `desired`.
         let is_wanted = vm.desired == Desired::Running || known.is_some_and(|it| it.returns);
         Parked {
             vm: vm.id,
@@ -205,7 +205,7 @@ impl State {
                 _ => "the cluster is starting".into(),
             };
             let request = TaskRequest { vm: id, kind, node: None, by: Actor::Cluster.into() };
-            // After any other refusal the next round tries the next stage.
+            // If a stage other than `Starting` is rejected, the next round tries the next stage.
             if let Err(refusal) = self.begin_task(at, request, Some(because))
                 && parked.stage == ParkStage::Starting
             {

@@ -73,7 +73,7 @@ fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now
     let task = task_of(state, vm);
     match &vm.place {
         Place::Stopped | Place::Sealed { .. } => {
-            // A task that waits for a node gets none, except a migration that can still end.
+            // A task that is waiting for a node will not get one, except a migration that can still finish.
             let is_idle = |it: &Task| it.is_waiting() && state.is_kept_down(vm, Some(it.kind));
             if task.is_none_or(is_idle) { Verdict::Enter(ParkStage::Done) } else { Verdict::Busy }
         }
@@ -88,7 +88,7 @@ fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now
     }
 }
 
-/// A VM whose runner cannot be told anything. It keeps its place, and fails over at the start if it has to.
+/// Handles a VM whose runner is unreachable. The VM keeps its place, and fails over at the cluster start if necessary.
 fn without_runner(state: &State, vm: &Vm, runner: &Runner, now: u64) -> Verdict {
     let node = state.nodes.get(&runner.node).filter(|it| it.boot_id == Some(runner.boot_id));
     let since = match node.map(|node| &node.liveness) {
@@ -152,7 +152,7 @@ fn is_open(state: &State, vm: VmId) -> bool {
     state.shutdown.parked.get(&vm).is_some_and(|it| !it.stage.is_final())
 }
 
-/// The task that keeps others from beginning.
+/// The VM's current task, if it blocks new ones.
 fn task_of<'a>(state: &'a State, vm: &Vm) -> Option<&'a Task> {
     state.tasks.get(&vm.task?).filter(|task| !task.gives_way())
 }

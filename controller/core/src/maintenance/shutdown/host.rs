@@ -25,18 +25,18 @@ const MIGRATIONS_MAX: usize = 2;
 /// What a host that shuts down waits for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Departure {
-    /// Nothing, for this reason.
+    /// The host may shut down now, for this reason.
     Free(&'static str),
     /// It has to be marked as leaving first.
     Unannounced,
-    /// Its own VMs, and those that need its controller to be taken down elsewhere.
+    /// The host waits for its own VMs, and for VMs on other hosts that cannot be taken down without its controller.
     Waiting { own: usize, others: usize },
 }
 
 impl State {
     pub fn departure(&self, node: &Node) -> Departure {
         let own = self.load_of(node.id);
-        // The others lose the quorum if it goes first.
+        // The other hosts could lose the quorum if this one went down first.
         let has_controller = controller_on(self, node.id).is_some();
         if let Some(shutdown) = self.shutdown.cluster.as_ref().filter(|_| self.is_shut_down()) {
             let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
@@ -145,7 +145,7 @@ fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
 }
 
 fn keeps_failing(state: &State, mark: &Leaving, vm: &Vm) -> bool {
-    // A failed migration sets the time of the next attempt, which spares the other VMs this search.
+    // Each failed migration sets `retry_at`, so the search is skipped for VMs without one.
     vm.retry_at > mark.since && {
         let own = state.tasks.values().filter(|it| it.vm == vm.id && it.ended_at >= mark.since);
         let failed =
@@ -154,7 +154,7 @@ fn keeps_failing(state: &State, mark: &Leaving, vm: &Vm) -> bool {
     }
 }
 
-/// What follows for a parked VM. `Done` forgets it.
+/// The next stage of a parked VM. `Done` removes its record.
 fn next_stage(state: &State, parked: &Parked, mode: ShutdownMode) -> Option<ParkStage> {
     let Some(vm) = state.vms.get(&parked.vm) else { return Some(ParkStage::Done) };
     if !state.is_free(vm) {
@@ -166,7 +166,7 @@ fn next_stage(state: &State, parked: &Parked, mode: ShutdownMode) -> Option<Park
         _ if !parked.returns => ParkStage::Done,
         Place::Stopped | Place::Sealed { .. } => ParkStage::Starting,
         Place::Runner(runner) if has_to_go(runner.node) => parked.stage.escalated(vm, mode),
-        // Its host is gone or stays, so it is a VM like any other.
+        // Its host is gone or is no longer leaving, so the VM needs no special handling.
         Place::Runner(_) | Place::Revoked(_) => ParkStage::Done,
     })
 }

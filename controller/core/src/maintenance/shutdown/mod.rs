@@ -45,7 +45,7 @@ pub const NODE_TIMEOUT_MS: u64 = 60_000;
 pub const TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// How many VMs of one node are taken down or started at a time.
 pub const PARALLEL: usize = 4;
-/// Why nothing starts, and the remedy.
+/// The error for a start while the cluster is shut down.
 pub const SHUT_DOWN: &str = "the cluster is shut down; start it with `bell cluster start`";
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -59,7 +59,7 @@ pub struct Shutdown {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterShutdown {
-    /// The shutdown, or in the phase `Starting` the start.
+    /// The shutdown task or, in the phase `Starting`, the start task.
     pub task: TaskId,
     pub phase: ShutdownPhase,
     pub mode: ShutdownMode,
@@ -102,7 +102,7 @@ pub struct Leaving {
     pub since: u64,
     /// How long the host waits for its VMs.
     pub timeout_ms: u64,
-    /// Somebody else has drained the node, so it stays cordoned afterwards.
+    /// The node was also drained independently of the shutdown, so it stays cordoned afterwards.
     pub is_drained: bool,
 }
 
@@ -116,7 +116,7 @@ impl Leaving {
         GUEST_TIMEOUT_MS.min(self.timeout_ms / 4)
     }
 
-    /// Whether a guest has just the time left to shut down.
+    /// Whether the remaining time is only enough for a guest to shut down.
     fn is_too_late_to_save(&self, now: u64) -> bool {
         has_passed(self.since, self.timeout_ms - self.guest_timeout_ms(), now)
     }
@@ -128,7 +128,7 @@ pub struct Parked {
     pub vm: VmId,
     /// Where it ran; none if it was waiting for a node.
     pub node: Option<NodeId>,
-    /// False if an operator was already stopping or saving it, or has asked for that since.
+    /// Whether to start it again. False if an operator was already stopping or saving it, or has asked for that since.
     pub returns: bool,
     pub stage: ParkStage,
 }

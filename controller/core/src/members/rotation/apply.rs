@@ -11,7 +11,7 @@ use crate::state::{Level, State};
 use crate::tasks::cluster_task::ClusterTaskKind;
 use crate::text::list_some;
 
-/// So many names are in one message.
+/// The most names that one message lists.
 const NAMES_MAX: usize = 10;
 
 impl State {

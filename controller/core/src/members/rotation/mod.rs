@@ -21,7 +21,7 @@ use crate::access::directories::ServerSecret;
 use crate::dr::Site;
 use crate::state::State;
 
-/// The serial number of a certificate has so many digits of its CA's pin, after its first two.
+/// How many digits of its CA's pin a certificate's serial number contains, after its own first two digits.
 const MARK_DIGITS: usize = 8;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -77,11 +77,11 @@ pub struct Rotation {
     pub noted: String,
 }
 
-/// What the files of every member must hold.
+/// The CAs that every member's files must contain in a phase.
 pub struct Target<'a> {
     /// The oldest first.
     pub trusted: Vec<&'a Authority>,
-    /// The CA of its certificate; `None` if either will do.
+    /// The CA that must have issued the member's certificate; `None` if either will do.
     pub issuer: Option<&'a Authority>,
 }
 
@@ -130,7 +130,7 @@ pub enum IdentityChange {
         by: String,
         force: bool,
     },
-    /// A paired site has told its own CA, and which CA it expects of this cluster. An empty pin changes nothing.
+    /// A paired site has reported its own CA, and the CA that it expects of this cluster. An empty pin changes nothing.
     NoteSitePins {
         site: ClusterId,
         own: String,
@@ -151,7 +151,7 @@ pub fn stage(state: &State) -> Stage {
     state.authorities.rotation.as_ref().map(|it| (it.task, it.phase))
 }
 
-/// The command that records a leader's round over the members, if it has anything new.
+/// The command that records the result of one pass over the members, if there is anything to record.
 pub fn confirmation(
     state: &State,
     asked_in: Stage,

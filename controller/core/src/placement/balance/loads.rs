@@ -7,7 +7,7 @@ use bellwether_types::{NodeId, VmId};
 /// The time constant of the moving average.
 pub const SMOOTHING_MS: u64 = 300_000;
 
-/// What a VM uses.
+/// One VM's use of CPU and memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
     /// CPU time per second.
@@ -22,16 +22,16 @@ struct Average {
     at: u64,
 }
 
-/// The averages follow a VM to its new node, so a migration counts at once and is not made twice.
+/// The averages follow a VM to its new node, so a migration affects the loads at once and is not planned twice.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Loads {
-    /// Each host's CPUs, and until when its last answer counts.
+    /// Each host's number of CPUs, and when its last measurement expires.
     hosts: BTreeMap<NodeId, (u32, u64)>,
     vms: BTreeMap<VmId, Average>,
 }
 
 impl Loads {
-    /// Takes in what a node's VMs have used since its last answer. It counts for `valid_ms`.
+    /// Records the usage of a node's VMs since its last measurement. The measurement is valid for `valid_ms`.
     pub fn hear(
         &mut self,
         node: NodeId,
@@ -69,7 +69,7 @@ impl Loads {
 }
 
 impl Average {
-    /// A plain mean at first, so that the first sample weighs no more than the others.
+    /// Adds a sample. The average starts as a plain mean, so that the first sample weighs no more than the others.
     fn add(&mut self, new: Usage, gap_ms: u64) {
         self.at += gap_ms;
         let span_ms = u128::from((self.at - self.since + gap_ms).clamp(1, SMOOTHING_MS));

@@ -23,7 +23,7 @@ use crate::tasks::task::{TaskKind, TaskRequest};
 
 pub use self::loads::{Loads, SMOOTHING_MS, Usage};
 
-/// How often the automatic mode looks.
+/// How often the automatic mode plans.
 pub const INTERVAL_MS: u64 = 60_000;
 /// The automatic mode leaves a VM alone for this long after it was placed, or failed to migrate.
 pub const COOL_DOWN_MS: u64 = 3_600_000;
@@ -69,7 +69,8 @@ pub struct Plan {
     pub is_balanced: bool,
 }
 
-/// Takes time in proportion to the number of VMs, so it is not part of the leader's planning rounds.
+/// Plans the migrations. This takes time in proportion to the number of VMs, so it is not part of the leader's planning
+/// rounds.
 pub fn plan(state: &State, loads: &Loads, mode: Mode, now: u64) -> Plan {
     let mut search = Search::new(state, loads, mode, now);
     let obstacle = rules::obstacle(state, now).or_else(|| search.lacks_nodes());
@@ -90,7 +91,7 @@ pub fn automatic(state: &State, loads: &Loads, timing: &Timing, now: u64) -> Vec
 }
 
 impl Plan {
-    /// The first moves, which can run at the same time: none needs the room that another one frees.
+    /// The leading migrations of the plan that can run concurrently: none needs the capacity that another one frees.
     pub fn first_batch(&self, timing: &Timing) -> &[Move] {
         let (mut sources, mut busy) = (BTreeSet::new(), BTreeMap::<NodeId, usize>::new());
         let fits = |it: &&Move| {

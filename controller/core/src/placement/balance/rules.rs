@@ -57,7 +57,8 @@ pub(super) fn may_move(state: &State, vm: &Vm, mode: Mode, measured_ms: u64, now
         && !has_partner(state, vm)
 }
 
-/// Both times are replicated, so a new leader keeps the cool-down. Its clock may be behind.
+/// Whether the VM's cool-down has passed. Both times are replicated, so a new leader keeps the cool-down, although its
+/// clock may be behind.
 fn has_rested(vm: &Vm, now: u64) -> bool {
     let mut times = vm.placed.iter().map(|it| it.at).chain([vm.retry_at]).filter(|at| *at > 0);
     times.all(|at| now.abs_diff(at) >= COOL_DOWN_MS)
@@ -69,7 +70,7 @@ fn has_partner(state: &State, vm: &Vm) -> bool {
     !vm.profile.affinity.is_empty() && (runs(state.grouped_with(vm)) || runs(state.bound_to(vm)))
 }
 
-/// The rules that need no planner.
+/// Checks the rules that need no planner: the possible and the preferred owners.
 pub(super) fn may_go(vm: &Vm, from: NodeId, to: NodeId) -> bool {
     let rules = &vm.rules;
     // Failback would migrate it again from any node but its first choice.
@@ -88,7 +89,7 @@ pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
         return false;
     }
     set_place(draft, vm, Place::Stopped);
-    // A reserve that is short already is no reason to stay.
+    // If the failover reserve is already short, it does not prevent the migration.
     let moves = keeps_reserve(draft, vm, to) || !keeps_reserve(draft, vm, runner.node);
     let mut runner = runner.clone();
     if moves {

@@ -13,11 +13,11 @@ use crate::vm::hardware::needs::reserved_mib;
 /// CPU and memory: the indexes of an [`Amounts`].
 const RESOURCES: [usize; 2] = [0, 1];
 const NAMES: [&str; 2] = ["CPU", "memory"];
-/// A migration must narrow the difference between its two nodes by so many percentage points.
+/// A migration must narrow the difference between its two nodes by at least this many percentage points.
 const NARROWING_MIN: f64 = 1.0;
 /// No migration makes a node the fuller of the two and loads it beyond this percentage.
 const FULL: f64 = 90.0;
-/// The most candidates that one plan puts to the planner.
+/// The most candidates that one plan checks with the planner.
 const TRIES_MAX: usize = 2_000;
 
 /// CPU time per second in microseconds, and memory in KiB.
@@ -39,11 +39,11 @@ struct Candidate {
 }
 
 pub(super) struct Search<'a> {
-    /// With the moves so far. It is copied only if there is a candidate.
+    /// The state with the migrations planned so far. It is copied only if there is a candidate.
     draft: Cow<'a, State>,
     hosts: Vec<Host<'a>>,
     left_out: Vec<NodeBalance>,
-    /// What all hosts offer.
+    /// The total capacity of all hosts.
     total: Amounts,
     threshold: f64,
     /// Sources that had no move for a resource.
@@ -111,7 +111,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Why there are not two nodes to compare.
+    /// The reason why fewer than two nodes can take part, if that is so.
     pub fn lacks_nodes(&self) -> Option<String> {
         let first = self.left_out.first().filter(|_| self.hosts.len() < 2)?;
         let (name, why) = (self.draft.node_name(first.node), first.load.err()?);
@@ -169,7 +169,7 @@ impl<'a> Search<'a> {
         self.hosts[host].node.id
     }
 
-    /// The best first. Of two that are equal, the VM with less memory migrates sooner.
+    /// The possible migrations from a host, the best first. On a tie, the VM with less memory comes first.
     fn candidates(&self, from: usize, resource: usize) -> Vec<Candidate> {
         let (source, mut found) = (&self.hosts[from], Vec::new());
         for (to, target) in self.hosts.iter().enumerate() {

@@ -17,8 +17,8 @@ pub fn rate_bytes_per_s(pre_copy_mib_s: u32, timing: &Timing) -> Option<u64> {
     (all > 0).then(|| (all / timing.drain_parallel.max(1) as u64).max(1))
 }
 
-/// What a VM's next pre-copy will take, if so much memory is to be written. Of a guest that was never
-/// copied and is not `sampled` nothing is known, and it counts as one that changes nothing.
+/// Estimates a VM's next pre-copy of `memory_bytes`. The dirty rate of a guest that was never copied and is not
+/// `sampled` is unknown, and is taken to be zero.
 pub(super) fn estimate(
     state: &State,
     timing: &Timing,
@@ -52,7 +52,7 @@ pub(super) fn estimate(
     }
 }
 
-/// What the storage took in the VM's own last copy, or else in those of others.
+/// The storage bandwidth that the VM's last pre-copy measured, or else that of other VMs' pre-copies.
 pub(super) fn bandwidth(known: Option<&Dirtying>, pace: &Pace) -> u64 {
     known.map_or(pace.bandwidth_bytes_per_s, |known| known.bandwidth_bytes_per_s)
 }
@@ -61,7 +61,7 @@ pub(super) fn ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether a move ends with the guest where it was.
+/// Whether the migration would be abandoned because its pre-copy does not converge.
 pub(super) fn gives_up(vm: &Vm, converges: bool) -> bool {
     vm.rules.pre_copy == PreCopy::GiveUp && !converges
 }

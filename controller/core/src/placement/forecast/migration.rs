@@ -17,9 +17,9 @@ use crate::tasks::task::TaskRequest;
 pub struct Plan {
     pub from: Option<NodeId>,
     pub to: Option<NodeId>,
-    /// What speaks for that node and against the others.
+    /// Why that node was chosen over the others.
     pub why: String,
-    /// Why it would not begin, or would end with the guest where it was.
+    /// Why the migration would be rejected or abandoned.
     pub refusals: Vec<String>,
     /// None for a VM that does not run.
     pub effort: Option<Effort>,
@@ -30,7 +30,7 @@ pub struct Plan {
 pub struct Effort {
     /// Memory can be written faster than the guest changes it.
     pub converges: bool,
-    /// Rounds in which memory is written while the guest runs, and what they write.
+    /// The number of pre-copy rounds. `bytes` is their total size.
     pub rounds: u32,
     pub bytes: u64,
     /// From the command until the guest runs on the destination node.
@@ -38,11 +38,11 @@ pub struct Effort {
     /// The guest's downtime.
     pub outage_us: u64,
     pub bandwidth_bytes_per_s: u64,
-    /// No copy, of this VM or another, has measured that.
+    /// True if no pre-copy of any VM has measured the bandwidth.
     pub is_bandwidth_assumed: bool,
-    /// What the guest changes now; it counts instead of the rate in `dirtying`.
+    /// The guest's current dirty rate, which takes precedence over the rate in `dirtying`.
     pub sampled: Option<DirtyRate>,
-    /// What its last copy has measured. Without this and a sample it is taken to change nothing.
+    /// The measurements of its last pre-copy. Without these and without a sample, the dirty rate is taken to be zero.
     pub dirtying: Option<Dirtying>,
     /// How much the guest's vCPUs are throttled beforehand, in percent of the time.
     pub slowed_percent: u8,
@@ -95,7 +95,7 @@ fn effort(
 ) -> Effort {
     let estimate = copy::estimate(state, timing, pace, vm, memory_bytes(vm, sampled), sampled);
     let us = u64::try_from(estimate.outage.as_micros()).unwrap_or(u64::MAX);
-    // Behind the seal: its commit and the load at the same time, then the locks and the first instruction.
+    // After the seal, the commit and the load run concurrently. Locking and resuming follow.
     let behind_ms = pace.commit_ms.max(pace.load_ms) + pace.activate_ms;
     let outage_us = us.saturating_add(behind_ms * 1_000);
     let running_ms = pace.prepare_ms.saturating_add(copy::ms(estimate.took));

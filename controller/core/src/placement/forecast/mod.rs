@@ -27,7 +27,7 @@ pub use self::migration::{Effort, Plan, migration};
 pub use self::pace::Pace;
 pub use bellwether_converge::DirtyRate;
 
-/// What is supposed to happen.
+/// The hypothetical event to forecast.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Scenario {
     /// These nodes lose power at once.
@@ -38,7 +38,7 @@ pub enum Scenario {
     AddVm(Box<(VmSpec, VmRules, Groups)>),
 }
 
-/// What the cluster would make of it. Times are milliseconds from now.
+/// The cluster's predicted reaction to a scenario. Times are milliseconds from now.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Forecast {
     /// VMs that migrate, fail over or start, in chronological order.
@@ -50,9 +50,9 @@ pub struct Forecast {
     pub events: Vec<(u64, String)>,
     /// When nothing was left to do.
     pub ends_ms: u64,
-    /// False when it would have gone on for longer than was looked at.
+    /// False if the forecast reached its limit before the cluster had settled.
     pub finished: bool,
-    /// The cluster would not even begin.
+    /// Why the cluster would reject the scenario's request.
     pub refused: Option<String>,
 }
 
@@ -62,7 +62,7 @@ pub struct Move {
     pub kind: TaskKind,
     pub from: Option<NodeId>,
     pub to: NodeId,
-    /// When its guest runs there; a boot after a failover comes on top.
+    /// When its guest starts to run there. The guest's boot after a failover is not included.
     pub at_ms: u64,
     /// The guest's downtime.
     pub outage_ms: u64,
@@ -73,7 +73,7 @@ pub struct Move {
 pub struct Stuck {
     pub vm: String,
     pub reason: String,
-    /// It does not run today either.
+    /// It was not running before the scenario either.
     pub before: bool,
     /// It cannot leave the drained node, and keeps running there.
     pub keeps_running: bool,
@@ -88,7 +88,7 @@ pub struct NodeAfter {
     pub after: Free,
 }
 
-/// What would follow from a scenario. `now` is the leader's clock.
+/// Forecasts a scenario. `now` is the leader's clock.
 pub fn forecast(
     state: &State,
     timing: &Timing,
@@ -119,7 +119,7 @@ pub fn forecast(
     }
 }
 
-/// What follows if these nodes fail together with the controllers' quorum: nothing is decided any more.
+/// The forecast for losing these nodes together with the controllers' quorum, after which nothing fails over.
 pub fn without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> Forecast {
     let stops = |vm: &Vm| {
         let reason = match lost.contains(&vm.runs_on()?) {

@@ -6,15 +6,15 @@ use crate::tasks::task::{Task, TaskKind};
 /// Durations in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pace {
-    /// A VMM is made: process, memory, devices, disks opened.
+    /// Creating a VMM: its process, memory and devices, and opening its disks.
     pub prepare_ms: u64,
-    /// A new runner gets the locks of a node that is off.
+    /// Taking over the locks of a node that is off.
     pub take_over_ms: u64,
     /// How long data takes to become durable, microseconds.
     pub sync_us: u64,
-    /// What the storage takes of the memory of a VM that was never copied.
+    /// The storage bandwidth to use for a VM that has had no pre-copy.
     pub bandwidth_bytes_per_s: u64,
-    /// No copy has measured that.
+    /// True if no pre-copy has measured the bandwidth.
     pub is_bandwidth_assumed: bool,
     /// The throughput of a migration that its destination limits; none if most migrations were not limited.
     pub destination_bytes_per_s: Option<u64>,
@@ -72,8 +72,8 @@ impl Pace {
     }
 }
 
-/// The bytes a second of a move over the time in which it wrote or waited for its destination; without a limit
-/// if it never waited. Waits for a rate that was set do not count: that may be another one next time.
+/// A migration's throughput over the time in which it wrote or waited for its destination; `u64::MAX` if it never
+/// waited. Waits for a configured rate limit do not count, because the limit may differ next time.
 fn held_back_to(task: &Task) -> Option<u64> {
     let part = |name: &str| task.measures.get(name).copied().filter(|value| *value > 0);
     let bytes = part("precopy_bytes").filter(|_| task.kind == TaskKind::Migrate)? as f64;
@@ -82,7 +82,7 @@ fn held_back_to(task: &Task) -> Option<u64> {
     Some(part("held_back_us").map_or(u64::MAX, rate))
 }
 
-/// Microseconds as milliseconds, rounded up: nothing takes no time.
+/// Converts microseconds to milliseconds, rounding up to at least 1.
 fn ms(us: u64) -> u64 {
     us.div_ceil(1_000).max(1)
 }

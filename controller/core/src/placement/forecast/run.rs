@@ -17,12 +17,12 @@ use crate::tasks::task::{Measures, Retry, StepEvent, Task, TaskKind, TaskRequest
 use crate::vm::hardware::Plugged;
 use crate::vm::profile::Profile;
 
-/// So far a forecast looks: an hour.
+/// How far ahead a forecast runs.
 const HORIZON_MS: u64 = 3_600_000;
-/// So many moments are looked at at most.
+/// The most iterations of one forecast.
 const MOMENTS_MAX: usize = 200_000;
 
-/// An order under way, and what comes of it; none while its node cannot answer.
+/// A simulated command in flight. `answer` is the time and the result of its reply, or `None` if its node is down.
 struct Order {
     step_no: u32,
     node: NodeId,
@@ -52,7 +52,7 @@ impl<'a> Run<'a> {
         let away = state.nodes.values().filter(|node| !node.is_online()).map(|node| node.id);
         let mut copy = state.clone();
         copy.readiness.are_findings_certain = true;
-        // Guests are taken to be as busy as they were last.
+        // Treat each guest's last measured dirty rate as current.
         copy.vms
             .values_mut()
             .filter_map(|vm| vm.dirtying.as_mut())
@@ -73,7 +73,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lets the scenario happen, or says why the cluster would refuse it.
+    /// Applies the scenario, or returns why the cluster would reject it.
     pub fn begin(&mut self, scenario: Scenario) -> Result<(), String> {
         self.report();
         match scenario {
@@ -118,7 +118,7 @@ impl<'a> Run<'a> {
         outcome
     }
 
-    /// Until nothing is left to do; false when that would be too long.
+    /// Runs until nothing is left to do. Returns false if it reaches a limit first.
     pub fn play_out(&mut self) -> bool {
         for _ in 0..MOMENTS_MAX {
             self.report();
@@ -138,7 +138,7 @@ impl<'a> Run<'a> {
         false
     }
 
-    /// What the agents of all nodes that are up say now.
+    /// Simulates a report from the agent of every node that is up.
     fn report(&mut self) {
         let stale = std::mem::take(&mut self.stale);
         for (id, node) in &self.state.nodes {
@@ -193,7 +193,7 @@ impl<'a> Run<'a> {
                 self.advance(*task, step_no, event);
             }
         }
-        // Nobody waits for a node that is known to be away.
+        // Drop unanswered commands to nodes that are marked as unreachable.
         let nodes = &self.state.nodes;
         let waiting = self.orders.len();
         self.orders.retain(|_, order| {
@@ -218,7 +218,7 @@ impl<'a> Run<'a> {
         let Some(to) = task.destination else { return };
         let vm = self.state.vms.get(&task.vm);
         let why = vm.and_then(|vm| vm.placed.as_ref()).map(|placed| placed.why.clone());
-        // A VM of a lost node stands still from the beginning on.
+        // The downtime of a VM on a lost node starts with the scenario.
         let stopped = match task.kind {
             TaskKind::Failover => self.start,
             _ => self.stopped.get(&id).copied().unwrap_or(self.now),
@@ -234,7 +234,7 @@ impl<'a> Run<'a> {
         });
     }
 
-    /// Asks each task without an order what it does next.
+    /// Runs the next action of each task that has no command in flight.
     fn step_tasks(&mut self) -> bool {
         let idle = |task: &&Task| !self.orders.contains_key(&task.id);
         let tasks: Vec<TaskId> =
@@ -266,7 +266,7 @@ impl<'a> Run<'a> {
         self.orders.insert(id, Order { step_no, node, answer });
     }
 
-    /// Who carries an order out, how long it takes, and what comes of it.
+    /// Simulates a command: the node that executes it, its duration, and its result.
     fn carried_out(&self, vm: &Vm, action: &Action) -> Option<(NodeId, u64, StepEvent)> {
         let (pace, measures) = (self.pace, Measures::new());
         Some(match action {
@@ -338,7 +338,7 @@ impl<'a> Run<'a> {
         copy::estimate(&self.state, self.timing, self.pace, vm, vm.spec.memory_mib << 20, None)
     }
 
-    /// When something happens next by itself.
+    /// The time of the next reply or timer.
     fn next_moment(&self) -> Option<u64> {
         let answers = self.orders.values().filter_map(|order| Some(order.answer.as_ref()?.0));
         let tasks = self.state.active_tasks().map(|task| task.retry_at);

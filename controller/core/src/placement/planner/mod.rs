@@ -43,14 +43,14 @@ pub(crate) use self::reserve::keeps_reserve;
 pub use self::spread::Crowding;
 pub(crate) use self::together::destination;
 
-/// How many refused nodes a decision names; the others it counts.
+/// How many rejected nodes a decision names. It only counts the others.
 const NAMED_MAX: usize = 4;
 
-/// What is wanted of a placement.
+/// A request to place one VM.
 #[derive(Clone, Debug)]
 pub struct Wish<'a> {
     pub vm: &'a Vm,
-    /// The only node that will do, when somebody named one.
+    /// The only eligible node, if the request names one.
     pub wanted: Option<NodeId>,
     /// Nodes on which this task has failed already.
     pub tried: &'a BTreeSet<NodeId>,
@@ -71,17 +71,17 @@ impl<'a> Wish<'a> {
     }
 }
 
-/// Memory and vCPUs that a node has left, and what its VMs make of the storage.
+/// A node's free memory and vCPUs, and the load of its VMs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Free {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub vms: usize,
-    /// What their guests change of what the storage takes, as far as that was measured.
+    /// Its guests' measured dirty rates, in ten-thousandths of the storage bandwidth.
     pub dirty_permyriad: u64,
 }
 
-/// What is left on a node, VMs under way to it included.
+/// A node's free capacity. VMs that are on their way to it count as placed.
 pub fn free(state: &State, node: &Node) -> Free {
     left(node, state.used_on(node.id))
 }
@@ -95,12 +95,13 @@ fn left(node: &Node, used: NodeLoad) -> Free {
     }
 }
 
-/// The node for one VM, or why each node will not do.
+/// Chooses a node for one VM, or gives each node's reason for being rejected.
 pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
     Planner::new(state).choose(wish)
 }
 
-/// Why a node that was chosen a moment ago will not do any more: something else has taken its room.
+/// Checks a node that was just chosen, and returns why it is no longer eligible: another VM may have taken its
+/// capacity.
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
     let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
@@ -112,7 +113,7 @@ pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option
         .map(|reason| format!("{} was selected, but is no longer eligible ({reason})", node.name))
 }
 
-/// What speaks for or against each node now, for whoever asks why a VM is not elsewhere.
+/// Each node's free capacity, or why it is not eligible. Used to explain a placement.
 pub fn judge(state: &State, wish: &Wish<'_>) -> Vec<(NodeId, Result<Free, Reason>)> {
     let planner = Planner::new(state);
     let (demand, together) = (planner.demand(wish.vm), planner.together(wish));
@@ -144,7 +145,7 @@ struct Candidate<'a> {
     node: &'a Node,
     used: NodeLoad,
     position: Position,
-    /// Why its storage is not the cluster's, if it is not.
+    /// Why the node cannot use the shared storage, if it cannot.
     no_storage: Option<&'a str>,
     processor: Option<&'a Processor>,
 }
@@ -153,13 +154,13 @@ struct Candidate<'a> {
 #[derive(Clone, Copy, Default)]
 struct Near<'a> {
     others: u32,
-    /// A group in which either side insists on being apart.
+    /// A group that is hard for this VM or for a member on the node.
     hard: Option<&'a str>,
 }
 
 type Neighbours<'a> = BTreeMap<NodeId, Near<'a>>;
 
-/// What every node is asked for a VM, besides what its specification says.
+/// A VM's placement requirements beyond its specification, computed once for all nodes.
 struct Demand<'a> {
     near: Neighbours<'a>,
     spread: Spread,
@@ -188,12 +189,12 @@ struct Rank {
     node: NodeId,
 }
 
-/// The best two of the nodes that will do, and why the others will not.
+/// The two best eligible nodes, and the reasons for the rejected ones.
 #[derive(Default)]
 struct Ballot {
     best: Option<(Rank, usize)>,
     next: Option<(Rank, usize)>,
-    /// All of them as long as no node will do, then as many as a decision names.
+    /// All rejected nodes until one is eligible, and from then on only as many as a decision names.
     refused: Vec<(String, Reason)>,
     refused_count: usize,
 }
@@ -287,7 +288,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// How good a node would be for a VM and its affinity groups, or why it will not do.
+    /// Ranks a node for a VM and its affinity groups, or returns why it is not eligible.
     fn rank(
         &self,
         candidate: &Candidate<'_>,
@@ -305,7 +306,7 @@ impl<'a> Planner<'a> {
 
     fn explain(&self, vm: &Vm, rank: Rank, index: usize, mut ballot: Ballot) -> Choice {
         let Candidate { node, mut used, .. } = self.nodes[index];
-        // What is reserved for the VM itself is free for it.
+        // Capacity that is reserved for this VM counts as free.
         if self.going.get(&vm.id) == Some(&node.id) {
             used.memory_mib = used.memory_mib.saturating_sub(reserved_mib(&vm.spec));
             used.vcpus = used.vcpus.saturating_sub(vm.spec.vcpus);
@@ -330,7 +331,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The same without words, and without regard to the VMs that have to run before.
+    /// Like [`Self::choose`], but builds no explanation and ignores start dependencies.
     fn choose_place(&self, wish: &Wish<'_>) -> Option<NodeId> {
         let (demand, together) = (self.demand(wish.vm), self.together(wish));
         let ranks = self.nodes.iter().filter_map(|it| self.rank(it, wish, &demand, &together).ok());
@@ -390,7 +391,7 @@ impl<'a> Planner<'a> {
             return near;
         }
         let task = vm.task.and_then(|id| self.state.tasks.get(&id));
-        // While a command changes the VM, the index is without it.
+        // While a command changes the VM, the index does not contain it.
         let counted = self.state.index.named(&vm.spec.name) == Some(vm.id);
         let own: Vec<NodeId> = nodes_of(vm, task).filter(|_| counted).collect();
         let reserved = self.going.get(&vm.id).filter(|to| nodes_of(vm, task).all(|at| at != **to));
@@ -429,7 +430,7 @@ impl<'a> Candidate<'a> {
         self.used.dirty_permyriad += vm.dirty_permyriad();
     }
 
-    /// How good this node would be, or why it will not do.
+    /// Ranks this node, or returns why it is not eligible.
     fn judge(&self, wish: &Wish<'_>, demand: &Demand<'_>) -> Result<Rank, Reason> {
         let (node, spec) = (self.node, &wish.vm.spec);
         refuse_outright(node, wish)?;
@@ -486,7 +487,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// What needs no numbers.
+/// The checks that do not depend on capacity.
 fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
     if wish.wanted.is_some_and(|wanted| wanted != node.id) {
         return Err(Reason::NotWanted);
@@ -512,13 +513,13 @@ fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
     }
 }
 
-/// Who is placed first: the higher priority, then the larger VM, because it fits in fewer places.
+/// The placement order: higher priority first, then the larger VM, because it fits in fewer places.
 pub fn urgency(vm: &Vm) -> impl Ord + use<> {
     let size = Reverse((vm.spec.memory_mib, vm.spec.vcpus));
     (Reverse(vm.spec.priority), size, vm.id)
 }
 
-/// The VM for which another one has to wait, and how that one is.
+/// Describes the start dependency that this VM is waiting for, if any.
 fn waits_for(state: &State, vm: &Vm) -> Option<String> {
     if vm.place.runner().is_some() || vm.rules.start_after.is_empty() {
         return None;

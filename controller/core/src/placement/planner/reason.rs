@@ -72,18 +72,18 @@ impl fmt::Display for Reason {
     }
 }
 
-/// No node will do; each with its reason.
+/// The error when no node is eligible, with each node's reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NoNode {
     pub vm: String,
     /// Why this site may not run it; see [`crate::State::barred`].
     pub barred: Option<String>,
-    /// It is not the nodes: this VM has to run first.
+    /// A VM that must run first. The nodes are then not the problem.
     pub waits_for: Option<String>,
     pub reasons: Vec<(String, Reason)>,
 }
 
-/// How many nodes a refusal names; the others it counts by their reasons' kinds.
+/// How many rejected nodes the error names. It only counts the others.
 const REFUSED_MAX: usize = 16;
 
 impl fmt::Display for NoNode {
@@ -99,7 +99,7 @@ impl fmt::Display for NoNode {
 }
 
 impl NoNode {
-    /// Whether a node would do if the VM's hard affinity group were not on another one.
+    /// Whether a node would be eligible if the VM's hard affinity group were not on another one.
     pub(crate) fn is_pinned(&self) -> bool {
         self.reasons.iter().any(|(_, reason)| matches!(reason, Reason::Together { .. }))
     }
@@ -141,12 +141,12 @@ fn list_reasons(reasons: &[(String, Reason)], total: usize) -> String {
     list_some(list, total, ", ")
 }
 
-/// A node that was chosen, with what spoke for it and against the others.
+/// The chosen node, with the reasons for choosing it and for rejecting others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Choice {
     pub node: NodeId,
     pub name: String,
-    /// What it had left before.
+    /// Its free capacity before this placement.
     pub free: Free,
     /// Its memory in MiB and its vCPUs.
     pub total: (u64, u32),
@@ -154,14 +154,14 @@ pub struct Choice {
     pub preference: Option<usize>,
     /// VMs of the VM's own anti-affinity groups there.
     pub neighbours: Crowding,
-    /// What its affinity groups had to do with it; empty, or sentences after a space.
+    /// How the VM's affinity groups affected the choice: empty, or sentences with a leading space.
     pub affinity: String,
     /// Its labels, if the VM has an anti-affinity group and the cluster has labelled nodes.
     pub spread_to: Option<Labels>,
     pub next_best: Option<String>,
-    /// Other nodes that could take it.
+    /// The number of other eligible nodes.
     pub others: usize,
-    /// Some of those that could not, and how many there are.
+    /// Some of the rejected nodes, with their reasons.
     pub refused: Vec<(String, Reason)>,
     pub refused_count: usize,
 }

@@ -87,7 +87,8 @@ struct Loss<'a> {
 }
 
 impl<'a> Loss<'a> {
-    /// The losses to try. One node: each of them. More: those that carry most, and the largest.
+    /// The sets of `lost` nodes whose failure is checked. For one node, that is each node. For more, it is the nodes
+    /// with the most memory in use, and those with the most memory.
     fn sets(&self, lost: usize) -> Vec<BTreeSet<NodeId>> {
         let mut usable: Vec<&Node> = self.state.nodes.values().filter(|n| n.is_usable()).collect();
         if lost == 1 {
@@ -117,7 +118,7 @@ impl<'a> Loss<'a> {
             planner.take(self.home, self.newcomer);
         }
         for vm in displaced {
-            // A lost node counts as tried; what it has is of no use.
+            // Marking the lost nodes as tried excludes them.
             let wish = Wish { vm, wanted: None, tried: lost, leaving: None, task: None };
             match planner.choose_place(&wish) {
                 Some(node) => planner.take(node, vm),
@@ -127,7 +128,7 @@ impl<'a> Loss<'a> {
         Ok(())
     }
 
-    /// The VMs that have to go elsewhere, those that come first in a failover first.
+    /// The VMs that would have to fail over, in failover order.
     fn displaced(&self, lost: &BTreeSet<NodeId>) -> Vec<&'a Vm> {
         let mut vms: Vec<&Vm> = lost.iter().flat_map(|node| self.state.vms_of(*node)).collect();
         if lost.contains(&self.home) {
@@ -138,7 +139,8 @@ impl<'a> Loss<'a> {
         vms
     }
 
-    /// Whether even VMs as large as the largest of them would find room: that needs no planning.
+    /// A shortcut that needs no planning: whether the displaced VMs would fit even if each were as large as the
+    /// largest.
     fn fits_for_certain(&self, lost: &BTreeSet<NodeId>, displaced: &[&Vm]) -> bool {
         let ruled = |vm: &&Vm| {
             !(vm.spec.possible_owners.is_empty()
@@ -185,7 +187,7 @@ impl<'a> Loss<'a> {
         )
     }
 
-    /// What all VMs that run need, the newcomer included.
+    /// The memory and vCPUs that all running VMs need, the newcomer included.
     fn wanted(&self) -> (u64, u64) {
         let loads: BTreeMap<_, _> = self.state.index.loads().collect();
         let memory = loads.values().map(|load| load.memory_mib).sum::<u64>();

@@ -37,7 +37,7 @@ struct Mate<'a> {
 pub(super) struct Fit {
     /// 0 if it can take all of the hard group, 1 if it can take the members that should run, otherwise 2.
     pub hard: u8,
-    /// The members of soft groups that it has, and whether it lacks room for those that have no node.
+    /// How many members of the soft groups the node has, and whether it lacks capacity for those that have no node.
     pub soft: (Reverse<usize>, bool),
 }
 
@@ -74,7 +74,8 @@ impl<'a> Planner<'a> {
         self.going.get(&vm.id) == Some(&node) || nodes_of(vm, task).any(|at| at == node)
     }
 
-    /// The members of a VM's hard group that come along to a node, if it can take them. It has the VM already.
+    /// The members of a VM's hard group that follow it to a node; empty if they do not all fit. The node's load must
+    /// already include the VM.
     pub(crate) fn companions(&self, vm: &Vm, node: NodeId, migrates: bool) -> Vec<&'a Vm> {
         let Some(candidate) = self.nodes.iter().find(|it| it.node.id == node) else {
             return Vec::new();
@@ -208,7 +209,7 @@ impl Together<'_> {
         self.hard.is_empty() && self.soft.is_empty()
     }
 
-    /// What the groups have to do with the choice of a node, as sentences that each begin with a space.
+    /// Explains how the groups affected the choice of a node, in sentences that each begin with a space.
     pub(super) fn explain(&self, node: NodeId, all_fit: bool, migrates: bool) -> String {
         let is_there = |mate: &&Mate<'_>| mate.anchor == Some(node);
         let there = self.hard.iter().chain(&self.soft).filter(is_there);

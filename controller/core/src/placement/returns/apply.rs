@@ -13,7 +13,7 @@ use crate::version;
 
 impl State {
     /// Ends a node's drain, and cancels its migrations where that is safe. Without `return_vms` the drained VMs stay
-    /// where they are, even if an earlier resume had called them back.
+    /// where they are, even if an earlier resume had scheduled their return.
     pub(crate) fn resume_node(&mut self, at: u64, node: NodeId, return_vms: bool) -> Applied {
         let outcome = self.cordon(at, node, false)?;
         if self.version < version::MAINTENANCE {
@@ -66,7 +66,7 @@ impl State {
             return;
         }
         if migration.is_some_and(|task| task.by != Actor::Cluster && task.outcome == Some(Ok(()))) {
-            // The others would return and take it with them.
+            // Forget the origins of its hard affinity group too: those VMs would return, and take this one with them.
             let group: Vec<VmId> = self.bound_to(vm).iter().map(|other| other.id).collect();
             return self.forget_origins(|other, _| other == id || group.contains(&other));
         }
@@ -116,7 +116,8 @@ impl State {
         }
     }
 
-    /// Says whether the VM was to return there. If the node is drained again, it returns after the next resume.
+    /// Abandons a VM's return to `node`, and returns whether one was due. If the node has been drained again, the VM
+    /// returns after the next resume.
     pub(crate) fn give_up_return(&mut self, at: u64, vm: VmId, node: NodeId, why: &str) -> bool {
         if self.return_due(vm) != Some(node) {
             return false;

@@ -1,4 +1,4 @@
-//! The migrations that the cluster still owes: returns after a drain, and members of a hard affinity group that
+//! The migrations that the cluster has yet to make: returns after a drain, and members of a hard affinity group that
 //! follow another one.
 //!
 //! ```text

@@ -22,7 +22,7 @@ pub struct Topology {
 pub enum TopologyChange {
     /// `None` keeps a label, and an empty value clears it.
     Label { host: String, site: Option<String>, rack: Option<String> },
-    /// `Change::SetCluster` together with the reserve: all of it or nothing.
+    /// `Change::SetCluster` and the reserve, applied atomically.
     Reserve { kind: Option<DomainKind>, patch: ClusterPatch },
 }
 

@@ -104,7 +104,8 @@ impl<'a> Round<'a> {
         Some((vm, self.anywhere(vm).ok()?, violation))
     }
 
-    /// Moves one member away: the one that corrects most, takes the fewest others with it, and matters least.
+    /// Picks one member of an anti-affinity group to migrate away: the one with the most hard violations, then with the
+    /// smallest hard affinity group, then with the lowest priority.
     fn separate(&self, node: NodeId, group: &str) -> Option<Correction<'a>> {
         let mut members = self.state.sharing(node, group);
         let is_soft = |vm: &Vm| vm.rules.anti_affinity.get(group) == Some(&Strength::Soft);

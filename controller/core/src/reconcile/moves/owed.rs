@@ -11,8 +11,8 @@ use crate::placement::planner::{Reason, destination};
 use crate::placement::returns::{Follower, PlacementChange};
 use crate::state::{Desired, State, Vm};
 
-/// For how long after the last progress an obstacle is waited for, milliseconds. It is longer than the pauses after
-/// a failed migration, and than the lease of an NFS server.
+/// How long after the last progress a blocked migration is given up. It is longer than the backoff after a failed
+/// migration, and than the lease of an NFS server.
 const PATIENCE_MS: u64 = 180_000;
 
 impl<'a> Round<'a> {

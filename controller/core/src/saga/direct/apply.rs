@@ -22,7 +22,8 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// Follows every transition: one that has left the VM sealed in no file is led on to its sealer.
+    /// Runs after every transition. If the VM was left sealed without a state file, it makes the sealer resume it, or
+    /// revokes the sealer.
     pub(crate) fn return_direct_state(&mut self, next: Next) -> Next {
         let Place::Sealed { file, sealer: Some(sealer) } = &self.vm.place else { return next };
         if !file.is_direct() || matches!(next, Next::Ignore) {
@@ -39,14 +40,14 @@ impl Transition<'_> {
         if saga::can_claim_back(self.state, &self.task, &self.vm).is_some() {
             return self.claim_back(&sealer, file, error);
         }
-        // It is reachable and may not resume the guest, so a failover must not ask it for its state again.
+        // The sealer is reachable but may not resume the guest, so a failover must not ask it for its state again.
         if saga::live_sealer(self.state, &self.vm).is_some() {
             self.task.tried.insert(sealer.node);
         }
         self.revoke_sealer(sealer, &error)
     }
 
-    /// No guest has run since `sealer` sealed the VM, and no other node can load that state.
+    /// Revokes `sealer`. No guest has run since it sealed the VM, and no other node can load that state.
     pub(crate) fn revoke_sealer(&mut self, sealer: Runner, error: &str) -> Next {
         let (name, node) = (&self.vm.spec.name, self.state.node_name(sealer.node));
         let text = format!(

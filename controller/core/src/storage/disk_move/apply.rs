@@ -44,7 +44,7 @@ impl State {
                 self.check_stopped(&vm)?;
                 self.check_disk_move(&vm, &[disk.from.as_str()], keep_source)?;
                 self.switch_disk(&mut vm, &disk, bytes, keep_source)?;
-                // No other copy of the source that is under way may count.
+                // A new epoch invalidates any other copy of the source that is in progress.
                 vm.next_epoch();
                 let text = self.release_source(&vm.spec.name, &disk, keep_source);
                 self.vms.insert(id, vm);
@@ -103,7 +103,8 @@ impl State {
         Ok(())
     }
 
-    /// Deletes the source of a disk that nobody can write any more, if that is allowed. Returns what was done.
+    /// Deletes the source of a disk move once nobody can write it, unless it must be kept. Returns the text for the
+    /// event.
     fn release_source(&mut self, vm: &str, disk: &Relocation, keep_source: bool) -> String {
         let is_used = self.users_of(&disk.from).next().is_some();
         let kind = self.catalog.volumes.get(&disk.from).map(|source| source.kind);

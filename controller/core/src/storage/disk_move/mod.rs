@@ -65,7 +65,7 @@ pub enum DiskMoveChange {
     Copied { vm: VmId, epoch: Epoch, disk: Relocation, bytes: u64, keep_source: bool },
 }
 
-/// What a runner is told about a disk. Each of them can be repeated.
+/// A command to the runner about a disk move. Each is idempotent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MoveVerb {
     Copy { bytes_per_s: u64 },
@@ -210,7 +210,7 @@ impl State {
         self.check_quota(&vm.profile.pool, Amounts::disk(kept.fold(0, u64::saturating_add)))
     }
 
-    /// Refuses if something that cannot follow a move records the paths of a VM's disks.
+    /// Rejects a disk move if a record that it cannot update holds the paths of the VM's disks.
     pub(crate) fn check_disks_can_change(&self, vm: &Vm) -> Result<(), Rejection> {
         vm.check_not_restoring("move a disk of")?;
         let records_follow = self.version >= version::BY_ID;

@@ -1,4 +1,4 @@
-//! What a site may not do with a VM that it does not own, or is not sure to own.
+//! The operations that a site refuses for a VM that it does not own, or is not sure that it owns.
 
 use bellwether_types::{Arbiter, VmPatch};
 
@@ -124,7 +124,7 @@ fn a_revoked_runner_that_returns_is_released_and_not_reinstated() {
 }
 
 #[test]
-fn a_kept_vm_can_neither_start_nor_change() {
+fn a_vm_that_has_switched_to_the_other_site_can_neither_start_nor_change() {
     let (mut a, mut b, vm) = two_sites();
     assert_refused(a.begin(vm, TaskKind::Delete), "`bell replication disable web` at this site");
     switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);

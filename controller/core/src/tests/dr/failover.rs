@@ -23,7 +23,7 @@ fn the_old_owner_stops_its_copy_and_gets_the_vm_back_later() {
 }
 
 #[test]
-fn tokens_that_come_after_the_generation_are_still_learned() {
+fn base_tokens_that_arrive_after_the_new_generation_are_still_recorded() {
     let (mut a, mut b, _) = two_sites();
     b.once(failover(1));
     a.learn(&b);
@@ -55,7 +55,7 @@ fn only_a_higher_generation_of_the_other_site_counts() {
 }
 
 #[test]
-fn a_failover_during_a_switchover_is_no_acceptance() {
+fn a_failover_during_a_switchover_does_not_count_as_accepting_it() {
     let (mut a, mut b, vm) = two_sites();
     a.seal_for_switchover(vm);
     b.once(prepare(1, 1));

@@ -1,4 +1,4 @@
-//! Where replication meets names, networks, start dependencies, checkpoints and disk moves.
+//! How replication interacts with names, networks, start dependencies, checkpoints and disk moves.
 
 use bellwether_types::VmPatch;
 
@@ -45,7 +45,7 @@ fn a_network_stays_while_a_replica_needs_it() {
 }
 
 #[test]
-fn a_dependency_that_leaves_alone_is_warned_of_and_then_not_waited_for() {
+fn a_start_dependency_that_switches_over_alone_warns_and_is_then_ignored() {
     let (mut a, mut b, vm) = upgraded_sites();
     let app = a.create("app");
     let patch = VmPatch { start_after: Some([vm].into()), ..VmPatch::default() };

@@ -67,7 +67,7 @@ fn new_credentials_replace_those_of_a_site_only_under_its_name() {
 }
 
 #[test]
-fn the_first_key_stays_and_is_not_shown() {
+fn the_site_key_is_set_only_once_and_never_printed() {
     let mut model = Model::new(1);
     let set = |pem: &str| DrChange::SetKey { key: SiteKey(pem.into()) };
     model.once(set("hunter1"));
@@ -213,7 +213,7 @@ fn a_paused_owner_waits_and_a_missed_rpo_is_one_event() {
 }
 
 #[test]
-fn a_witness_never_goes_back_or_votes_for_a_third_site() {
+fn a_witness_never_votes_for_an_older_generation_or_a_third_site() {
     let mut witness = Model::new(1);
     for (number, name) in [(1, "a"), (2, "b"), (3, "c")] {
         witness.once(DrChange::Pair { site: site(number, name), invitation: None });
@@ -234,7 +234,7 @@ fn a_witness_never_goes_back_or_votes_for_a_third_site() {
 }
 
 #[test]
-fn a_report_ends_once_and_only_the_newest_stay() {
+fn a_recovery_report_ends_once_and_only_the_newest_are_kept() {
     let mut model = Model::new(1);
     model.once(DrChange::SetPlan { name: "all".into(), definition: vec![1] });
     let report = |number, has_ended| DrChange::Report {

@@ -33,7 +33,7 @@ fn a_recovered_owner_starts_nothing_until_the_other_site_has_answered() {
 }
 
 #[test]
-fn a_vm_that_has_arrived_since_is_adopted_and_its_disks_are_no_replica_any_more() {
+fn a_vm_that_arrived_in_the_lost_log_is_adopted_and_its_replication_ends() {
     let (a, mut b, vm) = two_sites();
     let old = b.state.clone();
     take_over(&a, &mut b, vm);

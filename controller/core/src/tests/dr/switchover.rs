@@ -83,7 +83,7 @@ fn an_aborted_switchover_resumes_the_vm_once_its_save_has_ended() {
 }
 
 #[test]
-fn a_refusal_stands_against_late_commands_and_resumes_the_vm() {
+fn a_refused_switchover_ignores_late_commands_and_resumes_the_vm() {
     let (mut a, mut b, vm) = two_sites();
     let memory = a.memory(vm);
     a.seal_for_switchover(vm);

@@ -13,7 +13,7 @@ use crate::version;
 use crate::vm::state_file;
 
 impl State {
-    /// Begins what the kind of the request says about the checkpoint of this name.
+    /// Begins the task that takes, restores or deletes the checkpoint of this name.
     pub(crate) fn begin_checkpoint(
         &mut self,
         at: u64,
@@ -65,7 +65,7 @@ impl State {
         Ok(begun)
     }
 
-    /// The most that a new checkpoint takes from the quota of the VM's pool, if the quota has room for it.
+    /// The most space that a new checkpoint can take from the quota of the VM's pool. Fails if that exceeds the quota.
     fn checkpoint_reserve(&self, vm: &Vm) -> Result<u64, Rejection> {
         if vm.profile.pool.is_empty() {
             return Ok(0);
@@ -75,7 +75,7 @@ impl State {
         self.check_quota(&vm.profile.pool, Amounts::disk(bytes)).map(|()| bytes)
     }
 
-    /// From this commit on the VM is a saved one, whose disks have to be brought back first.
+    /// Begins a revert. From this commit on the VM counts as saved, and its disks must be reverted before it resumes.
     fn restore_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
         self.check_owned(request.vm, "revert")?;
         let taken = self.taken(request.vm, name)?.clone();
@@ -101,7 +101,8 @@ impl State {
                 for checkpoint in &mut vm.checkpoints {
                     checkpoint.is_coming_back = checkpoint.name == name;
                 }
-                // Otherwise its disks may be half of another checkpoint.
+                // Only the revert of a stopped VM can be undone. Otherwise its disks may be partly reverted to another
+                // checkpoint.
                 if before.place == Place::Stopped {
                     vm.untouched = Some(before.spec);
                 }
@@ -111,7 +112,7 @@ impl State {
         begun
     }
 
-    /// The restore of a checkpoint has ended before any disk was written.
+    /// Undoes the restore of a checkpoint that has ended before any disk was written.
     pub(crate) fn undo_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
         let Some(before) = vm.untouched.take() else { return };
@@ -124,7 +125,7 @@ impl State {
         self.vms.get(&id).map_or(&[], |vm| &vm.checkpoints)
     }
 
-    /// A checkpoint that counts.
+    /// Looks up a complete checkpoint.
     fn taken(&self, vm: VmId, name: &str) -> Result<&Taken, Rejection> {
         let vm_name = self.vm_name(vm);
         let found = self.checkpoints_of(vm).iter().find(|checkpoint| checkpoint.name == name);
@@ -141,7 +142,7 @@ impl State {
         })
     }
 
-    /// What would be lost is given up by a person, with a command of its own.
+    /// Rejects a revert that would lose a running guest or saved memory. An operator must give those up explicitly.
     fn check_restorable(&self, vm: &Vm, checkpoint: &str) -> Result<(), Rejection> {
         let name = &vm.spec.name;
         match &vm.place {
@@ -157,7 +158,7 @@ impl State {
         }
     }
 
-    /// It is gone with the commit; what is left to do is to remove its files.
+    /// The commit deletes the checkpoint. The task only removes its files.
     fn delete_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
         self.taken(request.vm, name)?;
         let (vm, vm_name) = (request.vm, self.vm_name(request.vm));
@@ -191,11 +192,12 @@ impl State {
         }
     }
 
-    /// What would leave a VM without anything to boot from, or checkpoints without a VM.
+    /// Rejects a discard that would leave a VM with partly reverted disks, and a delete of a VM that has checkpoints.
     pub(crate) fn check_checkpoints(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
         let (name, all) = (&vm.spec.name, &vm.checkpoints);
-        // One whose VM can neither be restored nor be deleted would be a trap.
+        // A checkpoint that the disks are partly reverted to does not block a delete. Otherwise a VM that cannot be
+        // restored could not be deleted either.
         let is_untouched = vm.untouched.is_some();
         let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
         // The same holds for a VM whose revert to a checkpoint of its disks cannot be finished.
@@ -222,7 +224,7 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// All files are complete: from this commit on the VM can be brought back to it.
+    /// Records a checkpoint whose files are complete. From this commit on the VM can be reverted to it.
     pub(crate) fn kept(&mut self, event: StepEvent) -> Next {
         let (file, bytes, measures) = match event {
             StepEvent::Kept { file, bytes, measures } => (file, bytes, measures),
@@ -244,12 +246,12 @@ impl Transition<'_> {
         Next::Done(format!("checkpoint {} of VM {} was created", checkpoint.name, vm.spec.name))
     }
 
-    /// The disks are as they were: what is left is an ordinary saved VM.
+    /// Handles the result of reverting the disks. After a success the VM is an ordinary saved VM.
     pub(crate) fn brought_back(&mut self, attempt: Attempt, event: StepEvent) -> Next {
         if let StepEvent::NotBroughtBack { error, retry } = event {
             return self.attempt_failed(attempt, StepEvent::Failed { error, retry });
         }
-        // However else it has ended, they may be half of then.
+        // After any other result the disks may have been written, so the revert can no longer be undone.
         self.vm.untouched = None;
         match event {
             StepEvent::BroughtBack => {
@@ -267,7 +269,7 @@ impl Vm {
         self.checkpoints.iter_mut().for_each(|checkpoint| checkpoint.is_coming_back = false);
     }
 
-    /// What is left of a saved VM that no node could continue, and what to do with it.
+    /// Describes the state of a saved VM that no node could resume, and the remedy.
     pub(crate) fn left_after_failure(&self) -> String {
         let name = &self.spec.name;
         match self.coming_back() {

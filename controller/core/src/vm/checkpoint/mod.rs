@@ -40,19 +40,19 @@ pub struct Checkpoint {
     pub by: Actor,
     /// None until all its files are complete.
     pub taken: Option<Taken>,
-    /// The VM's disks are to become what they were then, and may be half of it.
+    /// The VM's disks are being reverted to it, and may be partly reverted.
     pub is_coming_back: bool,
 }
 
-/// What there is of a VM at one instant.
+/// The contents of a complete checkpoint.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Taken {
     pub at: u64,
-    /// Memory and devices, under the name by which a restore knows them.
+    /// The state file with the memory and the devices, under the name that a restore uses.
     pub file: StateFileRef,
-    /// What all files take.
+    /// The total size of its files.
     pub bytes: u64,
-    /// What the VM was made of.
+    /// The VM's specification at that time.
     pub spec: VmSpec,
     /// The CPU features that its guest has seen.
     pub shown: Option<Processor>,
@@ -71,7 +71,7 @@ impl Taken {
     }
 }
 
-/// Why this is no name for a checkpoint.
+/// Why this is not a valid checkpoint name, if it is not.
 pub(crate) fn refuse_name(name: &str) -> Option<String> {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
     let is_good = !name.is_empty() && name.len() <= NAME_CHARS_MAX && name.chars().all(is_plain);

@@ -32,7 +32,7 @@ use bellwether_types::{Arbiter, CpuModel, DISKS_MAX, Mac, NICS_MAX, VmId};
 use crate::command::{Rejection, RejectionKind};
 use crate::state::{Desired, Place, State, Vm};
 
-/// One change.
+/// One change of a VM's hardware.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HardwareChange {
     MemoryMib(u64),
@@ -48,10 +48,10 @@ pub enum HardwareChange {
     /// New options for a NIC, identified by its MAC address.
     SetNic(NicSpec),
     RemoveNic(Mac),
-    /// No hardware, but as fixed as that while the VM is up.
+    /// The arbiter is not hardware, but it is equally fixed while the VM is up.
     Arbiter(Arbiter),
     Cpu(CpuModel),
-    /// Takes the place of all OEM strings.
+    /// Replaces all OEM strings.
     OemStrings(Vec<String>),
     /// The balloon target. It applies immediately. None: the guest may use all its memory.
     MemoryTarget(Option<u64>),
@@ -70,14 +70,14 @@ pub struct Plugged {
 }
 
 impl Plugged {
-    /// What a machine has that was built for this VM.
+    /// The devices of a VMM that is built from this VM's specification.
     pub fn of(vm: &Vm) -> Self {
         let disks = vm.spec.disks.iter().map(|disk| disk.path.clone()).collect();
         Self { disks, nics: addresses(vm) }
     }
 }
 
-/// What a change is about: a later one about the same takes its place.
+/// The setting or device that a change affects. A later change of the same subject replaces an earlier one.
 #[derive(PartialEq, Eq)]
 enum Subject<'a> {
     Memory,
@@ -132,12 +132,12 @@ impl HardwareChange {
         }
     }
 
-    /// Whether it is made at once, whatever the VM does.
+    /// Whether it applies at once, even to a running VM.
     pub(crate) fn is_immediate(&self) -> bool {
         matches!(self, Self::MemoryTarget(_))
     }
 
-    /// Whether it is about a device that comes or goes, which a machine that runs can get at once.
+    /// Whether it adds or removes a device that can be hotplugged.
     pub fn is_pluggable(&self, vm: &Vm) -> bool {
         let allows_it =
             |disk: &DiskSpec| matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Cdrom);
@@ -156,7 +156,7 @@ impl HardwareChange {
         }
     }
 
-    /// Whether a running machine of this VM that has these devices has got it.
+    /// Whether a hotplug has applied it, given the devices that the VMM `has`.
     pub(crate) fn is_made(&self, vm: &Vm, has: &Plugged) -> bool {
         let is_there = match self {
             Self::AddDisk(disk) | Self::SetDisk(disk) => has.disks.contains(&disk.path),
@@ -170,7 +170,8 @@ impl HardwareChange {
         is_there && self.is_pluggable(vm)
     }
 
-    /// Whether it was asked for before, and waits: a new device has got names since.
+    /// Whether it repeats the pending change `waiting`, apart from the serial number and the slot that were assigned to
+    /// that.
     fn is_waiting(&self, waiting: &Self) -> bool {
         match (self, waiting) {
             (Self::AddDisk(disk), Self::AddDisk(known)) => {
@@ -188,8 +189,8 @@ impl HardwareChange {
         }
     }
 
-    /// Refuses what does not fit the VM with what was asked for before, and gives a new device the names
-    /// that it is known by. `now` is the VM as it is.
+    /// Validates a change against `vm`, which includes the earlier pending changes, and assigns a new device its serial
+    /// number or MAC address and its slot. `now` is the VM without those changes.
     fn fitted(self, vm: &Vm, now: &Vm) -> Result<Self, Rejection> {
         let name = &vm.spec.name;
         match self {
@@ -235,7 +236,7 @@ impl HardwareChange {
         }
     }
 
-    /// Changes a VM. It cannot fail: what it is about may have come or gone since it was asked for.
+    /// Applies the change. This must not fail, although its device may have been added or removed since the request.
     fn make(&self, vm: &mut Vm) {
         let spec = &mut vm.spec;
         match self {
@@ -266,7 +267,7 @@ impl HardwareChange {
         }
     }
 
-    /// The disk that a VM gets by this.
+    /// The disk that this change adds or modifies.
     fn disk(&self) -> Option<&DiskSpec> {
         match self {
             Self::AddDisk(disk) | Self::SetDisk(disk) => Some(disk),
@@ -324,7 +325,7 @@ fn order_in_words(order: &[BootDevice]) -> String {
     }
 }
 
-/// Changes in a sentence.
+/// Describes changes in one line.
 pub fn in_words(changes: &[HardwareChange]) -> String {
     changes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
@@ -338,7 +339,7 @@ fn serials(disks: &[DiskSpec]) -> Vec<String> {
     disks.iter().enumerate().map(|(index, disk)| disk.serial_at(index)).collect()
 }
 
-/// A new disk keeps off the serial numbers that others have.
+/// Gives a new disk without a serial number one that no other disk has.
 fn with_serial(mut disk: DiskSpec, others: &[DiskSpec]) -> DiskSpec {
     let taken = serials(others);
     if disk.options.serial.is_empty() {
@@ -359,15 +360,15 @@ fn slots_of(disks: &[DiskSpec]) -> Vec<(&Path, usize)> {
     disks.map(|(index, disk)| (disk.path.as_path(), disk.slot_at(index))).collect()
 }
 
-/// The slot of each network card, by its address.
+/// The slot of each NIC, by its MAC address.
 fn nic_slots(vm: &Vm) -> Vec<(Option<Mac>, usize)> {
     let slots = vm.spec.nics.iter().enumerate().map(|(index, nic)| nic.slot_at(index));
     addresses(vm).into_iter().map(Some).zip(slots).collect()
 }
 
-/// A slot for a device that is to come: its own if it is there now and was to go, else one behind the
-/// others, which a guest counts in that order, as long as there is one. It keeps off what is there now and
-/// is to go, because the guest may take its time for that.
+/// Chooses a slot for a new device. A device whose removal was pending keeps its slot. Any other goes after the
+/// existing ones if possible, because a guest numbers devices in slot order. Slots of devices whose removal is pending
+/// are avoided, because the guest may be slow to release them.
 fn free_slot<K: PartialEq>(
     device: K,
     [next, now]: [Vec<(K, usize)>; 2],
@@ -382,12 +383,12 @@ fn free_slot<K: PartialEq>(
     slot.and_then(|slot| u8::try_from(slot).ok())
 }
 
-/// The disks, each with its serial number and its slot written down.
+/// The disks, each with an explicit serial number and slot.
 fn named_disks(disks: &[DiskSpec]) -> Vec<DiskSpec> {
     disks.iter().cloned().enumerate().map(|(index, disk)| disk.named_at(index)).collect()
 }
 
-/// What follows from a disk's place is not written down.
+/// Stores the disks, leaving out serial numbers and slots that are the defaults for their position.
 fn set_disks(disks: &mut Vec<DiskSpec>, named: Vec<DiskSpec>) {
     *disks = named;
     for (index, disk) in disks.iter_mut().enumerate() {
@@ -399,7 +400,7 @@ fn set_disks(disks: &mut Vec<DiskSpec>, named: Vec<DiskSpec>) {
     }
 }
 
-/// A disk that was there stays in its slot.
+/// Adds or replaces a disk. A replaced disk keeps its slot.
 fn put_disk(disks: &mut Vec<DiskSpec>, mut disk: DiskSpec) {
     let mut all = named_disks(disks);
     let index = all.iter().position(|known| known.path == disk.path).unwrap_or(all.len());
@@ -410,7 +411,7 @@ fn put_disk(disks: &mut Vec<DiskSpec>, mut disk: DiskSpec) {
     set_disks(disks, all);
 }
 
-/// The guest goes on to find the others where they were, by the serial numbers that they had.
+/// Removes a disk. The others keep their slots and serial numbers.
 fn remove_disk(disks: &mut Vec<DiskSpec>, path: &Path) {
     let mut all = named_disks(disks);
     all.retain(|disk| disk.path != path);
@@ -423,13 +424,13 @@ pub(crate) fn no_card(vm: &str, mac: Mac) -> Rejection {
     ))
 }
 
-/// The address of each network card.
+/// The MAC address of each NIC.
 pub(crate) fn addresses(vm: &Vm) -> Vec<Mac> {
     let address = |(index, nic): (u8, &NicSpec)| nic.mac.unwrap_or_else(|| Mac::of(vm.id, index));
     (0..).zip(&vm.spec.nics).map(address).collect()
 }
 
-/// A new card gets an address that no other card of the VM has.
+/// Gives a new NIC a MAC address that no other NIC of the VM has.
 fn with_address(nic: NicSpec, vm: &Vm) -> Result<NicSpec, Rejection> {
     let taken = addresses(vm);
     match nic.mac {
@@ -448,12 +449,12 @@ fn with_address(nic: NicSpec, vm: &Vm) -> Result<NicSpec, Rejection> {
     }
 }
 
-/// The cards, each with its address and its slot written down.
+/// The NICs, each with an explicit MAC address and slot.
 fn named_nics(vm: &Vm) -> Vec<NicSpec> {
     (0..).zip(vm.spec.nics.clone()).map(|(index, nic)| nic.named_at(vm.id, index)).collect()
 }
 
-/// What follows from a card's place is not written down.
+/// Stores the NICs, leaving out MAC addresses and slots that are the defaults for their position.
 fn set_nics(vm: &mut Vm, named: Vec<NicSpec>) {
     vm.spec.nics = named;
     for (index, nic) in (0..).zip(&mut vm.spec.nics) {
@@ -462,11 +463,11 @@ fn set_nics(vm: &mut Vm, named: Vec<NicSpec>) {
     }
 }
 
-/// A card that was there stays in its slot.
+/// Adds or replaces a NIC. A replaced NIC keeps its slot.
 fn put_nic(vm: &mut Vm, mut nic: NicSpec) {
     let mut all = named_nics(vm);
     match all.iter_mut().find(|known| known.mac == nic.mac) {
-        // Its link is switched by a command of its own, at any time.
+        // Keep the link state, which a separate command can change at any time.
         Some(known) => {
             nic.options.link = known.options.link;
             nic.options.slot = nic.options.slot.or(known.options.slot);
@@ -480,22 +481,22 @@ fn put_nic(vm: &mut Vm, mut nic: NicSpec) {
     set_nics(vm, all);
 }
 
-/// The others keep their addresses and their slots.
+/// Removes a NIC. The others keep their MAC addresses and slots.
 fn remove_nic(vm: &mut Vm, mac: Mac) {
     let mut all = named_nics(vm);
     all.retain(|nic| nic.mac != Some(mac));
     set_nics(vm, all);
 }
 
-/// A VM as it is with these changes.
+/// A copy of the VM with these changes applied.
 pub fn changed(vm: &Vm, changes: &[HardwareChange]) -> Vm {
     let mut next = vm.clone();
     changes.iter().for_each(|change| change.make(&mut next));
     next
 }
 
-/// The changes that make of a VM what was wanted before and what is wanted now; those that would change
-/// nothing are left out, so that a change is taken back by giving the old value again.
+/// Merges new changes into the pending ones. Changes without an effect are dropped, so setting the current value
+/// cancels a pending change.
 pub(crate) fn merged(
     vm: &Vm,
     waiting: &[HardwareChange],
@@ -512,7 +513,7 @@ pub(crate) fn merged(
 }
 
 impl Vm {
-    /// The specification that it would have with more changes, after those that wait; or why not.
+    /// The specification that results from applying `wanted` after the pending changes.
     pub fn spec_with(&self, wanted: &[HardwareChange]) -> Result<VmSpec, Rejection> {
         let all = merged(self, &self.changes, self.news(wanted))?;
         Ok(changed(self, &all).spec)
@@ -531,7 +532,7 @@ impl Vm {
         changed(self, &changes.cloned().collect::<Vec<_>>())
     }
 
-    /// Whether there is such a change.
+    /// Whether any pending change can be hotplugged.
     pub fn has_to_plug(&self) -> bool {
         self.changes.iter().any(|change| change.is_pluggable(self))
     }
@@ -545,13 +546,13 @@ impl Vm {
 }
 
 impl State {
-    /// Whether nothing is made of a VM's specification: no guest, no saved memory, no attempt.
+    /// Whether nothing depends on a VM's specification: it has no guest, no saved memory and no attempt.
     pub(crate) fn is_off(&self, vm: &Vm) -> bool {
         let task = vm.task.and_then(|id| self.tasks.get(&id));
         vm.place == Place::Stopped && task.is_none_or(|task| task.step.attempt().is_none())
     }
 
-    /// Makes the changes that have waited for a VM's stop. Returns them.
+    /// Applies the pending changes of a VM that has been stopped, and returns them.
     pub(crate) fn make_changes(&mut self, id: VmId) -> Option<Vec<HardwareChange>> {
         let vm = self.vms.get(&id).filter(|vm| !vm.changes.is_empty())?;
         // The disks of a VM that the other site owns are a replica, and must stay as they are.

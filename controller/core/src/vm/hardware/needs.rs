@@ -17,7 +17,7 @@ const SWTPM_MIB: u64 = 8;
 /// How many nodes a refusal names.
 const NAMED_MAX: usize = 8;
 
-/// Something that not every node has. It is displayed as what a node without it lacks, and the remedy.
+/// A capability that not every node has. Its `Display` form says what the node lacks, and the remedy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
     Pc,

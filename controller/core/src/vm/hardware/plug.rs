@@ -18,8 +18,8 @@ use crate::tasks::task::{Step, StepEvent, Task, TaskKind, TaskRequest};
 use crate::vm::hardware;
 
 impl State {
-    /// Changes a VM that runs, and begins the task that gives it at once what it can get. Asked again for
-    /// what waits, the task begins again.
+    /// Changes a running VM, and begins the task that hotplugs what it can. Repeating a pending change begins the task
+    /// again.
     pub(crate) fn reconfigure_now(
         &mut self,
         at: u64,
@@ -38,15 +38,15 @@ impl State {
         let changed = self.reconfigure(at, request.vm, name, patch, news)?;
         match self.begin_task(at, request, None) {
             Ok(task @ Outcome::Task(_)) => Ok(task),
-            // It has ended meanwhile, and has all of it.
+            // The VM has stopped meanwhile, so all changes are applied.
             _ => Ok(changed),
         }
     }
 }
 
 impl Transition<'_> {
-    /// A guest whose memory has outlived its runner may know devices that were on their way then: only its
-    /// machine can tell.
+    /// Adds a step that queries the VMM's devices after a failover or a restore. A guest whose memory outlived its
+    /// runner may have devices whose hotplug was in progress then, and only its VMM knows.
     pub(crate) fn look_at_devices(&mut self, next: Next) -> Next {
         let text = match next {
             Next::Done(text) => text,
@@ -62,11 +62,11 @@ impl Transition<'_> {
         Next::Step(Step::Plug { ask: false })
     }
 
-    /// Takes over what the machine has; the rest waits for its stop.
+    /// Applies the changes that the VMM's devices confirm. The rest stay pending until the VM stops.
     pub(crate) fn plugged(&mut self, event: StepEvent) -> Next {
         let (has, problems) = match event {
             StepEvent::Plugged { has, problems } => (Some(has), problems),
-            // The order was not carried out: the machine is as it was.
+            // The command was not executed, so the devices are unchanged.
             StepEvent::Failed { error, .. } => (None, vec![error]),
             _ => return Next::Ignore,
         };
@@ -101,7 +101,7 @@ fn said(
     });
     let parts: Vec<_> = made.into_iter().chain(late).collect();
     match (parts.is_empty(), task.log.last()) {
-        // What the task had come to before it looked.
+        // Keep the result that the task had before it queried the devices.
         (true, Some((_, before))) => before.clone(),
         _ => parts.join("; "),
     }

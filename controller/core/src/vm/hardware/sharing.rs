@@ -86,7 +86,7 @@ impl State {
 }
 
 /// The pairs of uses that have one file and of which at least one writes, each in the order of `uses`.
-/// `identities` holds what one node said of each path; an empty one is unknown.
+/// `identities` holds the file identity that one node reported for each path; an empty one is unknown.
 pub fn conflicts<'a>(
     uses: &'a [DiskUse],
     identities: &[String],

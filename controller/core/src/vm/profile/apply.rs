@@ -119,7 +119,7 @@ impl State {
             ProfileChange::BeginRevert { name: checkpoint } => {
                 self.check_revertible(vm, &checkpoint)?;
                 let text = format!("VM {name} is being reverted to checkpoint {checkpoint}");
-                // Its disks change, so no copy of them that is under way may count.
+                // Its disks change, so a new epoch invalidates any copy of them that is in progress.
                 (profile.reverting, epoch) = (Some(checkpoint), epoch.next());
                 text
             }

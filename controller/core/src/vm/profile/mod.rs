@@ -1,4 +1,4 @@
-//! What the cluster knows of a VM besides its hardware and placement rules: tags, guest services, CPU weight and
+//! A VM's settings besides its hardware and placement rules: tags, guest services, CPU weight and
 //! limit, network addresses, firewall rules, backups, and checkpoints that were taken while it was stopped.
 
 pub(crate) mod apply;
@@ -19,7 +19,7 @@ use crate::storage::disk_move::DiskMove;
 pub const PAIRS_MAX: usize = 64;
 const KEY_LEN_MAX: usize = 63;
 const TEXT_LEN_MAX: usize = 1_024;
-/// Shorter than this, a busy guest would be restarted.
+/// With a shorter timeout, a busy guest would be restarted.
 const HEARTBEAT_RESTART_S_MIN: u32 = 15;
 /// The kernel's limit.
 const CPU_WEIGHT_MAX: u32 = 10_000;

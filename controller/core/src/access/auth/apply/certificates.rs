@@ -26,8 +26,8 @@ impl Auth {
         Outcome::Done
     }
 
-    /// Makes a revocation, unless it covers the caller's certificate and leaves no administrator. It deletes the
-    /// tokens of the certificates that it covers.
+    /// Applies a revocation, unless it covers the caller's certificate and leaves no administrator. Also deletes the
+    /// tokens of the revoked certificates.
     pub(super) fn revoke(
         &mut self,
         at: u64,

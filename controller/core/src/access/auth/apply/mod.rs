@@ -109,7 +109,7 @@ fn check_description(text: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Refuses one more of something of which there are `count`.
+/// Rejects an addition if `count` has already reached `max`.
 fn check_count(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
     match count < max {
         true => Ok(()),

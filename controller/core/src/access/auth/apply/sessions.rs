@@ -80,7 +80,7 @@ impl Auth {
         }
     }
 
-    /// Makes room for one more among the selected sessions.
+    /// Ends the selected session that expires first, if their number has reached `max`.
     fn end_oldest_session(&mut self, max: usize, select: impl Fn(&Session) -> bool) {
         let selected = || self.sessions.iter().filter(|(_, session)| select(session));
         if selected().count() < max {
@@ -92,7 +92,7 @@ impl Auth {
         }
     }
 
-    /// Returns whether there were any.
+    /// Ends the user's sessions other than `except`. Returns whether there were any.
     pub(super) fn end_sessions(&mut self, user: &str, except: Option<&str>) -> bool {
         let before = self.sessions.len();
         self.sessions.retain(|key, session| session.user != user || Some(key.as_str()) == except);
