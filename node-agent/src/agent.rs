@@ -51,7 +51,7 @@ use crate::status_cache::StatusCache;
 use crate::terms::Terms;
 use crate::usage::UsageService;
 
-/// A controller that is gone without a word is noticed within these.
+/// These keep-alive settings detect a controller that disappears without closing its connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A network configuration has the firewall rules of all VMs of the cluster.
@@ -68,7 +68,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let recoveries = crate::recovery::notice::watch(Arc::clone(&node), member.storage.clone());
     let capacity =
         capacity::capacity(&config).context("read this host's memory size and CPU count")?;
-    // Before anything is served or told: what is answered must include what was left here.
+    // Adopt first: every reply and report must include the VMs that an earlier agent left.
     let registry = Registry::adopt(Arc::clone(&node)).await.context("adopt this node's VMs")?;
     let address = member.agent_addr();
     let listener =
@@ -159,7 +159,7 @@ fn services(
         .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
 }
 
-/// What the agent offers in addition to its VMM.
+/// The capabilities of the agent itself, in addition to those of its VMM.
 fn own_capabilities(config: &AgentConfig) -> Vec<String> {
     let always = [
         capability::VOLUMES,
@@ -226,7 +226,7 @@ fn make_node(
         terms,
         launcher,
         jail,
-        // The promise came with the same release as the jail.
+        // The pause promise came with the same release as the jail.
         can_promise: vmm_capabilities.iter().any(|name| name == capability::JAIL),
         own_files: OwnFiles { data_dir: data_dir.into(), runtime_dir: config.runtime_dir.clone() },
         guests: GuestsGroup::new(config.guests_group.clone()),

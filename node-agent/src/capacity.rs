@@ -19,7 +19,7 @@ pub struct Capacity {
     pub vcpus: u32,
 }
 
-/// Reads the host's size, and takes off what the settings say.
+/// Reads the host's memory and CPU count, and applies the configured reserve and overcommit.
 pub fn capacity(config: &AgentConfig) -> io::Result<Capacity> {
     let memory_mib = match config.memory_mib {
         Some(memory_mib) => memory_mib,
@@ -45,14 +45,15 @@ pub async fn processor(vmm: &Path) -> Option<Processor> {
 pub async fn capabilities(vmm: &Path) -> Vec<String> {
     match ask(vmm, "capabilities").await {
         Ok(capabilities) => capabilities,
-        // That of the first release does not know the question.
+        // The VMM of the first release does not have this subcommand.
         Err(NoAnswer::Refused(_)) => Vec::new(),
-        // It comes in one package with the agent. With no capabilities this node would get no migrations.
+        // Assume those of this release, since the VMM is packaged with the agent. With no capabilities this node would
+        // get no migrations.
         Err(NoAnswer::Failed(_)) => capability::OF_VMM.iter().map(|&name| name.into()).collect(),
     }
 }
 
-/// The capabilities that come and go with the host's packages.
+/// The capabilities that depend on which packages are installed.
 const OF_PACKAGES: [&str; 4] =
     [capability::UEFI, capability::VGA_BIOS, capability::NETWORK_BOOT, capability::TPM];
 pub const PACKAGES_INTERVAL: Duration = Duration::from_secs(10);
@@ -75,7 +76,7 @@ pub async fn follow_packages(
     }
 }
 
-/// The other capabilities stay: the agent has set itself up by those that it found at its start.
+/// Updates only the capabilities of packages. The agent has configured itself for the others at its start.
 fn update_packages(known: &mut Vec<String>, now: Vec<String>) {
     let is_of_package = |name: &String| OF_PACKAGES.contains(&name.as_str());
     known.retain(|name| !is_of_package(name));
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_is_taken_off() {
+    fn the_memory_reserve_is_subtracted() {
         assert_eq!(total_mib("MemTotal:       24655452 kB\nMemFree: 1 kB\n").unwrap(), 24077);
         assert!(total_mib("MemFree: 1 kB\n").is_err());
         let config = AgentConfig { memory_reserve_mib: u64::MAX, ..AgentConfig::default() };

@@ -18,17 +18,17 @@ use bellwether_proto::v1;
 #[derive(Debug)]
 pub struct Fencing {
     directory: PathBuf,
-    /// Opened when there is a fencer to write it for.
+    /// The grant page, which is opened once a fencer exists.
     page: Mutex<Option<LeasePage>>,
 }
 
 impl Fencing {
-    /// Of a runtime directory.
+    /// `runtime` is the agent's runtime directory.
     pub fn new(runtime: &Path) -> Self {
         Self { directory: runtime.join("fencer"), page: Mutex::new(None) }
     }
 
-    /// What the fencer has written down; none where no fencer has been.
+    /// The fencer's status file, or why it cannot be read.
     fn facts(&self) -> Result<Facts, String> {
         match Facts::read(&self.directory) {
             Ok(Some(facts)) => Ok(facts),
@@ -37,7 +37,7 @@ impl Fencing {
         }
     }
 
-    /// What the node can promise now.
+    /// The node's current watchdog promise, or why it has none.
     pub fn promise(&self) -> v1::Watchdog {
         let facts = match self.facts() {
             Ok(facts) => facts,
@@ -52,14 +52,14 @@ impl Fencing {
         }
     }
 
-    /// A quorum has confirmed, after this stamp, that the leader of `term` leads. For as long as the
-    /// fencer pets under such a grant, it may.
+    /// Passes a grant to the fencer, which may pet the watchdog for `pet_ms` after `stamp`. A quorum has confirmed,
+    /// after `stamp`, that the leader of `term` leads.
     pub fn granted(&self, term: u64, stamp: Stamp) {
-        // Without a fencer there is nobody to tell.
+        // No fencer is running.
         let Ok(facts) = self.facts() else { return };
         let deadline_ns = stamp.boot_ns.saturating_add(facts.pet_ms.saturating_mul(1_000_000));
         match self.write(term, deadline_ns) {
-            // The leader of an older term is deposed: what it grants is worth nothing.
+            // A grant from a deposed leader is ignored.
             Ok(()) | Err(LeaseError::OlderEpoch { .. }) => {}
             Err(error) => tracing::error!(%error, "cannot pass the grant to the fencer"),
         }
@@ -105,11 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_fencer_promises_is_told_and_its_grants_end_when_it_stops_petting() {
+    fn the_fencers_promise_is_reported_and_grants_set_its_deadline() {
         let runtime = tempfile::tempdir().unwrap();
         let fencing = Fencing::new(runtime.path());
         assert!(fencing.promise().problem.contains("fencer is not running"));
-        // Nobody to tell: nothing happens.
+        // Without a fencer, a grant has no effect.
         fencing.granted(3, Stamp::default());
 
         let directory = runtime.path().join("fencer");

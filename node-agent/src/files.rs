@@ -28,14 +28,14 @@ use crate::node::Node;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// For calls that report no progress. Removing a large, fragmented file takes the longest.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// The frames of one transfer that wait in memory.
+/// The most frames of one transfer that are queued in memory.
 const QUEUED_FRAMES_MAX: usize = 4;
 
 /// The service of one node.
 #[derive(Clone, Debug)]
 pub struct FilesService {
     cluster: ClusterId,
-    /// It knows where the default storage is.
+    /// Provides the path of the default storage.
     node: Option<Arc<Node>>,
     threads: Arc<Threads>,
 }

@@ -24,7 +24,7 @@ use crate::registry::Registry;
 use crate::runtime_dir::RuntimeDir;
 use crate::{jail, vmm};
 
-/// For all VMMs together.
+/// The timeout for all VMMs together.
 const SYNC_MAX: Duration = Duration::from_secs(2);
 /// Limits the open sockets.
 pub(crate) const CALLS_AT_ONCE: usize = 64;
@@ -39,7 +39,7 @@ pub struct GuestsService {
     applied: Arc<Mutex<Applied>>,
 }
 
-/// What was last written to the cgroup of each incarnation. Each write restarts the kernel's accounting period.
+/// The values last written to the cgroup of each incarnation. Each write restarts the kernel's accounting period.
 type Applied = BTreeMap<(VmId, Epoch), CpuShare>;
 
 impl GuestsService {
@@ -119,7 +119,8 @@ pub(crate) fn find_capture_socket(runtime: &RuntimeDir, vm: VmId) -> io::Result<
     Ok(homes.get(&vm).map(|epoch| runtime.home(vm, *epoch).capture_socket()))
 }
 
-/// Unlike [`RuntimeDir::incarnations`], it leaves a directory alone that an owner task is just filling.
+/// The newest epoch of each VM that has a directory. Unlike [`RuntimeDir::incarnations`], it does not touch a directory
+/// that an owner task is still filling.
 pub(crate) fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
     let parse = |name: &str| {
         let (vm, epoch) = name.split_once('.')?;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use crate::jail;
 use crate::process::Process;
 
-/// Where VMMs are moved to; without a directory they stay where their agent is.
+/// The cgroup to which VMMs are moved. With `None` they stay in the agent's cgroup.
 #[derive(Clone, Debug, Default)]
 pub struct GuestsGroup(Option<PathBuf>);
 
@@ -19,10 +19,10 @@ impl GuestsGroup {
         Self(directory)
     }
 
-    /// Moves a VMM there with all its threads. A VMM that has to stay runs as well as any other: it
-    /// is only less safe from whoever ends the agent's unit, and the log says so.
+    /// Moves a VMM into the cgroup with all its threads. A failure is only logged: the VMM still runs, but may be
+    /// killed together with the agent's unit.
     ///
-    /// Of a jailed VMM it moves the jailer, and leaves the VMM in the cgroup that has its limits.
+    /// For a jailed VMM it moves the jailer, and leaves the VMM in the cgroup that has its limits.
     pub fn take_in(&self, process: &Process) {
         if let Some(jailer) = process.jailer() {
             self.add(jailer.pid());
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_vmm_is_entered_in_the_group_and_a_group_is_never_made() {
+    async fn a_vmm_is_added_to_the_cgroup_and_the_cgroup_is_never_created() {
         let dir = tempfile::tempdir().unwrap();
         let own = Process::open(std::process::id()).unwrap();
         let members = dir.path().join("cgroup.procs");

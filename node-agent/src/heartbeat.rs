@@ -37,23 +37,22 @@ use crate::owner::{Command, Details};
 use crate::registry::Registry;
 use crate::session::Access;
 
-/// Between two heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Storage that takes longer for a heartbeat counts as silent.
+/// Storage that takes longer to write a heartbeat counts as unreachable.
 const STORAGE_MAX: Duration = Duration::from_secs(5);
 /// A read that takes longer is collected with a later heartbeat.
 const READ_MAX: Duration = Duration::from_millis(400);
 /// A heartbeat is one write of this many bytes, padded with spaces.
 const HEARTBEAT_BYTES: usize = 512;
-/// The most heartbeats that are looked at.
+/// The most heartbeats that are read.
 const NODES_MAX: usize = 10_000;
-/// The pause before a hand-over that failed is tried again.
+/// The delay before a failed handover is retried.
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// What a node writes onto the storage again and again.
+/// The record that a node writes to the storage every second.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Heartbeat {
-    /// Grows with every write in one boot, whatever agent makes it.
+    /// Increases with every write in one boot, even across restarts of the agent.
     beat: u64,
     node: NodeId,
     boot_id: BootId,
@@ -62,7 +61,7 @@ struct Heartbeat {
     /// VMs under the lease arbiter that have not been observed paused.
     #[serde(default)]
     leased_running: u32,
-    /// `beat` again: one that differs was read while it was written.
+    /// A copy of `beat`. If the two differ, the read overlapped a write.
     end: u64,
 }
 
@@ -75,19 +74,19 @@ pub fn heartbeat_dir(storage: &Path) -> PathBuf {
 pub struct HeartbeatTask {
     node: Arc<Node>,
     registry: Arc<Registry>,
-    /// None: never.
+    /// How long the node must be cut off before it hands its VMs over; `None` for never.
     handover_after: Option<Duration>,
     isolation: Isolation,
     verdict: Verdict,
     beat: u64,
-    /// What was handed over since this node was in touch last.
+    /// The VMs that were handed over since this node last reached a controller.
     done: BTreeSet<(VmId, Epoch)>,
     handing_over: Option<JoinHandle<BTreeSet<(VmId, Epoch)>>>,
-    /// Why the last heartbeat was none.
+    /// Why the last heartbeat failed.
     fault: String,
-    /// When the last one began that the storage took; before the first, when this began.
+    /// When the last successful write began or, before the first one, when this task started.
     taken: Stamp,
-    /// One that the storage has not answered. No other one is begun beside it.
+    /// A write that the storage has not answered yet. No other is started meanwhile.
     pending: Option<Pending>,
     peers: Peers,
 }
@@ -95,7 +94,7 @@ pub struct HeartbeatTask {
 /// A write in a thread that the storage may block, and when it began.
 type Pending = (Stamp, JoinHandle<io::Result<()>>);
 
-/// What the storage shows of the others.
+/// The result of reading other nodes' heartbeats.
 #[derive(PartialEq, Eq, Debug, Default)]
 struct PeerHeartbeats {
     /// The highest pulse in the heartbeats that were read.
@@ -104,11 +103,11 @@ struct PeerHeartbeats {
     beats: Vec<v1::Beat>,
 }
 
-/// Whose heartbeats are read.
+/// Which nodes' heartbeats to read.
 enum Readers {
     /// Only those that the leader has asked for.
     Watched(Vec<NodeId>),
-    /// Nobody answers: somebody's may show a quorum.
+    /// All of them. No controller answers, and another node's heartbeat may show that a quorum exists.
     All,
 }
 
@@ -120,7 +119,8 @@ impl HeartbeatTask {
             handover_after,
             isolation: Isolation::default(),
             verdict: Verdict::InTouch,
-            // An earlier agent of this boot has counted on from its own beginning, one a second at most.
+            // Start above the count of any earlier agent of this boot, which also started at the uptime in
+            // milliseconds, and added at most one per second.
             beat: clock::now().boot_ns / 1_000_000,
             done: BTreeSet::new(),
             handing_over: None,
@@ -208,7 +208,7 @@ impl HeartbeatTask {
         }
     }
 
-    /// Says what is new.
+    /// Records the verdict, and logs it if it has changed.
     fn tell(&mut self, verdict: Verdict) {
         let old = std::mem::replace(&mut self.verdict, verdict);
         if std::mem::discriminant(&old) == std::mem::discriminant(&verdict) {
@@ -253,7 +253,7 @@ impl HeartbeatTask {
     }
 }
 
-/// Hands over every VM that runs here or stands sealed; false if one is left.
+/// Hands over every VM that is running or sealed here. Returns false if one is left.
 async fn hand_over_all(
     node: &Node,
     registry: &Registry,
@@ -262,8 +262,8 @@ async fn hand_over_all(
 ) -> bool {
     let mut is_done = true;
     for (vm, seen) in node.status_cache.all() {
-        // Whoever is in touch again needs no hand-over; those that were sealed are told to the
-        // controllers, and go on.
+        // A node that reaches a controller again needs no handover. The VMs that were already sealed are reported to
+        // the controllers, which resume them.
         if node.session.is_in_touch() {
             return true;
         }
@@ -336,7 +336,7 @@ impl Peers {
         let paths: Vec<PathBuf> =
             nodes.iter().filter(|it| **it != own).map(|it| dir.join(it.to_string())).collect();
         let found = self.heartbeats.all(&paths, patience).await;
-        // Somebody else's damage is not ours to judge.
+        // Skip heartbeats that are damaged or could not be read.
         let seen = found.into_iter().filter_map(|found| found?.ok()?);
         match readers {
             Readers::Watched(_) => PeerHeartbeats { pulse: None, beats: seen.map(told).collect() },
@@ -378,9 +378,9 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
     file.sync_data()
 }
 
-/// The heartbeat, or none if it was read while it was written.
+/// Reads a heartbeat. Returns `None` if the read overlapped a write.
 fn read(path: &Path) -> io::Result<Option<Heartbeat>> {
-    // Opened anew each time: that is when NFS looks whether the file has changed.
+    // Reopen it each time, because NFS revalidates a file when it is opened.
     let file = open_undelegated(path, Open::read().flags(libc_nofollow()))?;
     let mut bytes = Vec::with_capacity(HEARTBEAT_BYTES);
     file.take(HEARTBEAT_BYTES as u64).read_to_end(&mut bytes)?;
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_in_touch_reads_whom_the_leader_asks_for() {
+    async fn a_connected_node_reads_only_the_heartbeats_that_the_leader_asks_for() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         write(&dir.join("2"), &heartbeat(2, 7, 5)).unwrap();

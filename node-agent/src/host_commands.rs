@@ -38,7 +38,7 @@ pub struct CommandsService {
     reboot: Option<CommandConfig>,
     is_unit: bool,
     records: Records,
-    /// One request at a time, so that none takes another's look at the lock for a runner.
+    /// Serialises requests, so that none mistakes another's test of the lock for a running command.
     turn: Arc<Mutex<()>>,
 }
 

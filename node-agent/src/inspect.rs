@@ -17,11 +17,11 @@ use crate::storage;
 
 const SECTOR_BYTES: u64 = 512;
 const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
-/// A bzImage has this, and this offset.
+/// The magic number of a bzImage, and its offset.
 const LINUX_MAGIC: [u8; 4] = *b"HdrS";
 const LINUX_MAGIC_AT: u64 = 0x202;
 
-/// Everything that is wrong, each as a sentence for the administrator.
+/// All reasons why this node cannot run the VM, each as a sentence for the operator.
 pub fn problems(
     spec: &VmSpec,
     storage_root: &Path,
@@ -30,7 +30,7 @@ pub fn problems(
 ) -> Vec<v1::InspectProblem> {
     let mut problems = own.problems(spec, storage_root);
     if !problems.is_empty() {
-        // The other checks open the files, and their messages would tell something about them.
+        // The other checks open the files, and their messages would leak information about them.
         return problems;
     }
     let of_storage = storage::require_dirs(storage_root, cluster).map_err(|it| it.to_string());
@@ -115,7 +115,7 @@ fn fits_into_memory(file: &File, spec: &VmSpec) -> Result<(), String> {
     }
 }
 
-/// The kernel shows a directory `bridge` for each interface that is one.
+/// Checks a NIC's bridge or tap. In sysfs, an interface that is a bridge has a subdirectory `bridge`.
 fn bridge_problem(spec: &VmSpec, nic: &NicSpec) -> Option<String> {
     let NicSpec { bridge, options, .. } = nic;
     let interface = |name: &str| Path::new("/sys/class/net").join(name);
@@ -222,7 +222,7 @@ fn open_file(path: &Path) -> Result<File, String> {
     DiskLock::open(path, true, 0).map_err(|error| format!("cannot be opened: {error}"))
 }
 
-/// Whether the locks of this file system prove anything.
+/// Checks that this file system's locks can serve as a fence proof.
 fn arbiter_problem(path: &Path) -> Result<(), String> {
     crate::storage::require_arbiter(path).map_err(|error| error.to_string())
 }

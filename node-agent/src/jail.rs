@@ -24,9 +24,9 @@ const TMPFS_MAGIC: i128 = 0x0102_1994;
 
 #[derive(Debug)]
 pub enum Jail {
-    /// With the reason.
+    /// VMMs are not jailed, for this reason.
     Off(String),
-    /// With the cgroups, or the reason why there are none.
+    /// VMMs are jailed. It holds their cgroups, or the reason why there are none.
     On(Result<Groups, String>),
 }
 
@@ -57,7 +57,7 @@ impl Jail {
         matches!(self, Self::On(_))
     }
 
-    /// Whether nothing is lacking.
+    /// Whether VMMs are both jailed and limited by cgroups.
     pub fn is_complete(&self) -> bool {
         self.groups().is_some()
     }
@@ -126,8 +126,8 @@ pub fn cpu(share: v1::CpuShare) -> Cpu {
     Cpu { weight, limit_percent: given(share.limit_percent) }
 }
 
-/// The limits of a VMM. They stop one that runs away, and an honest one must never reach them. It may wait for the
-/// storage.
+/// The resource limits of a VMM. They stop a runaway VMM, and a healthy one must never reach them. This may block on
+/// the storage.
 pub fn limits(spec: &VmSpec, storage: &Path, share: v1::CpuShare) -> Limits {
     // The page cache of a state file is charged to the VMM too, and cannot be reclaimed while it is dirty.
     let guest_bytes = spec.memory_mib.saturating_mul(2 << 20);

@@ -24,7 +24,7 @@ pub const SHIM: &str = "exec-vmm";
 /// A log that has grown beyond this is cut back.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// Which executables make a VMM.
+/// The executables that start a VMM.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     /// An agent's executable, for the shim.
@@ -33,8 +33,8 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// The running agent's own executable serves as the shim, even after an upgrade replaced its
-    /// file: the link leads to what is running.
+    /// The running agent's own executable serves as the shim. `/proc/self/exe` still points to it after an upgrade has
+    /// replaced its file.
     pub fn new(vmm: PathBuf) -> Self {
         Self { shim: "/proc/self/exe".into(), vmm }
     }
@@ -48,7 +48,7 @@ impl Launcher {
         Process::open(command.spawn()?.id())
     }
 
-    /// The same in a jail, whose grants must be in the directory already.
+    /// Like [`Self::spawn`], in a jail. The grants must be in the directory already.
     pub async fn spawn_jailed(
         &self,
         home: &Home,
@@ -69,7 +69,7 @@ impl Launcher {
         let spawn = move || bellwether_jailer::spawn(&agent, &plan, configure);
         let spawned = tokio::task::spawn_blocking(spawn).await??;
         let jailer = Process::open(spawned.jailer.id())?;
-        // The jailer reaps its child, so the number may have been reused already.
+        // The jailer reaps its child, so the PID may have been reused already.
         let is_its = |vmm: &Process| vmm.find_jailer().is_some_and(|it| it.pid() == jailer.pid());
         let vmm = Process::open(spawned.pid).ok().filter(is_its);
         Ok(match vmm {
@@ -85,7 +85,7 @@ fn arguments(home: &Home) -> Vec<OsString> {
     vec!["serve".into(), "--api-socket".into(), socket, "--exit-file".into(), exit_file]
 }
 
-/// What gives a command its name, its directory and its log.
+/// Returns a function that sets a command's `argv[0]`, working directory and log.
 fn in_home(home: &Home) -> io::Result<impl FnOnce(&mut Command) + Send + use<>> {
     let (directory, errors) = (home.dir().to_owned(), open_log(&home.log())?);
     let output = errors.try_clone()?;
@@ -95,7 +95,7 @@ fn in_home(home: &Home) -> io::Result<impl FnOnce(&mut Command) + Send + use<>> 
     })
 }
 
-/// Becomes the VMM; answers only if that fails.
+/// Replaces this process with the VMM. Returns only if that fails.
 pub fn become_vmm(command: &[OsString]) -> io::Error {
     let Some((program, arguments)) = command.split_first() else {
         return io::Error::new(io::ErrorKind::InvalidInput, "no command was given");
@@ -106,13 +106,13 @@ pub fn become_vmm(command: &[OsString]) -> io::Error {
     Command::new(program).args(arguments).exec()
 }
 
-/// Appending matters: a log that was cut back goes on at its new end.
+/// Opens the log in append mode, so that writes continue at the new end after a truncation.
 fn open_log(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(0o600).open(path)
 }
 
-/// Keeps the log bounded: the newest part moves to `vmm.log.1`, and the file starts again. A line
-/// that is written in between is lost, which a log may do.
+/// Bounds the log: copies its newest part to `vmm.log.1`, and truncates it. A line that is written in between is lost,
+/// which is acceptable for a log.
 pub fn bound_log(home: &Home) -> io::Result<()> {
     let path = home.log();
     if std::fs::metadata(&path)?.len() <= LOG_BYTES_MAX {
@@ -124,7 +124,7 @@ pub fn bound_log(home: &Home) -> io::Result<()> {
     OpenOptions::new().write(true).open(&path)?.set_len(0)
 }
 
-/// How the log ends: it is removed with what is left of a VMM that did not come up.
+/// The last lines of the log, for an error message. The log itself is removed when a VMM fails to start.
 pub fn last_words(home: &Home) -> String {
     const LINES: usize = 3;
     let log = read_tail(&home.log(), LOG_BYTES_MAX).unwrap_or_default();

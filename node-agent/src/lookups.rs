@@ -11,7 +11,7 @@ use tokio::sync::watch;
 /// A result that nobody has collected for this long is out of date.
 const KEPT: Duration = Duration::from_secs(2);
 
-/// An error is a sentence for an operator.
+/// A lookup's result. The error is a sentence for an operator.
 pub type Found<T> = Result<T, String>;
 type Pending<T> = watch::Receiver<Option<(Instant, Found<T>)>>;
 
@@ -27,7 +27,7 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         Self { look, pending: Mutex::default() }
     }
 
-    /// The result for each path; none where it takes longer than `patience`. A later call then gets it.
+    /// The result for each path, or `None` if it takes longer than `patience`. A later call then collects it.
     pub async fn all(&self, paths: &[PathBuf], patience: Duration) -> Vec<Option<Found<T>>> {
         self.change(|pending| {
             pending.retain(|_, it| it.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < KEPT));

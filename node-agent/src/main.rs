@@ -16,20 +16,20 @@ use clap::Parser;
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
-/// What is still under way at the end gets this long.
+/// How long unfinished work may delay the exit.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     bellwether_log::abort_on_panic();
     bellwether_manual::print_if_asked::<Cli>();
     match Cli::parse().command {
-        // This process is about to be a VMM: it must be nothing else before.
+        // This process is about to exec the VMM, so nothing else may be set up first.
         Command::ExecVmm { command } => report(Err(launch::become_vmm(&command).into())),
         Command::Jailer => bellwether_jailer::main(),
         Command::RunHostCommand { dir } => {
             report(runner::main(dir).context("run a maintenance command"))
         }
-        // A mover has a runtime of its own, whose threads are not prompt.
+        // A mover has its own runtime, whose threads have no raised priority.
         Command::Mover(settings) => {
             set_up();
             report(bellwether_mover::process::main(settings).context("run a data mover"))

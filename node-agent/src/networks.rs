@@ -80,7 +80,7 @@ impl HostNetworks for NetworksService {
 
 struct Applier {
     networks: Networks,
-    /// The term and index of the newest configuration, and what it left undone.
+    /// The term and index of the newest configuration. `problem` says what of it could not be applied.
     version: (u64, u64),
     problem: String,
 }

@@ -45,7 +45,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// How long a VMM may take here for what takes it at most `usual` on an ordinary host.
+    /// Scales a timeout that suits an ordinary host by this node's `patience`.
     pub fn allow(&self, usual: Duration) -> Duration {
         usual.saturating_mul(self.patience)
     }

@@ -86,7 +86,8 @@ impl OwnerFencing {
         known.map(|(real_path, root)| self.describe(&table, &root, &real_path)).collect()
     }
 
-    /// The path itself, until a thread that the storage may block has resolved it.
+    /// Resolves a path's symbolic links without blocking. It returns the path unchanged until a background thread has
+    /// the result.
     fn real_path(&self, root: &Path) -> PathBuf {
         let mut known = lock(&self.real_paths);
         if let Some(real_path) = known.get(root) {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// The most processes that one scan looks at.
 const SCAN_MAX: usize = 4_194_304;
-/// Of `/proc/<pid>/stat`.
+/// A field number of `/proc/<pid>/stat`.
 pub(crate) const START_TIME_FIELD: usize = 22;
 const PARENT_FIELD: usize = 4;
 /// How long a jailer may take after its child's exit to release the claim and the reservations, before it is killed.
@@ -40,7 +40,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Takes hold of a process. Fails with ESRCH when there is none.
+    /// Opens a pidfd for a process. Fails with ESRCH if there is none.
     pub fn open(pid: u32) -> io::Result<Self> {
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let pid = pid.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
@@ -63,7 +63,7 @@ impl Process {
         status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"Uid:\t0\t"))
     }
 
-    /// Takes hold of its parent, if that is a jailer.
+    /// Opens its parent, if that is a jailer.
     pub fn find_jailer(&self) -> Option<Self> {
         let parent = || u32::try_from(stat_field(&read_stat(self.pid).ok()?, PARENT_FIELD)?).ok();
         let jailer = Self::open(parent()?).ok()?;
@@ -74,12 +74,13 @@ impl Process {
         self.pid.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// When it started, in clock ticks since boot: with the number it names one process.
+    /// Its start time in clock ticks since boot. Together with the PID it identifies one process.
     pub fn start_ticks(&self) -> u64 {
         self.start_ticks
     }
 
-    /// SIGKILL. That it is gone already is success. Its jailer exits by itself, and so keeps the claim until then.
+    /// Sends SIGKILL, and succeeds if the process is already gone. Its jailer is not killed: it keeps the claim until
+    /// it exits by itself.
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(self.fd.get_ref().as_fd(), Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -87,8 +88,8 @@ impl Process {
         }
     }
 
-    /// Waits until the process has ended, and reaps it if it is ours. By then the kernel has closed
-    /// its files: its locks are gone and its writes are with the kernel or nowhere.
+    /// Waits until the process has exited, and reaps it if it is our child. By then the kernel has closed its files:
+    /// its locks are released, and it can issue no more writes.
     pub async fn exited(&self) -> io::Result<()> {
         self.exited_alone().await?;
         let Some(jailer) = self.jailer() else { return Ok(()) };
@@ -161,8 +162,8 @@ pub fn serves_socket(pid: u32, socket: &Path) -> bool {
     arguments(pid).iter().any(|argument| argument == socket.as_os_str().as_bytes())
 }
 
-/// All processes that were started to serve on this socket. An agent that died between the start
-/// of a VMM and the record of its number leaves one that only this finds.
+/// All processes that were started to serve on this socket. Only this finds a VMM whose agent died before it had
+/// recorded the PID.
 pub fn find_by_socket(socket: &Path) -> io::Result<Vec<u32>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")?.take(SCAN_MAX) {

@@ -17,12 +17,12 @@ use crate::runtime_dir::RuntimeError;
 use crate::vmm::LastRelease;
 use crate::wire;
 
-/// Orders that may wait for one VM. A saga gives one at a time; more are repeats.
+/// The most commands that can be queued for one VM. A saga sends one at a time, so more are retries.
 const INBOX_MAX: usize = 32;
-/// VMMs that are taken up at one time after a restart of the agent.
+/// How many VMMs are adopted concurrently after a restart of the agent.
 const ADOPT_AT_ONCE: usize = 16;
 
-/// What keeps an agent from taking up what an earlier one left.
+/// Why the agent cannot adopt the VMMs that an earlier one left.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
     #[error(transparent)]
@@ -48,7 +48,7 @@ struct Handle {
 }
 
 impl Registry {
-    /// Takes up every incarnation in the runtime directory, and ends those that must not live.
+    /// Adopts every incarnation in the runtime directory, and kills those that must not run.
     pub async fn adopt(node: Arc<Node>) -> Result<Arc<Self>, AdoptError> {
         let registry = Arc::new(Self { node, owners: Mutex::new(HashMap::new()) });
         let mut adoptions = Vec::new();
@@ -66,7 +66,7 @@ impl Registry {
             let vm = record.vm_id;
             let body = Body::adopt(home, record)?;
             if body.record().boot_id != self.node.boot_id {
-                // The boot id is the proof that nothing of the old boot runs: make it true.
+                // A new boot ID is the proof that nothing of the old boot runs, so enforce that.
                 self.end(body, "it belongs to another boot").await?;
                 continue;
             }
@@ -109,8 +109,8 @@ impl Registry {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The owner of a VM. What this boot has released of it is read when it is asked for: a node may have seen
-    /// very many VMs.
+    /// The owner task of a VM. It is created, and its floor read, on first use, because a node may have seen very many
+    /// VMs.
     fn handle(&self, vm: VmId) -> Result<Handle, RuntimeError> {
         let mut owners = self.lock();
         if let Some(handle) = owners.get(&vm) {
@@ -160,7 +160,7 @@ impl Registry {
             )),
             TrySendError::Closed(_) => lost(vm),
         })?;
-        // Only now: a release that was refused calls nothing off.
+        // Signal it only after it is queued: a release that was refused must not cancel anything.
         if let Some(release) = release {
             handle.releases.send_if_modified(|last| {
                 let newer = release > *last;
@@ -171,8 +171,8 @@ impl Registry {
         answer.await.map_err(|_| lost(vm))?
     }
 
-    /// A deposed leader is refused before its order has any effect. The owner of the VM looks at
-    /// the term again when the order's turn comes.
+    /// Refuses a deposed leader before its command has any effect. The VM's owner task checks the term again when it
+    /// executes the command.
     fn check_term(&self, vm: VmId, stamped: &Stamped) -> Result<(), Status> {
         let (term, order) = (stamped.term, stamped.order.word());
         let seen = self.node.terms.hear(term).map_err(|error| {
@@ -196,7 +196,7 @@ fn lost(vm: VmId) -> Status {
     ))
 }
 
-/// Two incarnations of one VM in one runtime directory: the one to keep, and the other.
+/// Of two incarnations of one VM, returns the one to keep and then the other.
 fn choose(one: Body, other: Body, floor: Epoch) -> (Body, Body) {
     let rank = |body: &Body| {
         let (record, lives) = (body.record(), body.process().is_some());

@@ -36,18 +36,16 @@ use crate::config::AgentConfig;
 use crate::node::Node;
 use crate::wire;
 
-/// How long one controller may take before the next is asked: a sixth of the lease, within these
-/// bounds. Together with the pause before it, another sixth, that leaves the next controller time to
-/// answer before the silence of half a lease after which this node would be called unknown, so that
-/// one dead controller makes no healthy node suspect. Forwarding to the leader and its quorum check
-/// are two round trips; an election takes longer, and then another one may know more.
+/// The bounds of the timeout for one controller, which is a sixth of the lease. With the pause before it, another
+/// sixth, that leaves the next controller time to answer before half a lease has passed and this node would be marked
+/// unknown. So one dead controller never makes a healthy node look lost. Forwarding to the leader and its quorum check
+/// take two round trips. An election takes longer, and another controller may then know the new leader.
 const ANSWER_MIN: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// So many reasons why the controllers do not answer are in the log, until one does.
+/// The most distinct errors that are logged while no controller answers.
 const REASONS_MAX: usize = 8;
-/// Before registering again when told to, so that a controller which never stops telling so is not
-/// asked without end.
+/// The delay before a requested registration, which prevents a busy loop if a controller keeps requesting one.
 const REGISTER_PAUSE: Duration = Duration::from_millis(50);
 
 /// A client that connects at its first call.
@@ -59,14 +57,14 @@ pub(crate) fn connect(
     NodesClient::new(connect_channel(controller.api_addr(), Arc::clone(tls), server))
 }
 
-/// Keeps in touch with the controllers.
+/// The task that registers this node and renews its lease.
 pub struct Renewal {
     pub node: Arc<Node>,
     pub config: AgentConfig,
     pub member: MemberConfig,
     pub data_dir: PathBuf,
     pub capacity: Capacity,
-    /// What the VMM says that this host can show to guests.
+    /// The CPU features that this host can offer to guests, according to the VMM.
     pub processor: Option<Processor>,
     pub capabilities: watch::Receiver<Vec<String>>,
     ceph: Arc<Ceph>,
@@ -74,15 +72,15 @@ pub struct Renewal {
     rotation: Rotation<KnownController>,
     /// The controllers that a leader has named on the agent's port.
     told: watch::Receiver<Vec<KnownController>>,
-    /// With the TLS configuration that was current when it was made.
+    /// The client, with the TLS configuration that was current when it was created.
     client: Option<(NodesClient<Channel>, Arc<ClientConfig>)>,
     lease_ms: u64,
     /// The boot of this node that the cluster knows: a registration has to name it.
     replaces: String,
     in_touch: bool,
-    /// Why controllers did not answer since the last one did, as far as the log says so.
+    /// The errors that have been logged since a controller last answered.
     reasons: BTreeSet<String>,
-    /// The recovery whose controllers are among those to ask.
+    /// The term of the last recovery whose controllers were added to the rotation.
     recovery_term: u64,
 }
 
@@ -117,7 +115,7 @@ impl Renewal {
         }
     }
 
-    /// What the VMM says that this host can show to guests; none if it could not say.
+    /// Sets the CPU features that this host can offer to guests; `None` if the VMM could not report them.
     pub fn with_processor(self, processor: Option<Processor>) -> Self {
         Self { processor, ..self }
     }
@@ -142,7 +140,7 @@ impl Renewal {
     pub async fn run(mut self) {
         let (node, mut registered) = (Arc::clone(&self.node), false);
         loop {
-            // A test that holds it cuts this node off from the controllers.
+            // A test cuts this node off from the controllers by holding this failpoint.
             hold(&format!("agent.renew.{}", self.node.name)).await;
             self.follow_recovery();
             let answer = match registered {
@@ -191,7 +189,7 @@ impl Renewal {
         self.accept_renewal(stamped, reply).map(drop)
     }
 
-    /// A restored controller may have an address that this node has never known.
+    /// Adds the controllers of a new recovery, which may have addresses that this node has never known.
     fn follow_recovery(&mut self) {
         let notice = self.node.terms.recovery();
         if notice.term > std::mem::replace(&mut self.recovery_term, notice.term) {
@@ -202,7 +200,7 @@ impl Renewal {
         }
     }
 
-    /// A fresh registration is followed by a renewal at once: the first lease.
+    /// The delay before the next request. A registration is followed at once by a renewal, which gets the first lease.
     fn pause_after(&self, was_registered: bool, is_registered: bool) -> Duration {
         match (was_registered, is_registered) {
             (false, true) => Duration::ZERO,
@@ -224,7 +222,7 @@ impl Renewal {
         let controller = self.rotation.current().map(|controller| controller.api_addr());
         let reason = refusal_by_peer(status).unwrap_or_else(|| status.message().to_owned());
         let was_in_touch = std::mem::replace(&mut self.in_touch, false);
-        // The controllers take turns, and each may have its own reason: once is enough.
+        // The controllers are tried in turn, and may fail differently. Log each error once.
         let is_new = self.reasons.len() < REASONS_MAX && self.reasons.insert(reason.clone());
         match (was_in_touch, is_new) {
             (true, _) => {
@@ -281,7 +279,7 @@ impl Renewal {
         all.iter().map(|(vm, observation)| wire::observation(*vm, observation)).collect()
     }
 
-    /// Registers; false when the cluster knows a boot that has to be named.
+    /// Registers. Returns false if it must be repeated, naming the boot that the cluster knows.
     async fn register(&mut self) -> Result<bool, Status> {
         let mut client = self.client()?;
         let request = v1::RegisterRequest {
@@ -294,7 +292,7 @@ impl Renewal {
             vms: self.observations(),
             replaces: self.replaces.clone(),
             processor: self.processor.as_ref().map(v1::Processor::from),
-            // It asks for no lease: whoever waits for one waits for the next answer.
+            // A registration requests no lease, so a task that waits for one waits for the next renewal.
             nonce: self.node.session.request().nonce,
             capabilities: self.capabilities(),
         };
@@ -350,7 +348,7 @@ impl Renewal {
         Ok((stamped, reply))
     }
 
-    /// True when the controller wants a registration.
+    /// Applies the reply to a renewal. Returns true if the node must register again.
     fn accept_renewal(
         &mut self,
         stamped: LeaseRequest,
@@ -390,7 +388,7 @@ impl Renewal {
     /// Remembers the controllers, also for the next start of this agent.
     fn learn(&mut self, members: &[v1::Member]) {
         let controllers: Vec<_> = members.iter().filter_map(known_controller).collect();
-        // A list that cannot be read in full is not a list of all.
+        // Ignore a list that is empty or cannot be parsed completely.
         if controllers.len() != members.len() || controllers.is_empty() {
             return;
         }
@@ -409,7 +407,7 @@ impl Renewal {
             self.client = None;
         }
         self.member.controllers.clone_from(&controllers);
-        // The file may have a new address of this host, for the next start.
+        // Start from the file on disk, which may hold a new address of this host for the next start.
         let on_disk = MemberConfig::load(&self.data_dir).unwrap_or_else(|_| self.member.clone());
         let saved = MemberConfig { controllers, ..on_disk }.save(&self.data_dir);
         if let Err(error) = saved {

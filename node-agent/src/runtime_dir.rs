@@ -29,7 +29,7 @@ const SOCKET_PATH_MAX: usize = 107;
 const ENTRIES_MAX: usize = 100_000;
 const EXIT_BYTES_MAX: u64 = 64 << 10;
 
-/// What is wrong with the runtime directory.
+/// An error of the runtime directory.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     #[error("{operation} `{}`: {source}", path.display())]
@@ -66,7 +66,7 @@ impl RuntimeError {
     }
 }
 
-/// What `incarnation.json` says.
+/// The contents of `incarnation.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IncarnationRecord {
     pub vm_id: VmId,
@@ -127,7 +127,7 @@ pub struct RuntimeDir {
 impl RuntimeDir {
     /// Creates what is missing, and locks it against a second agent.
     pub fn open(root: &Path) -> Result<Self, RuntimeError> {
-        // The longest epoch and a UUID: no VM is refused later for the length of its path.
+        // Check the longest possible socket path now, so that no VM is refused for its length later.
         let longest = root.join("vms").join(format!("{}.{}", "x".repeat(36), u64::MAX));
         let len = longest.join("api.sock").as_os_str().len();
         if len > SOCKET_PATH_MAX {
@@ -160,7 +160,7 @@ impl RuntimeDir {
         Home { dir: self.homes().join(format!("{vm}.{home}")) }
     }
 
-    /// What this boot has released of a VM.
+    /// The floor of a VM: the epochs that this boot has released.
     pub fn floor(&self, vm: VmId) -> Result<Durable, RuntimeError> {
         let path = self.floor_file(vm);
         match std::fs::read(&path) {
@@ -203,13 +203,13 @@ impl RuntimeDir {
         }
     }
 
-    /// Makes a term durable, as a floor is made.
+    /// Persists a term, as durably as a floor.
     pub fn save_term(&self, cluster: ClusterId, term: u64) -> Result<(), RuntimeError> {
         let text = term.to_string();
         Ok(bellwether_member::write_atomic(&self.term_file(cluster), text.as_bytes(), 0o600)?)
     }
 
-    /// By cluster: the terms of a new one begin again at 1.
+    /// There is one file for each cluster, because the terms of a new cluster begin again at 1.
     fn term_file(&self, cluster: ClusterId) -> PathBuf {
         self.root.join(format!("term.{cluster}.json"))
     }
@@ -233,14 +233,14 @@ fn entries(dir: &Path, max: usize) -> Result<Vec<PathBuf>, RuntimeError> {
     let read = std::fs::read_dir(dir).map_err(RuntimeError::io("read", dir))?;
     let paths = read.take(max + 1).map(|entry| entry.map(|entry| entry.path()));
     let paths: Vec<_> = paths.collect::<io::Result<_>>().map_err(RuntimeError::io("read", dir))?;
-    // One that was left out would go on without an agent.
+    // Fail instead of truncating: a VMM that was left out would keep running unsupervised.
     match paths.len() > max {
         true => Err(RuntimeError::TooMany { path: dir.into() }),
         false => Ok(paths),
     }
 }
 
-/// The end of a file whose size a VMM chooses.
+/// Reads at most the last `bytes_max` bytes of a file. A VMM controls its size.
 pub(crate) fn read_tail(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let (mut file, mut tail) = (File::open(path)?, Vec::new());
     let start = file.metadata()?.len().saturating_sub(bytes_max);

@@ -27,13 +27,13 @@ use crate::owner::{Command, Details, Prepare, Reply, Secret};
 use crate::registry::Registry;
 use crate::{inspect, storage, wire};
 
-/// The longest that an order may ask to wait for locks.
+/// The longest wait for locks that a command may request.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(600);
-/// Looking at kernel, disks and storage; storage that takes longer is a problem of its own.
+/// The timeout for inspecting the kernel, the disks and the storage. A slower storage is itself a problem.
 const INSPECT_MAX: Duration = Duration::from_secs(10);
 /// How long the storage may take to answer a request that needs no VMM.
 const STORAGE_MAX: Duration = Duration::from_secs(10);
-/// How long a console may take to say which VM it is for.
+/// How long a console client may take to name its VM.
 const CONSOLE_HELLO_MAX: Duration = Duration::from_secs(10);
 
 /// The service of one node.
@@ -66,7 +66,7 @@ impl AgentService {
     }
 }
 
-/// A mistake of ours: the owner has answered another question.
+/// The error for a reply that does not match the command, which is a bug in the agent.
 fn unexpected(reply: &Reply) -> Status {
     Status::internal(format!("unexpected reply from the VM's task in the agent: {reply:?}"))
 }
@@ -90,7 +90,7 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-/// The same, after checking that `root` is the cluster's storage.
+/// Like [`blocking`], after checking that `root` is the cluster's storage.
 async fn on_storage<T: Send + 'static>(
     root: PathBuf,
     cluster: ClusterId,
@@ -149,7 +149,7 @@ impl Agent for AgentService {
         let request = request.into_inner();
         let arbiter = wire::arbiter(&request.arbiter)?;
         let spec = request.spec.ok_or_else(|| Status::invalid_argument("`spec` is missing"))?;
-        // Checked here, so that a VMM is never started for a specification that cannot be.
+        // Validate it here, so that no VMM is started for an invalid specification.
         VmSpec::try_from(spec.clone())?;
         let (storage, state_key) = (request.storage.into(), Secret(request.state_key));
         let (processor, fill_bytes_per_s_max) = (request.processor, request.fill_bytes_per_s_max);
@@ -475,7 +475,7 @@ impl Agent for AgentService {
             Reply::Connection(vmm) => vmm,
             other => return Err(unexpected(&other)),
         };
-        // A console that breaks off has ended; the VM goes on without it.
+        // An error in the client's stream only ends the console. The VM keeps running.
         let typed =
             tokio_stream::StreamExt::map_while(up, |message| Some(input(message.ok()?.data)));
         let input = stream::iter([input(hello.data)]).chain(typed);

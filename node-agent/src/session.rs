@@ -19,7 +19,7 @@ use crate::clock;
 #[derive(Debug)]
 pub struct NodeSession {
     inner: Mutex<Inner>,
-    /// Counts the answers that were taken in, so that an owner can wait for the next.
+    /// Counts the replies to renewals, so that an owner task can wait for the next.
     answers: watch::Sender<u64>,
 }
 
@@ -28,14 +28,14 @@ struct Inner {
     lease: Lease,
     last_contact: Option<Stamp>,
     lease_ms: u64,
-    /// The newest request, and the one whose answer brought `grants`.
+    /// The nonce of the newest request. `answered` is that of the request whose reply brought `grants`.
     asked: u64,
     answered: u64,
     /// The latest pulse from a quorum.
     pulse: Option<Pulse>,
-    /// The cluster's storage, once it was told.
+    /// The cluster's storage, once a controller has named it.
     storage: Option<PathBuf>,
-    /// What the last heartbeats came to, and whose else are to be read.
+    /// The result of the last storage heartbeat.
     access: Option<Access>,
     watched: Vec<NodeId>,
     handover_hold: HandoverHold,
@@ -43,12 +43,12 @@ struct Inner {
     pages: HashMap<VmId, LeasePage>,
 }
 
-/// What this node knows of the storage.
+/// The status of this node's access to the storage.
 #[derive(Clone, Debug)]
 pub struct Access {
-    /// When the last heartbeat began that the storage took.
+    /// When the last successful heartbeat write began.
     pub taken: Stamp,
-    /// Why it takes none now; empty if it does.
+    /// Why heartbeat writes fail; empty if they succeed.
     pub problem: String,
     /// The heartbeats of the nodes that are watched.
     pub beats: Vec<v1::Beat>,
@@ -91,7 +91,7 @@ impl NodeSession {
         self.lock().storage.clone()
     }
 
-    /// A leader has answered, confirmed by a quorum at this pulse.
+    /// Records the pulse of a reply that a quorum has confirmed.
     pub fn hear_pulse(&self, pulse: Pulse) {
         let mut inner = self.lock();
         inner.pulse = inner.pulse.max(Some(pulse));
@@ -102,7 +102,7 @@ impl NodeSession {
         self.lock().pulse
     }
 
-    /// Takes in for how long a renewal says that failover is suspended.
+    /// Records the handover holds in the reply to a renewal, which last while failover is suspended.
     pub fn hear_handover_hold(&self, reply: &v1::RenewReply) {
         let vms = reply.vm_handover_holds_ms.iter();
         let vms_ms = vms.filter_map(|(vm, ms)| Some((vm.parse().ok()?, *ms))).collect();
@@ -114,7 +114,7 @@ impl NodeSession {
         self.lock().handover_hold.covers(vm, clock::now())
     }
 
-    /// A leader wants to know of the heartbeats of these nodes.
+    /// Sets the nodes whose heartbeats the leader wants this node to read.
     pub fn watch(&self, nodes: Vec<NodeId>) {
         self.lock().watched = nodes;
     }
@@ -123,25 +123,25 @@ impl NodeSession {
         self.lock().watched.clone()
     }
 
-    /// What the last heartbeat came to.
+    /// Records the result of the last storage heartbeat.
     pub fn note_access(&self, access: Access) {
         self.lock().access = Some(access);
     }
 
-    /// The same as it is told to the controllers.
+    /// That result, as a renewal reports it.
     pub fn access(&self, fencing: Vec<v1::StorageFencing>) -> Option<v1::StorageAccess> {
         let Access { taken, problem, beats } = self.lock().access.clone()?;
         let silent_ms = clock::now().since(&taken) / 1_000_000;
         Some(v1::StorageAccess { silent_ms, problem, beats, fencing })
     }
 
-    /// When a controller answered last, and for how long that counts, milliseconds.
+    /// When a controller last answered, and the length of the lease in milliseconds.
     pub fn contact(&self) -> (Option<Stamp>, u64) {
         let inner = self.lock();
         (inner.last_contact, inner.lease_ms)
     }
 
-    /// Whether that was within the lease.
+    /// Whether a controller has answered within the length of the lease.
     pub fn is_in_touch(&self) -> bool {
         let inner = self.lock();
         let lease_ns = inner.lease_ms.saturating_mul(1_000_000);
@@ -156,13 +156,13 @@ impl NodeSession {
         request
     }
 
-    /// The request before the next one.
+    /// The nonce of the newest request.
     pub fn newest_request(&self) -> u64 {
         self.lock().asked
     }
 
-    /// An answer has come: extends the lease and writes the pages of the VMs that are granted. A
-    /// VM that is not granted keeps its page as it is: its deadline passes by itself.
+    /// Applies the reply to a renewal: extends the lease, and writes the pages of the granted VMs. The page of any
+    /// other VM is left unchanged, so its deadline expires.
     pub fn answer(&self, nonce: u64, lease_ms: u64, grants: HashMap<VmId, Epoch>) -> LeaseAnswer {
         let mut inner = self.lock();
         let answer = inner.lease.answer(nonce, lease_ms);
@@ -192,7 +192,7 @@ impl NodeSession {
         }
     }
 
-    /// Creates the page of a VMM, or takes up the one that an earlier agent left.
+    /// Creates the lease page of a VMM, or opens the one that an earlier agent left.
     pub fn add_page(&self, vm: VmId, path: &Path) -> Result<(), LeaseError> {
         let page = match path.exists() {
             true => LeasePage::open_for_grants(path),
@@ -206,16 +206,16 @@ impl NodeSession {
         self.lock().pages.remove(&vm);
     }
 
-    /// Shows a VMM its epoch before it starts. Under the storage arbiter this is all it looks at;
-    /// the deadline is the node's, or long past when there is none.
+    /// Writes a VMM's epoch to its page before it starts. Under the storage arbiter the VMM reads only that. The
+    /// deadline is the node's, or long past if the node has no lease.
     pub fn show_epoch(&self, vm: VmId, epoch: Epoch) {
         let inner = self.lock();
         let deadline_ns = inner.deadline_ns();
         inner.write_page(vm, epoch, deadline_ns);
     }
 
-    /// Waits until a lease that names this VM and epoch is live and on its page, by the answer to a
-    /// request after this one.
+    /// Waits until a live lease for this VM and epoch is on its page, granted in reply to a request later than `after`.
+    /// Returns false on a timeout.
     pub async fn granted(&self, vm: VmId, epoch: Epoch, after: u64, at_most: Duration) -> bool {
         let mut answers = self.answers.subscribe();
         let granted = async {

@@ -8,9 +8,10 @@ use bellwether_agent_core::Observation;
 use bellwether_types::{VmId, VmState};
 use tokio::sync::Notify;
 
-/// A report names all VMs of the node. On average, early reports of boots are this far apart for each of them.
+/// The average interval between early reports of boots, per VM on the node. It scales because each report lists all
+/// VMs.
 const BOOT_REPORT_GAP_PER_VM: Duration = Duration::from_millis(10);
-/// So many may follow each other at once. A boot causes two.
+/// The burst size of early reports. A boot causes two.
 const BOOT_REPORTS_BURST: u32 = 8;
 
 /// Limits the early reports when many VMs boot, whose cost would grow with the square of their number. A boot that
@@ -47,7 +48,7 @@ pub struct StatusCache {
 }
 
 impl StatusCache {
-    /// Posts what is seen of a VM; none takes it off.
+    /// Sets a VM's observation, or with `None` removes it.
     pub fn post(&self, vm: VmId, observation: Option<Observation>) {
         let mut observations = self.lock();
         let old = match observation.clone() {
@@ -71,7 +72,7 @@ impl StatusCache {
         self.lock().iter().map(|(vm, observation)| (*vm, observation.clone())).collect()
     }
 
-    /// Waits for a change of state that was not waited for before.
+    /// Waits for a change of state since the last call.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_early_reports_name_grows_linearly_with_the_boots() {
+    fn the_total_size_of_early_reports_grows_linearly_with_the_boots() {
         let (mut budget, begun) = (BootBudget::default(), Instant::now());
         let at = |vms: usize| begun + Duration::from_millis(50 * vms as u64);
         let named: usize = (1..=1_000).filter(|vms| budget.take(*vms, at(*vms))).sum();
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_failure_pause_or_exit_waits() {
+    fn failures_pauses_and_exits_are_not_rate_limited() {
         use VmState::{Failed, Paused, Restoring, Running, Starting};
         assert!(is_boot(Some(Starting), Some(Running)));
         for (old, new) in [(Starting, Failed), (Running, Paused), (Restoring, Running)] {

@@ -7,10 +7,10 @@ use bellwether_claim::identity::ACCEPTED_SUFFIX;
 use bellwether_member::{STORAGE_MARK, storage_owner};
 use bellwether_types::{ClusterId, Epoch, VmId};
 
-/// How many entries of the state directory are looked at.
+/// The most entries of the state directory that are read.
 const ENTRIES_MAX: usize = 1_000_000;
 
-/// What is wrong with the storage.
+/// An error of the shared storage.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     #[error("shared storage `{}` is not an absolute path", path.display())]
@@ -119,7 +119,7 @@ pub fn state_file_epoch(vm: VmId, path: &Path) -> Option<Epoch> {
     epoch.parse().ok().map(Epoch)
 }
 
-/// Removes the state files of a VM up to an epoch, except those in use; answers how many.
+/// Removes the state files of a VM up to an epoch, except those in use. Returns how many.
 pub fn remove_states(
     storage: &Path,
     vm: VmId,
@@ -152,12 +152,13 @@ pub fn remove_states(
     Ok(removed)
 }
 
-/// Where the checkpoint is kept that a task has taken. It lies in the directory that `bell cluster init` made.
+/// The directory of the checkpoint that a task has taken. It is inside the state directory, which `bell cluster init`
+/// made.
 pub fn checkpoint_dir(storage: &Path, vm: VmId, task: u64) -> PathBuf {
     state_dir(storage).join(format!("{vm}.checkpoint.{task}"))
 }
 
-/// Makes a directory, durably, in one that is there.
+/// Creates a directory durably. Its parent must exist.
 pub fn make_dir(path: &Path) -> Result<(), StorageError> {
     let failed = |source| StorageError::Io { operation: "create", path: path.into(), source };
     match std::fs::create_dir(path) {
@@ -235,9 +236,9 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
-    /// Two directories of the right names on each host's own disk once passed for shared storage.
+    /// Local directories with the right names on each host must not pass for the shared storage.
     #[test]
-    fn only_the_storage_of_the_own_cluster_is_taken() {
+    fn only_this_clusters_storage_is_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let mark = dir.path().join(STORAGE_MARK);
         for name in ["claims", "state"] {

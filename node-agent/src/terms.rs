@@ -32,8 +32,8 @@ impl Terms {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a term, and gives the highest, which is durable then. On an error it counts for
-    /// as long as this agent lives, and is written at the next call.
+    /// Records a term, and returns the highest one once that is durable. If the write fails, the term still applies for
+    /// as long as this agent lives, and the next call writes it again.
     pub fn hear(&self, term: u64) -> Result<u64, RuntimeError> {
         let mut known = self.lock();
         if let Some(highest) = known.hear(term) {
@@ -53,7 +53,7 @@ impl Terms {
         self.recovery().term
     }
 
-    /// Takes a recovery in; false if it is no news.
+    /// Records a recovery. Returns false if it is not newer than the known one.
     pub(crate) fn hear_recovery(&self, notice: &Notice) -> bool {
         let mut known = self.recovery();
         let is_news = notice.term > known.term;

@@ -22,7 +22,7 @@ use crate::process::{START_TIME_FIELD, stat_field};
 use crate::runtime_dir::{Home, RuntimeDir};
 use crate::{clock, vmm};
 
-/// For all VMMs together.
+/// The timeout for all VMMs together.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// Fields of `/proc/PID/stat`. The user time includes the guest's.
 const USER_TIME_FIELD: usize = 14;

@@ -22,17 +22,17 @@ use bellwether_types::Epoch;
 use crate::process::Process;
 use crate::wire;
 
-/// Between two tries to connect to a VMM that is about to open its socket.
+/// The interval between attempts to connect to a VMM that is about to open its socket.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 /// Loading the executable and opening a socket takes milliseconds; a busy host may need longer.
 pub const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// How long a status may take. Nothing a VMM does holds it up.
+/// The timeout of a status call. None of a VMM's work delays it.
 const STATUS_MAX: Duration = Duration::from_secs(2);
 
-/// Why a call to a VMM has no answer.
+/// Why a call to a VMM failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The VMM refused or failed: it says that nothing changed.
+    /// The VMM replied with an error, which means that nothing changed.
     #[error("{}", .0.message())]
     Refused(Status),
     #[error("{what}: the VMM did not reply within {} ms", after.as_millis())]
@@ -115,7 +115,7 @@ impl Vmm {
         Self::at(&self.socket)
     }
 
-    /// What the VMM says of itself.
+    /// Queries the VMM's status.
     pub async fn status(&self) -> Result<(v1::VmmStatus, VmmSight), CallError> {
         let mut client = self.client();
         let call = client.status(v1::StatusRequest {});
@@ -144,7 +144,7 @@ pub(crate) fn channel(socket: &Path) -> Channel {
     Endpoint::from_static("http://vmm.internal").connect_with_connector_lazy(connector)
 }
 
-/// The release that was accepted last: of the newest leader's, the one of the highest epoch.
+/// The highest release that has been queued, ordered by term and then by epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LastRelease {
     /// Compared first.
@@ -172,7 +172,7 @@ impl Cancellation {
     }
 }
 
-/// Waits for a VMM's answer, but not for ever, and not against a release.
+/// Waits for a VMM's reply, until the timeout or until a release cancels the wait.
 pub async fn bounded<T>(
     what: &'static str,
     after: Duration,
@@ -196,9 +196,9 @@ pub async fn bounded<T>(
     }
 }
 
-/// What the transport made up says nothing of the VMM, which may have done what it was asked,
-/// whatever the code: a reset stream arrives as INTERNAL or RESOURCE_EXHAUSTED. A status that the
-/// VMM sent has no source, and has headers; an answer that ends too early has neither.
+/// Tells a VMM's refusal from a lost call. After a transport error the VMM may have executed the call, whatever the
+/// code: a reset stream arrives as INTERNAL or RESOURCE_EXHAUSTED. A status that the VMM sent has headers and no source
+/// error. A truncated reply has neither.
 fn classify(what: &'static str, status: Status) -> CallError {
     let unsent = status.source().is_some() || status.metadata().is_empty();
     let lost = unsent || status.code() == Code::Cancelled;
@@ -261,7 +261,7 @@ mod tests {
     /// NO_ERROR, PROTOCOL_ERROR, INTERNAL_ERROR, STREAM_CLOSED, REFUSED_STREAM, CANCEL,
     /// ENHANCE_YOUR_CALM and INADEQUATE_SECURITY.
     #[tokio::test]
-    async fn a_reset_stream_is_no_refusal() {
+    async fn a_reset_stream_is_an_unknown_outcome() {
         for reason in [0, 1, 2, 5, 7, 8, 11, 12_u32] {
             let error = save_against(RST_STREAM, 0, reason.to_be_bytes().to_vec()).await;
             assert!(matches!(error, CallError::Lost { .. }), "{reason}: {error:?}");
@@ -270,13 +270,13 @@ mod tests {
 
     /// `:status 200` and the end of the stream: no message, no status.
     #[tokio::test]
-    async fn an_answer_that_ends_too_early_is_no_refusal() {
+    async fn a_truncated_reply_is_an_unknown_outcome() {
         let error = save_against(HEADERS, 5, vec![0x88]).await;
         assert!(matches!(error, CallError::Lost { .. }), "{error:?}");
     }
 
     #[test]
-    fn an_older_leaders_release_calls_nothing_off() {
+    fn an_older_leaders_release_cancels_nothing() {
         let release = LastRelease { term: 5, epoch: Epoch(9) };
         assert!(release > LastRelease { term: 5, epoch: Epoch(8) });
         assert!(release > LastRelease { term: 4, epoch: Epoch(10) });

@@ -86,7 +86,7 @@ pub fn state_file(file: Option<v1::StateFile>) -> Result<StateFileRef, ConvertEr
     StateFileRef::try_from(file)
 }
 
-/// What a VMM said of itself.
+/// Converts a VMM's status.
 pub fn sight(status: &v1::VmmStatus) -> Result<VmmSight, ConvertError> {
     let state = VmmState::from_word(&status.state).ok_or_else(|| ConvertError::Invalid {
         field: "state",
@@ -114,7 +114,7 @@ fn sealed_state(sealed: v1::SealedState) -> Result<SealedState, ConvertError> {
     Ok(SealedState { file: state_file(sealed.file)?, timings })
 }
 
-/// The answer to a save.
+/// Converts the reply to a save.
 pub fn saved(reply: v1::SaveReply) -> Result<SealedState, ConvertError> {
     let timings = save_timings(reply.timings.unwrap_or_default());
     Ok(SealedState { file: state_file(reply.file)?, timings })
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_vmm_says_is_limited() {
+    fn texts_and_lists_from_a_vmm_are_truncated() {
         let long = "€".repeat(PATH_BYTES_MAX);
         let short = "€".repeat(TEXT_BYTES_MAX / 3);
         let status =

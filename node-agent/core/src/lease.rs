@@ -18,7 +18,7 @@
 //! expired as soon as *either* clock has advanced by L since the request. Only the time since the request is
 //! compared, never the time since boot: the difference between the clocks grows without bound (500 ppm is 43 s a
 //! day), and a deadline that included it would be late by that much. Over one lease, the rates differ by far less
-//! than the drift d = 0.1 that the waiting formulas of protocol 1 allow.
+//! than the drift d = 0.1 that the waiting formulas of the lease protocol allow.
 
 use bellwether_types::BootId;
 

@@ -39,7 +39,7 @@ pub async fn can_evict(ceph: &CephCommand, fsid: &str) -> Result<(), String> {
     })
 }
 
-/// Checks that the evictions which Ceph makes by itself also blocklist.
+/// Checks that Ceph also blocklists the clients that it evicts by itself.
 pub async fn blocklists(ceph: &CephCommand) -> Result<(), String> {
     for setting in REQUIRED {
         let ranks: Vec<BTreeMap<String, String>> =

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 
 use crate::config::AgentConfig;
 
-/// Of one command, on an ordinary host.
+/// The timeout of one command, on an ordinary host.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most active MDS daemons that are asked.
 const DAEMONS_MAX: usize = 32;
@@ -76,7 +76,8 @@ impl FsDump {
 }
 
 impl Session {
-    /// Without its nonce, an address would blocklist everything on that host, its Ceph daemons included.
+    /// The client's address with its nonce. Without the nonce, it would blocklist everything on that host, its Ceph
+    /// daemons included.
     fn address(&self) -> Result<String, String> {
         let address = self.inst.split_once(' ').map_or("", |(_, address)| address);
         let address =

@@ -25,7 +25,7 @@ const VMS_MAX: usize = 4_096;
 const QUIET_MAX_MS: u64 = 600_000;
 /// A watch has about this many rounds.
 const ROUNDS: u32 = 20;
-/// More than a heartbeat or a claim has.
+/// More than the size of a heartbeat or a claim.
 const FILE_BYTES_MAX: u64 = 8_192;
 /// The journal flushes that follow an eviction.
 const FLUSHES: u32 = 40;
@@ -90,7 +90,7 @@ impl Ceph {
         Ok(v1::EvictReply { alive: false, evicted: sessions.iter().map(|(id, _)| *id).collect() })
     }
 
-    /// Returns the default storage.
+    /// Checks that this node can carry out the eviction, and returns the default storage.
     fn admit(&self, request: &v1::EvictRequest) -> Result<PathBuf, Status> {
         if request.clients.len() > CLIENTS_MAX {
             return Err(Status::invalid_argument(format!("more than {CLIENTS_MAX} clients")));

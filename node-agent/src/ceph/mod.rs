@@ -25,12 +25,12 @@ use self::probe::Probe;
 use crate::config::AgentConfig;
 use crate::lookups::{Found, Lookups};
 
-/// Ten years. A host that hangs for longer than its entry lasts could finish its writes afterwards.
+/// Ten years. A host that hangs for longer than its blocklist entry lasts could finish its writes afterwards.
 const BLOCKLIST_S: u64 = 315_360_000;
-/// Between two looks at the mounts.
+/// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
 const STORAGE_PATIENCE: Duration = Duration::from_secs(4);
-/// Between two checks of a node that cannot evict.
+/// The interval between checks on a node that cannot evict.
 const RECHECK: Duration = Duration::from_secs(30);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,7 +40,7 @@ struct Client {
     is_fuse: bool,
 }
 
-/// None if the storage is not on CephFS.
+/// The Ceph client of the mount at `path`; `None` if it is not on CephFS.
 fn client_at(path: &Path) -> Found<Option<Client>> {
     if check_mount(path).map_err(|error| error.to_string())? != StorageClass::CephFs {
         return Ok(None);
@@ -172,7 +172,7 @@ impl Ceph {
         loop {
             self.look_at_mounts().await;
             if let Some((storage, fsid)) = self.default_storage() {
-                // So that the file exists before a watch needs it.
+                // Create the probe file before a watch needs it.
                 let _tried_again = timeout(STORAGE_PATIENCE, self.probe.touch(&storage)).await;
                 let last = self.known().can_evict.clone();
                 if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
@@ -190,7 +190,7 @@ impl Ceph {
         Some((known.storages.first()?.clone(), known.fsid()?.to_owned()))
     }
 
-    /// Returns why storages are unusable.
+    /// Refreshes the Ceph client of each storage. Returns the reasons why storages are unusable.
     async fn look_at_mounts(&self) -> Vec<String> {
         let storages = self.known().storages.clone();
         let mounts = self.mounts.all(&storages, STORAGE_PATIENCE).await;

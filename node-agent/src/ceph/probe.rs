@@ -12,7 +12,7 @@ use crate::heartbeat::heartbeat_dir;
 
 /// Each object is in a random placement group, so a stalled OSD very likely holds up one of them.
 const OBJECTS: u64 = 32;
-/// Of CephFS's default layout.
+/// The object size of CephFS's default layout.
 const OBJECT_BYTES: u64 = 4 << 20;
 
 /// An open file without a name. It is created in advance, because a dead client can block changes to a directory.
@@ -31,7 +31,7 @@ impl Probe {
         self.write_objects(storage, OBJECTS).await
     }
 
-    /// The same with a single object.
+    /// Like [`Self::write`], with a single object.
     pub async fn touch(&self, storage: &Path) -> io::Result<()> {
         self.write_objects(storage, 1).await
     }

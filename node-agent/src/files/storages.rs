@@ -14,7 +14,7 @@ use crate::storage::{self, StorageError};
 /// A checked `StorageRef`.
 pub(super) struct Storage {
     pub(super) path: PathBuf,
-    /// The default storage has none.
+    /// `None` for the default storage.
     pub(super) marker: Option<String>,
 }
 

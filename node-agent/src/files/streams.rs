@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 use super::Replies;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// How long an upload is watched for frames after its last one. A caller that ends its stream does not wait.
+/// How long to wait for surplus frames after the last frame of an upload. A caller that ends its stream does not wait.
 const END_WAIT: Duration = Duration::from_secs(1);
 
 /// A function for the work to report to, which cancels the work once the receiver is dropped.

@@ -109,7 +109,7 @@ impl Record {
         self.0.join("output")
     }
 
-    /// How the command stands; none if it may be started now.
+    /// The command's status; `None` if it may be started now.
     pub fn status(&self) -> io::Result<Option<v1::RunCommandReply>> {
         // While this holds the lock, no runner is between its start and its result.
         let lock = match self.lock(FlockOperation::NonBlockingLockExclusive) {
@@ -119,7 +119,7 @@ impl Record {
         };
         let (state, error) = match self.ending()? {
             Some(ending) => (ending.state, ending.error),
-            // The command of an earlier attempt may be the one that runs. This one follows it.
+            // The running command may be that of an earlier attempt. This one then waits for it.
             None if lock.is_none() => {
                 return Ok(Some(v1::RunCommandReply {
                     state: "running".into(),

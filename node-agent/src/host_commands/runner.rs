@@ -55,7 +55,7 @@ fn run(record: &Record) -> io::Result<()> {
     record.write_ending(&Ending { state: state.into(), error, took_ms })
 }
 
-/// None if the command timed out.
+/// Runs the command. Returns `None` if it timed out.
 fn execute(job: &Job, output: PathBuf) -> io::Result<Option<ExitStatus>> {
     let (program, arguments) = job.argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let (reader, writer) = io::pipe()?;

@@ -10,23 +10,22 @@ use crate::process::{self, Process};
 use crate::runtime_dir::{Home, IncarnationRecord, RuntimeError};
 use crate::vmm::{CONNECT_MAX, Vmm};
 
-/// How long one try to connect to an adopted VMM may hold up its owner.
+/// How long one attempt to connect to an adopted VMM may block its owner task.
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// What an incarnation consists of on this host.
+/// The resources of an incarnation on this host.
 #[derive(Debug)]
 pub struct Body {
     home: Home,
     record: IncarnationRecord,
     process: Option<Process>,
     vmm: Option<Vmm>,
-    /// The state file that its guest comes from, while it may still be read.
+    /// The state file from which its guest was loaded, while it may still be read.
     pub loaded_file: Option<PathBuf>,
 }
 
 impl Body {
-    /// A new one, without a process. Its directory exists and its record is written when this
-    /// returns.
+    /// Creates an incarnation without a process. Its directory exists and its record is written when this returns.
     pub fn create(
         home: Home,
         vm_id: VmId,
@@ -59,7 +58,7 @@ impl Body {
         Ok(Self { home, record, process: None, vmm: None, loaded_file: None })
     }
 
-    /// One that an earlier agent left. The process is taken only if it is the one that was started
+    /// Adopts an incarnation that an earlier agent left. The process is adopted only if it is the one that was started
     /// for this directory.
     pub fn adopt(home: Home, record: IncarnationRecord) -> std::io::Result<Self> {
         let socket = home.socket();
@@ -101,7 +100,7 @@ impl Body {
         self.home.exit_reason()
     }
 
-    /// The process is gone and reaped.
+    /// Drops the process and the connection, once the process has been reaped.
     pub fn forget_process(&mut self) {
         self.process = None;
         self.vmm = None;
@@ -121,7 +120,7 @@ impl Body {
         self.vmm = Some(vmm);
     }
 
-    /// The connection, made now if it is not there. None while the VMM cannot be reached.
+    /// The connection to the VMM, which is opened if necessary. `None` while the VMM cannot be reached.
     pub async fn connected(&mut self) -> Option<&Vmm> {
         if self.vmm.is_none() {
             let process = self.process.as_ref()?;
@@ -136,7 +135,7 @@ impl Body {
         self.vmm.as_ref()
     }
 
-    /// Writes the record, if the incarnation has changed in what a later agent has to know.
+    /// Writes the record if anything that a later agent needs has changed.
     pub fn save_record(&mut self, current: &Incarnation) -> Result<(), RuntimeError> {
         let record = IncarnationRecord {
             epoch: current.epoch,
@@ -158,7 +157,7 @@ impl Body {
         Ok(())
     }
 
-    /// The incarnation as far as the record tells; the VMM's status tells the rest.
+    /// Rebuilds the incarnation from the record. The VMM's status supplies the rest.
     pub fn incarnation(&self) -> Incarnation {
         let record = &self.record;
         let mut found = Incarnation::preparing(record.epoch, record.arbiter);
@@ -182,13 +181,13 @@ fn open_recorded(pid: Option<u32>, start_ticks: Option<u64>) -> Option<Process> 
     Process::open(pid?).ok().filter(|process| Some(process.start_ticks()) == start_ticks)
 }
 
-/// The pidfd comes first: what is checked afterwards cannot change its meaning any more.
+/// Opens a process if it serves this socket. The pidfd is opened before the check, so PID reuse cannot invalidate it.
 fn open_checked(pid: u32, socket: &Path) -> Option<Process> {
     let process = Process::open(pid).ok()?;
     process::serves_socket(pid, socket).then_some(process)
 }
 
-/// Ends when the process of the incarnation has ended; never, if there is none.
+/// Resolves when the incarnation's process has exited; never, if there is none.
 pub async fn exit_of(body: Option<&Body>) {
     match body.and_then(Body::process) {
         Some(process) => {

@@ -16,7 +16,7 @@ use bellwether_types::StateFileRef;
 use super::Devices;
 use crate::vmm::Vmm;
 
-/// What a command needs besides its stamp.
+/// A command's arguments besides its stamp.
 #[derive(Debug)]
 pub enum Details {
     Prepare(Box<Prepare>),
@@ -46,7 +46,7 @@ pub enum Details {
     ClaimBack {
         file: Option<StateFileRef>,
     },
-    /// `kept` are the checkpoints that stay; without it all do.
+    /// `kept` lists the checkpoints to keep; `None` keeps all.
     RemoveState {
         storage: PathBuf,
         purge: bool,
@@ -64,7 +64,7 @@ pub enum Details {
     Plain,
 }
 
-/// What a VMM is made of.
+/// The parameters for creating a VMM.
 #[derive(Debug)]
 pub struct Prepare {
     pub spec: v1::VmSpec,
@@ -75,14 +75,14 @@ pub struct Prepare {
     pub fill_bytes_per_s_max: u64,
     pub cpu: v1::CpuShare,
     pub after_hotplug: Devices,
-    /// What the VMM promises if the storage can shut it out; 0 for nothing.
+    /// The VMM's pause promise, if the storage can shut it out; 0 for none.
     pub pause_ms: u32,
     pub may_shut_out: bool,
     /// Set for the reply once an earlier runner has been shut out.
     pub has_shut_out: Arc<AtomicBool>,
 }
 
-/// Bytes that no log shows.
+/// Bytes that are never logged.
 pub struct Secret(pub Vec<u8>);
 
 impl fmt::Debug for Secret {
@@ -99,7 +99,7 @@ pub struct Command {
 }
 
 impl Command {
-    /// The storage that the order names.
+    /// The storage that the command names.
     pub(super) fn storage(&self) -> Result<&Path, Failure> {
         match &self.details {
             Details::Prepare(prepare) => Ok(&prepare.storage),
@@ -136,14 +136,14 @@ impl bellwether_agent_steps::Command for Command {
     }
 }
 
-/// What the owner answers.
+/// The owner task's reply to a command.
 #[derive(Debug)]
 pub enum Reply {
     Answer(Answer),
-    /// A takeover that met a holder; nothing was taken.
+    /// A takeover found the locks held, and took none.
     NotHeld {
         holder: String,
-        /// It has written the claim meanwhile.
+        /// Whether the holder has written its claim meanwhile.
         lives: bool,
     },
     Plugged(v1::PlugReply),
@@ -156,6 +156,6 @@ pub enum Reply {
     Removed {
         files: u64,
     },
-    /// The command is admitted; what it asks for is done beside the owner.
+    /// The command was admitted. The caller executes it on this connection, outside the owner task.
     Connection(Vmm),
 }

@@ -14,12 +14,11 @@ use super::{Command, Details, Reply, VmHost};
 use crate::recovery::moves;
 use crate::storage::{self, StorageError};
 
-/// Storage that does not answer must not hold up the agent: its calls run on threads of their own,
-/// and are waited for only so long.
+/// The timeout of storage operations. They run on separate threads, so that a hung storage does not block the agent.
 const STORAGE_MAX: Duration = Duration::from_secs(15);
 
-/// Removes old state files; `purge` also removes the claim, the console log, the tracking and the recorded disk moves of
-/// a VM that is being deleted.
+/// Removes old state files; `purge` also removes the claim, the console log, the tracking and the recorded disk moves
+/// of a VM that is being deleted.
 pub(super) async fn remove_state(
     host: &VmHost,
     command: &Command,
@@ -78,8 +77,8 @@ pub(super) async fn remove_claimed(vm: VmId, file: &Path) {
     }
 }
 
-/// Removes a claim file; false when there is none. One that somebody holds is an error: whoever
-/// runs the VM would go on, and nobody would know.
+/// Removes a claim file, and returns false if there is none. A claim that is held is an error: its holder would keep
+/// running the VM unnoticed.
 fn remove_claim(path: &Path, ours: ClaimRecord) -> Result<bool, StorageError> {
     if !path.exists() {
         return Ok(false);
@@ -91,7 +90,7 @@ fn remove_claim(path: &Path, ours: ClaimRecord) -> Result<bool, StorageError> {
     removed.map(|()| true).map_err(StorageError::Claim)
 }
 
-/// Does something on the shared storage.
+/// Runs blocking work on the shared storage, with a timeout.
 pub(super) async fn on_storage<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
@@ -120,13 +119,14 @@ pub(super) async fn within<T: Send + 'static>(
     }
 }
 
-/// The storage is there, it is the cluster's, and the directories are in it.
+/// Checks that the storage is mounted, belongs to this cluster, and has its directories.
 pub(super) async fn check_storage(storage: &Path, cluster: ClusterId) -> Result<(), Failure> {
     let root = storage.to_owned();
     checked(STORAGE_MAX, storage, move || storage::require_dirs(&root, cluster)).await
 }
 
-/// Nothing has been asked of a VMM yet, so even silence of the storage leaves nothing open.
+/// Runs a check that precedes any call to a VMM. Even a timeout is therefore a definite failure, and not an unknown
+/// outcome.
 async fn checked(
     at_most: Duration,
     storage: &Path,
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn hung_storage_before_a_prepare_or_a_save_leaves_nothing_open() {
+    async fn hung_storage_before_a_prepare_or_a_save_is_a_definite_failure() {
         let (hangs, answer) = std::sync::mpsc::channel::<()>();
         let work = move || {
             let _ = answer.recv_timeout(Duration::from_secs(60));

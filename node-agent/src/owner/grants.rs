@@ -1,4 +1,4 @@
-//! What a jailed VMM may reach. Each grant is written before the command that needs it.
+//! The resources that a jailed VMM may access. Each grant is written before the command that needs it.
 //!
 //! Only the leader's commands widen the grants. What a VMM says, in a reply or in a state file, can only narrow them.
 //! The file is the only copy, so an agent that adopts the VMM continues from it.
@@ -105,7 +105,7 @@ pub(super) fn withdraw_peer(host: &VmHost, peer: SocketAddr) -> Result<(), Failu
     update(host, |grants| grants.peer = grants.peer.filter(|granted| *granted != peer))
 }
 
-/// Before a hotplug. The devices that are to be removed stay granted, because the guest may keep them.
+/// Grants the devices of a hotplug. Those that are to be removed stay granted, because the guest may keep them.
 pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(), Failure> {
     check_disks(host, wanted.disks.iter().map(|disk| disk.path.clone()).collect()).await?;
     update(host, |grants| add(grants, host.vm, &wanted.disks, &wanted.nics))
@@ -117,8 +117,8 @@ pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(),
     update(host, |grants| withdraw(grants, has))
 }
 
-/// Before a disk is copied. Only the first request of a disk move examines the target, so that a storage which hangs
-/// later does not delay the others.
+/// Grants the target of a disk move before the copy. Only the first request of a disk move examines the target, so that
+/// a storage which hangs later does not delay the others.
 pub(super) async fn allow_target(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -185,7 +185,7 @@ fn withdraw(grants: &mut Grants, has: &v1::PlugReply) {
     grants.nics.retain(|nic| has.nics.iter().any(|mac| mac.parse::<Mac>().ok() == nic.mac));
 }
 
-/// Does nothing for a VMM that is not jailed.
+/// Changes the grants file. Does nothing for a VMM that is not jailed.
 fn update(host: &VmHost, change: impl FnOnce(&mut Grants)) -> Result<(), Failure> {
     let home = host.body.as_ref().map(Body::home).filter(|home| home.is_jailed());
     let Some(home) = home else { return Ok(()) };

@@ -21,10 +21,10 @@ use crate::recovery::hardware;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
 use crate::{launch, storage, wire};
 
-/// A change of a running machine only reaches for its devices.
+/// The timeout of a change to a running VM, which only touches its devices.
 const CHANGE_MAX: Duration = Duration::from_secs(10);
 
-/// One VM's part of this node.
+/// The I/O resources of one VM on this node.
 pub struct VmHost {
     pub(super) node: Arc<Node>,
     pub(super) vm: VmId,
@@ -55,7 +55,7 @@ impl VmHost {
         })
     }
 
-    /// Waits for the VMM's answer to a call on behalf of an order.
+    /// Waits for the VMM's reply to a call that a command makes. A timeout or a queued release ends the wait.
     pub(super) async fn call<T>(
         &self,
         order: &Stamped,
@@ -208,7 +208,7 @@ impl Host for VmHost {
         at_most: Duration,
     ) -> Result<u64, VmmError> {
         let mut client = self.connection()?.client();
-        // The VMM that sealed it may have been cut off in the middle of a change of its devices.
+        // The VMM that sealed the file may have been cut off in the middle of a hotplug.
         let request = v1::LoadRequest { file: Some(file.into()), fit: true, ..Default::default() };
         Ok(self.call(order, at_most, client.load(request)).await?.load_us)
     }
@@ -246,7 +246,8 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let mut client = self.connection()?.client();
-        // The command that withdraws it is refused if the leader has changed meanwhile.
+        // Withdraw the destination here too: the command that normally does so is refused if the leader has changed
+        // meanwhile.
         if matches!(verb, Verb::EndPreCopy)
             && let Err(failure) = grants::set_peer(self, None)
         {
@@ -331,7 +332,7 @@ impl Host for VmHost {
     }
 }
 
-/// An error of a save, with the code that its cause deserves.
+/// Maps the error of a save to the status code for its cause.
 fn save_failure(vm: &str, error: CallError) -> Failure {
     let CallError::Refused(status) = error else { return error.into() };
     let status = wire::status_in(&status);

@@ -41,7 +41,7 @@ use crate::{failpoints, wire};
 /// The owner of one VM.
 pub type Owner = bellwether_agent_steps::Owner<VmHost>;
 
-/// What reaches an owner.
+/// A command for the owner task, with the channel for its reply.
 #[derive(Debug)]
 pub struct Message {
     pub command: Command,
@@ -54,7 +54,7 @@ enum Event {
     Tick,
 }
 
-/// Serves until the registry is gone.
+/// Runs the owner task until the registry is dropped.
 pub async fn run(mut owner: Owner, mut inbox: mpsc::Receiver<Message>) {
     let mut tick = interval(owner.host.node.status_interval);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -73,7 +73,7 @@ async fn next(host: &VmHost, inbox: &mut mpsc::Receiver<Message>, tick: &mut Int
     tokio::select! {
         message = inbox.recv() => Event::Message(message),
         () = body::exit_of(host.body.as_ref()) => Event::Exited,
-        // Without a VMM there is nothing to look at, and a node has seen many a VM.
+        // Poll only while there is a VMM: a node keeps the owner tasks of many past VMs.
         _ = tick.tick(), if host.body.is_some() => Event::Tick,
     }
 }
@@ -84,7 +84,7 @@ async fn serve(owner: &mut Owner, Message { command, reply }: Message) {
     failpoints::pass(order, "before").await;
     let result = owner.obey(&command).await;
     match &result {
-        // Hundreds of them in a move, and none changes a state.
+        // Not logged: a migration sends hundreds of these, and none changes a state.
         Ok(_) if matches!(order, Order::LoadAhead | Order::Acknowledge) => {}
         // The leader polls a disk move many times a second, and the VMM logs its steps.
         Ok(_) if matches!(command.details, Details::MirrorDisk(_)) => {}
@@ -106,12 +106,12 @@ async fn serve(owner: &mut Owner, Message { command, reply }: Message) {
     });
 }
 
-/// Takes up an incarnation that an earlier agent left, before any command is served.
+/// Adopts an incarnation that an earlier agent left, before any command is served.
 pub async fn adopt(owner: &mut Owner, body: Body) {
     let (node, vm) = (&owner.host.node, owner.host.vm);
     let (epoch, alive) = (body.record().epoch, body.process().is_some());
     if let Some(process) = body.process() {
-        // The agent that started it may have died before it did this, or not have known of it.
+        // The agent that started it may have died before it moved it into the cgroup, or may predate that feature.
         node.guests.take_in(process);
         if let Err(error) = node.session.add_page(vm, &body.home().lease_page()) {
             tracing::error!(vm_id = %vm, %error, "cannot open the lease page");

@@ -16,8 +16,8 @@ use crate::vmm::{CONNECT_MAX, Vmm};
 
 /// Creating KVM objects and devices takes tens of milliseconds.
 const CREATE_MAX: Duration = Duration::from_secs(20);
-/// How long a killed process may take to disappear. One that waits for dead storage in the kernel
-/// takes longer; then the release has no answer yet.
+/// How long a killed process may take to exit. One that is blocked on a dead storage in the kernel takes longer, and
+/// the outcome of the release is then unknown.
 const REAP_MAX: Duration = Duration::from_secs(10);
 
 /// Starts a VMM, and has it create the VM.
@@ -78,7 +78,7 @@ pub(super) async fn create(
     Ok(())
 }
 
-/// Waits for a process for as long as it may take to end by itself, then kills it, and returns when it is gone.
+/// Waits up to `grace` for a process to exit, then kills it, and returns when it is gone.
 pub async fn reap(process: &Process, grace: Duration) -> Result<(), Failure> {
     let unwaitable = |error: std::io::Error| {
         Failure::unknown(Code::Unavailable, format!("wait for the VMM to exit: {error}; retry"))

@@ -13,7 +13,8 @@ use super::{Reply, Secret, VmHost, grants};
 /// The VMM binds a port and makes its keys.
 const RECEIVE_MAX: Duration = Duration::from_secs(10);
 
-/// The source is granted the address in the reply, so the VMM has no say in it beyond a port of the range.
+/// Makes the VMM listen. The source is granted the address in the reply, so the VMM may choose only a port within the
+/// range.
 pub(super) async fn listen(host: &VmHost, order: &Stamped, ports: Ports) -> Result<Reply, Failure> {
     let mut client = host.connection()?.client();
     let Ports { ip, first, last } = ports;

@@ -33,7 +33,8 @@ struct Files {
     writable: Vec<PathBuf>,
 }
 
-/// Returns whether it has shut out the holder of the VM's claim. It must come before the new VMM opens its disks.
+/// Shuts out the holder of the VM's claim if it has stopped writing, and returns whether it did. This must happen
+/// before the new VMM opens its disks.
 pub(super) async fn if_quiet(
     host: &VmHost,
     order: &Stamped,

@@ -48,7 +48,7 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
     })
 }
 
-/// An owner whose release has had no answer in time, while its VMM's process still lives.
+/// An owner task whose release has timed out while its VMM's process is still alive.
 fn releasing(node: &Arc<Node>) -> (Owner, std::process::Child) {
     let vm = VmId::from_uuid(uuid::Uuid::from_u128(3));
     let last = LastRelease { term: 0, epoch: Epoch(0) };
@@ -75,7 +75,7 @@ fn releasing(node: &Arc<Node>) -> (Owner, std::process::Child) {
 }
 
 #[tokio::test]
-async fn an_owner_without_a_vmm_waits_for_orders_alone() {
+async fn an_owner_without_a_vmm_does_not_poll() {
     let dir = tempfile::tempdir().unwrap();
     let (mut owner, _child) = releasing(&node(dir.path()));
     let (_orders, mut inbox) = mpsc::channel(1);
@@ -110,7 +110,7 @@ async fn an_exit_after_a_release_that_timed_out_completes_it() {
 }
 
 #[tokio::test]
-async fn an_exit_without_a_durable_floor_is_an_end_and_no_release() {
+async fn an_exit_does_not_complete_a_release_if_the_floor_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let node = node(dir.path());
     let (mut owner, _child) = releasing(&node);

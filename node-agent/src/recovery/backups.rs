@@ -7,7 +7,7 @@ use super::{names_in, write_shared};
 use crate::storage::{StorageError, make_dir, remove_state};
 
 const SUFFIX: &str = ".bwconfig";
-/// Kept are this many of the newest, and the last one of each of this many days that have one.
+/// The newest `NEWEST_KEPT` backups are kept, and the last of each of the latest `DAYS_KEPT` days that have one.
 const NEWEST_KEPT: usize = 10;
 const DAYS_KEPT: usize = 14;
 const DAY_MS: u64 = 86_400_000;

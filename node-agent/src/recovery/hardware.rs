@@ -1,4 +1,4 @@
-//! Records what each VMM is made of, so that a recovery can adopt a VM that the controllers have forgotten.
+//! Records each VMM's hardware, so that a recovery can adopt a VM that the controllers have forgotten.
 //!
 //! As with the grants, only the leader's commands add to the record; a VMM's replies can only select from it.
 
@@ -38,7 +38,7 @@ fn save(home: &Home, record: &Record) {
     let (path, scratch) = (path(home), home.dir().join(".hardware.pb.tmp"));
     if let Err(error) = replace_with(&path, &scratch, 0o666, &record.encode_to_vec()) {
         tracing::warn!(path = %path.display(), %error, "cannot record the VM's hardware");
-        // No record is better than an outdated one.
+        // Having no record is safer than having an outdated one.
         let _ = std::fs::remove_file(&path);
     }
 }
@@ -66,7 +66,7 @@ pub fn note_adjusted(home: &Home, adjusted: Option<&v1::VmSpec>) {
     }
 }
 
-/// After a hotplug of `wanted`, or a question about the devices.
+/// Records the devices that the VMM has after a hotplug of `wanted`, or after a query.
 pub fn note_plugged(home: &Home, vm: VmId, wanted: Option<&v1::Devices>, has: &v1::PlugReply) {
     edit(home, |spec, offered| {
         if let Some(wanted) = wanted {
@@ -83,7 +83,7 @@ pub fn note_plugged(home: &Home, vm: VmId, wanted: Option<&v1::Devices>, has: &v
     });
 }
 
-/// Before a command of a disk move goes to the VMM, which may then wait for a decision, or switch.
+/// Records a command of a disk move before it is sent to the VMM, which may then wait for a decision, or switch.
 pub fn note_moving(home: &Home, request: &v1::MirrorDiskRequest) {
     let Some(mut record) = load(home) else { return };
     let is_over = record.spec.iter().flat_map(|it| &it.disks).any(|disk| disk.path == request.to);
@@ -95,7 +95,7 @@ pub fn note_moving(home: &Home, request: &v1::MirrorDiskRequest) {
     }
 }
 
-/// After the VMM has carried that command out.
+/// Records that the VMM has switched or aborted a disk move.
 pub fn note_moved(home: &Home, request: &v1::MirrorDiskRequest) {
     if request.verb() == Verb::Copy {
         return;

@@ -72,7 +72,7 @@ pub fn committed(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedDiskMove>, 
     names_in(&directory)?.iter().filter(is_done).map(read).collect()
 }
 
-/// For a VM that is being deleted.
+/// Removes the records of a VM that is being deleted.
 pub fn remove(storage: &Path, vm: VmId) -> Result<(), StorageError> {
     let path = directory(storage, vm);
     let removed = unless_absent(std::fs::remove_dir_all(&path));

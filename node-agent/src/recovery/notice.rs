@@ -51,7 +51,7 @@ impl Notice {
     }
 }
 
-/// Takes a notice in, durably, if it is news. Returns the term of the newest recovery.
+/// Applies and persists a notice, if it is newer than the known one. Returns the term of the newest recovery.
 pub fn hear(node: &Node, notice: &Notice) -> Result<u64, String> {
     if node.terms.hear_recovery(notice) {
         tracing::warn!(
@@ -66,14 +66,14 @@ pub fn hear(node: &Node, notice: &Notice) -> Result<u64, String> {
     Ok(node.terms.recovery_term())
 }
 
-/// Takes in the notice that an earlier agent has kept.
+/// Loads the notice that an earlier agent persisted.
 pub fn recall(node: &Node) -> Result<(), crate::runtime_dir::RuntimeError> {
     let Some(notice) = Notice::read(&node.own_files.data_dir.join(FILE)) else { return Ok(()) };
     node.terms.hear_recovery(&notice);
     node.terms.hear(notice.term).map(drop)
 }
 
-/// Turns the replaced controllers away. Most requests carry no term, such as those for files and networks.
+/// Rejects requests from the replaced controllers. Most requests carry no term, such as those for files and networks.
 pub fn refuse_replaced(node: Arc<Node>) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let id = bellwether_pki::caller(&request)?.id;

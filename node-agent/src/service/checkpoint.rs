@@ -16,9 +16,9 @@ use crate::storage;
 use crate::vmm::bounded;
 use crate::wire;
 
-/// Without a pre-copy all memory is written before the answer.
+/// Without a pre-copy, all memory is written before the reply.
 const TAKE_MAX: Duration = Duration::from_secs(1800);
-/// The work goes on behind the answer.
+/// The revert continues after the reply.
 const REVERT_MAX: Duration = Duration::from_secs(10);
 
 impl AgentService {
@@ -42,7 +42,8 @@ impl AgentService {
         let v1::BringBackVmRequest { order, storage, checkpoint, file } = request;
         let vm = vm_of(order.as_ref())?;
         let StateFileRef { path: file, epoch, hash, .. } = wire::state_file(file)?;
-        // A name that any node may remove when it is old, in the place where that is looked for.
+        // The new name must be a state file name of this VM in the state directory, where any node can clean it up
+        // later.
         let (storage, name) = (Path::new(&storage), file.file_name().unwrap_or_default());
         if storage::state_file_epoch(vm, &file).is_none()
             || file != storage::state_dir(storage).join(name)
@@ -50,7 +51,8 @@ impl AgentService {
             let text = format!("`{}` is not a state file of VM {vm}", file.display());
             return Err(Status::invalid_argument(text));
         }
-        // The epoch in the file is that of its runner, the one in its second name that of the restore.
+        // The checkpoint's own file is named with the epoch of its runner. The second name has the epoch of the
+        // restore.
         let from = storage::checkpoint_dir(storage, vm, checkpoint)
             .join(format!("{vm}.{epoch}.{checkpoint}.state"));
         let vmm = self.connection(order, Order::BringBack, Details::Plain).await?;
@@ -65,7 +67,7 @@ fn vm_of(order: Option<&v1::Order>) -> Result<VmId, Status> {
     Ok(wire::vm_id(order.map_or("", |order| &order.vm_id))?)
 }
 
-/// Where the checkpoint of an order's task is kept, and its number.
+/// The directory of the checkpoint that a command's task takes, and the task's number.
 pub(super) fn directory(
     order: Option<&v1::Order>,
     storage: &Path,

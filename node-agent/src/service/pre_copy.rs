@@ -15,13 +15,13 @@ use crate::owner::{Details, Reply};
 use crate::vmm::{CallError, Vmm, bounded};
 use crate::{migration, storage};
 
-/// A VM that was restored a moment ago is copied when its memory is here.
+/// The pre-copy of a VM that was just restored begins only when all its memory is loaded.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
-/// The VMM only notes a number.
+/// The VMM only records a number.
 const ACKNOWLEDGE_MAX: Duration = Duration::from_secs(10);
-/// Reading what one order names, on storage that is slow.
+/// The timeout for reading the pieces of one command from a slow storage.
 const LOAD_MAX: Duration = Duration::from_secs(60);
-/// A second of watching, and switching the log of a large guest on and off.
+/// Covers a second of sampling, and turning dirty logging on and off for a large guest.
 const SAMPLE_MAX: Duration = Duration::from_secs(10);
 
 impl AgentService {

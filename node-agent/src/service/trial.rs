@@ -14,10 +14,10 @@ use uuid::Uuid;
 
 use crate::clock;
 
-/// A caller that neither hangs up nor goes on is gone.
+/// A caller that has not disconnected by then is assumed to be gone.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 
-/// Which trial, on which storage.
+/// The storage and the file of one probe.
 struct Place {
     storage: PathBuf,
     file: PathBuf,
@@ -56,7 +56,7 @@ pub async fn hold(
         if told.is_ok() {
             let _hung_up = tokio::time::timeout(HOLD_MAX, sender.closed()).await;
         }
-        // To unlock is to ask the storage.
+        // Unlocking may block on the storage.
         let _let_go = tokio::task::spawn_blocking(move || drop(held)).await;
     });
     Ok(stream::unfold(receiver, |mut receiver| async move {
@@ -77,7 +77,7 @@ pub async fn look(request: v1::TrialRequest, cluster: ClusterId) -> Result<v1::T
     Ok(v1::TrialSight { word: word.to_string(), locked, wall_ms: clock::wall_ms() })
 }
 
-/// Checks the storage as before a start, and then does something with it, in a thread that it may block.
+/// Checks the storage as before a start, and then runs `work` in a thread that the storage may block.
 async fn on_storage<T: Send + 'static>(
     place: Place,
     cluster: ClusterId,
