@@ -18,7 +18,7 @@ use futures::{StreamExt, stream};
 use tonic::Code;
 
 #[tokio::test]
-async fn a_vm_lives_its_whole_life() {
+async fn a_vm_goes_through_its_whole_lifecycle() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     let first = lab.prepare(&vm, 1, "").await.unwrap();
@@ -68,7 +68,7 @@ async fn a_guest_that_shuts_down_is_stopped_and_not_failed() {
 }
 
 #[tokio::test]
-async fn a_refused_vmm_is_gone_and_says_why() {
+async fn a_failed_prepare_removes_the_vmm_and_reports_the_reason() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     let refused = lab.prepare(&vm, 1, "create=refused").await.unwrap_err();
@@ -111,7 +111,7 @@ async fn a_refused_start_promises_that_the_guest_never_runs() {
     lab.running(&vm, 6, "").await;
 }
 
-/// Restarts the agent while the VMM, which was told `late=created`, holds a start back.
+/// Restarts the agent while the VMM, configured with `late=created`, delays a start.
 async fn lose_the_answer_to_a_start(lab: &mut Lab, vm: &str) {
     let (mut client, order) = (lab.client.clone(), order(vm, 1));
     let request = v1::ActivateRequest { order, ..Default::default() };
@@ -133,9 +133,9 @@ async fn a_refusal_promises_nothing_while_an_earlier_start_is_unanswered() {
     assert!(refused.message().contains("superseded"), "{refused}");
 }
 
-/// The VMM refuses the second start, because it runs: the guest was killed for that once.
+/// The VMM refuses the second start because the guest already runs. The agent must not kill it for that.
 #[tokio::test]
-async fn a_start_that_an_earlier_one_has_overtaken_is_answered_as_done() {
+async fn a_repeated_start_succeeds_if_the_first_one_completes_meanwhile() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "late=created").await.unwrap();
@@ -145,7 +145,7 @@ async fn a_start_that_an_earlier_one_has_overtaken_is_answered_as_done() {
 }
 
 #[tokio::test]
-async fn a_claim_back_that_an_earlier_one_has_overtaken_is_answered_as_done() {
+async fn a_repeated_claim_back_succeeds_if_the_first_one_completes_meanwhile() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "late=sealed").await;
@@ -192,7 +192,7 @@ async fn a_deleted_vm_leaves_nothing_on_the_storage() {
     }
 }
 
-/// A claim that somebody holds once stayed behind, and the deletion was called done.
+/// A deletion must not succeed while the claim is held and stays behind.
 #[tokio::test]
 async fn a_claim_that_is_held_is_not_purged() {
     let mut lab = Lab::new().await;
@@ -287,7 +287,7 @@ async fn a_restore_loads_before_it_runs() {
 }
 
 #[tokio::test]
-async fn a_guest_never_goes_on_from_another_state_than_the_order_names() {
+async fn a_guest_resumes_only_from_the_state_that_the_command_names() {
     let mut lab = Lab::new().await;
     for (loaded, named) in
         [(None, Some([1; 32])), (Some([1; 32]), None), (Some([1; 32]), Some([2; 32]))]
@@ -309,7 +309,7 @@ async fn a_guest_never_goes_on_from_another_state_than_the_order_names() {
 }
 
 #[tokio::test]
-async fn an_order_for_another_boot_is_refused_and_may_be_given_again() {
+async fn a_command_for_another_boot_is_refused_and_can_be_retried() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     let late = order(&vm, 1).map(|order| v1::Order { boot_id: boot_id(7), ..order });
@@ -368,7 +368,7 @@ async fn a_deposed_leader_is_refused() {
 }
 
 #[tokio::test]
-async fn only_controllers_give_orders() {
+async fn only_controllers_may_send_commands() {
     let lab = Lab::new().await;
     let request = v1::ReleaseRequest { order: order(&new_vm(), 1) };
     for mut client in [lab.client_of(Role::Admin), lab.client_of_agent()] {
@@ -395,10 +395,10 @@ async fn a_missing_storage_is_named_and_not_created() {
 }
 
 #[tokio::test]
-async fn an_image_that_is_no_whole_disk_is_refused_with_what_to_do() {
+async fn an_image_with_a_backing_file_is_refused_with_a_remedy() {
     let mut lab = Lab::new().await;
     let path = lab.storage().join("web.qcow2");
-    // It says that it rests on an image with the name that follows its header.
+    // Its header names a backing file, whose name follows the header.
     let mut image = [&b"QFI\xfb\0\0\0\x03"[..], &[0; 96], b"base"].concat();
     (image[15], image[19]) = (104, 4);
     std::fs::write(&path, image).unwrap();
@@ -439,7 +439,7 @@ async fn old_state_files_are_removed_and_those_in_use_are_not() {
 }
 
 #[tokio::test]
-async fn both_consoles_go_through() {
+async fn the_serial_and_virtio_consoles_are_relayed() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "").await;

@@ -17,7 +17,7 @@ struct Real {
     vm: String,
 }
 
-/// A part that is missing fails the test: a test that passes without running tells a lie.
+/// Finds a required file. A missing one fails the test, which must not pass without having run.
 fn find(variable: &str, built: PathBuf, remedy: &str) -> PathBuf {
     let path = std::env::var_os(variable).map_or(built, PathBuf::from);
     assert!(path.is_file(), "`{}` is missing: {remedy}, or name it in {variable}", path.display());
@@ -181,7 +181,7 @@ async fn a_real_vmm_outlives_its_agent() {
 }
 
 #[tokio::test]
-async fn real_mistakes_are_named() {
+async fn an_invalid_kernel_or_state_file_is_reported() {
     let mut real = Real::new().await;
     let vm = real.vm.clone();
     let text = real.lab.dir.path().join("text");

@@ -9,7 +9,7 @@ use common::{Lab, new_vm, order, order_of, signal};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 
-/// Runs for as long as the records of an incarnation cannot be written.
+/// Makes the record of an incarnation unwritable until it is dropped.
 struct Unwritable(std::path::PathBuf);
 
 impl Unwritable {
@@ -36,7 +36,7 @@ fn not_sent(status: &Status) {
 }
 
 #[tokio::test]
-async fn nothing_is_started_that_is_not_on_record() {
+async fn a_start_or_load_is_not_sent_unless_it_was_recorded() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "").await.unwrap();
@@ -52,7 +52,7 @@ async fn nothing_is_started_that_is_not_on_record() {
 }
 
 #[tokio::test]
-async fn nothing_is_claimed_back_that_is_not_on_record() {
+async fn a_claim_back_is_not_sent_unless_it_was_recorded() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "").await;
@@ -67,7 +67,7 @@ async fn nothing_is_claimed_back_that_is_not_on_record() {
 }
 
 #[tokio::test]
-async fn an_adopted_vmm_that_is_mute_is_unknown() {
+async fn an_adopted_vmm_that_does_not_answer_is_reported_as_unknown() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "").await;
@@ -119,7 +119,7 @@ async fn a_deposed_leader_is_refused_for_every_vm_and_by_the_next_agent() {
         lab.kill_agent();
         lab.restart_agent().await;
     }
-    // A renewal tells of the new leader before any of its orders does.
+    // A renewal announces the new leader's term before any of its commands does.
     lab.lead_in(9);
     let renewals = lab.until("a renewal", |heard| heard.renewals > 0).await.renewals;
     lab.until("two more", |heard| heard.renewals > renewals + 2).await;
@@ -133,7 +133,7 @@ async fn a_deposed_leader_is_refused_for_every_vm_and_by_the_next_agent() {
 }
 
 #[tokio::test]
-async fn a_term_that_cannot_be_kept_is_not_obeyed() {
+async fn a_command_is_refused_if_its_term_cannot_be_persisted() {
     let mut lab = Lab::new().await;
     let renewals = lab.until("a renewal", |heard| heard.renewals > 0).await.renewals;
     lab.until("another", |heard| heard.renewals > renewals).await;
@@ -148,7 +148,7 @@ async fn a_term_that_cannot_be_kept_is_not_obeyed() {
 }
 
 #[tokio::test]
-async fn a_refused_release_calls_nothing_off() {
+async fn a_refused_release_cancels_nothing() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "start=hang stop=hang").await.unwrap();
@@ -170,7 +170,7 @@ async fn a_refused_release_calls_nothing_off() {
 }
 
 #[tokio::test]
-async fn a_task_that_is_over_does_not_seal() {
+async fn a_seal_of_an_older_task_is_refused() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "save=full").await;
@@ -192,7 +192,7 @@ async fn a_task_that_is_over_does_not_seal() {
 }
 
 #[tokio::test]
-async fn what_was_sealed_is_told_by_a_later_agent_after_the_end_of_the_vmm() {
+async fn a_later_agent_reports_the_sealed_file_of_a_vmm_that_has_exited() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "").await;

@@ -17,15 +17,15 @@ async fn a_vmm_outlives_its_agent_and_is_adopted() {
     lab.restart_agent().await;
     let heard = lab.until_state(&vm, "running").await;
     let registration = heard.registrations.last().unwrap();
-    assert_eq!(registration.vms[0].state, "running", "already the registration tells of it");
+    assert_eq!(registration.vms[0].state, "running", "the registration already reports it");
     lab.activate(&vm, 1).await.unwrap();
     assert_eq!(lab.release(&vm, 1).await.unwrap().reason, "stopped");
     assert_eq!(lab.vmm_pid(&vm, 1), None);
 }
 
-/// A count that began anew was taken for that of a dead node, until it had passed the old one.
+/// If the count started again from zero, the node would look dead until it had passed the old count.
 #[tokio::test]
-async fn heartbeats_are_counted_on_by_the_next_agent() {
+async fn the_heartbeat_count_keeps_rising_across_an_agent_restart() {
     let mut lab = Lab::new().await;
     let first = lab.heartbeat_after(0).await;
     let last = lab.heartbeat_after(first).await;
@@ -82,7 +82,7 @@ async fn a_released_epoch_stays_released_across_a_restart() {
 }
 
 #[tokio::test]
-async fn a_vm_of_which_the_released_epochs_are_not_known_gets_no_vmm() {
+async fn a_vm_with_a_corrupt_floor_gets_no_vmm() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 5, "").await;
@@ -109,7 +109,7 @@ async fn a_sealed_vm_is_still_sealed_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_new_boot_id_is_true_before_it_is_told() {
+async fn vmms_of_the_old_boot_are_killed_before_a_new_boot_id_is_registered() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "").await;
@@ -157,14 +157,14 @@ async fn the_agent_moves_to_its_home_controller_although_the_other_one_answers()
     let (home, mut heard) = lab.second_controller().await;
     // The node's ID is odd, so its home is the second of two.
     lab.announce_controllers(&[lab.known_controllers()[1].ports.api, home]);
-    // Trials alone would take 40 s for so many.
+    // Trial renewals alone would take 40 s to reach this count.
     let moved = heard.wait_for(|heard| heard.renewals > 20);
     tokio::time::timeout(std::time::Duration::from_secs(30), moved).await.unwrap().unwrap();
 }
 
-/// The agent dies at each side of each step; the next one goes on, and nothing runs twice.
+/// The agent is killed before and after each step. The next agent continues, and nothing runs twice.
 #[tokio::test]
-async fn an_agent_that_dies_in_a_step_is_continued() {
+async fn the_next_agent_continues_after_a_crash_in_any_step() {
     for point in [
         "agent.prepare.before",
         "agent.prepare.after",
@@ -190,7 +190,7 @@ async fn an_agent_that_dies_in_a_step_is_continued() {
     }
 }
 
-/// A whole life, each step of which may have been done before.
+/// Runs a whole lifecycle, any step of which may already have been done.
 async fn walk(lab: &mut Lab, vm: &str) -> Result<(), tonic::Status> {
     let over = |status: &tonic::Status| status.message().contains("released every epoch");
     let prepared = lab.prepare(vm, 1, "").await;

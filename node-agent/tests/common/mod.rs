@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 pub const NODE: u64 = 7;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the controller has heard.
+/// The messages that the controller has received.
 #[derive(Clone, Default, Debug)]
 pub struct Heard {
     pub registrations: Vec<v1::RegisterRequest>,
@@ -208,7 +208,7 @@ impl Lab {
             storage: self.storage(),
             bootstrap: false,
             ports: Ports { agent: self.agent_addr.port(), api: 1, raft: 2, join: 3 },
-            // The first one never answers: every test starts with a rotation.
+            // The first controller never answers, so every test starts with the agent trying the next one.
             controllers: vec![dead, controller],
         };
         member.save(&data).unwrap();
@@ -273,7 +273,7 @@ impl Lab {
         self.until("registered again", |heard| heard.registrations.len() > before).await;
     }
 
-    /// Waits until the controller has heard something.
+    /// Waits until the received messages meet a condition.
     pub async fn until(&mut self, what: &str, condition: impl FnMut(&Heard) -> bool) -> Heard {
         let waited = tokio::time::timeout(TIMEOUT, self.heard.wait_for(condition)).await;
         if let Ok(heard) = waited {
@@ -291,7 +291,7 @@ impl Lab {
         wait_until(name, || path.exists()).await;
     }
 
-    /// Waits for another heartbeat on the storage than the one with this count.
+    /// Waits for a storage heartbeat whose count differs from `known`.
     pub async fn heartbeat_after(&self, known: u64) -> u64 {
         let path = self.storage().join(format!("heartbeats/{NODE}"));
         let count = || {
@@ -317,14 +317,14 @@ impl Lab {
         *self.controller.members.lock().unwrap() = (1..).zip(api_ports).map(member).collect();
     }
 
-    /// Serves a second controller that knows the registration. Returns its API port, and what it hears.
+    /// Serves a second controller that knows the registration. Returns its API port, and the messages that it receives.
     pub async fn second_controller(&self) -> (u16, watch::Receiver<Heard>) {
         let (heard, receiver) =
             watch::channel(Heard { renewals: 0, ..self.heard.borrow().clone() });
         (serve(&self.ca, Controller { heard, ..self.controller.clone() }).await.port(), receiver)
     }
 
-    /// What the agent's data directory says of the controllers.
+    /// The controllers that the agent has stored in its data directory.
     pub fn known_controllers(&self) -> Vec<KnownController> {
         MemberConfig::load(&self.dir.path().join("node")).unwrap().controllers
     }
@@ -381,7 +381,7 @@ impl Lab {
         self.activate_from(vm, epoch, &[]).await
     }
 
-    /// Lets the guest go on from the state file with this hash.
+    /// Resumes the guest from the state file with this hash.
     pub async fn activate_from(
         &mut self,
         vm: &str,
@@ -448,7 +448,7 @@ pub fn order_of(vm: &str, epoch: u64, term: u64) -> Option<v1::Order> {
     Some(v1::Order { term, task: 3, vm_id: vm.into(), epoch, boot_id: boot_id(FIRST_BOOT) })
 }
 
-/// The boot in which a lab begins; orders are meant for it unless a test says otherwise.
+/// The first boot ID of a lab. Commands name it unless a test says otherwise.
 pub const FIRST_BOOT: u128 = 1;
 
 pub fn boot_id(boot: u128) -> String {
