@@ -12,7 +12,7 @@ pub fn refused(error: String) -> Failure {
     Failure::Refused { error, retry: Retry::OtherNode }
 }
 
-/// The kind of an answer, and its text for people.
+/// The kind of an agent's error, and its text for operators.
 fn read(status: &Status) -> (Kind, String) {
     let error = status.message();
     match kind(status.code()) {
@@ -48,7 +48,7 @@ pub fn if_implemented<T>(reply: std::result::Result<Response<T>, Status>) -> Res
     }
 }
 
-/// After an order that lets the guest run, only ABORTED says that it has not run.
+/// Interprets the error of a command that starts the guest. Only ABORTED proves that it has not run.
 pub fn uncertain(status: Status) -> Result<StepEvent> {
     let (kind, error) = read(&status);
     let meaning = answer::uncertain(kind, error);

@@ -20,7 +20,7 @@ use crate::base::agents::{SHORT, storage, within};
 use crate::base::controller::Controller;
 use crate::base::pace;
 
-/// So many commands of a round are proposed at the same time.
+/// The most commands of a round that are proposed concurrently.
 const PROPOSALS_MAX: usize = 64;
 
 /// One leadership. There is no other leader in its term.

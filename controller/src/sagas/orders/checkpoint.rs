@@ -17,7 +17,7 @@ use super::{Orders, Result, SEAL};
 use crate::base::agents::{SHORT, within};
 use crate::sagas::answers::{refused, unless_unknown_rpc};
 
-/// How soon it is asked again.
+/// The interval between queries of the progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Follows a checkpoint until all its files are complete.
@@ -44,7 +44,7 @@ pub async fn take(orders: &Orders, runner: &Runner, progress: &Progress) -> Resu
     }
 }
 
-/// Follows the disks of an attempt that holds the locks until they are as they were.
+/// Polls an attempt that holds the locks until its disks are reverted.
 pub async fn bring_back(
     orders: &Orders,
     attempt: Attempt,
@@ -72,7 +72,7 @@ fn copied(disks: v1::CopyProgress) -> Measures {
 }
 
 impl Orders {
-    /// Starts the checkpoint of this task, or asks how far it is.
+    /// Starts the checkpoint of this task, or queries its progress.
     async fn order_checkpoint(&self, runner: &Runner) -> Result<v1::CheckpointReply> {
         let request = v1::CheckpointVmRequest {
             order: self.order(runner.node, runner.epoch)?,
@@ -84,7 +84,7 @@ impl Orders {
         Ok(reply.map_err(unless_unknown_rpc)?.into_inner())
     }
 
-    /// The state file of this task's checkpoint, under the name that it has when its VM is brought back.
+    /// The state file of this task's checkpoint, under the name that a revert uses.
     fn kept_file(&self, runner: &Runner, told: Option<v1::StateFile>) -> Result<StateFileRef> {
         let told =
             told.ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
@@ -94,7 +94,7 @@ impl Orders {
         Ok(state_file::handed_over(Path::new(&self.storage), self.task.vm, &kept))
     }
 
-    /// Has the disks brought back to the checkpoint of a task, or asks how far they are.
+    /// Starts reverting the disks to the checkpoint of a task, or queries the progress.
     async fn order_bring_back(
         &self,
         attempt: Attempt,

@@ -40,16 +40,16 @@ pub use bellwether_controller_steps::Result;
 /// Sealing writes all of the guest's memory.
 const SEAL: Duration = Duration::from_secs(600);
 
-/// Orders on behalf of one task. What they need of the state is taken out when they are made; the
-/// state itself is not kept.
+/// Sends the commands of one task. It copies what it needs from the state when it is created, and does not keep the
+/// state.
 pub struct Orders {
     controller: Arc<Controller>,
     term: u64,
     task: Task,
     vm: Option<Vm>,
-    /// What its guest has seen, or sees if it boots in the attempt that is prepared.
+    /// The CPU features that the guest has seen, or will see if it boots in the attempt being prepared.
     processor: Option<Processor>,
-    /// Those that the task is about.
+    /// The nodes that the task involves.
     nodes: Vec<Node>,
     storage: String,
     pre_copy_mib_s: u32,
@@ -86,12 +86,13 @@ impl Orders {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(gone)
     }
 
-    /// Without a connection nothing can be said of an order that may have been given before.
+    /// The client for a node's agent. A missing connection is an unknown outcome, because the command may have been
+    /// sent before.
     fn agent(&self, id: NodeId) -> Result<AgentClient<Channel>> {
         self.controller.links.agent(self.node(id)?).map_err(Failure::Unknown)
     }
 
-    /// An order to a node, in the boot that this leader knows of.
+    /// The header of a command to a node, for the boot that this leader knows.
     fn order(&self, node: NodeId, epoch: Epoch) -> Result<Option<v1::Order>> {
         let (term, task, vm) = (self.term, self.task.id, self.task.vm);
         let order = order(term, task, vm, epoch, self.node(node)?);
@@ -103,17 +104,17 @@ impl Orders {
         self.storage.clone()
     }
 
-    /// Without it a VMM would write memory that whoever reads the storage can read, too.
+    /// The key that encrypts state files. Without it, anyone who can read the storage could read a guest's memory.
     fn state_key(&self) -> Result<Vec<u8>> {
         self.controller.state_key().map_err(|error| refused(error.into()))
     }
 
-    /// What one copy may write, or one restore read, a second; 0 for all that the storage takes.
+    /// The rate limit of one copy or restore, in bytes per second; 0 for none.
     fn rate(&self) -> u64 {
         rate_bytes_per_s(self.pre_copy_mib_s, &self.controller.timing).unwrap_or(0)
     }
 
-    /// Tells the executor and those who watch the task how far it is.
+    /// Reports progress to the executor and to clients that watch the task.
     fn report(&self, progress: &Progress, measures: Measures) {
         progress.note(measures.clone());
         self.controller.note_progress(self.task.id, measures);
@@ -147,7 +148,7 @@ impl Orders {
         Ok(Sealed { file, measures })
     }
 
-    /// The parts of the outage after the seal, and the whole as this leader saw it.
+    /// The parts of the downtime after the seal, and the total as this leader measured it.
     fn outage(
         &self,
         timings: &v1::ActivateTimings,
@@ -170,7 +171,7 @@ impl Orders {
         measures
     }
 
-    /// This leader's clock in microseconds: only differences of one leader mean anything.
+    /// This leader's clock in microseconds. Only differences between readings of one leader are meaningful.
     fn now_us(&self) -> u64 {
         self.controller.clock.now_us()
     }
@@ -251,7 +252,7 @@ impl Agents for Orders {
         agent.end_pre_copy(within(SHORT, request)).await.map(drop).map_err(failure)
     }
 
-    /// The destination reads along until the answer is here.
+    /// Seals the VM. The destination keeps prefetching until the reply arrives.
     async fn seal(&self, source: &Runner, tail: Option<Tail>) -> Result<Sealed> {
         let reading = async {
             if let Some(tail) = tail {
@@ -376,7 +377,7 @@ impl Agents for Orders {
     }
 }
 
-/// The nodes that an order of a task can be for: those that its step names, and the VM's runner.
+/// The nodes that a task's command can go to: those that its step names, and the VM's runner.
 fn concerned(task: &Task, vm: Option<&Vm>) -> Vec<NodeId> {
     let runner = match vm.map(|vm| &vm.place) {
         Some(Place::Runner(runner) | Place::Revoked(runner)) => Some(runner.node),

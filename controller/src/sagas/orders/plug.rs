@@ -16,13 +16,13 @@ use crate::base::agents::{SHORT, within};
 use crate::network::nodes;
 use crate::sagas::answers::unless_unknown_rpc;
 
-/// How long a guest may take to let go of a device.
+/// How long a guest may take to release a device.
 const EJECT_MAX: Duration = Duration::from_secs(10);
-/// How soon it is looked at again.
+/// The interval between polls of the hotplug.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Has the machine changed, unless it is only to be looked at. What it says at the end counts, whoever has
-/// asked it before; that also takes back what the guest has not done.
+/// Hotplugs the pending changes if `ask` is set, and then queries the devices. That last reply decides, whichever
+/// leader requested the changes. The query also withdraws the removals that the guest has not completed.
 pub async fn plug(orders: &Orders, runner: &Runner, ask: bool) -> Result<StepEvent> {
     let problems = if ask { change(orders, runner).await? } else { Vec::new() };
     let told = order(orders, runner, false).await?;
@@ -30,7 +30,7 @@ pub async fn plug(orders: &Orders, runner: &Runner, ask: bool) -> Result<StepEve
     Ok(StepEvent::Plugged { has, problems })
 }
 
-/// Asks until the guest has let go, or has had its time. Answers what went wrong.
+/// Repeats the hotplug request until the guest has released the devices or timed out. Returns the problems.
 async fn change(orders: &Orders, runner: &Runner) -> Result<Vec<String>> {
     if let Err(problem) = nodes::prepare_for(&orders.controller, runner.node, orders.vm()?).await {
         return Ok(vec![problem]);
@@ -53,7 +53,7 @@ async fn change(orders: &Orders, runner: &Runner) -> Result<Vec<String>> {
     }
 }
 
-/// Has the runner's machine changed to what waits for it, or only asks what it has.
+/// Requests the pending changes from the runner or, without `ask`, only queries its devices.
 async fn order(orders: &Orders, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
     let order = orders.order(runner.node, runner.epoch)?;
     let wanted = match ask {

@@ -16,9 +16,10 @@ use super::{Orders, PreCopy, Reader, Result, Tail};
 use crate::dr::outgoing::Mirror;
 use crate::sagas::answers::refused;
 
-/// What the rule `give-up` accepts at least, because the targets of migrations do not allow for a distant site.
+/// The downtime that the rule `give-up` always accepts here, because a VM's downtime target does not allow for a
+/// distant site.
 const DOWNTIME_MS_ACCEPTED: u32 = 500;
-/// The VMM hears from the leader at least this often while it waits for the others of its group.
+/// The leader sends the VMM an acknowledgement at least this often while it waits for the other VMs of its group.
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl PreCopy<'_> {

@@ -27,16 +27,16 @@ use crate::base::agents::{SHORT, within};
 use crate::dr::outgoing::Mirror;
 use crate::sagas::answers::{if_implemented, refused, unless_unknown_rpc};
 
-/// Pieces of one order: at most 128 MiB of memory, so that the destination answers again and again.
+/// The most pieces in one command: at most 128 MiB of memory, so that the destination replies often.
 const PIECES_MAX: usize = 32;
-/// So many pieces a destination may fail to read, or one in a hundred.
+/// How many pieces a destination may fail to read. The limit is one in a hundred if that is more.
 const LEFT_OUT_MAX: u64 = 16;
-/// So long a source that is ready waits for the destination, which is close behind; what it has not read by
-/// then comes on demand. One that has not answered for so long is not worth stopping the guest for.
+/// How long a source that is ready waits for the destination to catch up. Pieces that it has not read by then are
+/// loaded on demand. The guest is not paused for a destination that has not replied for this long.
 const LAG_MAX: Duration = Duration::from_secs(5);
-/// So long one order to the destination may take while the source waits for it.
+/// How long one command to the destination may take while the source waits for it.
 const HOLD_MAX: Duration = Duration::from_secs(15);
-/// A source that has nothing to tell for so long is asked again: its agent may be gone.
+/// After this long without a message from the source, the command is sent again: its agent may be gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long the destination may take to prefetch the pieces of one command.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,13 +50,13 @@ pub struct PreCopy<'a> {
     progress: &'a Progress,
     /// The last message, without its pieces.
     last: v1::PreCopyProgress,
-    /// Told by the source, and not asked of the destination yet.
+    /// Pieces that the source has reported, and that the destination has not been asked to read yet.
     waiting: VecDeque<MemoryPiece>,
     /// How many pieces the destination was asked for, and how many of them it has read.
     asked: u64,
     read: watch::Sender<u64>,
     ready_at: Option<Instant>,
-    /// When the destination was asked for what it has not answered yet.
+    /// When the pending request to the destination was sent.
     asked_at: Option<Instant>,
     left_out: u64,
 }
@@ -80,8 +80,8 @@ impl<'a> PreCopy<'a> {
         }
     }
 
-    /// Follows until the guest may be stopped; the source tells more until it is sealed. A side that does
-    /// not know how leaves all to the seal.
+    /// Follows the pre-copy until the guest may be paused. The returned [`Tail`] has the source's messages from then
+    /// until the seal. If either side does not support pre-copy, the seal writes all memory.
     pub async fn follow(mut self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
         let plain = (Measures::new(), None);
         if let Some(attempt) = self.load_at
@@ -123,13 +123,13 @@ impl<'a> PreCopy<'a> {
         Ok(())
     }
 
-    /// The source is ready, and the destination has just answered: it has all that it was told, or had its time.
+    /// Whether the source is ready, and the destination is idle and has either read all pieces or used up its time.
     fn is_done(&self, is_loading: bool) -> bool {
         let has_caught_up = |ready: Instant| self.waiting.is_empty() || ready.elapsed() >= LAG_MAX;
         !is_loading && self.ready_at.is_some_and(has_caught_up)
     }
 
-    /// How long the next word may take.
+    /// The deadline for the next message.
     fn until(&self) -> Instant {
         match self.ready_at.zip(self.asked_at) {
             Some((ready, asked)) => ready.max(asked) + LAG_MAX,
@@ -137,7 +137,7 @@ impl<'a> PreCopy<'a> {
         }
     }
 
-    /// Waits for the source or the destination, whichever speaks first.
+    /// Waits for the next message from the source or reply from the destination.
     async fn hear(
         &mut self,
         stream: &mut Streaming<v1::PreCopyProgress>,
@@ -158,8 +158,8 @@ impl<'a> PreCopy<'a> {
         }
     }
 
-    /// A few pieces that were left out are read from the sealed file. A destination that misses many would have
-    /// a guest whose memory it cannot read.
+    /// Records the destination's reply. A few pieces that it skipped are read from the sealed file later. If it skips
+    /// many, the migration fails, because it could not read the guest's memory then either.
     fn note_read(&mut self, left_out: u64) -> Result<()> {
         self.left_out += left_out;
         if self.left_out > LEFT_OUT_MAX.max(self.asked / 100) {
@@ -190,7 +190,7 @@ impl<'a> PreCopy<'a> {
         match self.last.phase.as_str() {
             "copying" => {}
             "ready" => self.ready_at = self.ready_at.or(Some(Instant::now())),
-            // It was sealed for this very task, on the word of an earlier leader.
+            // An earlier leader has already ordered the seal for this task.
             "saving" => {
                 self.waiting.clear();
                 self.ready_at = Some(Instant::now());
@@ -200,7 +200,7 @@ impl<'a> PreCopy<'a> {
         Ok(())
     }
 
-    /// The next order to the destination, with all that waits for it.
+    /// The next prefetch command, with up to [`PIECES_MAX`] of the waiting pieces.
     fn next_load(&mut self) -> Option<Load<'a>> {
         let attempt = self.load_at.filter(|_| !self.waiting.is_empty())?;
         let count = self.waiting.len().min(PIECES_MAX);
@@ -235,7 +235,7 @@ fn no_answer(waited: Duration) -> Failure {
     refused(format!("the destination has not responded for {} s", waited.as_secs()))
 }
 
-/// Passes on how many pieces the destination has read, beside its reading, until that fails.
+/// Tells the source how many pieces the destination has read, concurrently with the reads, until that fails.
 async fn acknowledge(orders: &Orders, source: &Runner, mut read: watch::Receiver<u64>) -> Failure {
     read.mark_changed();
     while read.changed().await.is_ok() {
@@ -247,25 +247,26 @@ async fn acknowledge(orders: &Orders, source: &Runner, mut read: watch::Receiver
     pending().await
 }
 
-/// What a source tells after it was ready: the rounds that it makes when the seal is ordered, too. Read
-/// while it stops its guest and seals, they need not be read while the guest stands still for them.
+/// The source's messages after it was ready, including the rounds that it makes once the seal is ordered. Prefetching
+/// their pieces while the source pauses and seals the guest shortens the downtime.
 pub struct Tail {
     reader: Reader,
     stream: Streaming<v1::PreCopyProgress>,
 }
 
-/// Who gets the pieces: the destination of a migration, or the other site in a switchover.
+/// The receiver of the pieces: the destination of a migration, or the other site in a switchover.
 enum Reader {
     Node(Attempt),
     Site(Mirror),
 }
 
 impl Tail {
-    /// Has them loaded until there are no more. Nothing depends on it: what fails is read from the sealed file.
+    /// Has the pieces prefetched until the stream ends. This is only an optimisation: a piece that fails is read from
+    /// the sealed file.
     pub async fn follow(mut self, orders: &Orders) {
         while let Ok(Some(mut message)) = self.stream.message().await {
             let mut pieces = std::mem::take(&mut message.pieces);
-            // The pieces of one order are read side by side, so all that have come go into it.
+            // The pieces of one command are read concurrently, so batch all that have arrived.
             while let Some(Ok(Some(more))) = self.stream.message().now_or_never() {
                 pieces.extend(more.pieces);
             }
@@ -290,7 +291,7 @@ fn request(about: v1::PreCopyProgress, pieces: Vec<MemoryPiece>) -> v1::LoadPiec
 }
 
 impl Orders {
-    /// Whether the attempt can load ahead; an older agent cannot.
+    /// Whether the attempt supports prefetching; an older agent does not.
     async fn can_load_ahead(&self, attempt: Attempt) -> Result<bool> {
         let order = self.order(attempt.node, attempt.epoch)?;
         let request = v1::LoadPiecesRequest { order, ..Default::default() };
@@ -336,18 +337,19 @@ impl Orders {
         })
     }
 
-    /// Starts or joins the pre-copy of this task; none if the runner's VMM does not know how.
+    /// Starts or joins the pre-copy of this task. `None` if the runner's VMM does not support it.
     async fn start_pre_copy(
         &self,
         source: &Runner,
         request: v1::StartPreCopyRequest,
     ) -> Result<Option<Streaming<v1::PreCopyProgress>>> {
-        // Without a deadline: it would be one of the whole stream.
+        // No deadline, because it would apply to the whole stream.
         let mut agent = self.agent(source.node)?;
         if_implemented(agent.pre_copy(Request::new(request)).await)
     }
 
-    /// Tells the source how many pieces the destination has read. One of an older release does not wait for that.
+    /// Tells the source how many pieces the destination has read. A source of an older release neither supports nor
+    /// waits for this.
     async fn acknowledge(&self, source: &Runner, pieces: u64) -> Result<()> {
         let order = self.order(source.node, source.epoch)?;
         let request = within(SHORT, v1::AcknowledgePiecesRequest { order, pieces });

@@ -32,7 +32,7 @@ impl PreCopy<'_> {
 }
 
 impl Orders {
-    /// Has the attempt listen; none if it does not know how. The reply holds a secret, and is only passed on.
+    /// Has the attempt listen; `None` if it does not support that. The reply holds a secret, and is only passed on.
     async fn receive(&self, attempt: Attempt) -> Result<Option<v1::MigrationTarget>> {
         let network = self.controller.state().policy.migration_network;
         let request = v1::ReceiveVmRequest {
