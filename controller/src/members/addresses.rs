@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {
-    // The same instants, so that both wake the process only once.
+    // Both timers tick at the same instants, so that they wake the process only once.
     let start = Instant::now();
     let [mut announcements, mut records] = [(); 2].map(|()| {
         let mut tick = interval_at(start, INTERVAL);
@@ -56,11 +56,11 @@ fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
     status.voters.into_iter().chain(status.learners).collect()
 }
 
-/// Where the other controllers may be, if they may not know where this one is.
+/// The addresses to announce this controller's own to. Empty if the others already know it.
 fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
     let (status, own) = (controller.raft.status(), &controller.member);
-    // A controller that hears no leader may have missed a change of its own entry. Raft names the leader of its
-    // last vote, also if that has not called since.
+    // A controller that cannot reach a leader may have missed a change of its own entry. `status.leader` is not enough:
+    // Raft names the leader of its last vote, even if that has been silent since.
     let has_leader = status.leader.is_some() && link::has_working_leader(controller);
     let members = members(status);
     let address = own.address.to_string();

@@ -20,10 +20,10 @@ use crate::base::controller::Controller;
 use crate::base::view;
 use crate::scope::handler::AdminApi;
 
-/// The longest life of a join token: a week.
+/// The longest lifetime of a join token: a week.
 const TOKEN_TTL_S_MAX: u64 = 7 * 24 * 3_600;
 
-/// The controllers as the one that leads sees them.
+/// The status of each controller, as the leader sees it.
 pub fn controllers(
     controller: &Controller,
     state: &State,
@@ -74,7 +74,8 @@ fn node_releases(state: &State) -> BTreeMap<String, v1::NodeNames> {
     releases
 }
 
-/// Whoever has not answered this leader yet is missed once it has led for so long.
+/// Whether a controller counts as unreachable. For one that has never answered this leader, the silence is counted from
+/// the election.
 fn is_silent(heard_ms_ago: Option<u64>, leading_ms: u64, suspect_after_ms: u64) -> bool {
     heard_ms_ago.unwrap_or(leading_ms) > suspect_after_ms
 }
@@ -160,7 +161,7 @@ impl AdminApi {
         Ok(v1::CreateJoinTokenReply { token, expires_at_ms: expires_at, controller_token })
     }
 
-    /// Where a newcomer can ask: this controller, which leads, first.
+    /// The addresses at which a new member can join, the leader's first.
     fn join_ports(&self) -> Vec<SocketAddr> {
         let state = self.controller.state();
         let own = self.controller.member.id.0;
@@ -210,7 +211,7 @@ mod tests {
     use super::is_silent;
 
     #[test]
-    fn a_controller_is_missed_when_it_has_had_time_to_answer() {
+    fn a_controller_is_silent_only_after_it_has_had_time_to_answer() {
         assert!(!is_silent(Some(200), 60_000, 1_500));
         assert!(is_silent(Some(1_501), 60_000, 1_500));
         assert!(!is_silent(None, 300, 1_500), "this leader has just begun");

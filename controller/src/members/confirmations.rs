@@ -1,7 +1,7 @@
 //! Lets lease renewals share one confirmation of the leadership, which costs a call to every other controller.
 //!
-//! A renewal shares only a confirmation that has not begun yet, so the quorum is still asked after it arrived
-//! (protocol 1).
+//! A renewal shares only a confirmation that has not begun yet, so the quorum is still asked after the renewal arrived,
+//! as the lease protocol requires.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ type Confirmation = Shared<BoxFuture<'static, Confirmed>>;
 
 #[derive(Default)]
 pub struct Confirmations {
-    /// The newest, and the time before which it does not begin.
+    /// The newest confirmation, and the time at which it begins.
     newest: Mutex<Option<(Instant, Confirmation)>>,
 }
 

@@ -29,13 +29,13 @@ impl JoinApi {
         Self { controller }
     }
 
-    /// The newcomer's certificate pins no controller, so its request is not passed on: it is told
-    /// to ask the next endpoint of its token.
+    /// Fails unless this controller leads. A new member has no certificate yet, so its request is not forwarded: it is
+    /// told to try the next endpoint of its token.
     async fn require_leader(&self) -> Result<(), Status> {
         let mut watch = self.controller.raft.watch_status();
         let known = watch.wait_for(|status| status.leader.is_some());
         match tokio::time::timeout(ELECTION_WAIT_MAX, known).await {
-            // It must know the newest tokens.
+            // Confirm the leadership, so that the state includes the newest tokens.
             Ok(Ok(status)) if status.is_leader() => confirm(&self.controller).await.map(drop),
             _ => Err(not_started("this controller is not the leader")),
         }
@@ -90,7 +90,7 @@ impl Join for JoinApi {
         check_name(&message.name).map_err(Status::invalid_argument)?;
         // Until the commit, neither the cluster version nor the token may change.
         let _turn = self.controller.version_turn.lock().await;
-        // Looked at before anything is written: nobody whom the cluster refuses may fill the log.
+        // Validate before proposing, so that rejected requests cannot fill the log.
         let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
         let (name, address) = (message.name.clone(), address(&message.address)?);
         let host = JoinSecret::from_wire(&message.host_secret).ok().map(|it| *it.hash().as_bytes());

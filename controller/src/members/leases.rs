@@ -27,13 +27,13 @@ use crate::base::{pace, view};
 
 /// The most incarnations that one report may name.
 const REPORT_VMS_MAX: usize = 4_096;
-/// The most heartbeats of others that one renewal may tell of.
+/// The most heartbeats of other nodes that one renewal may report.
 const BEATS_MAX: usize = 64;
 /// The most storages whose fencing method one renewal may report.
 const STORAGES_MAX: usize = 256;
 /// The longest reason why a node yields no proof.
 const PROBLEM_LEN_MAX: usize = 512;
-/// Of what a node reports about its jail.
+/// The longest description of its jail that a node may report.
 const JAIL_CHARS_MAX: usize = 1_024;
 /// The most capabilities of a node, and the longest name of one.
 const CAPABILITIES_MAX: usize = 64;
@@ -49,7 +49,8 @@ impl NodesApi {
         Self { controller, confirmations: Confirmations::default() }
     }
 
-    /// The term in which a quorum follows this leader. The question may wait for up to `gap`, to be shared.
+    /// The term in which a quorum confirms this leader. The check may wait for up to `gap`, so that renewals can share
+    /// it.
     async fn confirmed_term(&self, gap: Duration) -> Result<u64, Status> {
         if gap.is_zero() {
             return Ok(confirm(&self.controller).await?.term);
@@ -71,14 +72,14 @@ impl NodesApi {
         pace::between_confirmations(&self.controller.state(), self.controller.timing.lease_ms)
     }
 
-    /// Takes a message in, as the core says, until there is an answer.
+    /// Processes an agent's message by running the steps of its [`Contact`] until there is a reply.
     async fn take(&self, mut contact: Contact, gap: Duration) -> Result<Answer, Status> {
         loop {
             let now = self.controller.clock.now_ms();
             let next = contact.next(&self.controller.state(), &mut self.controller.observed(), now);
             match next {
-                // After the request came in: only then is a grant worth anything (protocol 1), and only then
-                // does a report count.
+                // The lease protocol requires a confirmation that begins after the request arrived. Only then is a
+                // grant valid, and only then does a report count.
                 Next::Confirm => contact.confirmed(self.confirmed_term(gap).await?),
                 Next::Note { node, report } => self.controller.take_report(node, report),
                 Next::Commit(change) => drop(commit(&self.controller, change).await?),
@@ -96,7 +97,7 @@ impl NodesApi {
         }
     }
 
-    /// Every leader has to know what a node can show to guests. It seldom changes.
+    /// Commits a node's CPU features if they have changed, which is rare. Every leader needs them.
     async fn note_processor(
         &self,
         node: NodeId,
@@ -117,7 +118,7 @@ impl NodesApi {
     }
 }
 
-/// What is answered to an agent.
+/// The reply to an agent.
 #[derive(Default)]
 struct Answer {
     term: u64,
@@ -174,7 +175,7 @@ impl Nodes for NodesApi {
             replaces,
         };
         let processor = message.processor.map(Processor::try_from).transpose()?;
-        // First, or the planner would refuse migrations to a new node until its first renewal.
+        // Record the capabilities first, or the planner would refuse migrations to a new node until its first renewal.
         let capabilities = capabilities(message.capabilities);
         let news = self.controller.state().capability_news(node, boot_id, capabilities);
         if let Some(change) = news {
@@ -209,7 +210,7 @@ impl Nodes for NodesApi {
             contact = contact.with_promise(promise(watchdog));
         }
         let answer = self.take(contact, gap).await?;
-        // After a quorum has confirmed: until then nothing that was said counts.
+        // Only now has a quorum confirmed the leadership, which a report needs in order to count.
         if let Some(storage) = message.storage.filter(|_| !answer.register) {
             let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
             self.controller.observed().fencing.hear(node, methods, vm_methods);
@@ -254,7 +255,7 @@ fn promise(said: v1::Watchdog) -> Promise {
     let v1::Watchdog { problem, watchdog_ms, pet_ms, stop_ms } = said;
     match problem.is_empty() {
         true => Ok(WatchdogBound { watchdog_ms, pet_ms, stop_ms }),
-        // It is kept in replicated state.
+        // Truncate it, because it is stored in the replicated state.
         false => Err(problem.chars().take(PROBLEM_LEN_MAX).collect()),
     }
 }
@@ -335,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_of_a_later_release_counts_as_unknown_and_spoils_no_report() {
+    fn a_vm_state_of_a_later_release_is_read_as_unknown() {
         let seen = |state: &str| v1::VmObservation {
             vm_id: VmId::MIN.to_string(),
             state: state.into(),

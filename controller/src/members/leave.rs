@@ -46,7 +46,7 @@ fn departure(controller: &Controller, id: NodeId, boot_id: BootId) -> Result<Dep
     }
 }
 
-/// Hands over if the leader's host is leaving, and another controller's host is not.
+/// Transfers the leadership if the leader's host is leaving, and another controller's host is not.
 async fn move_leadership(controller: &Controller) {
     let leaving: Vec<u64> = {
         let state = controller.state();

@@ -13,7 +13,7 @@ use crate::base::leadership::hand_over;
 use crate::scope::handler::AdminApi;
 
 impl AdminApi {
-    /// Takes a host out of the state. The leader then takes a controller's vote away (`voters.rs`).
+    /// Removes a member from the state. For a controller, the leader then removes the Raft voter (`voters.rs`).
     pub async fn remove_member(
         &self,
         request: v1::RemoveMemberRequest,
@@ -33,7 +33,8 @@ impl AdminApi {
         Ok(self.cluster_status())
     }
 
-    /// A controller without which the others can decide. If it leads, another one has to before.
+    /// Finds a controller that can be removed without losing the quorum. If it is the leader, it first hands the
+    /// leadership over, and the request must be repeated.
     async fn dispensable_controller(&self, name: &str) -> Result<u64, Status> {
         let (leaver, others) = self.without(name)?;
         check_quorum(&leaver.name, &others)?;
@@ -47,7 +48,7 @@ impl AdminApi {
         Ok(leaver.id)
     }
 
-    /// A controller by its name or number, and how the leader sees the others that vote.
+    /// Finds a controller by its name or ID, and returns it with the status of the other voters.
     fn without(&self, name: &str) -> Result<(Member, Vec<v1::ControllerStatus>), Status> {
         let state = self.controller.state();
         let is_meant = |member: &&Member| member.name == name || name.parse() == Ok(member.id);
@@ -63,7 +64,7 @@ impl AdminApi {
     }
 }
 
-/// Those that stay have to be able to decide anything, or nobody could mend it afterwards.
+/// Checks that the remaining controllers have a quorum. Otherwise nobody could repair the cluster afterwards.
 fn check_quorum(leaver: &str, others: &[v1::ControllerStatus]) -> Result<(), Status> {
     if others.is_empty() {
         return Err(Status::failed_precondition(format!(
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_those_that_stay_must_be_heard_from() {
+    fn a_majority_of_the_remaining_controllers_must_be_reachable() {
         let (up, down) = (|name| seen(name, false), |name| seen(name, true));
         assert!(check_quorum("n3", &[up("n1"), up("n2")]).is_ok());
         assert!(check_quorum("n3", &[up("n1")]).is_ok());
@@ -109,9 +110,9 @@ mod tests {
         assert!(check_quorum("n5", &[up("n1"), up("n2"), down("n3"), down("n4")]).is_err());
     }
 
-    /// One that has joined and does not vote yet cannot decide in its place.
+    /// A controller that has joined but does not vote yet cannot replace it.
     #[test]
-    fn the_only_controller_that_votes_stays() {
+    fn the_only_voting_controller_cannot_be_removed() {
         let refused = check_quorum("n1", &[]).unwrap_err();
         assert!(refused.message().contains("n1: it is the only voting controller"), "{refused}");
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::base::controller::Controller;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// Answers that lie further apart than this do not count together.
+/// The controllers' replies must all arrive within this time to count together.
 const ANSWERS_MAX: Duration = Duration::from_secs(5);
 
 /// Runs for as long as the leadership.
@@ -51,7 +51,7 @@ fn raise(controller: &Controller, since: Option<Instant>) -> Option<Change> {
     members.all(|id| state.controllers.contains_key(id)).then_some(change)
 }
 
-/// What is not committed is asked for again.
+/// Commits a change. One that fails is derived again later.
 async fn commit(controller: &Controller, change: Change) {
     tracing::info!(?change, "committing an upgrade change");
     if let Err(error) = controller.propose(change).await {

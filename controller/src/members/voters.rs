@@ -10,7 +10,7 @@ use bellwether_types::MemberRole;
 use crate::base::controller::Controller;
 use crate::base::leadership::controller_node;
 
-/// The pause between two rounds when somebody is not up.
+/// The delay between two rounds while a controller is down.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long one controller may hold up the others.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,8 +21,8 @@ enum PendingChange {
     Removed(u64),
 }
 
-/// Makes the Raft group consist of the controllers that the state knows, one change after the other. A
-/// newcomer is a learner until it has the log, so that the quorum never waits for one that has nothing.
+/// Makes Raft's membership match the controllers in the state, one change at a time. A new controller is a learner
+/// until it has caught up, so that the quorum never waits for one with an empty log.
 pub async fn keep(controller: Arc<Controller>) {
     let mut states = controller.raft.watch_state();
     let mut last = 0;
@@ -44,8 +44,8 @@ pub async fn keep(controller: Arc<Controller>) {
     }
 }
 
-/// A removed one first: newcomers need a quorum. Among these the next one after `last`, in a circle: one that
-/// never comes up must not keep the others waiting.
+/// The next membership change. Removals come first, because an addition needs a quorum. Additions go round-robin from
+/// `last`, so that a controller that never comes up does not block the others.
 fn pending_change(controller: &Controller, last: u64) -> Option<PendingChange> {
     let status = controller.raft.status();
     let state = controller.state();
@@ -76,8 +76,8 @@ async fn admit(raft: RaftHandle, member: Member) {
     }
 }
 
-/// A controller that is up learns from the log that it was removed, and ends; afterwards nobody tells it
-/// anything. So it is waited for, but not for long: most that are removed never come back.
+/// Removes a controller from Raft. One that is up exits when the log shows its removal, and gets no entries after this.
+/// So first wait for it to receive the log, but only briefly: most removed controllers never return.
 async fn dismiss(raft: &RaftHandle, id: u64) {
     let known = raft.status().last_applied;
     let mut watch = raft.watch_status();
