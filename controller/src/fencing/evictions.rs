@@ -1,4 +1,5 @@
-//! Records the nodes' Ceph clients, and has those of lost nodes evicted, as `bellwether_core::fencing::eviction` decides.
+//! Records the nodes' Ceph clients, and has those of lost nodes evicted, as `bellwether_core::fencing::eviction`
+//! decides.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
-/// What an eviction may take besides its watch. The agent's own timeouts end it sooner.
+/// The time that an eviction may take besides its watch. The agent's own timeouts end it sooner.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Dropping it cancels the evictions that are still being watched.
@@ -26,7 +27,7 @@ pub struct Evictor {
 }
 
 impl Evictor {
-    /// Begins what is due, and waits for nothing.
+    /// Starts the work that is due, without waiting for it.
     pub fn poll(&mut self, controller: &Arc<Controller>) {
         while self.running.try_join_next().is_some() {}
         let (state, now) = (controller.state(), controller.clock.now_ms());
@@ -57,7 +58,7 @@ async fn attempt(controller: Arc<Controller>, eviction: Eviction) {
 }
 
 async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::EvictReply, Status> {
-    // A leader that was cut off takes nodes for lost that the next one hears.
+    // A leader that is cut off sees nodes as lost although its successor can reach them.
     let confirmed = controller.raft.confirm_leadership().await;
     confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
     let by = controller.state().nodes.get(&eviction.by).cloned();
@@ -74,7 +75,7 @@ async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::Evict
     Ok(HostCephClient::new(channel).evict(request).await?.into_inner())
 }
 
-/// What is not committed is found again.
+/// Commits changes. One that fails is derived again later.
 async fn commit(controller: &Controller, changes: Vec<Change>) {
     for change in changes {
         if let Err(error) = controller.propose(change).await {

@@ -24,10 +24,10 @@ use crate::base::pace::Changes;
 use crate::storage::probe::within;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// A retry, or a change of a mount, makes a probe due without a commit.
+/// The longest wait without a commit. A retry, or a change of a mount, makes a probe due without one.
 const IDLE_MAX: Duration = Duration::from_secs(3);
-/// Between two probes of one node and storage. A new leader waits as long before it repeats a probe that has a
-/// result, because it may have failovers to do.
+/// The interval between two probes of one node and storage. A new leader waits as long before it repeats a probe that
+/// has a result, because it may have failovers to do.
 const RETRY_INTERVAL_MS: u64 = 30_000;
 /// The most nodes that are asked to change the owner in one probe.
 const OTHERS_MAX: usize = 3;
@@ -159,7 +159,8 @@ pub async fn run(
     Ok(Some(found?.into_inner()))
 }
 
-/// One node's own export or mount may be at fault, so the next one is asked. The best reply counts.
+/// Has another node change the probe file's owner. One node's own export or mount may be at fault, so the next one is
+/// asked after a failure. The best reply counts.
 async fn change_owner(
     controller: &Controller,
     others: &[Node],

@@ -36,12 +36,12 @@ use crate::base::leadership::hand_over;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Device {
     Power,
-    /// The way to the storage.
+    /// The node's access to the shared storage.
     Storage,
 }
 
 impl Device {
-    /// Of its settings, in a controller's data directory.
+    /// The directory of its settings, within a controller's data directory.
     pub const fn directory(self) -> &'static str {
         match self {
             Self::Power => "power",
@@ -78,7 +78,7 @@ impl FenceDevices {
         Self { controller, reloaded_at: None, reload: None, schedule, tests, calls }
     }
 
-    /// Begins whatever is due, and waits for nothing.
+    /// Starts the work that is due, without waiting for it.
     pub fn poll(&mut self) {
         while self.calls.try_join_next().is_some() {}
         let now = self.controller.clock.now_ms();
@@ -116,7 +116,7 @@ impl FenceDevices {
     }
 }
 
-/// Notes which controllers this leader has heard from lately.
+/// Records which voting controllers this leader has reached recently.
 pub fn see_voters(controller: &Controller) {
     let status = controller.raft.status();
     let suspect_after = Duration::from_millis(controller.timing.suspect_after_ms);
@@ -146,7 +146,7 @@ fn said(controller: &Controller, device: Device, node: NodeId, word: Result<bool
 }
 
 /// Records a device's answer through `hear`, which gets the time and whether the node is online, and returns
-/// whether the device has begun to call an online host off.
+/// whether the device has begun to report an online host as off.
 fn record(
     controller: &Controller,
     device: Device,
@@ -155,7 +155,7 @@ fn record(
 ) {
     let now = controller.clock.now_ms();
     let name = controller.state().node_name(node);
-    // Whom the storage shuts out may well be online.
+    // A node that is blocked from the storage may well be online.
     let is_online =
         device == Device::Power && controller.state().nodes.get(&node).is_some_and(Node::is_online);
     note(controller, device, node, |switch| {
@@ -210,7 +210,7 @@ async fn test(controller: Arc<Controller>, device: Device, node: NodeId) {
     }
 }
 
-/// Asks a fence agent of a node whether it is on, now; nothing if the node has none.
+/// Queries the status of a node's fence device now. `None` if the node has no such device.
 pub async fn ask(
     controller: &Controller,
     device: Device,
@@ -240,8 +240,8 @@ fn with_switch<T>(
     done.map_err(|error| error.to_string())
 }
 
-/// The proof is proposed by the leader that asked for it. Should it lead no longer, the next one asks
-/// again: a host that is off can be switched off once more.
+/// Powers a host off, and proposes the proof. If this controller has lost the leadership by then, the next leader
+/// repeats the power-off, which is harmless for a host that is off.
 async fn switch_off(controller: Arc<Controller>, node: NodeId, boot_id: BootId) {
     let name = controller.state().node_name(node);
     if !still_asks(&controller, node, boot_id).await {
@@ -280,7 +280,7 @@ async fn switch_off(controller: Arc<Controller>, node: NodeId, boot_id: BootId) 
     note(&controller, Device::Power, node, |switch| switch.is_switching = false);
 }
 
-/// Shuts a node out of the storage, or lets it in, if that is still wanted and this controller still leads.
+/// Blocks or unblocks a node's access to the storage, if that is still needed and this controller still leads.
 async fn turn_gate(controller: Arc<Controller>, node: NodeId, turn: gate::Turn) {
     let leads = controller.raft.confirm_leadership().await.is_ok();
     let wanted = || gate::wanted(&controller.state(), &controller.observed(), node);
@@ -313,8 +313,8 @@ async fn turn_gate(controller: Arc<Controller>, node: NodeId, turn: gate::Turn) 
     note(&controller, Device::Storage, node, |gate| gate.is_switching = false);
 }
 
-/// Whether the newest state asks for it, and this controller still leads. One that was cut off from the
-/// others takes itself for the leader, and a host that has long come back for silent.
+/// Whether this controller still leads, and the newest state still needs the power-off. A controller that is cut off
+/// believes that it leads, and sees a host as unreachable that has long been back.
 async fn still_asks(controller: &Controller, node: NodeId, boot_id: BootId) -> bool {
     if controller.raft.confirm_leadership().await.is_err() {
         return false;
@@ -324,7 +324,7 @@ async fn still_asks(controller: &Controller, node: NodeId, boot_id: BootId) -> b
     is_awaited(&controller.state(), &controller.observed(), now, node, boot_id)
 }
 
-/// Whoever switched his own host off could not commit the proof.
+/// Whether this controller runs on the node's host. It could not commit the proof after powering that off.
 fn runs_here(controller: &Controller, node: NodeId) -> bool {
     let state = controller.state();
     controller_on(&state, node).is_some_and(|member| member.id == controller.member.id.0)
@@ -338,7 +338,7 @@ fn settings_in(directory: &Path, node: &str) -> PathBuf {
     bellwether_input::locate(&directory.join(format!("{node}.toml")))
 }
 
-/// The settings in a file, if there is one. Where nobody can tell, there may be, so that is an error.
+/// The settings in a file, if it exists. If its existence cannot be checked, that is an error.
 fn find(path: &Path) -> Option<Result<SwitchConfig, String>> {
     (!matches!(path.try_exists(), Ok(false))).then(|| load(path))
 }
@@ -347,7 +347,7 @@ fn load(path: &Path) -> Result<SwitchConfig, String> {
     SwitchConfig::load(path).map_err(|error| explain(path, &error))
 }
 
-/// Root can put settings where the controller, which is another user, does not reach them.
+/// Describes an error in the settings. Root may have created them where the controller's user cannot read them.
 fn explain(path: &Path, error: &ConfigError) -> String {
     match (error, path.parent()) {
         (ConfigError::Read { source, .. }, Some(directory))
@@ -370,12 +370,12 @@ fn file_name(program: &Path) -> String {
     program.file_name().unwrap_or(program.as_os_str()).to_string_lossy().into_owned()
 }
 
-/// Runs what blocks in a thread of its own.
+/// Runs a blocking call in its own thread.
 async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(call).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The program ends.
+        // The runtime is shutting down.
         Err(_) => std::future::pending().await,
     }
 }
@@ -384,12 +384,12 @@ async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) 
 mod tests {
     use super::*;
 
-    /// As where the directory belongs to root: the switch was said not to be there.
+    /// As when the directory belongs to root. The fence device must not be reported as absent.
     #[test]
-    fn settings_that_cannot_be_looked_at_are_an_error_and_not_absent() {
+    fn inaccessible_settings_are_an_error_and_not_absent() {
         let dir = tempfile::tempdir().unwrap();
         assert!(find(&settings_in(dir.path(), "n2")).is_none());
-        // What is no directory keeps everybody out, root too.
+        // A file in place of the directory makes the lookup fail even for root.
         let closed = dir.path().join("power");
         std::fs::write(&closed, "").unwrap();
         let refused = find(&settings_in(&closed, "n2")).unwrap().unwrap_err();

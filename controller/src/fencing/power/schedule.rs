@@ -16,7 +16,7 @@ const RUNNING_MAX: usize = 4;
 const STAGGER_MS: u64 = 100;
 /// The time between two tests of one device.
 const INTERVAL_MS: u64 = 3_600_000;
-/// The same when the last result is expected to change soon.
+/// The time between two tests if the last result is expected to change soon.
 const RETRY_MS: u64 = 10_000;
 
 #[derive(Default)]
