@@ -14,7 +14,7 @@ use crate::{
     KnownController, MemberConfig, MemberError, MemberRole, Ports, check_name, check_place,
 };
 
-/// Where a controller is now: `NAME=IP`, or `NAME=IP:PORT` with its API port.
+/// A controller's new address: `NAME=IP`, or `NAME=IP:PORT` with its API port.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ControllerAddress {
     pub name: String,
@@ -78,7 +78,7 @@ impl MemberConfig {
         Ok(())
     }
 
-    /// Records where a controller is. An unknown one is added with the ID 0, until the cluster says more.
+    /// Records where a controller is. An unknown one is added with the ID 0, until the cluster supplies its real one.
     pub fn set_controller_address(&mut self, new: &ControllerAddress) {
         let ControllerAddress { name, address, api_port } = new;
         if self.controllers.iter().all(|it| it.name != *name) {

@@ -20,25 +20,25 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::legacy;
 
-/// The metadata by which a controller vouches that it has not begun to do what was asked.
+/// The metadata key with which a controller guarantees that it has not begun to execute the request.
 const OUTCOME: &str = "bellwether-outcome";
 const NOT_STARTED: &str = "not-started";
 
-/// How long a controller waits for an election to end before it answers that there is no leader.
-/// Whoever asks has to give it longer, or never hears the reason.
+/// How long a controller waits for an election to end before it answers that there is no leader. A client's timeout
+/// must be longer, or it never receives that reason.
 pub const ELECTION_PATIENCE: Duration = Duration::from_millis(2_500);
 
-/// The answer of a controller that cannot do this now and has not begun: another may be asked.
+/// The status of a controller that cannot serve a request now and has not begun it, so another may be asked.
 ///
-/// A bare UNAVAILABLE does not say that. A controller that forwarded a request and lost the answer
-/// has one in its hands too, and whoever repeats on it may do a thing twice.
+/// A bare UNAVAILABLE does not guarantee that. A controller that forwarded a request and lost the reply gets that code
+/// too, and a retry could then execute the request twice.
 pub fn not_started(reason: impl Into<String>) -> Status {
     let mut status = Status::unavailable(reason);
     status.metadata_mut().insert(OUTCOME, MetadataValue::from_static(NOT_STARTED));
     status
 }
 
-/// How far a failed call came.
+/// How far a failed call got.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CallFailure {
     /// There was no connection, so nothing was sent.
@@ -56,9 +56,9 @@ pub enum CallFailure {
 }
 
 impl CallFailure {
-    /// Reads it from the status of a call over [`bellwether_pki::connect_channel`].
+    /// Classifies the status of a call over [`bellwether_pki::connect_channel`].
     pub fn of(status: &Status) -> Self {
-        // A status that came over the wire has no source; one that was made here has.
+        // Only a status that was created locally has a source error. One from the peer has none.
         let Some(cause) = status.source() else { return Self::of_answer(status) };
         let unconnected = chain(cause).any(|error| error.is::<ConnectError>());
         let innermost = || {
@@ -84,7 +84,7 @@ impl CallFailure {
     }
 }
 
-/// Why a call has failed, without the terms of HTTP/2.
+/// Why a call has failed, without HTTP/2 jargon.
 pub fn reason_of(status: &Status) -> String {
     match CallFailure::of(status) {
         CallFailure::NotConnected(reason)

@@ -16,7 +16,7 @@ use crate::files::write_atomic;
 /// The name of the configuration in a data directory.
 pub const MEMBER_FILE: &str = "member.toml";
 
-/// A controller that this member knows and can turn to.
+/// A controller that this member can contact.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KnownController {
@@ -44,9 +44,9 @@ impl KnownController {
     }
 }
 
-/// What a member knows at start-up, before it has talked to anyone.
+/// A member's configuration at start-up, before it has contacted the cluster.
 ///
-/// The replicated state is the truth about the cluster; this is only enough to find it.
+/// The replicated state is authoritative. This is only enough to find the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
@@ -65,7 +65,7 @@ pub struct MemberConfig {
     pub bootstrap: bool,
     #[serde(default)]
     pub ports: Ports,
-    /// The controllers known when this was written; a controller may find itself among them.
+    /// The controllers known when this was written. A controller's list may include itself.
     #[serde(default)]
     pub controllers: Vec<KnownController>,
 }
@@ -95,11 +95,11 @@ impl MemberConfig {
         write_atomic(&data_dir.join(MEMBER_FILE), self.to_toml()?.as_bytes(), 0o600)
     }
 
-    /// How to start this member, for whoever has just made it.
+    /// The command that starts this member, to show to the operator who created it.
     pub fn start_command(&self, data_dir: &Path) -> String {
         let role = self.role.as_str();
-        // Where the unit of the package looks. Run by hand there, as root, it would leave files that the unit's
-        // user cannot write.
+        // This is the data directory of the packaged unit. A member that root started by hand there would leave files
+        // that the unit's user cannot write.
         match data_dir == Path::new("/var/lib/bellwether").join(role) {
             true => format!("systemctl start bellwether-{role}"),
             false => format!("bellwether-{role} run --data-dir {}", shell_word(data_dir)),
@@ -146,7 +146,7 @@ impl MemberConfig {
         ))
     }
 
-    /// What makes this unusable, in words for the administrator.
+    /// Why this configuration is invalid, as a message for the operator.
     pub(crate) fn problem(&self) -> Option<String> {
         if self.id.0 == 0 {
             return Some("id is 0; members are numbered from 1".into());
@@ -168,7 +168,7 @@ impl MemberConfig {
     }
 }
 
-/// Reads a member's configuration and its identity, and checks that they are of one member.
+/// Reads a member's configuration and its identity, and checks that they belong to the same member.
 pub fn open_member(data_dir: &Path) -> Result<(MemberConfig, IdentityFiles), MemberError> {
     let config = MemberConfig::load(data_dir)?;
     let files =
@@ -206,14 +206,14 @@ pub fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// Others must be able to reach the address, so "any" and groups are of no use.
+/// Refuses an unspecified or multicast address, at which other hosts could not reach this one.
 pub(crate) fn address_problem(address: IpAddr) -> Option<String> {
     (address.is_unspecified() || address.is_multicast()).then(|| {
         format!("other hosts cannot reach the address {address}; give this host's own IP address")
     })
 }
 
-/// Checks what this host is to be called and to listen on, before anything is made for it.
+/// Checks this host's name, address and ports, before anything is created.
 pub fn check_place(name: &str, address: IpAddr, ports: &Ports) -> Result<(), MemberError> {
     check_name(name).map_err(MemberError::Refused)?;
     let problem = address_problem(address).or_else(|| ports.problem());
@@ -223,7 +223,7 @@ pub fn check_place(name: &str, address: IpAddr, ports: &Ports) -> Result<(), Mem
     }
 }
 
-/// A member listens on its address, so that it has to be one of this host. Any port tells that.
+/// Checks that this host has the address, which a member must listen on, by binding an ephemeral port.
 fn missing_here(address: IpAddr) -> Option<String> {
     let error = TcpListener::bind((address, 0)).err()?;
     Some(format!(
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_where_its_unit_looks_is_started_by_the_unit() {
+    fn a_member_in_the_packaged_directory_is_started_with_systemctl() {
         let start = |dir: &str| config().start_command(Path::new(dir));
         assert_eq!(start("/var/lib/bellwether/agent"), "systemctl start bellwether-agent");
         assert_eq!(start("/tmp/agent"), "bellwether-agent run --data-dir /tmp/agent");

@@ -16,7 +16,7 @@ use crate::MemberError;
 /// its owner, so that a service can still read it.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), MemberError> {
     let temporary = sibling(path, "tmp");
-    // A leftover of a crashed process with the same number; nobody else uses this name.
+    // Remove any leftover of a crashed process with the same PID. Nobody else uses this name.
     let _ = std::fs::remove_file(&temporary);
     let written = replace_durably(path, &temporary, Open::write().create_new(mode), |file| {
         file.write_all(bytes)?;
@@ -55,7 +55,7 @@ fn sibling(path: &Path, kind: &str) -> PathBuf {
     parent(path).join(name)
 }
 
-/// A directory in the making. It takes its name with [`StagedDir::publish`] or disappears.
+/// A directory that is being built. [`StagedDir::publish`] gives it its final name; otherwise it is removed on drop.
 pub(crate) struct StagedDir {
     staged: PathBuf,
     target: PathBuf,

@@ -19,7 +19,7 @@ use crate::{KnownController, MemberConfig, MemberError, MemberRole, Ports, check
 /// for long.
 pub const CERTIFICATE_DAYS: u64 = 5 * 365;
 
-/// What the administrator says about a new cluster.
+/// The operator's settings for a new cluster.
 #[derive(Clone, Debug)]
 pub struct InitOptions {
     /// The first controller's data directory: empty or not there yet.
@@ -31,10 +31,10 @@ pub struct InitOptions {
     pub ports: Ports,
     /// The cluster's shared storage: absolute, there already, the same path on every host.
     pub storage: PathBuf,
-    /// Below it the administrator's identity gets a directory named by the cluster's id, so that
-    /// it never meets the one of another cluster.
+    /// The administrator's identity is stored below this, in a directory named by the cluster's ID, so that it never
+    /// collides with that of another cluster.
     pub context_dir: PathBuf,
-    /// The administrator's name, as it will stand in the audit log.
+    /// The administrator's name, as it will appear in the audit log.
     pub admin_name: String,
 }
 
@@ -46,7 +46,7 @@ pub struct AdminFiles {
     pub name: String,
 }
 
-/// What was made.
+/// The result of [`init_cluster`].
 #[derive(Clone, Debug)]
 pub struct InitReport {
     pub cluster_id: ClusterId,
@@ -60,7 +60,7 @@ pub struct InitReport {
 
 /// Makes a new cluster: its CA, its first controller (number 1), and an administrator.
 ///
-/// Everything appears at once or not at all. The storage is looked at and never created: an
+/// Everything appears at once or not at all. The storage is checked but never created: an
 /// unmounted mount point would otherwise be taken for the cluster's storage on one host.
 pub fn init_cluster(options: InitOptions) -> Result<InitReport, MemberError> {
     let data_dir = absolute(&options.data_dir)?;
@@ -85,8 +85,8 @@ pub fn init_cluster(options: InitOptions) -> Result<InitReport, MemberError> {
     let admin_dir = context_dir.join(cluster_id.to_string());
     let admin = StagedDir::new(&admin_dir)?;
     save_identity(admin.path(), &ca, Role::Admin, 0, &options.admin_name)?;
-    // The cluster exists from the moment its data directory does, so that comes last. An identity
-    // that a crash leaves behind between the two belongs to no cluster and meets no other.
+    // The cluster exists from the moment its data directory does, so that is published last. A crash between the two
+    // leaves an identity that belongs to no cluster and collides with no other.
     let mark = Mark::set(&options.storage, cluster_id)?;
     admin.publish()?;
     member.publish().inspect_err(|_| {
@@ -173,7 +173,7 @@ fn check_storage(path: &Path) -> Result<(), MemberError> {
     }
 }
 
-/// Makes what agents look for on the storage: they refuse one without it as not mounted.
+/// Creates the directories that agents expect on the storage. They treat a storage without them as not mounted.
 fn make_storage_dirs(storage: &Path) -> Result<(), MemberError> {
     for name in STORAGE_DIRS {
         let path = storage.join(name);
@@ -185,7 +185,7 @@ fn make_storage_dirs(storage: &Path) -> Result<(), MemberError> {
     Ok(())
 }
 
-/// The path without reference to the current directory, which a service does not share.
+/// The absolute path, because a service has another working directory.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf, MemberError> {
     std::path::absolute(path).map_err(|source| MemberError::io("find", path, source))
 }

@@ -35,7 +35,7 @@ use crate::{CallFailure, KnownController, MemberConfig, MemberError, MemberRole,
 /// election may be under way, so this is several election times.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a newcomer says about itself.
+/// The settings of a joining member.
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
     /// The text from `bell cluster join-token`.
@@ -65,7 +65,7 @@ pub async fn join(options: JoinOptions) -> Result<MemberConfig, MemberError> {
     join_host(options, OtherRole::None).await
 }
 
-/// The same with a host token.
+/// Like [`join`], with a host token.
 pub async fn join_host(
     options: JoinOptions,
     other: OtherRole,
@@ -74,7 +74,7 @@ pub async fn join_host(
     check_data_dir_free(&data_dir)?;
     check_place(&options.name, options.address, &options.ports)?;
     let token = read_token(&options)?;
-    // Made before the token is spent: a directory that cannot be written must not cost one.
+    // Create the directory first, so that an unwritable one does not use up the token.
     let staged = StagedDir::new(&data_dir)?;
     let key = KeyAndCsr::generate(&options.name).map_err(MemberError::pki("generate a key"))?;
     let secret = match other {
@@ -108,15 +108,15 @@ fn read_token(options: &JoinOptions) -> Result<JoinToken, MemberError> {
     Ok(token)
 }
 
-/// What became of one attempt that did not succeed.
+/// The outcome of an attempt that did not succeed.
 enum Attempt {
     /// Nothing was carried out; another controller may do it.
     Elsewhere(String),
-    /// Whoever answers there is not of our cluster.
+    /// The server at this endpoint does not belong to our cluster.
     Stranger(String),
     /// It may have been carried out.
     Unknown(String),
-    /// The cluster has decided against it.
+    /// The cluster has refused the request.
     Declined(Status),
 }
 
@@ -202,7 +202,7 @@ fn accept(
         (MemberRole::Controller, false) => Some(reply.ca_key.as_str()),
         (MemberRole::Agent, true) => None,
         (MemberRole::Controller, true) => return Err("it lacks the CA's key".into()),
-        // Writing it down would make every host able to issue certificates.
+        // Storing it would let every host issue certificates.
         (MemberRole::Agent, false) => {
             return Err("it carries the CA's key, which is not for agents".into());
         }

@@ -77,7 +77,7 @@ impl LiveIdentity {
         Ok(())
     }
 
-    /// The service for controllers. `hear` gets what they say about their addresses.
+    /// The service for controllers. `hear` is called with the addresses that they announce.
     pub fn server(
         self: &Arc<Self>,
         hear: impl Fn(AddressNews) + Send + Sync + 'static,

@@ -28,7 +28,7 @@ pub fn start_runtime() -> io::Result<Runtime> {
     builder.thread_stack_size(8 << 20);
     let runtime =
         builder.worker_threads(workers).enable_all().on_thread_start(make_prompt).build()?;
-    // The workers are the first threads, as nobody has blocking work before they run.
+    // The first threads are the workers, because no blocking work can be spawned before they run.
     told.iter().take(workers).for_each(drop);
     Ok(runtime)
 }
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_are_prompt_and_blocking_work_is_not() {
+    fn workers_get_real_time_priority_and_blocking_threads_do_not() {
         let allowed = std::thread::spawn(|| be_on_time(1).is_ok()).join().unwrap();
         let expected = if allowed { Policy::RealTime } else { Policy::Other };
         let runtime = std::thread::spawn(|| start_runtime().unwrap()).join().unwrap();

@@ -16,7 +16,7 @@ use crate::files::write_atomic;
 pub const STORAGE_MARK: &str = "cluster.id";
 /// The directories in the storage's root that a new cluster gets.
 pub const STORAGE_DIRS: [&str; 3] = ["claims", "state", "heartbeats"];
-/// A UUID and a newline, and some more to notice anything else.
+/// Enough for a UUID and a newline, and for detecting anything longer.
 const MARK_BYTES_MAX: u64 = 64;
 
 /// The cluster whose storage this is; none where no cluster was made with it.
@@ -43,7 +43,7 @@ pub(crate) fn check_unowned(storage: &Path) -> Result<(), MemberError> {
     }
 }
 
-/// The mark of a cluster in the making. It stays with [`Mark::keep`], or goes.
+/// The marker file of a cluster that is being created. It is removed on drop, unless [`Mark::keep`] was called.
 pub(crate) struct Mark(Option<PathBuf>);
 
 impl Mark {
@@ -61,7 +61,7 @@ impl Mark {
 impl Drop for Mark {
     fn drop(&mut self) {
         if let Some(path) = self.0.take() {
-            // The error that counts is the one that led here.
+            // Ignore errors: the one that caused this cleanup is reported.
             let _ = std::fs::remove_file(&path);
             let _ = sync_parent(&path);
         }

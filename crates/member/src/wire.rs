@@ -40,7 +40,7 @@ mod tests {
     use crate::Ports;
 
     #[test]
-    fn a_member_survives_the_wire_and_a_bad_one_does_not_pass() {
+    fn a_member_round_trips_and_an_invalid_one_is_refused() {
         let controller = KnownController {
             id: NodeId(3),
             name: "gamma".into(),

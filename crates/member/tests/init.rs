@@ -1,6 +1,6 @@
 //! Tests what `init_cluster` creates, and that it leaves nothing behind when it fails.
 
-#![allow(clippy::unwrap_used)] // A helper that fails fails its test.
+#![allow(clippy::unwrap_used)] // A panic in a helper fails its test.
 
 use std::path::Path;
 
@@ -97,7 +97,7 @@ fn an_empty_data_directory_is_taken_and_a_used_one_is_not() {
 fn a_storage_belongs_to_one_cluster() {
     let base = base();
     let storage = base.path().join("storage");
-    // An administrator's place that cannot be made ends it late, and frees the storage again.
+    // A context directory that cannot be created makes it fail late, and must leave the storage unowned.
     let late = InitOptions { context_dir: "/dev/null/context".into(), ..options(base.path()) };
     init_cluster(late).unwrap_err();
     assert_eq!(storage_owner(&storage).unwrap(), None);
@@ -112,7 +112,7 @@ fn a_storage_belongs_to_one_cluster() {
 }
 
 #[test]
-fn what_is_refused_leaves_nothing_behind() {
+fn a_refused_init_leaves_nothing_behind() {
     let base = base();
     let good = options(base.path());
     let refused = [
@@ -122,10 +122,10 @@ fn what_is_refused_leaves_nothing_behind() {
         (InitOptions { name: "a/b".into(), ..good.clone() }, "a/b"),
         (InitOptions { cluster_name: String::new(), ..good.clone() }, "name"),
         (InitOptions { address: "0.0.0.0".parse().unwrap(), ..good.clone() }, "0.0.0.0"),
-        // Of a network that is for documentation: no host has it.
+        // An address reserved for documentation, which no host has.
         (InitOptions { address: "192.0.2.1".parse().unwrap(), ..good.clone() }, "cannot listen on"),
         (InitOptions { ports: Ports { raft: 7400, ..Ports::default() }, ..good.clone() }, "7400"),
-        // The administrator's place cannot be made: the controller's must not appear either.
+        // If the context directory cannot be created, the data directory must not appear either.
         (InitOptions { context_dir: "/dev/null/context".into(), ..good.clone() }, "/dev/null"),
     ];
     for (options, word) in refused {

@@ -1,6 +1,6 @@
 //! Tests joining against a mock Join server, over the product's TLS.
 
-#![allow(clippy::unwrap_used)] // A helper that fails fails its test.
+#![allow(clippy::unwrap_used)] // A panic in a helper fails its test.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -99,7 +99,7 @@ impl Join for Desk {
     }
 }
 
-/// A cluster of which only the join desks exist.
+/// A cluster that consists only of mock Join servers.
 struct Cluster {
     base: tempfile::TempDir,
     report: InitReport,
@@ -129,7 +129,7 @@ impl Cluster {
         JoinToken::generate(role.into(), self.report.ca_pin, nowhere).unwrap()
     }
 
-    /// Starts a desk that knows the token, and puts its address into the token.
+    /// Starts a mock Join server that knows the token, and adds its address to the token.
     fn desk(&mut self, token: &mut JoinToken, conduct: Conduct) -> Arc<AtomicUsize> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap();
@@ -145,7 +145,7 @@ impl Cluster {
             asked: Arc::clone(&asked),
             down: Arc::clone(&down),
         };
-        // A runtime of its own, so that its end takes every connection with it, as a crash does.
+        // It has its own runtime, so that stopping it closes every connection, as a crash does.
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async move {
@@ -236,7 +236,7 @@ async fn a_controller_that_cannot_serve_is_passed_over() {
 }
 
 #[tokio::test]
-async fn a_refusal_reaches_the_reader_as_the_controller_said_it() {
+async fn a_refusal_is_reported_with_the_controllers_message() {
     for (status, word) in [
         (
             (|| Status::failed_precondition("the token expired at 12:00")) as fn() -> Status,
@@ -273,7 +273,7 @@ async fn a_foreign_controller_never_learns_the_secret() {
     assert_eq!(asked.load(Ordering::SeqCst), 0);
     ours.assert_nothing_left();
 
-    // One stale address does not keep a host out.
+    // One stale address does not prevent the join.
     ours.desk(&mut token, Conduct::Admit);
     ours.join(&token, MemberRole::Agent).await.unwrap();
 }
@@ -295,7 +295,7 @@ async fn a_lost_answer_is_unknown_and_not_a_refusal() {
 }
 
 #[tokio::test]
-async fn a_reply_that_does_not_fit_is_not_written_down() {
+async fn an_invalid_reply_is_not_stored() {
     type Change = fn(&mut v1::JoinReply);
     for (change, word) in [
         ((|r| r.ca_key = "key".into()) as Change, "not for agents"),
@@ -316,7 +316,7 @@ async fn a_reply_that_does_not_fit_is_not_written_down() {
 }
 
 #[tokio::test]
-async fn what_can_be_known_before_asking_is_refused_before_asking() {
+async fn local_errors_are_detected_before_any_request_is_sent() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
     let asked = cluster.desk(&mut token, Conduct::Admit);
@@ -342,7 +342,7 @@ async fn what_can_be_known_before_asking_is_refused_before_asking() {
 }
 
 #[tokio::test]
-async fn nobody_at_home_lists_every_address() {
+async fn the_error_lists_every_unreachable_address() {
     let cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
     let second: SocketAddr = "127.0.0.2:1".parse().unwrap();
@@ -359,7 +359,7 @@ async fn nobody_at_home_lists_every_address() {
 async fn a_controller_that_never_answers_a_connection_was_not_asked() {
     let cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
-    // The kernel accepts for it, and nobody goes on.
+    // The kernel accepts the connection, but nobody answers the handshake.
     let deaf = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     token.endpoints = vec![deaf.local_addr().unwrap()];
     let error = cluster.join(&token, MemberRole::Agent).await.unwrap_err();
