@@ -84,7 +84,7 @@ impl Foreign {
     /// The one other format that this crate can read.
     pub const QCOW2: Self = image("qcow2", "qcow2");
 
-    /// What a file that begins with these bytes is, if it is not a raw disk.
+    /// Identifies a file by its first bytes. `None` if they may be those of a raw disk.
     pub fn of_start(start: &[u8]) -> Option<Self> {
         let found = SIGNATURES.iter().find(|(offset, magic, _)| has_at(start, *offset, magic));
         match found.map(|(.., foreign)| *foreign)? {
@@ -93,7 +93,7 @@ impl Foreign {
         }
     }
 
-    /// The same for the last sector of a file of this length.
+    /// Identifies a file of this length by its last sector.
     ///
     /// A footer for another size is data that a guest has stored, and does not make the disk a VHD.
     pub fn of_end(sector: &[u8], file_bytes: u64) -> Option<Self> {

@@ -11,26 +11,26 @@ use crate::Foreign;
 pub const MAGIC: [u8; 4] = *b"QFI\xfb";
 pub const SECTOR_BYTES: u64 = 512;
 
-/// The header of version 2; version 3 has more.
+/// The size of a version 2 header. That of version 3 is longer.
 const BYTES_V2: usize = 72;
 const BYTES_V3: usize = 104;
 const CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
-/// No file is larger.
+/// The largest possible size of a file.
 const DISK_BYTES_MAX: u64 = i64::MAX as u64;
-/// As many bytes as an entry of a table has, as a power of two.
+/// The base-2 logarithm of the size of a table entry.
 pub const ENTRY_BITS: u32 = 3;
-/// The longest name that the format allows.
+/// The longest name of a backing file that the format allows.
 const NAME_BYTES_MAX: u32 = 1023;
 
-/// Incompatible features: who does not know one cannot read the image.
+/// The incompatible feature bits. A reader must refuse an image with one that it does not know.
 const FEATURE_DIRTY: u64 = 1;
 const FEATURE_CORRUPT: u64 = 1 << 1;
 const FEATURE_EXTERNAL_DATA: u64 = 1 << 2;
 const FEATURE_COMPRESSION: u64 = 1 << 3;
-/// Numbers of references that a crash has left behind are of use to writers only.
+/// The known feature bits. The dirty bit means that a crash has left stale refcounts, which matter only to writers.
 const FEATURES: u64 = FEATURE_DIRTY | FEATURE_CORRUPT | FEATURE_EXTERNAL_DATA | FEATURE_COMPRESSION;
 
-/// Why an image cannot be read. The text says what the image *is*; who prints it names the image.
+/// Why an image cannot be read. The text calls the image "it", and the caller adds its name.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("it cannot be read: {0}")]
@@ -84,19 +84,19 @@ impl From<ImageError> for io::Error {
     }
 }
 
-/// How a compressed cluster is packed.
+/// The compression type of compressed clusters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Packing {
     Deflate,
     Zstd,
 }
 
-/// What is needed to find the bytes of the disk.
+/// The header fields that are needed to read the disk's data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header {
     pub disk_bytes: u64,
     pub cluster_bits: u32,
-    /// Where the table of tables is.
+    /// The offset of the L1 table.
     pub l1_offset: u64,
     /// Whether a cluster can be marked as zeroes.
     pub has_zero_mark: bool,
@@ -104,7 +104,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// Reads it, and refuses what cannot be read after it.
+    /// Reads the header, and refuses an image that this crate cannot read.
     pub fn read(file: &File, file_bytes: u64) -> Result<Self, ImageError> {
         let mut bytes = [0; BYTES_V3 + 8];
         let there = (bytes.len() as u64).min(file_bytes) as usize;
@@ -140,7 +140,7 @@ impl Header {
         1 << self.cluster_bits
     }
 
-    /// A table of the second level has one cluster, and so many entries.
+    /// The base-2 logarithm of the number of entries in an L2 table, which takes one cluster.
     pub fn l2_bits(&self) -> u32 {
         self.cluster_bits - ENTRY_BITS
     }
@@ -177,7 +177,7 @@ fn check_features(features: u64) -> Result<(), ImageError> {
     }
 }
 
-/// Names the file that the image rests on. It is never opened: an image from elsewhere could name any.
+/// The error for an image with a backing file. That file is never opened: an untrusted image could name any file.
 fn backing(file: &File, offset: u64, len: u32) -> ImageError {
     let mut name = vec![0; len.min(NAME_BYTES_MAX) as usize];
     match file.read_exact_at(&mut name, offset) {
@@ -186,7 +186,7 @@ fn backing(file: &File, offset: u64, len: u32) -> ImageError {
     }
 }
 
-/// A header without the field means what images had before there was one.
+/// The compression type. A header without that field means deflate.
 fn packing(features: u64, bytes: &[u8]) -> Result<Packing, ImageError> {
     let is_given = features & FEATURE_COMPRESSION != 0 && u32_at(bytes, 100) > BYTES_V3 as u32;
     match if is_given { bytes[BYTES_V3] } else { 0 } {

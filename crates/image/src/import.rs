@@ -20,15 +20,15 @@ use rustix::io::Errno;
 use crate::header::{ImageError, SECTOR_BYTES};
 use crate::{Foreign, LAYOUT_BYTES, Qcow2, Stretch, described_bytes};
 
-/// What is read at once.
+/// The size of one read.
 const PIECE_BYTES: u64 = 1 << 20;
-/// The smallest hole. What is zero in a larger piece is not written.
+/// A block of zeroes, with the size of the smallest hole. Such blocks are not written.
 static BLOCK: [u8; 64 << 10] = [0; 64 << 10];
-/// So much is written before the storage has to have it: progress is then what it says, and the host's
-/// memory does not fill with what nobody reads.
+/// The most data that is written between two syncs. This keeps the reported progress true, and the host's page cache
+/// from filling with data that nobody reads.
 const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
-/// Why no disk was made. There is no file of it then.
+/// Why an import failed. It leaves no file behind.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     #[error("`{}` already exists and is never overwritten; choose another name", path.display())]
@@ -55,16 +55,16 @@ pub enum ImportError {
     CalledOff,
 }
 
-/// What was made.
+/// The result of an import.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Imported {
     /// The size of the disk.
     pub bytes: u64,
-    /// What of it was written; the rest are holes.
+    /// The bytes that were written; the rest are holes.
     pub written_bytes: u64,
 }
 
-/// An image to make a disk of.
+/// The image to import.
 pub enum Source {
     Raw { file: File, bytes: u64 },
     Qcow2(Qcow2),
@@ -85,7 +85,7 @@ impl Source {
         }
     }
 
-    /// Takes a file as a raw disk, whatever it begins like.
+    /// Treats a file as a raw disk, whatever its first bytes are.
     pub fn raw(mut file: File) -> Result<Self, ImageError> {
         match file.seek(SeekFrom::End(0))? {
             bytes if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) => {
@@ -103,7 +103,7 @@ impl Source {
         }
     }
 
-    /// What the disk has from this byte on, which lies before its end.
+    /// The extent of data or of zeroes that begins at `from`, which must be within the disk.
     pub fn stretch(&self, from: u64) -> io::Result<Stretch> {
         let (file, bytes) = match self {
             Self::Qcow2(image) => return Ok(image.stretch(from)?),
@@ -113,7 +113,7 @@ impl Source {
             Ok(start) if start > from => Ok(Stretch { end: start, is_data: false }),
             Ok(_) => Ok(Stretch { end: seek(file, Place::Hole(from))?.min(bytes), is_data: true }),
             Err(Errno::NXIO) => Ok(Stretch { end: bytes, is_data: false }),
-            // Devices know of no holes.
+            // Block devices do not support seeking to holes.
             Err(Errno::INVAL) => Ok(Stretch { end: bytes, is_data: true }),
             Err(error) => Err(error.into()),
         }
@@ -128,7 +128,7 @@ impl Source {
     }
 }
 
-/// What the file is, if its first or last sector shows that it is not a raw disk.
+/// Identifies a file whose first or last sector shows that it is not a raw disk.
 pub fn identify(file: &File, bytes: u64) -> io::Result<Option<Foreign>> {
     let mut sector = vec![0; bytes.min(SECTOR_BYTES) as usize];
     file.read_exact_at(&mut sector, 0)?;
@@ -153,10 +153,10 @@ pub fn check_complete(file: &File) -> Result<(), ImageError> {
     }
 }
 
-/// What to make of an image, and where.
+/// The parameters of an import.
 pub struct Import<'a> {
     pub source: &'a Source,
-    /// The raw disk, absolute; it is not there yet.
+    /// The absolute path of the new raw disk, which must not exist yet.
     pub target: &'a Path,
     /// Its size; at least that of the image.
     pub bytes: u64,
@@ -184,7 +184,7 @@ impl Import<'_> {
         Ok(Imported { bytes: asked, written_bytes })
     }
 
-    /// How much there is to copy. A small image can say that it holds more than any storage has.
+    /// Counts the bytes to copy, and checks the free space. A small image can claim more data than any storage holds.
     fn measure(
         &self,
         partial: &Partial,
@@ -209,7 +209,7 @@ impl Import<'_> {
         Ok(total)
     }
 
-    /// Copies all data but zeroes; answers how much that was.
+    /// Copies all data except zeroes, and returns the bytes written.
     fn copy(
         &self,
         partial: &Partial,
@@ -241,7 +241,7 @@ impl Import<'_> {
     }
 }
 
-/// A disk that is not whole yet. What is not published goes.
+/// The temporary file of an import, which is removed when this is dropped.
 struct Partial {
     file: File,
     path: PathBuf,
@@ -255,7 +255,7 @@ impl Partial {
         let mut name = target.to_owned().into_os_string();
         name.push(".importing");
         let path = PathBuf::from(name);
-        // A guest's disk is nobody's but root's, and that of who makes it.
+        // Only root and the creator may read a guest's disk.
         match File::options().write(true).create_new(true).mode(0o600).open(&path) {
             Ok(file) => Ok(Self { file, path }),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -265,7 +265,7 @@ impl Partial {
         }
     }
 
-    /// Writes what is not zero; answers how much that was.
+    /// Writes the blocks that are not all zero, and returns the bytes written.
     fn write(&self, data: &[u8], offset: u64) -> Result<u64, ImportError> {
         let mut written = 0;
         for (place, block) in (offset..).step_by(BLOCK.len()).zip(data.chunks(BLOCK.len())) {
@@ -277,8 +277,8 @@ impl Partial {
         Ok(written)
     }
 
-    /// Gives the disk its name, when all of it is on the storage. A second name is refused where a file has
-    /// it already, which not every storage can do for a file that is renamed.
+    /// Syncs the disk and gives it its final name. It uses a hard link, which fails if the name exists, because not
+    /// every storage supports a rename that refuses to replace a file.
     fn publish(self, target: &Path) -> Result<(), ImportError> {
         self.file.sync_all().map_err(self.failed("sync"))?;
         let failed = |operation| {
@@ -288,7 +288,7 @@ impl Partial {
             ErrorKind::AlreadyExists => ImportError::Exists { path: target.to_owned() },
             _ => failed("link")(source),
         })?;
-        // The first name goes, before what the directory says is made durable.
+        // Remove the temporary name before the directory is synced.
         drop(self);
         let synced = bellwether_broker::fs::sync_parent(target);
         synced.map_err(failed("sync the directory of")).inspect_err(|_| {
@@ -303,7 +303,7 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // If it stays, the next import of the same disk names it.
+        // If the removal fails, the next import of the same disk reports the file.
         let _removed = std::fs::remove_file(&self.path);
     }
 }

@@ -31,7 +31,7 @@ pub use layout::{LAYOUT_BYTES, described_bytes, is_cd};
 pub use packed::unpack as unpack_cluster;
 pub use qcow2::Qcow2;
 
-/// What a disk has from some byte on, up to this one: data, or zeroes that nobody has to read.
+/// An extent of a disk that ends at `end`. It holds data, or zeroes that need not be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stretch {
     pub end: u64,

@@ -10,12 +10,12 @@ use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
 use crate::header::{ImageError, Packing};
 
-/// How far back zstd may refer: QEMU never goes further than its largest cluster.
+/// The largest zstd window. QEMU never needs more than its largest cluster.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
-/// A guest reads a cluster bit by bit, and several files at once.
+/// The size of the cache. A guest reads a cluster in small parts, and reads several files at once.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 
-/// Fills `cluster` with what is packed in these bytes. More may follow them, which is of others.
+/// Decompresses `packed` into `cluster`. Trailing bytes, which belong to other clusters, are ignored.
 pub fn unpack(packing: Packing, packed: &[u8], cluster: &mut [u8]) -> Result<(), ImageError> {
     let is_whole = match packing {
         Packing::Deflate => inflate(packed, cluster),
@@ -40,14 +40,14 @@ fn inflate(packed: &[u8], cluster: &mut [u8]) -> bool {
     matches!(status, TINFLStatus::Done | TINFLStatus::HasMoreOutput) && filled == cluster.len()
 }
 
-/// The clusters that were unpacked last, by their places in the file.
+/// An LRU cache of decompressed clusters, by their offsets in the file.
 #[derive(Default)]
 pub struct Unpacked {
     clusters: VecDeque<(u64, Vec<u8>)>,
 }
 
 impl Unpacked {
-    /// The cluster that is packed at this place; `unpack` makes it if it is not here.
+    /// The cluster at this offset of the file. On a cache miss, `unpack` decompresses it.
     pub fn get(
         &mut self,
         place: u64,

@@ -18,11 +18,11 @@ use crate::Stretch;
 use crate::header::{ENTRY_BITS, Header, ImageError, SECTOR_BYTES};
 use crate::packed::{Unpacked, unpack};
 
-/// In an entry of either table: where the cluster is.
+/// The cluster's offset in an L1 or L2 entry.
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
-/// Nobody else refers to the cluster; of use to writers only.
+/// The cluster's refcount is 1, which matters only to writers.
 const QCOW_OFLAG_COPIED: u64 = 1 << 63;
-/// In an entry of a table of the second level.
+/// In an L2 entry: the cluster is compressed.
 const QCOW_OFLAG_COMPRESSED: u64 = 1 << 62;
 const QCOW_OFLAG_ZERO: u64 = 1;
 
@@ -34,7 +34,7 @@ pub struct Qcow2 {
     unpacked: Mutex<Unpacked>,
 }
 
-/// What the image has for a byte of the disk.
+/// Where the image stores a byte of the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Found {
     /// Zeroes up to this byte of the disk, and perhaps further.
@@ -46,7 +46,7 @@ enum Found {
 }
 
 impl Qcow2 {
-    /// Reads what the image says of itself, and refuses what cannot be read as one disk from one file.
+    /// Reads the header, and refuses an image that cannot be read as one disk from one file.
     pub fn open(mut file: File) -> Result<Self, ImageError> {
         // The metadata of a block device gives its length as 0.
         let file_bytes = file.seek(SeekFrom::End(0))?;
@@ -59,7 +59,7 @@ impl Qcow2 {
         self.header.disk_bytes
     }
 
-    /// Reads bytes of the disk, all of which it has to have.
+    /// Reads bytes of the disk. Fails if they extend beyond its end.
     pub fn read_exact_at(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
         let end = offset.checked_add(into.len() as u64);
         if end.is_none_or(|end| end > self.bytes()) {
@@ -76,14 +76,14 @@ impl Qcow2 {
         Ok(())
     }
 
-    /// What the disk has from this byte on, which lies before its end.
+    /// The extent of data or of zeroes that begins at `from`, which must be within the disk.
     pub fn stretch(&self, from: u64) -> Result<Stretch, ImageError> {
         let found = self.find(from)?;
         let is_data = !matches!(found, Found::Zeroes { .. });
         Ok(Stretch { end: self.end_of(found, from).min(self.bytes()), is_data })
     }
 
-    /// Up to where what was found for this byte of the disk holds.
+    /// The disk offset up to which `found`, the mapping of `offset`, applies.
     fn end_of(&self, found: Found, offset: u64) -> u64 {
         match found {
             Found::Zeroes { end } => end,
@@ -109,14 +109,14 @@ impl Qcow2 {
         }
     }
 
-    /// An entry of a table that lies in the file.
+    /// Reads an entry of a table. The caller has checked that the table is within the file.
     fn entry(&self, table: u64, index: u64) -> Result<u64, ImageError> {
         let mut entry = [0; 1 << ENTRY_BITS];
         self.file.read_exact_at(&mut entry, table + (index << ENTRY_BITS))?;
         Ok(u64::from_be_bytes(entry))
     }
 
-    /// The cluster that an entry names, if it names one; it lies in the file.
+    /// The file offset in a table entry, or `None` if the cluster is unallocated. Checks that it is within the file.
     fn place(&self, entry: u64) -> Result<Option<u64>, ImageError> {
         let place = entry & OFFSET_MASK;
         let cluster_bytes = self.header.cluster_bytes();
@@ -129,8 +129,8 @@ impl Qcow2 {
         Ok((place != 0).then_some(place))
     }
 
-    /// A compressed cluster begins at any byte and ends somewhere in a sector. The file may end in that
-    /// sector, too; what is missing then shows when it is unpacked.
+    /// Locates a compressed cluster, which begins at any byte and ends somewhere in a sector. The file may end within
+    /// that sector too. Missing data is then detected when the cluster is decompressed.
     fn packed(&self, entry: u64) -> Result<Found, ImageError> {
         let place_bits = 62 - (self.header.cluster_bits - 8);
         let place = entry & ((1 << place_bits) - 1);
@@ -166,7 +166,8 @@ impl Qcow2 {
     }
 }
 
-/// The byte after the block of so many bits in which this one lies. No disk ends at the last number.
+/// The end of the aligned block of 2^`bits` bytes that contains `offset`. It cannot overflow, because a disk's size is
+/// limited.
 fn end_of_block(offset: u64, bits: u32) -> u64 {
     ((offset >> bits) + 1) << bits
 }

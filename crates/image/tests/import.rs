@@ -20,7 +20,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        // Not every temporary directory has holes.
+        // Not every temporary directory supports sparse files.
         let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let target = directory.path().join("web-1.raw");
         Self { directory, target }
@@ -30,7 +30,7 @@ impl Fixture {
         Import { source, target: &self.target, bytes }.run(|_, _| ControlFlow::Continue(()))
     }
 
-    /// What there is besides the images that a test has made.
+    /// The number of files that imports have created.
     fn leftovers(&self) -> usize {
         let is_made = |name: &str| name.starts_with("web-1");
         let files = std::fs::read_dir(self.directory.path()).unwrap();
@@ -75,7 +75,7 @@ fn an_image_becomes_a_raw_disk_with_holes() {
 }
 
 #[test]
-fn nobody_but_its_owner_reads_a_disk() {
+fn only_the_owner_can_read_an_imported_disk() {
     let fixture = Fixture::new();
     let (raw, bytes) = disk(fixture.directory.path());
     fixture.import(&open(&raw, DiskFormat::Raw), bytes.len() as u64).unwrap();
@@ -83,7 +83,7 @@ fn nobody_but_its_owner_reads_a_disk() {
 }
 
 #[test]
-fn what_is_there_is_never_overwritten() {
+fn an_existing_target_is_never_overwritten() {
     let fixture = Fixture::new();
     let (raw, _) = disk(fixture.directory.path());
     let source = open(&raw, DiskFormat::Raw);
@@ -103,7 +103,7 @@ fn what_is_there_is_never_overwritten() {
 }
 
 #[test]
-fn two_imports_do_not_make_one_disk() {
+fn a_concurrent_import_to_the_same_target_is_refused() {
     let fixture = Fixture::new();
     let (raw, _) = disk(fixture.directory.path());
     let source = open(&raw, DiskFormat::Raw);
@@ -118,7 +118,7 @@ fn two_imports_do_not_make_one_disk() {
 }
 
 #[test]
-fn what_fails_or_is_called_off_leaves_nothing() {
+fn a_failed_or_cancelled_import_leaves_no_file() {
     let fixture = Fixture::new();
     let (raw, bytes) = disk(fixture.directory.path());
     let image = convert(&raw, "-c");
@@ -137,7 +137,7 @@ fn what_fails_or_is_called_off_leaves_nothing() {
         assert!(matches!(called_off, Err(ImportError::CalledOff)), "{called_off:?}");
         assert_eq!(fixture.leftovers(), 0);
     }
-    // Its tables stay whole, and its data goes.
+    // Truncate the image so that its tables stay intact, and some of its data is lost.
     let file = File::options().write(true).open(&image).unwrap();
     file.set_len(file.metadata().unwrap().len() - 70_000).unwrap();
     let failed = fixture.import(&source, source.bytes()).unwrap_err();
@@ -149,7 +149,7 @@ fn what_fails_or_is_called_off_leaves_nothing() {
 fn an_image_that_holds_more_than_the_storage_is_refused_at_once() {
     let fixture = Fixture::new();
     let path = fixture.directory.path().join("bomb.qcow2");
-    // 15 TiB: the largest file of ext4 has 16.
+    // 15 TiB, just below ext4's limit of 16 TiB for a file.
     bomb(&path, 30);
     let source = open(&path, DiskFormat::Qcow2);
     let refused = fixture.import(&source, source.bytes()).unwrap_err();

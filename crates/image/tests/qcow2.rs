@@ -44,7 +44,7 @@ fn an_image_is_read_as_qemu_reads_it() {
 }
 
 #[test]
-fn what_is_data_has_all_that_is_not_zero() {
+fn data_extents_cover_all_non_zero_bytes() {
     let directory = tempdir().unwrap();
     let (raw, mut bytes) = disk(directory.path());
     let image = open(&convert(&raw, "-c")).unwrap();
@@ -62,7 +62,7 @@ fn what_is_data_has_all_that_is_not_zero() {
     assert!(found < 4 * MIB, "holes are taken for data: {found}");
 }
 
-/// A snapshot stays what it was; the disk is read as it is now.
+/// Internal snapshots are ignored.
 #[test]
 fn an_image_with_a_snapshot_is_read_as_it_is_now() {
     let directory = tempdir().unwrap();
@@ -75,7 +75,7 @@ fn an_image_with_a_snapshot_is_read_as_it_is_now() {
 }
 
 #[test]
-fn what_is_not_one_disk_in_one_file_is_refused_with_what_to_do() {
+fn unsupported_image_layouts_are_refused_with_a_remedy() {
     let directory = tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
     let (raw, base) = (path("disk.raw"), path("disk.qcow2"));
@@ -96,7 +96,7 @@ fn what_is_not_one_disk_in_one_file_is_refused_with_what_to_do() {
     }
 }
 
-/// A header is changed in place: the field at this byte gets this value.
+/// Temporarily sets the header field at this offset, and returns the error of opening the image.
 fn with(path: &Path, at: u64, value: &[u8]) -> String {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut old = vec![0; value.len()];
@@ -108,14 +108,14 @@ fn with(path: &Path, at: u64, value: &[u8]) -> String {
 }
 
 #[test]
-fn a_header_that_cannot_be_is_refused() {
+fn an_invalid_header_is_refused() {
     let directory = tempdir().unwrap();
     let image = convert(&disk(directory.path()).0, "");
     for (at, value, words) in [
         (4, &4_u32.to_be_bytes()[..], "version 4"),
         (20, &8_u32.to_be_bytes(), "cluster size is invalid"),
         (20, &63_u32.to_be_bytes(), "cluster size is invalid"),
-        // LUKS. To make such an image, the reference implementation has to measure its processor first.
+        // LUKS. It is patched in, because `qemu-img` first benchmarks the CPU to create such an image.
         (32, &2_u32.to_be_bytes(), "encrypted"),
         (24, &0_u64.to_be_bytes(), "virtual size is invalid"),
         (24, &(u64::MAX - 511).to_be_bytes(), "virtual size is invalid"),
@@ -133,9 +133,9 @@ fn a_header_that_cannot_be_is_refused() {
     assert!(open(&image).is_ok());
 }
 
-/// What a download that broke off leaves.
+/// As an interrupted download leaves it.
 #[test]
-fn an_image_that_ends_too_early_is_no_image_with_zeroes() {
+fn a_truncated_image_is_an_error_and_not_read_as_zeroes() {
     let directory = tempdir().unwrap();
     let (raw, bytes) = disk(directory.path());
     for options in ["", "-c"] {
@@ -148,7 +148,7 @@ fn an_image_that_ends_too_early_is_no_image_with_zeroes() {
     }
 }
 
-/// Looks at an image as a VMM and an import do, but not for ever.
+/// Reads an image as a VMM and an import do, up to a limit.
 fn read_all(image: &Qcow2) {
     let (mut buffer, mut from) = (vec![0; 70_000], 0);
     for _ in 0..200 {
@@ -167,9 +167,9 @@ fn read_all(image: &Qcow2) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Numbers are changed where an image has them: in its header, its tables and its compressed data.
+    /// Corrupts bytes in an image's header, tables and compressed data.
     #[test]
-    fn an_image_with_any_numbers_in_it_does_no_harm(
+    fn a_corrupted_image_never_causes_a_panic(
         options in prop::sample::select(vec!["", "-c -o cluster_size=4k", "-c -o compression_type=zstd"]),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 0..8_u32), 1..6),
     ) {
@@ -177,7 +177,7 @@ proptest! {
         let copy = tempfile::NamedTempFile::new().unwrap();
         let mut bytes = image.clone();
         for (place, byte, kind) in changes {
-            // Half of them in the header, whose every byte counts.
+            // Half of the changes are in the header, where every byte matters.
             let range = if kind < 4 { 112 } else { bytes.len() };
             let at = place.index(range);
             bytes[at] = if kind % 2 == 0 { byte } else { bytes[at] ^ 1 << (byte % 8) };
@@ -189,7 +189,7 @@ proptest! {
     }
 }
 
-/// A small image that was made with these options, once.
+/// A small image with these options, which is created once and then cached.
 fn template(options: &str) -> Vec<u8> {
     use std::collections::HashMap;
     use std::sync::Mutex;

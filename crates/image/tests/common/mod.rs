@@ -9,7 +9,7 @@ use bellwether_image::{ImageError, Qcow2};
 
 pub const MIB: u64 = 1 << 20;
 
-/// `qemu-img`; `cargo xtask setup` installs it. Every word stands for itself.
+/// Runs `qemu-img` with these arguments, without a shell. `cargo xtask setup` installs it.
 pub fn qemu_img(words: &[&str]) {
     let output = Command::new("qemu-img").args(words).output();
     let output = output.expect("there is no qemu-img: run `cargo xtask setup`");
@@ -47,8 +47,8 @@ pub fn open(path: &Path) -> Result<Qcow2, ImageError> {
     Qcow2::open(File::open(path).unwrap())
 }
 
-/// An image of three clusters of 2 MiB, whose disk is so many times 512 GiB: all entries of its tables name
-/// the same cluster.
+/// Writes a small image with clusters of 2 MiB whose disk has `times` × 512 GiB of data: all entries of its tables
+/// point to the same cluster.
 pub fn bomb(path: &Path, times: u32) {
     const CLUSTER: usize = 2 << 20;
     let mut bytes = vec![0; 4 * CLUSTER];
