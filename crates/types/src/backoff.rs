@@ -14,7 +14,7 @@ impl Backoff {
         Self { delay: first, max }
     }
 
-    /// The delay after so many more retries.
+    /// The delay after this many more retries.
     pub fn after(&self, retries: u32) -> Duration {
         self.delay.saturating_mul(2_u32.saturating_pow(retries)).min(self.max)
     }

@@ -19,7 +19,7 @@ pub enum CpuModel {
     V4,
 }
 
-/// What a level adds to the one below it.
+/// The features that each level adds to the one below it.
 const LEVEL_2: &[&str] = &["cx16", "lahf_lm", "popcnt", "pni", "sse4_1", "sse4_2", "ssse3"];
 const LEVEL_3: &[&str] =
     &["avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "abm", "movbe", "xsave", "xcr0_avx"];
@@ -27,12 +27,12 @@ const LEVEL_3: &[&str] =
 const LEVEL_4: &[&str] = &[
     "avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl", "xcr0_opmask", "xcr0_zmm_hi256", "xcr0_hi16_zmm",
 ];
-/// Features that need the registers of a level and belong to none.
+/// Features that need the AVX registers, but are not part of any level.
 #[rustfmt::skip]
 const WITH_AVX: &[&str] = &[
     "vaes", "vpclmulqdq", "avx_vnni", "avx_ifma", "avx_vnni_int8", "avx_ne_convert", "xop", "fma4", "tbm",
 ];
-/// How the names begin of what needs the registers of the highest level, or larger ones.
+/// The name prefixes of features that need the AVX-512 registers, or larger ones.
 const WITH_AVX_512: &[&str] =
     &["avx512", "amx", "avx10", "xcr0_opmask", "xcr0_zmm", "xcr0_hi16", "xcr0_xtile"];
 
@@ -53,7 +53,7 @@ impl CpuModel {
         Features::named(|name| levels.iter().any(|level| level.contains(&name)))
     }
 
-    /// What a guest does not see although hosts have it.
+    /// The features that this model hides from a guest, even if the hosts have them.
     fn hidden(self) -> Features {
         let is_512 = |name: &str| WITH_AVX_512.iter().any(|start| name.starts_with(start));
         let is_256 =
@@ -114,7 +114,7 @@ impl Features {
 
     fn common(&self, other: &Self) -> Self {
         let mut both = Self(self.0.iter().zip(&other.0).map(|(one, two)| one & two).collect());
-        // A promise that a processor is safe from something is told as it stands, or not at all.
+        // IA32_ARCH_CAPABILITIES says which vulnerabilities a CPU is immune to. Expose it unchanged or not at all.
         let promises = [Word::ArchCapabilitiesLow, Word::ArchCapabilitiesHigh];
         if promises.into_iter().any(|word| self.word(word) != other.word(word))
             && let Some(word) = both.0.get_mut(Word::Leaf7Edx as usize)
@@ -137,7 +137,7 @@ impl Features {
         let has_promises = self.word(Word::Leaf7Edx) & feature::ARCH_CAPABILITIES != 0;
         let compared = |index: &usize| has_promises || !feature::is_promise(*index);
         let missing = self.0.iter().zip(&host.0).map(|(wanted, have)| wanted & !have).enumerate();
-        // Nearly always there are none, and all nodes are asked for each VM that starts.
+        // Skip empty words early: they nearly all are, and this runs for every node at each start of a VM.
         let missing = missing.filter(|(index, bits)| *bits != 0 && compared(index));
         missing.flat_map(|(index, bits)| feature::names(index, bits)).collect()
     }
@@ -211,7 +211,7 @@ impl Processor {
     }
 }
 
-/// Names in a sentence, the first of them.
+/// Joins the first few names, and counts the rest.
 fn listed(names: &[String]) -> String {
     const NAMED_MAX: usize = 6;
     let first = names[..names.len().min(NAMED_MAX)].join(", ");
@@ -225,7 +225,7 @@ fn listed(names: &[String]) -> String {
 mod tests {
     use super::*;
 
-    /// A host of a level, with more that belongs to none.
+    /// A host of this level, with `more` features.
     fn host(level: CpuModel, more: &[&str]) -> Processor {
         let required = level.required();
         let more = Features::named(|name| more.contains(&name));
@@ -250,12 +250,12 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_sees_what_all_hosts_have_that_could_take_it() {
+    fn a_guest_sees_the_features_common_to_all_hosts_that_could_run_it() {
         let (new, old) = (host(CpuModel::V4, &["pcid", "aes"]), host(CpuModel::V2, &["aes"]));
         let guest = CpuModel::Common.shown(&new, [&new, &old].into_iter());
         assert_eq!(guest.features, old.features);
         assert_eq!((old.refusal(&guest), new.refusal(&guest)), (None, None));
-        // One that could not take it in any case costs nothing.
+        // A host that could not run the guest anyway does not reduce its features.
         let guest = CpuModel::V3.shown(&new, [&new, &old].into_iter());
         assert_eq!((guest.level(), new.refusal(&guest)), ("x86-64-v3", None));
         assert!(Features::named(|name| name == "pcid").missing_in(&guest.features).is_empty());
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_host_lacks_is_named() {
+    fn a_refusal_names_what_the_host_lacks() {
         let (new, old) = (host(CpuModel::V4, &[]), host(CpuModel::V3, &[]));
         assert_eq!(
             old.lacks(CpuModel::V4).unwrap(),
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_of_another_pace_is_scaled_or_refused() {
+    fn another_tsc_frequency_is_scaled_or_refused() {
         let guest = host(CpuModel::V2, &[]);
         let at = |tsc_khz, scales_tsc| Processor { tsc_khz, scales_tsc, ..guest.clone() };
         assert_eq!(at(2_401_000, false).refusal(&guest), None);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_of_safety_are_told_as_they_stand_or_not_at_all() {
+    fn arch_capabilities_are_exposed_unchanged_or_hidden() {
         let arch = |low: u32| {
             let mut host = host(CpuModel::V2, &["arch_capabilities"]);
             host.features.0[Word::ArchCapabilitiesLow as usize] = low;

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_stand_at_their_numbers_and_names_are_unique() {
+    fn words_are_in_discriminant_order_and_names_are_unique() {
         assert!(WORDS.iter().enumerate().all(|(index, (word, _))| *word as usize == index));
         let mut names: Vec<_> = FEATURES.iter().map(|(_, _, name)| name).collect();
         names.sort_unstable();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_without_a_name_is_called_by_its_place() {
+    fn an_unnamed_bit_is_described_by_its_position() {
         let bits: Vec<_> = names(Leaf7Ebx as usize, 1 << 5 | 1 << 6).collect();
         assert_eq!(bits, ["avx2", "bit 6 of CPUID 0x7.0 ebx"]);
     }

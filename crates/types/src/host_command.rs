@@ -4,7 +4,7 @@ use crate::text::excerpt;
 
 const NAME_LEN_MAX: usize = 64;
 
-/// Says what is wrong with the name of a command, if anything.
+/// Validates the name of a command.
 pub fn check_command_name(name: &str) -> Result<(), String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     if (1..=NAME_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed) {

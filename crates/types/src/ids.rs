@@ -65,7 +65,7 @@ impl<K> fmt::Debug for Id<K> {
     }
 }
 
-// Derives would bind K, although no K is ever stored.
+// These are written by hand, because derives would put bounds on `K`, although no `K` is ever stored.
 impl<K> Clone for Id<K> {
     fn clone(&self) -> Self {
         *self
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_survives_its_text() {
+    fn an_id_round_trips_through_text() {
         let id: VmId = "01890a5d-ac96-774b-bcce-b302099a8057".parse().unwrap();
         assert_eq!(id.to_string().parse::<VmId>().unwrap(), id);
         assert!("not-a-uuid".parse::<VmId>().is_err());

@@ -15,7 +15,7 @@ pub struct PausePromise {
     pub beyond_lease_ms: u32,
 }
 
-/// What ends a failed runner's access to its storage.
+/// How a failed runner loses its access to the storage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum FencingMethod {
     /// Its locks end: with its process, or with its lease at the storage server.

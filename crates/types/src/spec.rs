@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn they_refuse_text_that_they_cannot_hold() {
+    fn the_structs_of_the_first_release_refuse_newer_options() {
         assert!("path=/d,format=raw,bus=sata".parse::<DiskSpec>().is_err());
         assert!("bridge=br0,model=e1000".parse::<NicSpec>().is_err());
     }

@@ -20,7 +20,7 @@ macro_rules! reasons {
     };
 }
 
-// A code comes before any other that it begins with.
+// If one code is a prefix of another, the longer one must come first.
 reasons! {
     /// The reason is empty.
     None "",

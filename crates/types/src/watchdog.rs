@@ -112,7 +112,7 @@ impl std::fmt::Display for Numbers {
     }
 }
 
-/// No time in it is longer, so that no sum overflows.
+/// The upper limit of each time, so that no sum overflows.
 const TIME_MS_MAX: u64 = 3_600_000;
 
 impl WatchdogTiming {
@@ -206,12 +206,12 @@ impl WatchdogTiming {
         }
     }
 
-    /// A time by a clock that is slow by d.
+    /// The real time that a clock which is slow by d takes to count `ms`.
     fn slow(&self, ms: u64) -> u64 {
         (ms * 1000).div_ceil(1000 - self.drift_permille)
     }
 
-    /// A period of a watchdog that is late by e.
+    /// The real timeout of a watchdog that is late by e.
     fn late(&self, ms: u64) -> u64 {
         (ms * (1000 + self.watchdog_error_permille)).div_ceil(1000)
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn senseless_numbers_are_named() {
+    fn out_of_range_values_are_refused_by_name() {
         let refused = |timing: WatchdogTiming| timing.validate(LEASE_MS).unwrap_err().to_string();
         let default = WatchdogTiming::default();
         assert!(refused(WatchdogTiming { drift_permille: 501, ..default }).contains("drift"));

@@ -148,8 +148,8 @@ struct DiskRecord {
     access: Access,
 }
 
-/// Stands where there was only `read_only: bool`, and is read from it: its false and true are the
-/// numbers of the first two variants. What a disk can be given later becomes another variant.
+/// Replaces the original field `read_only: bool` compatibly: `false` and `true` are encoded like the first two
+/// variants. Options that are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Access {
     ReadWrite,
@@ -158,14 +158,14 @@ enum Access {
         read_only: bool,
         options: FirstOptions,
     },
-    /// The same with what came later.
+    /// Adds the slot and the cache mode.
     More {
         read_only: bool,
         options: FirstOptions,
         slot: Option<u8>,
         cache: DiskCache,
     },
-    /// On another bus than virtio.
+    /// Adds a bus other than virtio.
     OnBus {
         read_only: bool,
         options: FirstOptions,
@@ -175,7 +175,7 @@ enum Access {
     },
 }
 
-/// What a disk could be given first.
+/// The first set of disk options.
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstOptions {
     serial: String,
@@ -246,7 +246,7 @@ const KEYS: [&str; 12] = [
     "burst-ms", "slot", "bus",
 ];
 
-/// The words that were given.
+/// The properties parsed so far.
 #[derive(Default)]
 struct Words {
     path: Option<PathBuf>,
@@ -264,7 +264,7 @@ struct Words {
 }
 
 impl Words {
-    /// Takes one part; `None` if its value is none, or if it was given before.
+    /// Parses one property. `None` if its value is invalid, or if it was given before.
     fn take(&mut self, key: &str, value: Option<&str>) -> Option<()> {
         match (key, value) {
             ("path", Some(path)) => set(&mut self.path, Some(path.into())),
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_read_from_its_words() {
+    fn a_disk_is_parsed_from_its_properties() {
         let plain: DiskSpec = "path=/srv/a=b.raw,format=raw".parse().unwrap();
         assert_eq!(plain, DiskSpec::raw("/srv/a=b.raw"));
         let full = "format=raw,readonly,path=/d,serial=WD-1,on-error=report,discard=ignore,\
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_replicated_is_what_it_was() {
+    fn a_disk_round_trips_through_its_serde_record() {
         for text in [
             "path=/d,format=raw",
             "path=/d,format=raw,readonly",
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_disk_is_named() {
+    fn an_invalid_disk_is_refused_with_its_cause() {
         for (text, word) in [
             ("", "not a property"),
             ("/srv/a.raw", "not a property"),

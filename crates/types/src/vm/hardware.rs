@@ -1,4 +1,4 @@
-//! A VM's machine type, its firmware and its optional devices, and which of them go together.
+//! A VM's machine type, its firmware and its optional devices, and which combinations are valid.
 
 use serde::{Deserialize, Serialize};
 
@@ -134,7 +134,7 @@ impl VmSpec {
         features.into_iter().find_map(|(is_used, name)| is_used.then_some(name))
     }
 
-    /// Checks that its hardware goes together.
+    /// Checks that its combination of hardware is valid.
     pub(super) fn check_hardware(&self) -> Result<(), String> {
         let hardware = &self.options.hardware;
         if let Some(feature) = self.pc_feature().filter(|_| !hardware.is_pc()) {

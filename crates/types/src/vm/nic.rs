@@ -64,7 +64,7 @@ fn parse_octets(text: &str) -> Option<[u8; 6]> {
     let groups: Vec<&str> = text.split(separator).collect();
     let is_even = |group: &&str| group.len() * groups.len() == 12 && group.len().is_multiple_of(2);
     let digits = groups.concat();
-    // The standard library would take a sign, too.
+    // `from_str_radix` would also accept a sign.
     if !groups.iter().all(is_even) || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
@@ -152,8 +152,8 @@ struct NicRecord {
     rest: Rest,
 }
 
-/// Stands where there was only `mac: Option<Mac>`, and is read from it: its none and some are the
-/// numbers of the first two variants. What a card can be given later becomes another variant.
+/// Replaces the original field `mac: Option<Mac>` compatibly: `None` and `Some` are encoded like the first two
+/// variants. Options that are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Rest {
     None,
@@ -162,12 +162,12 @@ enum Rest {
         mac: Option<Mac>,
         options: FirstOptions,
     },
-    /// The same without a link.
+    /// Like `Special`, with the link down.
     Unplugged {
         mac: Option<Mac>,
         options: FirstOptions,
     },
-    /// In a slot that does not follow from its place.
+    /// With an explicit slot.
     Slotted {
         mac: Option<Mac>,
         options: FirstOptions,
@@ -181,7 +181,7 @@ enum Rest {
         link: LinkState,
         slot: Option<u8>,
     },
-    /// Of another model than virtio.
+    /// With a model other than virtio.
     Emulated {
         mac: Option<Mac>,
         options: FirstOptions,
@@ -192,7 +192,7 @@ enum Rest {
     },
 }
 
-/// What a card could be given first.
+/// The first set of NIC options.
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstOptions {
     tap: String,
@@ -384,14 +384,14 @@ mod tests {
     }
 
     #[test]
-    fn cards_without_an_address_get_distinct_ones_of_their_own() {
+    fn the_default_mac_derives_from_the_vm_id_and_the_index() {
         let vm: VmId = "018f0000-0000-7000-8000-0000deadbeef".parse().unwrap();
         assert_eq!(Mac::of(vm, 1).to_string(), "02:de:ad:be:ef:01");
         assert!(Mac::of(vm, 0).is_unicast());
     }
 
     #[test]
-    fn a_card_is_read_from_its_words() {
+    fn a_nic_is_parsed_from_its_properties() {
         let nic: NicSpec = "bridge=br0,mac=02:00:5e:10:00:01".parse().unwrap();
         assert_eq!((nic.bridge.as_str(), nic.mac.map(|mac| mac.0[5])), ("br0", Some(1)));
         assert_eq!("bridge=br0".parse(), Ok(NicSpec::on("br0")));
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_no_interface_has_are_seen() {
+    fn invalid_interface_names_are_refused() {
         assert!(is_interface_name("br-lan.100"));
         for bad in ["", "a/b", "br 0", "sixteen-letters-", "..", "a:b", "br%d"] {
             assert!(!is_interface_name(bad), "{bad}");

@@ -95,8 +95,8 @@ struct VmRecord {
     rest: Rest,
 }
 
-/// Stands where there was only `restart: RestartPolicy`, and is read from it: its variants are the first
-/// two. What a VM can be given later becomes another variant.
+/// Replaces the original field `restart: RestartPolicy` compatibly: its variants are the first two here. Options that
+/// are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Rest {
     Restart,
@@ -203,7 +203,7 @@ pub enum SpecError {
         slots - 1
     )]
     Slot { name: String, what: &'static str, slot: usize, slots: usize },
-    /// A NIC is invalid, or the hardware does not go together.
+    /// A NIC or the combination of hardware is invalid.
     #[error("VM {name}: {what}")]
     Nic { name: String, what: String },
     #[error("VM {name}: the tap device `{tap}` is used by two NICs")]
@@ -368,7 +368,7 @@ impl VmSpec {
     }
 }
 
-/// No path is an empty one where a specification is written down, as it is in messages.
+/// Serialises a missing path as an empty one, as the wire messages do.
 mod path_or_empty {
     use std::path::{Path, PathBuf};
 
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_can_be_asked_to_do_with_a_part_of_its_memory() {
+    fn the_balloon_target_must_be_within_the_guests_memory() {
         let asked = |memory_target_mib| {
             let options = VmOptions { memory_target_mib, ..VmOptions::default() };
             VmSpec { options, ..spec() }
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn network_cards_have_a_bridge_and_an_address_of_their_own() {
+    fn nics_need_a_bridge_and_distinct_mac_addresses() {
         let mac: Mac = "02:00:5e:10:00:01".parse().unwrap();
         let nic = NicSpec { mac: Some(mac), ..NicSpec::on("br0") };
         let with = |nics: Vec<NicSpec>| VmSpec { nics, ..spec() }.validate();
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_a_kernel_needs_one() {
+    fn an_initrd_or_a_command_line_needs_a_kernel() {
         let nothing = VmSpec { kernel: None, ..spec() };
         assert!(matches!(nothing.validate(), Err(SpecError::NothingToBoot { .. })));
         let disk = DiskSpec::raw("/d.raw");
