@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_text_is_refused_with_its_line() {
+    fn invalid_text_is_refused_with_its_line_number() {
         let invalid = |line, encoding| Err(DecodeError::Invalid { line, encoding });
         assert_eq!(decode(b"a\r\nGr\xf6\xdfe\r\n"), invalid(2, "UTF-8"));
         assert_eq!(decode(b"\xff\xfea\0\n\0b"), invalid(2, "UTF-16"));
