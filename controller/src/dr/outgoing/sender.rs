@@ -56,7 +56,7 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     }
     let task = state.tasks.get(&vm.task?)?;
     let is_busy = !allows_point(vm.place.runner().is_some(), &task.step);
-    is_busy.then(|| format!("VM {name} is busy with task {} ({})", task.id, task.kind.as_str()))
+    is_busy.then(|| state.busy_text(name, task.id))
 }
 
 /// Whether a VM keeps its VMM and its devices in this step. A pre-copy or a disk move can last far longer than the RPO.
