@@ -13,20 +13,19 @@ use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
 
-/// Runs while this controller leads.
+/// Runs while this controller leads. It returns if one of its loops ends, so that all of them are started again.
 pub async fn keep(controller: Arc<Controller>) {
     controller.part::<Problems>().clear_all();
     controller.part::<Outgoing>().forget();
     controller.part::<Incoming>().forget();
-    let mut tasks = JoinSet::new();
-    tasks.spawn(link::keep(Arc::clone(&controller)));
-    tasks.spawn(outgoing::watch_rpo(Arc::clone(&controller)));
-    tasks.spawn(incoming::rehearse(Arc::clone(&controller)));
-    tasks.spawn(plans::keep(Arc::clone(&controller)));
+    let (mut loops, mut tasks) = (JoinSet::new(), JoinSet::new());
+    loops.spawn(link::keep(Arc::clone(&controller)));
+    loops.spawn(outgoing::watch_rpo(Arc::clone(&controller)));
+    loops.spawn(incoming::rehearse(Arc::clone(&controller)));
+    loops.spawn(plans::keep(Arc::clone(&controller)));
     let mut followed: BTreeMap<ReplicationId, tokio::task::AbortHandle> = BTreeMap::new();
     let mut states = controller.raft.watch_state();
     loop {
-        while tasks.try_join_next().is_some() {}
         followed.retain(|_, task| !task.is_finished());
         for id in controller.state().dr.replications.keys() {
             if !followed.contains_key(id) {
@@ -34,8 +33,10 @@ pub async fn keep(controller: Arc<Controller>) {
                 followed.insert(id.clone(), task);
             }
         }
-        if states.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            _ = loops.join_next() => return,
+            Some(ended) = tasks.join_next() => if ended.is_err() { return },
         }
     }
 }

@@ -28,6 +28,7 @@ use crate::members::cluster::controllers;
 use crate::recovery::check_backups;
 use crate::scope::handler::AdminApi;
 use crate::storage::probe;
+use crate::tasks::Loops;
 
 /// The largest tolerated clock offset between hosts. A migration adjusts the guest's clock by the hosts' clocks.
 const CLOCK_OFFSET_MS_MAX: u64 = 1000;
@@ -80,6 +81,9 @@ impl Validation {
             let name = controller.member.as_ref().map_or("", |member| &member.name);
             self.report(name, "controller", heard(controller)).await;
         }
+        let health = self.controller.part::<Loops>().health().into_iter();
+        let health = Vec::from_iter(health.map(|(name, it)| (name, it.is_running, it.failures)));
+        self.report("", "leader", loops(&health)).await;
         self.check_sites().await;
         let backups = check_backups(&self.controller.state(), self.controller.clock.now_ms());
         self.report("", "backup", backups.map_err(Fault::Warning)).await;
@@ -247,6 +251,22 @@ fn heard(controller: &v1::ControllerStatus) -> Verdict {
     }
 }
 
+/// Judges the leader's background loops, given each one's name, whether it is running, and how often it has failed.
+fn loops(all: &[(&str, bool, u64)]) -> Verdict {
+    let broken = all.iter().filter(|(.., failures)| *failures > 0);
+    let names = Vec::from_iter(broken.map(|(name, _, failures)| format!("{name} ({failures})")));
+    if names.is_empty() {
+        return Ok(format!("its {} background loops are running", all.len()));
+    }
+    let text = format!(
+        "these background loops have failed, and are restarted each time: {}; report that with the leader's log, \
+         and restart its controller",
+        names.join(", ")
+    );
+    let are_running = all.iter().all(|(_, is_running, _)| *is_running);
+    Err(if are_running { Fault::Warning(text) } else { Fault::Failed(text) })
+}
+
 /// Each node's wall clock against the median of all.
 fn clocks(offsets: &[(String, i128)]) -> Vec<(String, Verdict)> {
     let mut sorted: Vec<i128> = offsets.iter().map(|(_, offset)| *offset).collect();
@@ -289,6 +309,16 @@ mod tests {
         );
         assert!(text(heard(&silent(None))).contains("since the last election"));
         assert!(heard(&v1::ControllerStatus::default()).is_ok());
+    }
+
+    #[test]
+    fn a_loop_that_has_failed_is_named() {
+        let verdict = |is_running, failures| loops(&[("expiry", is_running, failures)]);
+        assert!(verdict(true, 0).is_ok());
+        assert!(
+            matches!(verdict(true, 2), Err(Fault::Warning(text)) if text.contains("expiry (2)"))
+        );
+        assert!(matches!(verdict(false, 1), Err(Fault::Failed(_))));
     }
 
     #[test]

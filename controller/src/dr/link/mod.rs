@@ -85,7 +85,6 @@ pub async fn keep(controller: Arc<Controller>) {
     let mut followed = BTreeMap::<ClusterId, [AbortHandle; 2]>::new();
     let mut states = controller.raft.watch_state();
     loop {
-        while tasks.try_join_next().is_some() {}
         {
             let state = controller.state();
             lock(&controller.part::<Links>().peers).retain(|id, _| state.dr.sites.contains_key(id));
@@ -103,8 +102,10 @@ pub async fn keep(controller: Arc<Controller>) {
                 });
             }
         }
-        if states.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            // Those of a site that is no longer paired are aborted.
+            Some(ended) = tasks.join_next() => if !ended.is_err_and(|it| it.is_cancelled()) { return },
         }
     }
 }
