@@ -9,8 +9,7 @@ use bellwether_core::fencing::watchdog::LeaderTiming;
 use bellwether_core::reconcile::{Stray, strays};
 use bellwether_raft::Stopped;
 use bellwether_types::TaskId;
-use futures::FutureExt;
-use futures::future::{BoxFuture, pending};
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -57,8 +56,7 @@ type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
 /// These run already while a recovery of the cluster is being finished.
 const FIRST_LOOPS: &[Loop] = &[
     ("voters", |it| Box::pin(voters::keep(it))),
-    // It is done when the lost controllers can no longer return.
-    ("lost-controllers", |it| Box::pin(recovery::shut_out::tell_lost(it).then(|()| pending()))),
+    ("lost-controllers", |it| Box::pin(recovery::shut_out::tell_lost(it))),
 ];
 
 /// What runs beside the planning rounds for as long as the leadership lasts.
@@ -89,9 +87,8 @@ const LOOPS: &[Loop] = &[
 
 /// Leads whenever this controller is the leader.
 pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
-    let mut status = controller.raft.watch_status();
     loop {
-        if let Err(Stopped) = status.wait_for(|status| status.is_leader()).await {
+        if let Err(Stopped) = controller.raft.await_leadership(|term| term.is_some()).await {
             return Ok(());
         }
         // After this the state here is as new as whatever was acknowledged before this term.
@@ -158,8 +155,8 @@ impl Leader {
     async fn lead(mut self) {
         let mut states = self.controller.raft.watch_state();
         let mut reports = self.controller.watch_reports();
-        let (mut status, term) = (self.controller.raft.watch_status(), self.leadership.term);
-        let mut deposed = std::pin::pin!(status.wait_for(|it| !it.is_leader() || it.term != term));
+        let (raft, term) = (self.controller.raft.clone(), self.leadership.term);
+        let mut deposed = std::pin::pin!(raft.await_leadership(|now| now != Some(term)));
         let mut tick = tokio::time::interval(TICK);
         let _first_loops = self.start_loops(FIRST_LOOPS);
         tokio::select! {

@@ -21,7 +21,7 @@ use crate::error::{
 use crate::machine::{StateMachine, StateView};
 use crate::network::{Connect, NetworkFactory};
 use crate::server::RaftService;
-use crate::status::{RaftStatus, StatusWatch};
+use crate::status::{RaftStatus, StatusWatch, Stopped};
 use crate::store::{Store, StoreOptions};
 use crate::types::{Applied, ControllerNode, Proposal, TypeConfig};
 use crate::versions::Release;
@@ -218,6 +218,25 @@ impl RaftHandle {
     /// Subscribes to changes of the status.
     pub fn watch_status(&self) -> StatusWatch {
         StatusWatch::new(self.raft.metrics())
+    }
+
+    /// Waits until `condition` holds for the term in which this controller leads, or `None` while it does not. Unlike
+    /// [`Self::watch_status`], it is not woken by every message.
+    pub async fn await_leadership(
+        &self,
+        condition: impl Fn(Option<u64>) -> bool,
+    ) -> Result<(), Stopped> {
+        let mut server = self.raft.server_metrics();
+        loop {
+            let term = {
+                let now = server.borrow_watched();
+                now.state.is_leader().then_some(now.vote.leader_id.term)
+            };
+            if condition(term) {
+                return Ok(());
+            }
+            WatchReceiver::changed(&mut server).await.map_err(|_| Stopped)?;
+        }
     }
 
     /// The state as of the last entry applied here. It may be older than the cluster's.

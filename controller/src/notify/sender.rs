@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::convert;
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::base::view;
 use crate::notify::Deliveries;
 
@@ -37,6 +38,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 pub async fn keep(controller: Arc<Controller>) {
     // Dropping a `JoinSet` ends its task.
     let mut senders: BTreeMap<String, (TargetSettings, JoinSet<()>)> = BTreeMap::new();
+    let mut changes = Changes::of(&controller);
     loop {
         let targets = controller.state().notifications.targets.clone();
         senders.retain(|name, (settings, _)| {
@@ -50,7 +52,7 @@ pub async fn keep(controller: Arc<Controller>) {
                 (target.settings, task)
             });
         }
-        sleep(POLL_INTERVAL).await;
+        changes.rest(true, POLL_INTERVAL).await;
     }
 }
 

@@ -17,6 +17,7 @@ use tonic::{Code, Request, Status};
 
 use crate::base::controller::Controller;
 use crate::base::legacy;
+use crate::dr::link::has_working_leader;
 
 /// Metadata that marks [`refusal`].
 const REMOVED_HEADER: &str = "bellwether-removed";
@@ -58,10 +59,16 @@ pub async fn watch(controller: &Controller) {
                 peers.insert(*id, (node.clone(), RaftClient::new(channel)));
             }
         }
+        // A removed controller gets neither heartbeats nor replies to its own.
+        let is_in_touch = |id: &u64| match status.is_leader() {
+            true => status.heard_ago.get(id).is_some_and(|ago| *ago < INTERVAL),
+            false => status.leader.is_some() && has_working_leader(controller),
+        };
         // A call without a payload has no effect on a controller that accepts the caller.
         let calls: Vec<_> = peers
-            .values_mut()
-            .map(|(_, peer)| timeout(INTERVAL, peer.pre_vote(RaftEnvelope::default())))
+            .iter_mut()
+            .filter(|(id, _)| !is_in_touch(id))
+            .map(|(_, (_, peer))| timeout(INTERVAL, peer.pre_vote(RaftEnvelope::default())))
             .collect();
         let mut refusals = join_all(calls).await.into_iter().flatten().filter_map(Result::err);
         if refusals.any(|it| is_refusal(&it)) {
@@ -93,7 +100,7 @@ pub async fn tell_lost(controller: Arc<Controller>) {
         let (term, pause, lost): (_, _, Vec<_>) = {
             let state = controller.state();
             let age_ms = controller.clock.now_ms().saturating_sub(state.recovery.began_at);
-            let Some(pause) = pause_between_calls(age_ms) else { return };
+            let Some(pause) = pause_between_calls(age_ms) else { break };
             let is_reused = |node: &ControllerNode| {
                 let mut members = state.controllers.values();
                 members.any(|it| it.address == node.address && it.ports.raft == node.raft_port)
@@ -113,6 +120,7 @@ pub async fn tell_lost(controller: Arc<Controller>) {
         join_all(lost.into_iter().map(tell).collect::<Vec<_>>()).await;
         sleep(pause).await;
     }
+    std::future::pending().await
 }
 
 /// By the age of the recovery. In the end the calls cease, because the addresses may belong to other hosts by then.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bellwether_core::access::pools::Amounts;
 use bellwether_core::command::Change;
@@ -24,6 +25,7 @@ use super::start::{await_vm_task, created};
 use crate::base::agents;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
@@ -34,6 +36,8 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 pub const CLONE: Job = job!(Clone, AdminApi::clone_and_start);
 
 const CHECKPOINT_STEP: &str = "checkpoint";
+/// A clone can end without a commit, and a deletion can fail.
+const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Where the contents of the source's disks are read.
 enum Source {
@@ -295,12 +299,13 @@ fn delete_checkpoint(vm: &Vm, name: &str) -> Change {
 
 /// Deletes the checkpoints of clones that were interrupted. Runs while this controller leads.
 pub async fn clean_up(controller: Arc<Controller>) {
+    let mut changes = Changes::of(&controller);
     loop {
         for change in abandoned_checkpoints(&controller) {
             if let Err(status) = commit(&controller, change).await {
                 tracing::warn!(error = status.message(), "cannot delete a clone's checkpoint");
             }
         }
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        changes.wait(CLEANUP_INTERVAL_MAX, Duration::from_secs(1)).await;
     }
 }

@@ -8,11 +8,11 @@ use bellwether_controller_steps::dr::stranded;
 use bellwether_core::dr::{DrChange, Replication, ReplicationId, Role};
 use bellwether_proto::v1;
 use bellwether_types::size;
-use tokio::time::sleep;
 
 use super::figures::Demand;
 use super::{lock, wire_settings};
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::{Problems, change, failover_readiness, incoming, link};
 
@@ -198,8 +198,10 @@ impl Watch {
 /// Records when an RPO is missed, and when it is met again. Runs while this controller leads.
 pub async fn watch_rpo(controller: Arc<Controller>) {
     let mut watches = BTreeMap::new();
+    let mut changes = Changes::of(&controller);
     loop {
-        sleep(CHECK_INTERVAL).await;
+        let is_idle = controller.state().dr.replications.is_empty();
+        changes.rest(is_idle, CHECK_INTERVAL).await;
         for news in rpo_news(&controller, &mut watches) {
             if let Err(status) = change(&controller, news).await {
                 tracing::warn!(error = status.message(), "cannot record the state of an RPO");
