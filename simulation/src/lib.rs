@@ -74,6 +74,7 @@ pub mod timeline;
 mod upgrade;
 mod vmm;
 mod wire;
+pub mod work;
 mod world;
 
 pub use coverage::Coverage;

@@ -332,6 +332,7 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
         .or_else(|| crate::placement::unrest(state))
         .or_else(|| crate::shutdown::unrest(state))
         .or_else(|| crate::rotation::unrest(world, state))
+        .or_else(|| crate::work::unrest(world, state))
         .or_else(|| leftovers(world, &oracle))
 }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::coverage::Coverage;
 use crate::run::{Run, Verdict, run};
 use crate::scenario::{Scenario, Timed};
-use crate::{rotation, sites};
+use crate::{rotation, sites, work};
 
 /// How many runs a minimisation may take.
 const MINIMISE_RUNS_MAX: u32 = 400;
@@ -19,10 +19,13 @@ pub fn run_caught(scenario: &Scenario) -> Run {
     caught("panic", || run(scenario))
 }
 
-/// The second run that some seeds have, and its name: two sites, or a rotation of the CA.
+/// The second run that some seeds have, and its name: two sites, long work, or a rotation of the CA.
 pub fn run_second_caught(seed: u64) -> Option<(&'static str, Run)> {
     if sites::takes_part(seed) {
         return Some(("two sites", caught("sites: panic", || sites::run(seed))));
+    }
+    if work::takes_part(seed) {
+        return Some(("long work", caught("work: panic", || work::run(seed))));
     }
     let run = || caught("rotation: panic", || rotation::run(seed));
     rotation::takes_part(seed).then(|| ("CA rotation", run()))

@@ -114,6 +114,8 @@ pub struct World {
     pub identities: RefCell<Option<crate::rotation::Identities>>,
     /// Only in a run that tests readiness.
     pub(crate) readiness: RefCell<Option<crate::readiness::Readiness>>,
+    /// Only in a run with long work.
+    pub(crate) works: RefCell<Option<crate::work::Works>>,
     /// Only in a run that crashes at a step.
     pub(crate) trigger: RefCell<Option<crate::crashes::Trigger>>,
     seed: u64,
@@ -161,6 +163,7 @@ impl World {
             recovery: RefCell::default(),
             identities: RefCell::default(),
             readiness: RefCell::default(),
+            works: RefCell::default(),
             trigger: RefCell::default(),
             seed,
             kernel,
@@ -194,6 +197,7 @@ impl World {
         self.kernel.clear();
         self.net.clear();
         self.storage.clear();
+        self.works.take();
         self.kernel.clear();
     }
 
@@ -238,6 +242,7 @@ impl World {
             crate::pc::check(self, applied);
             crate::narrate::applied(self, applied);
             crate::rotation::applied(self, applied.after);
+            crate::work::applied(self, applied);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The runner that crashes each step. `cargo xtask sim --crashes` runs all its scenarios, optimised.
 
-use bellwether_simulation::crashes::{Sweep, sweep};
+use bellwether_simulation::crashes::{Sweep, cases, sweep};
 use bellwether_simulation::script::Script;
 
 fn sweep_of(text: &str) -> Sweep {
@@ -29,4 +29,13 @@ fn an_expectation_that_a_crash_breaks_is_reported() {
 fn a_scenario_without_a_step_fails() {
     let result = sweep_of("vm web on n1\nuntil 6s\nexpect web runs\n");
     assert!(result.failures[0].what.starts_with("no operation has a step"));
+}
+
+#[test]
+fn work_survives_each_crash_and_cancellation_at_each_step() {
+    let case = cases().into_iter().find(|case| case.name == "work/CreateDisk").expect("its case");
+    let result = case.sweep();
+    assert!(result.failures.is_empty(), "{:?}", result.failures);
+    let steps = Vec::from_iter(result.steps.iter().map(|step| step.name.as_str()));
+    assert_eq!(steps, ["work: Begin", "volume", "result", "work: End"]);
 }

@@ -1,19 +1,14 @@
 //! Carries out a task while this controller leads, and records its end.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use bellwether_core::command::Change;
 use bellwether_core::tasks::task::Measures;
-use bellwether_core::tasks::work::WorkChange;
 use bellwether_proto::v1;
 use futures::future::BoxFuture;
 use prost::Message;
 use tonic::Status;
 
-use super::task::RESULT;
 use super::{Begin, Reply, Running, Task};
-use crate::base::commit::commit;
 use crate::base::leadership::while_leading;
 
 const RESULT_BYTES_MAX: usize = 64 << 10;
@@ -34,11 +29,11 @@ impl Task {
         Box::pin(async move {
             let task = &attended.0;
             let attended =
-                while_leading(&task.controller, async { Ok(task.attend(work).await) }).await;
+                while_leading(&task.controller, async { Ok(task.carry_out(work).await) }).await;
             // Without the leadership, the task is the next leader's.
             if let Ok(result) = &attended {
                 let ended = async {
-                    task.end(result).await;
+                    task.record_end(result).await;
                     Ok(())
                 };
                 let _else_ended_by_the_next_leader = while_leading(&task.controller, ended).await;
@@ -62,27 +57,17 @@ impl Task {
         ended.await.map(R::from_message)
     }
 
-    async fn attend(&self, work: BoxFuture<'_, Ended>) -> Ended {
-        if self.is_resumed {
-            let resume = Change::Work(WorkChange::Resume { task: self.id() });
-            let _only_a_line_in_its_log = commit(&self.controller, resume).await;
-        }
-        if let Some(result) = self.recall(RESULT) {
-            return Ok(result);
-        }
-        let (mut reports, mut work) = (self.progress.watch(), work);
-        let mut stops = self.stopped_by.subscribe();
-        stops.mark_changed();
-        loop {
-            tokio::select! {
-                result = &mut work => return result,
-                _ = reports.changed() => self.publish_progress(),
-                // Work that has not begun has nothing to clean up that the leader would not find.
-                _ = stops.changed() => if stops.borrow().is_some() && !self.has_begun() {
-                    return Err(self.disconnected());
-                },
+    async fn carry_out(&self, work: BoxFuture<'_, Ended>) -> Ended {
+        let reported = async {
+            let (mut reports, mut work) = (self.progress.watch(), work);
+            loop {
+                tokio::select! {
+                    result = &mut work => return result,
+                    _ = reports.changed() => self.publish_progress(),
+                }
             }
-        }
+        };
+        self.attend(reported, |value| Message::decode(value.as_slice()).ok()).await
     }
 
     fn publish_progress(&self) {
@@ -94,11 +79,7 @@ impl Task {
         }
     }
 
-    async fn end(&self, result: &Ended) {
-        let task = self.id();
-        if task.0 == 0 {
-            return;
-        }
+    async fn record_end(&self, result: &Ended) {
         let (outcome, stored) = match result {
             Ok(message) => {
                 let report = message.recovery.as_ref().and_then(|it| it.report.as_ref());
@@ -113,14 +94,7 @@ impl Task {
                 )
             }
         };
-        let is_recorded = self.is_recorded();
-        let is_cancelled = is_recorded && outcome.is_err() && self.has_given_up();
-        let is_reported = is_recorded && self.is_reported.load(Ordering::Relaxed);
-        let result = if is_recorded { stored.encode_to_vec() } else { Vec::new() };
-        let end = WorkChange::End { task, outcome, is_cancelled, is_reported, result };
-        if let Err(status) = commit(&self.controller, Change::Work(end)).await {
-            tracing::warn!(task = task.0, error = status.message(), "cannot end a task");
-        }
+        self.end(outcome, stored.encode_to_vec()).await;
     }
 }
 

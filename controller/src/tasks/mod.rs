@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A job is one function that checks its request, begins its task, and works. It must be safe to run again from the
-//! start: what may happen only once is a step.
+//! start: what may happen only once is a step. The commits of a task are in [`bellwether_controller_steps::work`], which
+//! the simulator runs too.
 
-mod admission;
 mod attend;
 mod cancel;
 mod job;
@@ -20,7 +20,7 @@ pub mod service;
 pub mod supervisor;
 mod task;
 
-pub use admission::Begin;
+pub use bellwether_controller_steps::work::Begin;
 pub use bellwether_proto::ProgressReply as Reply;
 pub use job::Job;
 pub(crate) use job::job;

@@ -1,16 +1,17 @@
-//! One piece of long work on this leader: its record, its steps and its cancellation.
+//! One piece of long work on this leader, as its job sees it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_controller_steps::work::{RESULT, Run};
+use bellwether_core::Outcome;
 use bellwether_core::command::Change;
-use bellwether_core::tasks::cancel::cancelled_by;
 use bellwether_core::tasks::cluster_task::ClusterTask;
+use bellwether_core::tasks::exclusion::{Obstacle, Rule};
 use bellwether_core::tasks::work::{Operation, StoredRequest, Target, Work, WorkStep};
-use bellwether_core::{Outcome, State};
 use bellwether_failpoint as failpoint;
-use bellwether_types::{TaskId, VmId};
+use bellwether_types::VmId;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -18,20 +19,14 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::attend::Ended;
-use super::{Progress, Reply};
-use crate::base::commit::commit;
+use super::{Begin, Progress, Reply, Running};
+use crate::base::commit::Leading;
 use crate::base::controller::Controller;
-use crate::base::lock;
 use crate::base::parts::Parts;
 use crate::scope::handler::AdminApi;
 
-/// The step whose value is the result of the work.
-pub(super) const RESULT: &str = "result";
-const DISCONNECTED: &str = "its client, which disconnected";
 /// A node keeps the files of the last leader's calls locked until it notices that the leader is gone.
 const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
-/// After this, what a user has asked for may no longer be what they want.
-const RECENT_MS_MAX: u64 = 10 * 60_000;
 /// The bits of a version 7 UUID that are random.
 const RANDOM_BITS: u128 = (1 << 62) - 1;
 
@@ -40,25 +35,17 @@ pub struct Task {
     pub progress: Progress,
     /// What its job shares with later requests.
     pub parts: Parts,
-    /// An earlier leader has begun it, so its own volumes and steps exist already.
-    pub is_resumed: bool,
-    pub by: String,
-    /// Whether it is to outlive its client and its leader.
-    pub(super) keeps_running: bool,
+    run: Run<Leading>,
     key: Uuid,
-    /// As in the replicated state, which at cluster version 2 has less of it, or nothing.
-    pub(super) record: Mutex<Record>,
-    /// Who has cancelled it without a commit.
-    pub(super) stopped_by: watch::Sender<Option<String>>,
-    has_given_up: AtomicBool,
-    pub(super) is_reported: AtomicBool,
     pub(super) ended: watch::Sender<Option<Ended>>,
 }
 
-pub(super) struct Record {
-    pub id: TaskId,
-    pub subject: String,
-    pub work: Work,
+impl Deref for Task {
+    type Target = Run<Leading>;
+
+    fn deref(&self) -> &Run<Leading> {
+        &self.run
+    }
 }
 
 /// Something that work does only once, whichever leader runs it.
@@ -103,52 +90,54 @@ impl Task {
             }),
             ..Work::default()
         };
-        Arc::new(Self {
-            keeps_running,
-            ..Self::with(api, Record { id: TaskId(0), subject: String::new(), work })
-        })
+        Self::with(api, Run::new(Leading::of(&api.controller), api.by.clone(), work, keeps_running))
     }
 
     pub(super) fn resumed(api: &AdminApi, task: &ClusterTask, work: &Work) -> Arc<Self> {
-        let record = Record { id: task.id, subject: task.subject.clone(), work: work.clone() };
-        let resumed = Self { is_resumed: true, ..Self::with(api, record) };
+        let resumed = Self::with(api, Run::resumed(Leading::of(&api.controller), task, work));
         resumed.progress.update(|it| it.task = Some(task.id.0));
-        Arc::new(resumed)
+        resumed
     }
 
-    fn with(api: &AdminApi, record: Record) -> Self {
-        Self {
+    fn with(api: &AdminApi, run: Run<Leading>) -> Arc<Self> {
+        Arc::new(Self {
             controller: Arc::clone(&api.controller),
             progress: Progress::default(),
             parts: Parts::default(),
-            is_resumed: false,
-            by: api.by.clone(),
-            keeps_running: true,
-            key: record.work.key.parse().unwrap_or_default(),
-            record: Mutex::new(record),
-            stopped_by: watch::Sender::default(),
-            has_given_up: AtomicBool::default(),
-            is_reported: AtomicBool::default(),
+            key: run.read(|work| work.key.parse().unwrap_or_default()),
+            run,
             ended: watch::Sender::default(),
+        })
+    }
+
+    /// Makes the work a task, unless other work excludes it. It does nothing for resumed work.
+    pub async fn begin(&self, begin: Begin) -> Result<(), Status> {
+        self.begin_with_step(begin, String::new()).await
+    }
+
+    /// The same, with the step that the first report names.
+    pub async fn begin_with_step(&self, begin: Begin, step: String) -> Result<(), Status> {
+        if self.is_resumed {
+            return Ok(());
         }
+        Running::of(&self.controller).begin(&self.run, begin).await?;
+        let id = self.id();
+        self.progress.update(|it| (it.task, it.step) = (Some(id.0), step));
+        failpoint::hold("task.begun").await;
+        Ok(())
     }
 
-    /// 0 until it has begun, and if the cluster's version does not record it.
-    pub fn id(&self) -> TaskId {
-        lock(&self.record).id
+    /// Whether other work excludes it now.
+    pub fn would_be_refused(&self, begin: &Begin) -> bool {
+        let work =
+            Work { targets: begin.targets.iter().cloned().collect(), ..self.read(Work::clone) };
+        let log = Leading::of(&self.controller);
+        Running::of(&self.controller).obstacle(&log, &work, Rule::Refused).is_some()
     }
 
-    /// Whether it has begun as a task that outlives its client.
-    pub fn keeps_running(&self) -> bool {
-        self.keeps_running && self.id().0 != 0
-    }
-
-    pub fn has_begun(&self) -> bool {
-        self.progress.latest().task.is_some()
-    }
-
-    pub fn read<T>(&self, read: impl FnOnce(&Work) -> T) -> T {
-        read(&lock(&self.record).work)
+    /// What the table of exclusions has this work wait for now.
+    pub fn awaited(&self) -> Option<Obstacle> {
+        Running::of(&self.controller).awaited(&self.run)
     }
 
     /// The ID of a VM that it creates, which is the same on every leader. `seed` tells several VMs apart.
@@ -163,136 +152,25 @@ impl Task {
 
     /// The value of a step that was taken.
     pub fn recall<T: Message + Default>(&self, name: &str) -> Option<T> {
-        self.read(|work| T::decode(work.steps.get(name)?.as_slice()).ok())
+        T::decode(self.value(name)?.as_slice()).ok()
     }
 
     /// The value that was first given under this name. Before the task has begun, it is recorded with the beginning.
     pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Status> {
         match self.recall(name) {
             Some(first) => Ok(first),
-            None => self.take(Step::new(name, &value), None).await.map(|_| value),
+            None => self.take(Step::new(name, &value).0, None).await.map(|_| value),
         }
     }
 
     /// Commits a change and records the step, or does neither.
     pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Status> {
-        self.take(step, Some(change)).await
+        self.take(step.0, Some(change)).await
     }
 
     /// Records a step that has no command.
     pub async fn note(&self, step: Step) -> Result<(), Status> {
-        self.take(step, None).await.map(drop)
-    }
-
-    async fn take(&self, Step(step): Step, change: Option<Change>) -> Result<Outcome, Status> {
-        let cancelled = || {
-            self.canceller(&self.controller.state())
-                .filter(|_| step.is_final)
-                .map(|who| self.give_up(&who))
-        };
-        if let Some(status) = cancelled() {
-            return Err(status);
-        }
-        // Work that ends with its leader needs no record of its steps, but a cancellation must meet the final one.
-        let is_recorded = self.is_recorded() && (self.keeps_running || step.is_final);
-        let change = match is_recorded {
-            true => Some(Change::WorkStep {
-                task: self.id(),
-                step: step.clone(),
-                change: change.map(Box::new),
-            }),
-            false => change,
-        };
-        let outcome = match change {
-            Some(change) => commit(&self.controller, change).await.map_err(|status| {
-                // A commit whose outcome is unknown may have come before the cancellation.
-                (status.code() == Code::FailedPrecondition)
-                    .then(cancelled)
-                    .flatten()
-                    .unwrap_or(status)
-            })?,
-            None => Outcome::Done,
-        };
-        let point = if step.is_final { "task.committed" } else { "task.step" };
-        lock(&self.record).work.record(step);
-        if self.has_begun() {
-            failpoint::hold(point).await;
-        }
-        Ok(outcome)
-    }
-
-    /// Whether the replicated state has all of it, and not only what cluster version 2 knows.
-    pub(super) fn is_recorded(&self) -> bool {
-        let (state, id) = (self.controller.state(), self.id());
-        let work = state.cluster_tasks.get(&id).and_then(|task| task.work.as_ref());
-        work.is_some_and(|work| work.operation != Operation::Copy)
-    }
-
-    /// Who has cancelled it, unless that was too late.
-    pub fn canceller(&self, state: &State) -> Option<String> {
-        let asked = || state.cluster_tasks.get(&self.id())?.work.as_ref()?.cancelled_by.clone();
-        let stopped = self.stopped_by.borrow().clone();
-        asked().or(stopped).filter(|_| !self.read(|work| work.is_committed))
-    }
-
-    /// Cancels it without a commit.
-    pub fn stop(&self, by: &str) {
-        self.stopped_by
-            .send_if_modified(|first| first.is_none() && first.replace(by.into()).is_none());
-    }
-
-    /// Its client has gone, which cancels it unless it is to keep running.
-    pub fn lose_client(&self) {
-        if !self.keeps_running() {
-            self.stop(DISCONNECTED);
-        }
-    }
-
-    /// Waits until it is cancelled, and returns who did that.
-    pub async fn cancellation(&self) -> String {
-        let (mut states, mut stops) =
-            (self.controller.raft.watch_state(), self.stopped_by.subscribe());
-        loop {
-            if let Some(who) = self.canceller(&self.controller.state()) {
-                return who;
-            }
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() { std::future::pending::<()>().await },
-                _ = stops.changed() => {}
-            }
-        }
-    }
-
-    /// The error with which work ends that heeds a cancellation.
-    pub fn give_up(&self, who: &str) -> Status {
-        self.has_given_up.store(true, Ordering::Relaxed);
-        Status::failed_precondition(cancelled_by(who))
-    }
-
-    /// Whether it has heeded a cancellation.
-    pub fn has_given_up(&self) -> bool {
-        self.has_given_up.load(Ordering::Relaxed)
-    }
-
-    /// The same as [`Self::give_up`] for work that needs its client, and has lost it.
-    pub fn disconnected(&self) -> Status {
-        self.give_up(DISCONNECTED)
-    }
-
-    /// Drops `work` and fails when the task is cancelled.
-    pub fn unless_cancelled<T>(
-        &self,
-        work: impl Future<Output = Result<T, Status>>,
-    ) -> impl Future<Output = Result<T, Status>> {
-        // Jobs nest these, and each level would otherwise hold two copies of the one within.
-        let work = Box::pin(work);
-        async move {
-            tokio::select! {
-                biased;
-                who = self.cancellation() => Err(self.give_up(&who)),
-                result = work => result,
-            }
-        }
+        self.take(step.0, None).await.map(drop)
     }
 
     /// Repeats a write that a node refuses because the last leader may still hold the file.
@@ -314,29 +192,5 @@ impl Task {
                 written => return written,
             }
         }
-    }
-
-    /// When the leader before this one began it.
-    pub fn first_begun_ms(&self) -> Option<u64> {
-        let begun_ms =
-            self.controller.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
-        begun_ms.filter(|_| self.is_resumed)
-    }
-
-    /// Keeps a resumed task from moving VMs between sites long after it was asked to, such as after an outage.
-    pub fn check_recent(&self) -> Result<(), Status> {
-        let now_ms = self.controller.clock.now_ms();
-        match self.first_begun_ms().filter(|at| now_ms.abs_diff(*at) > RECENT_MS_MAX) {
-            None => Ok(()),
-            Some(_) => Err(Status::aborted(
-                "the leader changed, and the request is too old to move more VMs unattended; see `bell replication \
-                 status`, and repeat it if it is still wanted",
-            )),
-        }
-    }
-
-    /// The work has raised its own event about its failure.
-    pub fn mark_reported(&self) {
-        self.is_reported.store(true, Ordering::Relaxed);
     }
 }

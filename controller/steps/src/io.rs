@@ -101,14 +101,9 @@ pub trait Agents {
         progress: &Progress,
     ) -> Result<StepEvent>;
 
-    // The simulator's guests have no devices to change or to keep, so it leaves the rest as it is.
-
-    async fn plug(&self, _runner: &Runner, _ask: bool) -> Result<StepEvent> {
-        no_such_order()
-    }
-    async fn checkpoint(&self, _runner: &Runner, _progress: &Progress) -> Result<StepEvent> {
-        no_such_order()
-    }
+    async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent>;
+    async fn checkpoint(&self, runner: &Runner, progress: &Progress) -> Result<StepEvent>;
+    /// The simulator's checkpoints have no files, so it leaves this as it is.
     async fn bring_back(
         &self,
         _attempt: Attempt,

@@ -2,7 +2,7 @@
 //!
 //! `bellwether-core` decides what comes next. This crate sequences the calls, waits and commits that carry it out.
 //! It does no I/O and needs no particular async runtime: each side implements [`Leader`] and [`Agents`] for the tasks
-//! of VMs, and [`Log`] and [`dr::Site`] for disaster recovery.
+//! of VMs, and [`Log`] for long work and, with [`dr::Site`], for disaster recovery.
 #![forbid(unsafe_code)]
 #![allow(
     async_fn_in_trait,
@@ -19,6 +19,7 @@ mod progress;
 mod rounds;
 mod strays;
 mod watch;
+pub mod work;
 
 pub use executor::Executor;
 pub use io::{Agents, Leader, Locks, Result, Sealed};

@@ -55,6 +55,7 @@ pub async fn run(this: This) {
                     this.process,
                 );
                 crate::readiness::start(&this.world, &leader.leadership, this.process);
+                crate::work::start(&this.world, &leader.leadership);
                 crate::sites::begin(&this.world, &leader.leadership).await;
                 leader.lead().await;
                 leader.end();

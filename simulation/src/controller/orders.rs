@@ -11,9 +11,10 @@ use bellwether_core::saga::direct::{Via, lock_wait_ms};
 use bellwether_core::state::Runner;
 use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
 use bellwether_core::tasks::task::{Measures, Retry};
+use bellwether_core::vm::hardware::Plugged;
 use bellwether_core::vm::state_file;
 use bellwether_core::{Attempt, StepEvent, Task, Vm};
-use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmId};
+use bellwether_types::{Epoch, FenceProof, Handover, NodeId, PreCopy, StateFileRef, TaskId, VmId};
 
 use super::lead::Leadership;
 use super::{Controller, This};
@@ -169,6 +170,21 @@ impl Agents for Orders {
                 _ => self.controller.world.sleep(self.controller.host(), 200 * MS).await,
             }
         }
+    }
+
+    /// The agent admits the command, and the modelled VMM has no devices.
+    async fn plug(&self, runner: &Runner, _: bool) -> Result<StepEvent> {
+        self.ask(of(runner), What::Adjust, Details::Plain).await?;
+        Ok(StepEvent::Plugged { has: Plugged::of(&self.vm()?.to_plug()), problems: Vec::new() })
+    }
+
+    /// The agent admits the command, and no file is written.
+    async fn checkpoint(&self, runner: &Runner, _: &Progress) -> Result<StepEvent> {
+        self.ask(of(runner), What::Adjust, Details::Plain).await?;
+        let kept =
+            Handover { epoch: runner.epoch, generation: self.task.0, bytes: 1, hash: [0; 32] };
+        let file = state_file::handed_over(Path::new(""), self.vm_id, &kept);
+        Ok(StepEvent::Kept { file, bytes: 1, measures: Measures::new() })
     }
 
     async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()> {

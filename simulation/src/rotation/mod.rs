@@ -149,8 +149,25 @@ pub fn run(seed: u64) -> Run {
 
 fn run_with(scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Run {
     let world = World::new(scenario.seed, &scenario.cluster);
-    world.identities.replace(Some(Identities::new(scenario.seed, &scenario.cluster)));
+    enable(&world, scenario.seed);
     run_in(world, scenario, plan)
+}
+
+/// Gives the members their files. It is called before the first process starts.
+pub(crate) fn enable(world: &World, seed: u64) {
+    world.identities.replace(Some(Identities::new(seed, &world.cluster)));
+}
+
+/// Begins one rotation, and finishes it when it is ready.
+pub(crate) async fn rotate_once(world: &Shared) {
+    admin::ask(world, ApiCall::RotateCa { old: FIRST_PIN.into() }).await;
+    while let Some((_, phase)) = world.committed(stage) {
+        if phase == RotationPhase::Ready {
+            let finish = IdentityChange::FinishRotation { by: "admin".into(), force: false };
+            admin::ask(world, ApiCall::Change(Change::Identity(finish))).await;
+        }
+        world.sleep(HOST, PHASE_MS * MS).await;
+    }
 }
 
 /// After the faults, it only finishes the rotation that is under way.
@@ -201,7 +218,10 @@ pub(crate) fn applied(world: &Shared, state: &State) {
     match (before.filter(|before| *before != now), now) {
         (Some(_), Some((_, phase))) => {
             world.say(GROUP, format!("phase {}", phase.as_str()));
-            plan_fault(world, now);
+            // A run with a crash at one step has no other fault.
+            if world.trigger.borrow().is_none() {
+                plan_fault(world, now);
+            }
         }
         (Some(Some((_, RotationPhase::Retire))), None) => retire(world, state),
         _ => {}

@@ -143,7 +143,7 @@ impl Lead {
         let pair = &self.part.pair;
         vms.retain(|vm, _| !own.vms.contains_key(vm));
         let is_unsent = |vm: &VmId| pair.points.borrow().iter().all(|it| !it.contains_key(vm));
-        if vms.keys().any(is_unsent) && pair.rng.borrow_mut().below(4) == 0 {
+        if vms.keys().any(is_unsent) && pair.refuses(4) {
             return Err(refused("there is no free space"));
         }
         Ok(vms)

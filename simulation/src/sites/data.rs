@@ -126,8 +126,7 @@ impl Site for Lead {
     }
 
     fn objection(&self, _: &Replication, _: &Prepared) -> Option<String> {
-        let objects = self.part.pair.rng.borrow_mut().below(5) == 0;
-        objects.then(|| "there is no free space".to_owned())
+        self.part.pair.refuses(5).then(|| "there is no free space".to_owned())
     }
 
     /// A point's memory becomes a file only when its VM is installed.

@@ -2,14 +2,16 @@
 
 use std::rc::Rc;
 
-use bellwether_core::dr::DrChange;
+use bellwether_core::dr::{DrChange, Role};
+use bellwether_core::tasks::work::Operation;
 
+use super::jobs::COLD;
 use super::pair::{PEER_LINK, Pair};
 use crate::kernel::MS;
 use crate::rng::Rng;
 use crate::scenario::{Cluster, Fault, Request, Watchdog};
 use crate::storage::StorageKind;
-use crate::{faults, random, run, scenario};
+use crate::{faults, random, run, scenario, work};
 
 pub const FAULTS_MS: u64 = 90_000;
 pub const VM: &str = "web";
@@ -22,7 +24,10 @@ pub enum Event {
     Local(scenario::Event),
     Switchover {
         is_cold: bool,
+        keeps_running: bool,
     },
+    /// Of the newest task.
+    Cancel,
     AddVm,
     Failover,
     Confirm,
@@ -56,15 +61,22 @@ pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
     for _ in 0..rng.within(3, 8) {
         let (at_ms, is_cold) = (rng.below(FAULTS_MS - 5_000), rng.below(4) == 0);
         // Only the owner begins it.
-        events.extend([0, 1].map(|site| (at_ms, site, Event::Switchover { is_cold })));
+        let keeps_running = rng.below(3) > 0;
+        events
+            .extend([0, 1].map(|site| (at_ms, site, Event::Switchover { is_cold, keeps_running })));
         let for_ms = rng.within(500, 12_000);
-        let fault = match rng.below(5) {
+        let fault = match rng.below(6) {
             0 => Event::Cut { link: PEER_LINK, for_ms },
             1 => Event::Local(scenario::Event::Fault(Fault::KillLeader { for_ms })),
             2 => Event::Local(scenario::Event::Fault(random::fault(rng, cluster))),
+            3 => Event::Cancel,
             _ => continue,
         };
-        events.push((at_ms + rng.below(4_000), rng.index(2), fault));
+        events.push((
+            at_ms + rng.below(if matches!(fault, Event::Cancel) { 500 } else { 4_000 }),
+            rng.index(2),
+            fault,
+        ));
     }
     for _ in 0..rng.within(1, 6) {
         let (at_ms, site) = (rng.below(FAULTS_MS - 20_000), rng.index(2));
@@ -105,6 +117,11 @@ pub fn happen(pair: &Rc<Pair>, index: usize, event: Event) {
     if !matches!(event, Event::Local(_)) {
         world.say("site", format!("{event:?}"));
     }
+    let request = |operation, message: &str, keeps_running| {
+        if let Some(lead) = world.work_lead() {
+            lead.request(operation, message.into(), keeps_running);
+        }
+    };
     match (event, site.lead()) {
         (Event::Local(event), _) => run::happen(world, event),
         (Event::Cut { link, for_ms }, _) => {
@@ -119,11 +136,17 @@ pub fn happen(pair: &Rc<Pair>, index: usize, event: Event) {
         (Event::ElectionAtWitness, _) => {
             pair.witness.elections.set(pair.witness.elections.get() + 1)
         }
-        (Event::Switchover { is_cold }, Some(lead)) => {
-            lead.spawn(async move |lead| lead.switch_over(is_cold).await);
+        (Event::Switchover { is_cold, keeps_running }, Some(lead)) => {
+            if lead.own().is_ok_and(|own| own.role == Role::Owner) {
+                request(Operation::Switchover, if is_cold { COLD } else { "" }, keeps_running);
+            }
+        }
+        (Event::Cancel, _) => {
+            let there = Rc::clone(world);
+            run::spawn_admin(world, async move { work::cancel(&there, |count| count - 1).await });
         }
         (Event::AddVm, Some(lead)) => lead.spawn(async |lead| lead.add_vm().await),
-        (Event::Failover, Some(lead)) => lead.spawn(async |lead| lead.force_failover().await),
+        (Event::Failover, _) => request(Operation::SiteFailover, "", true),
         (Event::Confirm, Some(lead)) => lead.spawn(async |lead| {
             lead.part.pair.has_confirmed.set(true);
             lead.commit(DrChange::Confirm { id: super::ID.into(), by: "admin".into() }).await

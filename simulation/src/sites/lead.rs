@@ -1,13 +1,10 @@
 //! Starts the product's steps of disaster recovery in one leadership, and serves an operator's requests.
 
-use std::future::pending;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_controller_steps::dr::{
-    self as steps, Choice, Failover, LastSwitch, Problems, Switch, Switched, Timers,
-};
+use bellwether_controller_steps::dr::{self as steps, LastSwitch, Problems, Timers};
 use bellwether_controller_steps::{Log, commit, until};
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, ReplicaVm, Replication};
@@ -57,19 +54,19 @@ pub async fn begin(world: &World, leadership: &Leadership) {
     }
 }
 
-/// `None` in a world that is not paired.
-fn lead_of(world: &World, term: u64) -> Option<Option<Rc<Lead>>> {
+/// `None` in a world that is not paired, and until the leader has begun.
+pub fn lead_of(world: &World, term: u64) -> Option<Rc<Lead>> {
     let (pair, index) = world.pair.borrow().clone()?;
-    pair.sites[index].leads.borrow().get(&term).cloned().into()
+    pair.sites[index].leads.borrow().get(&term).cloned()
 }
 
 /// Under automatic failover, a leader grants nothing without a site lease.
 pub fn withhold_grants(world: &World, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
     let count = grants.len();
     match lead_of(world, term) {
+        Some(lead) => steps::withhold_grants(&*lead, term, grants),
+        None if world.pair.borrow().is_some() => grants.clear(),
         None => {}
-        Some(None) => grants.clear(),
-        Some(Some(lead)) => steps::withhold_grants(&*lead, term, grants),
     }
     if grants.len() < count {
         world.hit(super::GROUP, "grant withheld");
@@ -79,7 +76,7 @@ pub fn withhold_grants(world: &World, term: u64, grants: &mut Vec<(VmId, Epoch)>
 /// Keeps the pre-copy of a switchover's `Save` going until the VM may be sealed.
 pub async fn mirror(world: &World, term: u64, vm: VmId) -> std::result::Result<(), String> {
     let interrupted = || "the switchover was interrupted".to_owned();
-    let lead = lead_of(world, term).flatten().ok_or_else(interrupted)?;
+    let lead = lead_of(world, term).ok_or_else(interrupted)?;
     let switch = steps::join_pre_copy(&*lead, vm).ok_or_else(interrupted)?;
     let released = async {
         switch.update(vm, |member| member.is_ready = true);
@@ -140,29 +137,5 @@ impl Lead {
         let Replication { id, generation, .. } = self.own()?;
         let vms = [(vm, ReplicaVm { name: ADDED_VM.into(), ..<_>::default() })].into();
         self.commit(DrChange::AddVms { id, generation, vms }).await
-    }
-
-    pub async fn switch_over(&self, is_cold: bool) -> Result<Switched> {
-        let own = self.own()?;
-        steps::refusal(&self.state(), &own, is_cold).map(refused).map_or(Ok(()), Err)?;
-        let switch = Switch::new(own.attempt + 1, is_cold, "admin", own.vms.keys().copied());
-        steps::switch_over(self, (&own, &Arc::new(switch)), pending(), pending()).await
-    }
-
-    /// A failover to the newest point.
-    pub async fn plan_failover(&self, by: &str) -> Result<Failover> {
-        let read_point = async {
-            let point = self.site().files.get().point;
-            point.map(|_| <_>::default()).ok_or_else(|| refused("there is no point"))
-        };
-        let choice = Choice { has_point: false, start: true, by };
-        steps::plan_failover(self, &self.own()?.without_joining(), choice, read_point).await
-    }
-
-    pub async fn force_failover(&self) -> Result<()> {
-        let Failover { change, awaited, .. } = self.plan_failover("admin").await?;
-        let Some(change) = change else { return Ok(()) };
-        self.part.pair.forced.borrow_mut().insert(awaited);
-        self.commit(change).await
     }
 }

@@ -4,8 +4,10 @@
 //! between them is faster than that, so neither can see the other's future.
 
 mod calls;
+mod crashes;
 mod data;
 mod events;
+mod jobs;
 mod lead;
 mod oracle;
 mod pair;
@@ -18,7 +20,8 @@ use bellwether_core::command::Change;
 use bellwether_core::dr::{self, Automatic, DrChange, ReplicaVm};
 use bellwether_core::version;
 use bellwether_types::{ClusterId, VmId, WatchdogTiming};
-pub(crate) use lead::{begin, mirror, withhold_grants};
+pub(crate) use crashes::cases as crash_cases;
+pub(crate) use lead::{begin, lead_of, mirror, withhold_grants};
 use oracle::Oracle;
 pub(crate) use pair::Pair;
 use pair::{Files, Site};
@@ -65,12 +68,23 @@ pub fn run(seed: u64) -> Run {
     let mut rng = Rng::of(seed, "sites");
     let has_witness = rng.below(2) == 0;
     let cluster = events::cluster(&mut rng, has_witness);
+    run_with(seed, (cluster, has_witness), |pair, oracle| drive(pair, oracle, &mut rng))
+}
+
+/// `drive` begins once the VM is replicated.
+fn run_with(
+    seed: u64,
+    (cluster, has_witness): (Cluster, bool),
+    drive: impl FnOnce(&Rc<Pair>, &mut Oracle) -> Result<(), String>,
+) -> Run {
+    let mut rng = Rng::of(seed, "worlds");
     let clusters = [cluster.clone(), Cluster { vms: Vec::new(), ..cluster }];
     let sites = clusters.map(|cluster| {
         let scenario = Scenario { opening: Opening::WhenReady, ..Scenario::calm(cluster) };
         let world = World::new(rng.next(), &scenario.cluster);
         let hosts = 1..=world.cluster.nodes;
         world.installed.borrow_mut().extend(hosts.map(|host| (host, version::LATEST)));
+        world.enable_work(0);
         run::begin(&world, &scenario);
         Site::new(world)
     });
@@ -80,6 +94,7 @@ pub fn run(seed: u64) -> Run {
         witness: <_>::default(),
         cut_until: <_>::default(),
         trouble_permille: Cell::new(0),
+        has_refusals: Cell::new(false),
         rng: RefCell::new(Rng::of(seed, "link")),
         points: RefCell::default(),
         forced: RefCell::default(),
@@ -88,7 +103,7 @@ pub fn run(seed: u64) -> Run {
     for (index, site) in pair.sites.iter().enumerate() {
         site.world.pair.replace(Some((Rc::clone(&pair), index)));
     }
-    let result = replicate(&pair, has_witness).and_then(|vm| drive(&pair, vm, &mut rng));
+    let result = replicate(&pair, has_witness).and_then(|vm| drive(&pair, &mut Oracle::new(vm)));
     let report = report(&pair, result);
     for site in &pair.sites {
         site.leads.take();
@@ -187,26 +202,27 @@ fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
 }
 
 /// Injects the faults, ends them, and requires the sites to come to rest.
-fn drive(pair: &Rc<Pair>, vm: VmId, rng: &mut Rng) -> Result<(), String> {
+fn drive(pair: &Rc<Pair>, oracle: &mut Oracle, rng: &mut Rng) -> Result<(), String> {
     let begun = now(pair);
+    pair.has_refusals.set(true);
     pair.trouble_permille.set([0, 10, 50][rng.index(3)]);
     for (at_ms, index, event) in events::random(rng, &pair.sites[0].world.cluster) {
         let there = Rc::clone(pair);
         let kernel = &pair.sites[index].world.kernel;
         kernel.at(begun + at_ms * MS, move |_| events::happen(&there, index, event));
     }
-    let mut oracle = Oracle::new(vm);
-    let mut advance = |time: Nanos| {
-        (0..time / STEP).try_for_each(|_| step(pair).and_then(|()| oracle.check(pair)))
-    };
-    advance(events::FAULTS_MS * MS)?;
+    oracle.advance(pair, events::FAULTS_MS * MS)?;
+    come_to_rest(pair, oracle)
+}
+
+fn come_to_rest(pair: &Pair, oracle: &mut Oracle) -> Result<(), String> {
     pair.trouble_permille.set(0);
     pair.cut_until.iter().for_each(|until| until.set(0));
     pair.sites.iter().for_each(|site| crate::faults::heal(&site.world));
     let end = now(pair) + WAIT_MAX;
     let mut was_at_rest = false;
     loop {
-        advance(REST)?;
+        oracle.advance(pair, REST)?;
         match oracle::unrest(pair) {
             None if was_at_rest => return Ok(()),
             Some(why) if now(pair) >= end => return Err(format!("sites: liveness: {why}")),

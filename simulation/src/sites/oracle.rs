@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bellwether_core::dr::{Replication, Role};
 use bellwether_types::VmId;
 
-use super::ID;
 use super::pair::{Pair, Site};
-use crate::kernel::ProcId;
+use super::{ID, STEP, step};
+use crate::kernel::{Nanos, ProcId};
 use crate::run;
 use crate::storage::DiskRecord;
 
@@ -43,7 +43,12 @@ impl Oracle {
         Self { vm, seen: <_>::default(), taken_in_outage: BTreeSet::new() }
     }
 
-    pub fn check(&mut self, pair: &Pair) -> Result<(), String> {
+    /// Lets time pass, with a check at every step.
+    pub fn advance(&mut self, pair: &Pair, time: Nanos) -> Result<(), String> {
+        (0..time / STEP).try_for_each(|_| step(pair).and_then(|()| self.check(pair)))
+    }
+
+    fn check(&mut self, pair: &Pair) -> Result<(), String> {
         let owns = [replication(&pair.sites[0])?, replication(&pair.sites[1])?];
         if owns.iter().all(Replication::owns) && owns[0].generation == owns[1].generation {
             return Err(format!("sites: both own generation {}", owns[0].generation));

@@ -26,6 +26,8 @@ pub struct Pair {
     pub cut_until: [Cell<Nanos>; 3],
     /// The share of messages that are lost, of those that are late, and of those that are sent twice.
     pub trouble_permille: Cell<u32>,
+    /// Whether the replica refuses some surrenders and new VMs.
+    pub has_refusals: Cell<bool>,
     pub rng: RefCell<Rng>,
     /// Every point that was read, oldest first. Messages and commands name one by its index.
     pub points: RefCell<Vec<Point>>,
@@ -86,6 +88,10 @@ pub fn decode(point: &Encoded) -> Option<usize> {
 impl Pair {
     pub fn has_trouble(&self) -> bool {
         self.rng.borrow_mut().permille(self.trouble_permille.get())
+    }
+
+    pub fn refuses(&self, one_in: u64) -> bool {
+        self.has_refusals.get() && self.rng.borrow_mut().below(one_in) == 0
     }
 
     /// How long a message takes; `None` if it is lost.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_controller_steps::dr::{self as steps, Stage, Switched, stranded, switching};
+use bellwether_controller_steps::dr::{self as steps, Stage, stranded, switching};
 use bellwether_core::State;
-use bellwether_core::dr::{Replication, Role};
+use bellwether_core::dr::Replication;
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
@@ -58,12 +58,8 @@ pub async fn switchover(
     let switch = Arc::new(Switch::new(attempt, cold, by, replication.vms.keys().copied()));
     let watcher = watch(controller, &replication, &switch, progress);
     let leading = Leading::of(controller);
-    let switched =
-        steps::switch_over(&leading, (&replication, &switch), watcher, task.cancellation());
-    let generation = match switched.await? {
-        Switched::Taken(generation) => generation,
-        Switched::Cancelled(who) => return Err(task.give_up(&who)),
-    };
+    let generation =
+        steps::switch_over(&leading, &**task, (&replication, &switch), watcher).await?;
     failpoint::hold("dr.switchover.learned").await;
     await_running(controller, &replication, generation, progress).await?;
     let (stopped_ms, ended_ms) = (switch.read(|it| it.stopped_ms), controller.clock.now_ms());
@@ -111,10 +107,7 @@ async fn await_running(
 
 /// Why a switchover cannot begin yet, although that may pass by itself.
 fn hindrance(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
-    let is_settled = replication.role == Role::Owner && replication.to_resume.is_empty();
-    let settling = (!is_settled).then(|| "the VMs are being started".to_owned());
-    let unconfirmed = replication.is_unconfirmed.then(|| "the ownership is unconfirmed".to_owned());
-    problem(controller, replication).or(unconfirmed).or(settling)
+    problem(controller, replication).or_else(|| steps::hindrance(replication))
 }
 
 /// Waits until the replica has a point from after the request. Returns that, and the replication as it is then.

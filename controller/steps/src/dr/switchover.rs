@@ -12,16 +12,9 @@ use super::switch::{Switch, switching};
 use super::{Site, change, find};
 use crate::log::Cause::{Refused, TimedOut};
 use crate::log::{Log, first, until};
+use crate::work::Run;
 
 const SETTLE_WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// How a switchover ends that has not failed.
-pub enum Switched {
-    /// The other site owns the VMs, in this generation.
-    Taken(u64),
-    /// By whom.
-    Cancelled(String),
-}
 
 struct CancelOnDrop<'a, M>(&'a Switch<M>);
 
@@ -69,6 +62,13 @@ pub fn refusal(state: &State, replication: &Replication, cold: bool) -> Option<S
     })
 }
 
+/// Why a switchover cannot begin yet, although that may pass by itself.
+pub fn hindrance(own: &Replication) -> Option<String> {
+    let is_settled = own.role == Role::Owner && own.to_resume.is_empty();
+    let settling = (!is_settled).then(|| "the VMs are being started".to_owned());
+    own.is_unconfirmed.then(|| "the ownership is unconfirmed".to_owned()).or(settling)
+}
+
 fn under_way(name: &str) -> String {
     format!("a switchover of {name} is already under way")
 }
@@ -85,16 +85,16 @@ pub fn overtaken<L: Log>(name: &str) -> L::Error {
     Refused.of::<L>(format!("a failover has overtaken the switchover of {name}"))
 }
 
-/// Begins a switchover, and waits until the other site has taken the VMs.
+/// Begins a switchover, and returns the generation in which the other site has taken the VMs.
 ///
-/// `watcher` runs from the beginning on, and ends the wait if it returns. `cancellation` returns who has cancelled the
-/// switchover, which aborts it unless the VMs are being stopped.
-pub async fn switch_over<S: Site>(
+/// `watcher` runs from the beginning on, and ends the wait if it returns. A cancellation of the task aborts the
+/// switchover, unless the VMs are being stopped.
+pub async fn switch_over<S: Site, L: Log<Error = S::Error>>(
     site: &S,
+    task: &Run<L>,
     (own, switch): (&Replication, &Arc<Switch<S::Memory>>),
     watcher: impl Future<Output = S::Error>,
-    cancellation: impl Future<Output = String>,
-) -> Result<Switched, S::Error> {
+) -> Result<u64, S::Error> {
     // Before the commit, or the stream would take it for the switchover of an earlier leader.
     if !site.last_switch(own).replace(switch) {
         return Err(Refused.of::<S>(under_way(&own.name)));
@@ -107,15 +107,13 @@ pub async fn switch_over<S: Site>(
     let mut answer = Box::pin(async {
         match first(watcher, await_answer(site, own, switch)).await {
             Either::Left(error) => Err(error),
-            Either::Right(answer) => answer.map(Switched::Taken),
+            Either::Right(answer) => answer,
         }
     });
-    let ended = first(&mut answer, cancellation).await;
+    let ended = first(&mut answer, task.cancellation()).await;
     match ended {
         Either::Left(answer) => answer,
-        Either::Right(who) if switch.cancel() => {
-            Ok(answer.await.unwrap_or(Switched::Cancelled(who)))
-        }
+        Either::Right(who) if switch.cancel() => answer.await.map_err(|_| task.give_up(&who)),
         Either::Right(_) => answer.await,
     }
 }

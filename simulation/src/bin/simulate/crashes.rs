@@ -1,21 +1,33 @@
-//! `--crashes`: runs scenario files with a crash at each step, and prints the steps and the failures.
+//! `--crashes`: runs scenario files and each kind of task with a crash at each step, and prints the steps and the failures.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
-use bellwether_simulation::crashes::{Sweep, sweep};
+use bellwether_simulation::crashes::{Sweep, cases, sweep};
 use bellwether_simulation::script::Script;
 
-/// Returns whether all runs held.
-pub fn run(files: &[String]) -> Result<bool> {
-    let paths = crate::golden::chosen(files, "crashes")?;
+/// Returns whether all runs held. An argument is the beginning of the names of cases, or else a file.
+pub fn run(arguments: &[String]) -> Result<bool> {
+    let mut cases = cases();
+    let is_file = |it: &&String| !cases.iter().any(|case| case.name.starts_with(it.as_str()));
+    let files = Vec::from_iter(arguments.iter().filter(is_file).cloned());
+    let mut paths = crate::golden::chosen(&files, "crashes")?;
+    if !arguments.is_empty() {
+        cases.retain(|case| arguments.iter().any(|it| case.name.starts_with(it.as_str())));
+        paths.retain(|_| !files.is_empty());
+    }
     std::thread::scope(|scope| {
-        let threads =
-            Vec::from_iter(paths.iter().map(|path| scope.spawn(move || sweep_file(path))));
+        let mut threads = Vec::new();
+        for path in &paths {
+            threads.push((path.display().to_string(), scope.spawn(move || sweep_file(path))));
+        }
+        for case in &cases {
+            threads.push((case.name.clone(), scope.spawn(move || Ok(case.sweep()))));
+        }
         let mut held = true;
-        for (path, thread) in paths.iter().zip(threads) {
-            let result = thread.join().map_err(|_| anyhow!("{} panicked", path.display()))??;
-            print(path, &result);
+        for (name, thread) in threads {
+            let result = thread.join().map_err(|_| anyhow!("{name} panicked"))??;
+            print(&name, &result);
             held &= result.failures.is_empty();
         }
         Ok(held)
@@ -28,13 +40,14 @@ fn sweep_file(path: &Path) -> Result<Sweep> {
     Ok(sweep(&Script::parse(&text).with_context(read)?))
 }
 
-fn print(path: &Path, result: &Sweep) {
-    let name = path.file_stem().unwrap_or_default().to_string_lossy();
+fn print(argument: &str, result: &Sweep) {
+    let file = argument.strip_suffix(".scenario").and_then(|it| it.rsplit('/').next());
+    let name = file.unwrap_or(argument);
     let steps = Vec::from_iter(result.steps.iter().map(|step| step.name.as_str()));
     println!("{name}: {} runs, at {}", result.runs, steps.join(", "));
     let Some(first) = result.failures.first() else { return };
     result.failures.iter().for_each(|failure| println!("  BROKEN {}", failure.what));
     println!("\ndecision log of the first:");
     first.log.iter().for_each(|line| println!("  {line}"));
-    println!("\nreplay: cargo xtask sim --crashes {}\n", path.display());
+    println!("\nreplay: cargo xtask sim --crashes {argument}\n");
 }

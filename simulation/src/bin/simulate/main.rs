@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use bellwether_simulation::search::{
     Report, Set, minimise, run_caught, run_second_caught, run_set,
 };
-use bellwether_simulation::{Run, Scenario, Verdict, recovery, rotation, sites};
+use bellwether_simulation::{Run, Scenario, Verdict, recovery, rotation, sites, work};
 use serde_json::json;
 
 /// A set of at least so many seeds has to meet everything that is expected.
@@ -24,7 +24,7 @@ Deterministic fault simulation of the real decision code.
 Usage: cargo xtask sim [--seeds N] [--from N] [--seed N] [--minutes M] [--stop] [--json]
        cargo xtask sim --golden [FILE ...] [--json]
        cargo xtask sim --bless [FILE ...]
-       cargo xtask sim --crashes [FILE ...]
+       cargo xtask sim --crashes [FILE | CASE ...]
        cargo xtask sim --recover N
        cargo xtask sim --openraft [--minutes M] [--seed N]
 
@@ -32,8 +32,8 @@ Each seed generates a cluster of three or four nodes with VMs, and a minute or t
 lose power, freeze and are partitioned, processes are killed and stopped, and shared storage fails,
 while administrators send requests. The invariants of docs/dev/simulation.md are checked at every event.
 Then all faults end, and every VM must reach its desired state within four minutes of virtual time.
-Every 16th seed also runs two sites that switch and fail over, and every 32nd a cluster that rotates
-its CA. The same seed gives the same run, bit for bit.
+Every 16th seed also runs two sites that switch and fail over, every 32nd a cluster that rotates
+its CA, and another 32nd one with long work. The same seed gives the same run, bit for bit.
 
 Options:
   --seeds N    Number of seeds to run (default 2000); with 1000 or more, a zero in the coverage
@@ -49,8 +49,8 @@ Options:
   --golden     Run the scenarios of simulation/golden, or these files, and compare their logs
   --bless      Run the scenarios and re-record the logs of those that meet their expectations.
                Review the diff: each changed line is a changed decision
-  --crashes    Run the scenarios of simulation/crashes, or these files, with each kind of
-               crash at each step
+  --crashes    Run the scenarios of simulation/crashes, and each kind of task, with each kind of
+               crash at each step. Arguments name files, or cases such as work/Clone or sites/
   --openraft   Instead, test openraft itself on Bellwether's log store, in a simulated network
 
 For the first seed that fails, prints the violated invariant, the command that replays it, the
@@ -242,7 +242,9 @@ fn many(options: &Options) -> Result<bool> {
     }
     match report.failures.first() {
         Some((seed, what))
-            if what.starts_with(sites::GROUP) || what.starts_with(rotation::GROUP) =>
+            if [sites::GROUP, rotation::GROUP, work::GROUP]
+                .iter()
+                .any(|it| what.starts_with(it)) =>
         {
             if let Some((name, result)) = run_second_caught(*seed) {
                 print_second(*seed, name, &result);

@@ -3,6 +3,8 @@
 //! Random faults seldom meet a step that lasts for milliseconds. Here the run is the same up to the crash, so the
 //! n-th commit is always the same step.
 
+mod kinds;
+
 use std::fmt;
 use std::rc::Rc;
 
@@ -10,6 +12,9 @@ use bellwether_core::State;
 use bellwether_core::command::Change;
 use bellwether_core::fencing::ha::HaChange;
 use bellwether_core::maintenance::rolling::MaintainChange;
+use bellwether_core::tasks::work::WorkChange;
+pub(crate) use kinds::each_kind;
+pub use kinds::{Case, cases};
 
 use crate::faults;
 use crate::kernel::{MS, Nanos};
@@ -20,7 +25,7 @@ use crate::search::caught;
 use crate::world::{Shared, World};
 
 /// What a scenario does before this time only prepares its operation.
-const PREPARATION_MS: u64 = 5_000;
+pub(crate) const PREPARATION_MS: u64 = 5_000;
 /// By then the reply to a request has arrived, and an agent has begun its next order.
 const SOON: Nanos = 3 * MS;
 const SETTLE_MS_MAX: u64 = 240_000;
@@ -32,10 +37,33 @@ pub enum Crash {
     LeaderAfterCommit,
     Agents,
     Power(u64),
+    /// The long work is cancelled just before the commit. The leader may be killed instead of making that.
+    Cancel {
+        kills_leader: bool,
+    },
 }
 
+impl Crash {
+    /// Whether the operation may fail. Its expectations must survive a leader's crash.
+    pub(crate) fn may_fail(self) -> bool {
+        !matches!(self, Self::LeaderBeforeCommit | Self::LeaderAfterCommit)
+    }
+
+    fn is_before_commit(self) -> bool {
+        matches!(self, Self::LeaderBeforeCommit | Self::Cancel { .. })
+    }
+}
+
+pub(crate) const LEADER: &[Crash] = &[Crash::LeaderBeforeCommit, Crash::LeaderAfterCommit];
+/// The modelled jobs call no agents.
+pub(crate) const WORK: &[Crash] = &[
+    Crash::LeaderBeforeCommit,
+    Crash::LeaderAfterCommit,
+    Crash::Cancel { kills_leader: false },
+    Crash::Cancel { kills_leader: true },
+];
 /// The scenarios move their VMs between n1 and n3.
-const CRASHES: [Crash; 5] = [
+const ALL: &[Crash] = &[
     Crash::LeaderBeforeCommit,
     Crash::LeaderAfterCommit,
     Crash::Agents,
@@ -50,6 +78,12 @@ impl fmt::Display for Crash {
             Self::LeaderAfterCommit => f.write_str("the leader is killed after the commit"),
             Self::Agents => f.write_str("all agents are killed"),
             Self::Power(node) => write!(f, "n{node} loses power"),
+            Self::Cancel { kills_leader: false } => {
+                f.write_str("it is cancelled before the commit")
+            }
+            Self::Cancel { kills_leader: true } => {
+                f.write_str("it is cancelled, and the leader is killed")
+            }
         }
     }
 }
@@ -77,17 +111,36 @@ pub struct Failure {
     pub log: Vec<Line>,
 }
 
-/// The steps that a run has met, and the number of the one that gets a crash.
+/// The number of the step that gets a crash.
+pub(crate) type At = Option<(usize, Crash)>;
+/// The steps that a run has met, and what went wrong.
+pub(crate) type Played = (Vec<Step>, Option<Failure>);
+
 #[derive(Default)]
 pub(crate) struct Trigger {
-    steps: Vec<Step>,
-    at: Option<(usize, Crash)>,
+    pub steps: Vec<Step>,
+    at: At,
+}
+
+impl Trigger {
+    pub fn new(at: At) -> Self {
+        Self { steps: Vec::new(), at }
+    }
+
+    pub fn unreached(&self) -> Option<String> {
+        self.at.map(|_| "the step was not reached".to_owned())
+    }
 }
 
 /// The script's expectations must survive a leader's crash. Another crash may fail the operation, so there the
 /// invariants must hold and the cluster must come to rest.
 pub fn sweep(script: &Script) -> Sweep {
-    let (steps, calm) = play(script, None);
+    let world = || World::new(script.scenario.seed, &script.scenario.cluster);
+    sweep_with(ALL, &|at| play_in(world(), script, at, |_| (), |_| true))
+}
+
+fn sweep_with(crashes: &[Crash], play: &dyn Fn(At) -> Played) -> Sweep {
+    let (steps, calm) = play(None);
     let mut sweep = Sweep { steps, runs: 1, failures: Vec::from_iter(calm) };
     if sweep.steps.is_empty() {
         let what = format!("no operation has a step after {} s", PREPARATION_MS / 1_000);
@@ -95,10 +148,10 @@ pub fn sweep(script: &Script) -> Sweep {
     }
     for (number, step) in sweep.steps.iter().enumerate() {
         // A request that is lost begins nothing.
-        let applies = |crash: &Crash| !step.is_request || *crash != Crash::LeaderBeforeCommit;
-        for crash in CRASHES.into_iter().filter(applies) {
+        let applies = |crash: &Crash| !step.is_request || !crash.is_before_commit();
+        for crash in crashes.iter().copied().filter(applies) {
             sweep.runs += 1;
-            sweep.failures.extend(play(script, Some((number, crash))).1.map(|it| Failure {
+            sweep.failures.extend(play(Some((number, crash))).1.map(|it| Failure {
                 what: format!("step {} ({}), {crash}: {}", number + 1, step.name, it.what),
                 ..it
             }));
@@ -107,23 +160,34 @@ pub fn sweep(script: &Script) -> Sweep {
     sweep
 }
 
-fn play(script: &Script, at: Option<(usize, Crash)>) -> (Vec<Step>, Option<Failure>) {
-    let may_fail = matches!(at, Some((_, Crash::Agents | Crash::Power(_))));
-    let settle_ms_max = may_fail.then_some(SETTLE_MS_MAX);
+/// `plan` adds requests to the script's. `is_done` is one more expectation, of the state at the end.
+fn play_in(
+    world: Shared,
+    script: &Script,
+    at: At,
+    plan: impl FnOnce(&Shared),
+    is_done: impl Fn(&State) -> bool,
+) -> Played {
+    let may_fail = at.is_some_and(|(_, crash)| crash.may_fail());
+    let settle_ms_max = may_fail.then_some(SETTLE_MS_MAX).or(script.scenario.settle_ms_max);
     let scenario = Scenario { settle_ms_max, ..script.scenario.clone() };
-    let world = World::new(scenario.seed, &scenario.cluster);
-    let arm = |world: &Shared| drop(world.trigger.replace(Some(Trigger { at, steps: Vec::new() })));
+    let arm = |world: &Shared| {
+        world.trigger.replace(Some(Trigger::new(at)));
+        plan(world);
+    };
     let run = caught("panic", || run_in(Rc::clone(&world), &scenario, arm));
-    let Trigger { steps, at: pending } = world.trigger.take().unwrap_or_default();
+    let trigger = world.trigger.take().unwrap_or_default();
     let what = match &run.verdict {
         Verdict::Broken { what, .. } => Some(what.clone()),
-        Verdict::Held if pending.is_some() => Some("the step was not reached".to_owned()),
-        Verdict::Held if may_fail => None,
+        Verdict::Held if may_fail || trigger.at.is_some() => trigger.unreached(),
+        Verdict::Held if !world.committed(&is_done) => {
+            Some("no such task has succeeded".to_owned())
+        }
         Verdict::Held => {
             script.judge(&run).unmet.first().map(|it| format!("`{}`, but {}", it.expected, it.seen))
         }
     };
-    (steps, what.map(|what| Failure { what, log: run.log }))
+    (trigger.steps, what.map(|what| Failure { what, log: run.log }))
 }
 
 /// Notes a change that a leader is about to propose, and returns its crash with the delay after the commit.
@@ -137,7 +201,10 @@ pub(crate) fn due(
     let is_prepared = || world.since_opening(world.kernel.now()) >= PREPARATION_MS;
     let trigger = trigger.as_mut().filter(|_| is_prepared())?;
     let number = trigger.steps.len();
-    trigger.steps.push(Step { name: step_name(state, change)?, is_request });
+    let name =
+        step_name(state, change).or_else(|| own_step_name(change).filter(|_| !is_request))?;
+    let begins_work = matches!(change, Change::Work(WorkChange::Begin { .. }));
+    trigger.steps.push(Step { name, is_request: is_request || begins_work });
     let (_, crash) = trigger.at.take_if(|(at, _)| *at == number)?;
     let is_at_once = crash == Crash::LeaderAfterCommit && !is_request;
     Some((crash, if is_at_once { 0 } else { SOON }))
@@ -146,7 +213,10 @@ pub(crate) fn due(
 /// `None` for a change that is no step of an operation.
 fn step_name(state: &State, change: &Change) -> Option<String> {
     Some(match change {
-        Change::BeginTask(request) | Change::Begin { request, .. } => {
+        Change::BeginTask(request)
+        | Change::Begin { request, .. }
+        | Change::BeginCheckpoint { request, .. }
+        | Change::ReconfigureNow { request, .. } => {
             format!("{} begins", request.kind.as_str())
         }
         Change::Advance { task, .. } => state.tasks.get(task)?.step.name().to_owned(),
@@ -160,8 +230,25 @@ fn step_name(state: &State, change: &Change) -> Option<String> {
         Change::Ha(HaChange::Suspend { .. }) => "ha off".into(),
         Change::Ha(HaChange::Resume { .. } | HaChange::Expire { .. }) => "ha on".into(),
         Change::Placement(_) | Change::SetVm { .. } => "placement changes".into(),
+        Change::Work(change) => format!("work: {}", variant(change)),
+        Change::WorkStep { step, .. } => step.name.clone(),
+        Change::Dr(change) => variant(change),
+        Change::Identity(change) => variant(change),
         _ => return None,
     })
+}
+
+/// The commits of work that is not recorded step by step. From a client, they only prepare an operation.
+fn own_step_name(change: &Change) -> Option<String> {
+    match change {
+        Change::Catalog(change) => Some(variant(change)),
+        Change::Provision { .. } => Some(variant(change)),
+        _ => None,
+    }
+}
+
+fn variant(change: &impl fmt::Debug) -> String {
+    format!("{change:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
 }
 
 /// Runs a leader's commit, with the crash that is due at it.
@@ -172,7 +259,13 @@ pub(crate) async fn around<T>(
     commit: impl Future<Output = T>,
 ) -> T {
     let Some((crash, delay)) = crash else { return commit.await };
-    if crash == Crash::LeaderBeforeCommit {
+    if let Crash::Cancel { kills_leader } = crash {
+        Box::pin(crate::work::cancel(world, |count| count - 1)).await;
+        if !kills_leader {
+            return commit.await;
+        }
+    }
+    if crash.is_before_commit() {
         inject_after(world, leader, crash, 0);
         return std::future::pending().await;
     }
@@ -186,7 +279,7 @@ pub(crate) async fn around<T>(
 
 fn inject_after(world: &Shared, leader: u64, crash: Crash, delay: Nanos) {
     let faults = match crash {
-        Crash::LeaderBeforeCommit | Crash::LeaderAfterCommit => {
+        Crash::LeaderBeforeCommit | Crash::LeaderAfterCommit | Crash::Cancel { .. } => {
             vec![Fault::KillController { id: leader, for_ms: 2_000 }]
         }
         Crash::Agents => {

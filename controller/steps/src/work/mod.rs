@@ -1,0 +1,15 @@
+//! The commits of long work, whatever its job: beginning, steps, cancellation, resumption and end (ADR 0055).
+//!
+//! | module | job |
+//! |---|---|
+//! | `run` | one task on one leader |
+//! | `running` | the tasks of this leader, and the admission of new ones |
+//! | `supervisor` | what an earlier leader or an interrupted request has left |
+
+mod run;
+mod running;
+mod supervisor;
+
+pub use run::{RESULT, Run};
+pub use running::{Begin, Reservation, Running};
+pub use supervisor::{abandoned_volumes, supervise};

@@ -1,0 +1,253 @@
+//! One task on one leader: its record, its steps, its cancellation and its end.
+
+use std::future::pending;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bellwether_core::command::Change;
+use bellwether_core::tasks::cancel::cancelled_by;
+use bellwether_core::tasks::cluster_task::ClusterTask;
+use bellwether_core::tasks::work::{Operation, Work, WorkChange, WorkStep};
+use bellwether_core::{Outcome, RejectionKind, State};
+use bellwether_types::TaskId;
+use futures::future::Either;
+
+use crate::log::Cause::{Aborted, Refused};
+use crate::log::{Log, commit, first, until};
+use crate::watch::{Watch, lock};
+
+/// The step whose value is the result of the work.
+pub const RESULT: &str = "result";
+const DISCONNECTED: &str = "its client, which disconnected";
+/// After this, what a user has asked for may no longer be what they want.
+const RECENT_MS_MAX: u64 = 10 * 60_000;
+
+pub struct Run<L> {
+    pub(super) log: L,
+    /// An earlier leader has begun it, so its own volumes and steps exist already.
+    pub is_resumed: bool,
+    pub by: String,
+    /// Whether it is to outlive its client and its leader.
+    pub(super) keeps_running: bool,
+    pub(super) record: Mutex<Record>,
+    /// Who has cancelled it without a commit.
+    stopped_by: Watch<Option<String>>,
+    has_given_up: AtomicBool,
+    is_reported: AtomicBool,
+    /// This leader no longer carries it out.
+    pub(super) is_over: Watch<bool>,
+}
+
+/// As in the replicated state, which at cluster version 2 has less of it, or nothing.
+pub(super) struct Record {
+    /// `None` until it has begun, and 0 if the cluster's version does not record it.
+    pub id: Option<TaskId>,
+    pub subject: String,
+    pub work: Work,
+}
+
+impl<L: Log> Run<L> {
+    pub fn new(log: L, by: String, work: Work, keeps_running: bool) -> Self {
+        Self {
+            log,
+            is_resumed: false,
+            by,
+            keeps_running,
+            record: Mutex::new(Record { id: None, subject: String::new(), work }),
+            stopped_by: Watch::default(),
+            has_given_up: AtomicBool::default(),
+            is_reported: AtomicBool::default(),
+            is_over: Watch::default(),
+        }
+    }
+
+    pub fn resumed(log: L, task: &ClusterTask, work: &Work) -> Self {
+        let (id, subject) = (Some(task.id), task.subject.clone());
+        let record = Mutex::new(Record { id, subject, work: work.clone() });
+        Self { is_resumed: true, record, ..Self::new(log, task.by.clone(), Work::default(), true) }
+    }
+
+    /// 0 until it has begun, and if the cluster's version does not record it.
+    pub fn id(&self) -> TaskId {
+        lock(&self.record).id.unwrap_or(TaskId(0))
+    }
+
+    pub fn has_begun(&self) -> bool {
+        lock(&self.record).id.is_some()
+    }
+
+    /// Whether it has begun as a task that outlives its client.
+    pub fn keeps_running(&self) -> bool {
+        self.keeps_running && self.id().0 != 0
+    }
+
+    pub fn read<T>(&self, read: impl FnOnce(&Work) -> T) -> T {
+        read(&lock(&self.record).work)
+    }
+
+    /// The value of a step that was taken.
+    pub fn value(&self, step: &str) -> Option<Vec<u8>> {
+        self.read(|work| work.steps.get(step).cloned())
+    }
+
+    /// Commits a change and records the step, or does neither.
+    pub async fn take(&self, step: WorkStep, change: Option<Change>) -> Result<Outcome, L::Error> {
+        let cancelled = || {
+            let who = self.canceller(&self.log.state()).filter(|_| step.is_final);
+            who.map(|who| self.give_up(&who))
+        };
+        if let Some(error) = cancelled() {
+            return Err(error);
+        }
+        // Work that ends with its leader needs no record of its steps, but a cancellation must meet the final one.
+        let change = if self.is_recorded() && (self.keeps_running || step.is_final) {
+            let change = change.map(Box::new);
+            Some(Change::WorkStep { task: self.id(), step: step.clone(), change })
+        } else {
+            change
+        };
+        // A commit whose outcome is unknown may have come before the cancellation.
+        let outcome = match change {
+            Some(change) => self.log.propose(change).await?,
+            None => Outcome::Done,
+        };
+        if let Outcome::Rejected(rejection) = outcome {
+            let is_conflict = rejection.kind == RejectionKind::Conflict;
+            return Err(is_conflict.then(cancelled).flatten().unwrap_or(L::rejected(rejection)));
+        }
+        let point = if step.is_final { "task.committed" } else { "task.step" };
+        lock(&self.record).work.record(step);
+        if self.has_begun() {
+            self.log.failpoint(point).await;
+        }
+        Ok(outcome)
+    }
+
+    /// Whether the replicated state has all of it, and not only what cluster version 2 knows.
+    fn is_recorded(&self) -> bool {
+        let (state, id) = (self.log.state(), self.id());
+        let work = state.cluster_tasks.get(&id).and_then(|task| task.work.as_ref());
+        work.is_some_and(|work| work.operation != Operation::Copy)
+    }
+
+    /// Who has cancelled it, unless that was too late.
+    pub fn canceller(&self, state: &State) -> Option<String> {
+        let asked = || state.cluster_tasks.get(&self.id())?.work.as_ref()?.cancelled_by.clone();
+        let stopped = self.stopped_by.read(Clone::clone);
+        asked().or(stopped).filter(|_| !self.read(|work| work.is_committed))
+    }
+
+    /// Cancels it without a commit.
+    pub fn stop(&self, by: &str) {
+        self.stopped_by.update(|first| _ = first.get_or_insert_with(|| by.into()));
+    }
+
+    /// Its client has gone, which cancels it unless it is to keep running.
+    pub fn lose_client(&self) {
+        if !self.keeps_running() {
+            self.stop(DISCONNECTED);
+        }
+    }
+
+    async fn stopped(&self) {
+        self.stopped_by.until(|who| who.is_some().then_some(())).await;
+    }
+
+    /// Waits until it is cancelled, and returns who did that.
+    pub async fn cancellation(&self) -> String {
+        first(until(&self.log, |state| self.canceller(state)), self.stopped()).await;
+        // It is too late for a cancellation, or the controller is stopping.
+        let Some(who) = self.canceller(&self.log.state()) else { return pending().await };
+        who
+    }
+
+    /// The error with which work ends that heeds a cancellation.
+    pub fn give_up(&self, who: &str) -> L::Error {
+        self.has_given_up.store(true, Ordering::Relaxed);
+        Refused.of::<L>(cancelled_by(who))
+    }
+
+    /// Whether it has heeded a cancellation.
+    pub fn has_given_up(&self) -> bool {
+        self.has_given_up.load(Ordering::Relaxed)
+    }
+
+    /// The same as [`Self::give_up`] for work that needs its client, and has lost it.
+    pub fn disconnected(&self) -> L::Error {
+        self.give_up(DISCONNECTED)
+    }
+
+    /// Drops `work` and fails when the task is cancelled.
+    pub fn unless_cancelled<T>(
+        &self,
+        work: impl Future<Output = Result<T, L::Error>>,
+    ) -> impl Future<Output = Result<T, L::Error>> {
+        // Jobs nest these, and each level would otherwise hold several copies of the one within.
+        let work = Box::pin(work);
+        async move {
+            match first(self.cancellation(), work).await {
+                Either::Left(who) => Err(self.give_up(&who)),
+                Either::Right(result) => result,
+            }
+        }
+    }
+
+    /// When the leader before this one began it.
+    pub fn first_begun_ms(&self) -> Option<u64> {
+        let begun_ms = self.log.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
+        begun_ms.filter(|_| self.is_resumed)
+    }
+
+    /// Keeps a resumed task from moving VMs between sites long after it was asked to, such as after an outage.
+    pub fn check_recent(&self) -> Result<(), L::Error> {
+        let now_ms = self.log.now_ms();
+        match self.first_begun_ms().filter(|at| now_ms.abs_diff(*at) > RECENT_MS_MAX) {
+            None => Ok(()),
+            Some(_) => Err(Aborted.of::<L>(
+                "the leader changed, and the request is too old to move more VMs unattended; see `bell replication \
+                 status`, and repeat it if it is still wanted",
+            )),
+        }
+    }
+
+    /// The work has raised its own event about its failure.
+    pub fn mark_reported(&self) {
+        self.is_reported.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs `job`, unless an earlier leader has committed a result that `decode` can read.
+    pub async fn attend<T>(
+        &self,
+        job: impl Future<Output = Result<T, L::Error>>,
+        decode: fn(Vec<u8>) -> Option<T>,
+    ) -> Result<T, L::Error> {
+        if self.is_resumed {
+            let resume = Change::Work(WorkChange::Resume { task: self.id() });
+            let _only_a_line_in_its_log = commit(&self.log, resume).await;
+        }
+        if let Some(result) = self.value(RESULT).and_then(decode) {
+            return Ok(result);
+        }
+        // Work that has not begun has nothing to clean up that the leader would not find.
+        let dropped = async {
+            self.stopped().await;
+            if self.has_begun() { pending().await } else { Err(self.disconnected()) }
+        };
+        first(job, dropped).await.into_inner()
+    }
+
+    /// Commits its end. If that fails, the supervisor of this leader or the next one finds the task.
+    pub async fn end(&self, outcome: Result<(), String>, result: Vec<u8>) {
+        let (task, is_recorded) = (self.id(), self.is_recorded());
+        if task.0 == 0 {
+            return;
+        }
+        let is_cancelled = is_recorded && outcome.is_err() && self.has_given_up();
+        let is_reported = is_recorded && self.is_reported.load(Ordering::Relaxed);
+        let result = if is_recorded { result } else { Vec::new() };
+        let end = WorkChange::End { task, outcome, is_cancelled, is_reported, result };
+        if let Err(error) = commit(&self.log, Change::Work(end)).await {
+            tracing::warn!(task = task.0, error = L::text(&error), "cannot end a task");
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The work that this leader is carrying out, and the admission of more by the table of exclusions.
+
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
+use bellwether_core::tasks::exclusion::{Obstacle, Rule, with_remedy};
+use bellwether_core::tasks::work::{Operation, Target, Work, WorkChange};
+use bellwether_core::{Outcome, State, version};
+use bellwether_types::TaskId;
+
+use super::run::{Record, Run};
+use crate::log::Cause::{Aborted, Refused};
+use crate::log::{Log, commit, first, until};
+use crate::watch::lock;
+
+/// How long new work waits for work in its way that is already ending.
+const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// What a task is about.
+#[derive(Default)]
+pub struct Begin {
+    /// A noun phrase, such as "clone of VM a as b".
+    pub subject: String,
+    /// The pool whose users may see it; empty for none.
+    pub pool: String,
+    pub targets: Vec<Target>,
+    /// The encoded request for the next leader, with IDs in place of names.
+    pub request: Vec<u8>,
+}
+
+/// `T` is a [`Run`], with whatever else its job needs.
+pub struct Running<T> {
+    tasks: Mutex<Vec<Arc<T>>>,
+    reserved: Mutex<Vec<Weak<ClusterTask>>>,
+    /// Held from the look at the table of exclusions until the new work has its targets.
+    admission: Mutex<()>,
+}
+
+impl<T> Default for Running<T> {
+    fn default() -> Self {
+        Self { tasks: Mutex::default(), reserved: Mutex::default(), admission: Mutex::default() }
+    }
+}
+
+/// Stands for a request in the table of exclusions. Keep it until the request has committed its change.
+#[must_use]
+pub struct Reservation {
+    _outline: Arc<ClusterTask>,
+}
+
+fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
+    Refused.of::<L>(with_remedy(text, *task))
+}
+
+/// What the table of exclusions needs of a task.
+fn outline(id: TaskId, subject: String, work: &Work) -> ClusterTask {
+    let Work { operation, is_committed, .. } = *work;
+    let (key, targets) = (work.key.clone(), work.targets.clone());
+    let work = Some(Work { key, operation, targets, is_committed, ..Work::default() });
+    ClusterTask { work, ..ClusterTask::new(id, ClusterTaskKind::Work, subject, String::new(), 0) }
+}
+
+impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
+    /// Until it is removed, the supervisor leaves the task alone.
+    pub fn add(&self, task: &Arc<T>) {
+        lock(&self.tasks).push(Arc::clone(task));
+    }
+
+    pub fn remove(&self, task: &Arc<T>) {
+        lock(&self.tasks).retain(|it| !Arc::ptr_eq(it, task));
+        task.is_over.update(|is_over| *is_over = true);
+    }
+
+    pub fn find(&self, is_it: impl Fn(&Work) -> bool) -> Option<Arc<T>> {
+        lock(&self.tasks).iter().find(|task| task.read(&is_it)).cloned()
+    }
+
+    pub fn with_id(&self, id: TaskId) -> Option<Arc<T>> {
+        lock(&self.tasks).iter().find(|task| task.id() == id).cloned()
+    }
+
+    /// Whether any work uses this, also work that an earlier leader has left to this one.
+    pub fn uses(&self, state: &State, target: &Target) -> bool {
+        let uses = |work: &Work| work.targets.contains(target);
+        self.find(uses).is_some() || state.running_work().any(uses)
+    }
+
+    fn outlines(&self) -> Vec<ClusterTask> {
+        let of = |task: &Arc<T>| {
+            let Record { id, subject, work } = &*lock(&task.record);
+            outline(id.unwrap_or(TaskId(0)), subject.clone(), work)
+        };
+        lock(&self.tasks).iter().map(of).collect()
+    }
+
+    /// The first task or reservation for which the table of exclusions has this rule.
+    pub fn obstacle(&self, log: &L, work: &Work, rule: Rule) -> Option<Obstacle> {
+        let mut local = self.outlines();
+        local.extend(lock(&self.reserved).iter().filter_map(|it| it.upgrade().as_deref().cloned()));
+        log.state().obstacle((work, rule), &local)
+    }
+
+    /// What the table of exclusions has this work wait for now.
+    pub fn awaited(&self, run: &Run<L>) -> Option<Obstacle> {
+        let work = run.read(|work| outline(TaskId(0), String::new(), work)).work?;
+        self.obstacle(&run.log, &work, Rule::Waits)
+    }
+
+    /// Makes the work a task, unless other work excludes it. It does nothing for resumed work.
+    pub async fn begin(&self, run: &Run<L>, begin: Begin) -> Result<(), L::Error> {
+        if run.is_resumed {
+            return Ok(());
+        }
+        let Begin { subject, pool, targets, request } = begin;
+        let mut work = Work { targets: targets.into_iter().collect(), ..run.read(Work::clone) };
+        work.request.iter_mut().for_each(|stored| stored.message.clone_from(&request));
+        if let Err(obstacle) = self.admit(run, &subject, &work) {
+            self.await_ending(&run.log, &obstacle).await;
+            self.admit(run, &subject, &work).map_err(|it| refused::<L>(&it))?;
+        }
+        // From now on no request can take them away.
+        run.log.state().check_targets(&work).map_err(L::rejected)?;
+        work.request.take_if(|_| !run.keeps_running);
+        let recorded = match run.log.state().version {
+            version::TASKS.. => Some(work),
+            _ => work.operation.is_copy().then(|| work.for_version_2()),
+        };
+        let id = match recorded {
+            None => TaskId(0),
+            Some(work) => {
+                let begin = WorkChange::Begin { subject, by: run.by.clone(), pool, work };
+                match commit(&run.log, Change::Work(begin)).await? {
+                    Outcome::Task(id) => id,
+                    _ => return Err(Aborted.of::<L>("no task was begun")),
+                }
+            }
+        };
+        lock(&run.record).id = Some(id);
+        Ok(())
+    }
+
+    fn admit(&self, run: &Run<L>, subject: &str, work: &Work) -> Result<(), Obstacle> {
+        let _turn = lock(&self.admission);
+        if let Some(obstacle) = self.obstacle(&run.log, work, Rule::Refused) {
+            return Err(obstacle);
+        }
+        *lock(&run.record) = Record { id: None, subject: subject.into(), work: work.clone() };
+        Ok(())
+    }
+
+    /// Lets a command be repeated at once after it was interrupted.
+    async fn await_ending(&self, log: &L, Obstacle { task, key, .. }: &Obstacle) {
+        let is_over =
+            |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended()).then_some(());
+        let ended = async {
+            match self.find(|work| work.key == *key) {
+                Some(other) if other.canceller(&log.state()).is_some() => {
+                    other.is_over.until(|is_over| is_over.then_some(())).await;
+                }
+                Some(_) => {}
+                None => drop(until(log, is_over).await),
+            }
+        };
+        let _refused_then = first(ended, log.sleep(ENDING_WAIT_MAX)).await;
+    }
+
+    /// Refuses a request that is no task wherever the table of exclusions refuses `operation`. Otherwise it keeps
+    /// such tasks from beginning. Two reservations do not exclude each other, because `apply` orders their commits.
+    pub fn reserve(
+        &self,
+        log: &L,
+        operation: Operation,
+        target: Target,
+    ) -> Result<Reservation, L::Error> {
+        let work = Work { operation, targets: [target].into(), ..Work::default() };
+        let _turn = lock(&self.admission);
+        let local = self.outlines();
+        if let Some(obstacle) = log.state().obstacle((&work, Rule::Refused), &local) {
+            return Err(refused::<L>(&obstacle));
+        }
+        let outline =
+            Arc::new(outline(TaskId(0), "a request that is being committed".into(), &work));
+        let mut reserved = lock(&self.reserved);
+        reserved.retain(|it| it.strong_count() > 0);
+        reserved.push(Arc::downgrade(&outline));
+        Ok(Reservation { _outline: outline })
+    }
+}

@@ -1,0 +1,96 @@
+//! Takes over the work that nobody attends to, and finds the volumes that such work has left.
+
+use std::ops::Deref;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::VolumeState;
+use bellwether_core::tasks::cluster_task::ClusterTask;
+use bellwether_core::tasks::work::{Target, WorkChange};
+use futures::future::Either;
+
+use super::{RESULT, Run, Running};
+use crate::log::{Log, commit, first};
+
+/// Keeps a burst of commits from causing as many rounds.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Work can also be dropped without a commit.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; check \
+                           whether its result exists, and otherwise run the command again";
+
+/// Resumes the tasks that nobody attends to, and ends those that cannot be resumed. It runs while this controller
+/// leads. `resume` adds a task to `running` and starts its job, or returns false.
+pub async fn supervise<L: Log, T: Deref<Target = Run<L>>>(
+    log: &L,
+    running: &Running<T>,
+    resume: impl Fn(&ClusterTask) -> bool,
+) {
+    loop {
+        let changed = log.changed();
+        for task in unattended(log, running) {
+            if !resume(&task) {
+                end(log, &task).await;
+            }
+        }
+        log.sleep(PAUSE).await;
+        let has_work = log.state().running_work().next().is_some();
+        let recheck = async {
+            if has_work { log.sleep(RECHECK_INTERVAL).await } else { std::future::pending().await }
+        };
+        if let Either::Left(Err(_stopped)) = first(changed, recheck).await {
+            return;
+        }
+    }
+}
+
+fn unattended<L: Log, T: Deref<Target = Run<L>>>(
+    log: &L,
+    running: &Running<T>,
+) -> Vec<ClusterTask> {
+    let is_attended = |task: &ClusterTask| {
+        task.work.as_ref().is_none_or(|work| running.find(|it| it.key == work.key).is_some())
+    };
+    let ids = Vec::from_iter(
+        log.state().active_cluster_tasks().filter(|it| !is_attended(it)).map(|it| it.id),
+    );
+    // Read again: work is attended to until after the commit that ends it.
+    let state = log.state();
+    let is_left = |task: &&ClusterTask| ids.contains(&task.id) && !state.is_recovering();
+    state.active_cluster_tasks().filter(is_left).cloned().collect()
+}
+
+/// It has succeeded if it has committed its result.
+async fn end<L: Log>(log: &L, task: &ClusterTask) {
+    let result =
+        task.work.as_ref().and_then(|work| work.steps.get(RESULT).filter(|_| work.is_committed));
+    let outcome = result.map(|_| ()).ok_or_else(|| INTERRUPTED.into());
+    let (task, result) = (task.id, result.cloned().unwrap_or_default());
+    let end = WorkChange::End { task, outcome, is_cancelled: false, is_reported: false, result };
+    if let Err(error) = commit(log, Change::Work(end)).await {
+        tracing::warn!(task = task.0, error = L::text(&error), "cannot end an interrupted task");
+    }
+}
+
+/// The volumes that are not complete, and that no task or request is working on. `is_held` knows the requests.
+pub fn abandoned_volumes(
+    log: &impl Log,
+    is_held: impl Fn(&str) -> bool,
+) -> Vec<(String, VolumeState)> {
+    let paths: Vec<String> = {
+        let state = log.state();
+        let unready = state.catalog.volumes.iter().filter(|(_, it)| it.state != VolumeState::Ready);
+        unready.map(|(path, _)| path.clone()).filter(|it| !is_held(it)).collect()
+    };
+    // Read again: a request releases a volume only after the commit that completes it.
+    let state = log.state();
+    let with_state = |path: String| Some((path.clone(), state.catalog.volumes.get(&path)?.state));
+    let is_abandoned = |(path, stage): &(String, VolumeState)| match stage {
+        _ if state.is_being_moved(path) => false,
+        VolumeState::Ready => false,
+        // A task keeps only what it is creating.
+        VolumeState::Deleting => true,
+        VolumeState::Creating => state.tasks_using(Target::Volume(path.clone())).next().is_none(),
+    };
+    paths.into_iter().filter_map(with_state).filter(is_abandoned).collect()
+}

@@ -1,0 +1,71 @@
+//! A crash of either site's leader at each step of a switchover, a failover and the addition of a VM.
+
+use std::rc::Rc;
+
+use super::events::{self, Event};
+use super::oracle::Oracle;
+use super::pair::Pair;
+use super::{ID, NAMES, come_to_rest, now, run_with, wait};
+use crate::crashes::{At, Case, Crash, Failure, LEADER, PREPARATION_MS, Played, Trigger, WORK};
+use crate::kernel::{MS, Nanos};
+use crate::rng::Rng;
+use crate::run::Verdict;
+use crate::search::caught;
+
+const EAST: usize = 0;
+const WEST: usize = 1;
+/// Long enough for the witness to vote, and for the VM to start at the other site.
+const OUTAGE_MS: u64 = 60_000;
+
+pub fn cases() -> Vec<Case> {
+    let switchover = |is_cold| Event::Switchover { is_cold, keeps_running: true };
+    // The operation, the site at which it happens, the site that crashes, and how.
+    let all: [(_, _, _, _, &[Crash]); 8] = [
+        ("switchover", switchover(false), EAST, EAST, WORK),
+        ("switchover", switchover(false), EAST, WEST, LEADER),
+        ("cold-switchover", switchover(true), EAST, EAST, LEADER),
+        ("failover", Event::Failover, WEST, EAST, LEADER),
+        ("failover", Event::Failover, WEST, WEST, WORK),
+        ("automatic-failover", Event::Outage { for_ms: OUTAGE_MS }, EAST, WEST, LEADER),
+        ("add-vm", Event::AddVm, EAST, EAST, LEADER),
+        ("add-vm", Event::AddVm, EAST, WEST, LEADER),
+    ];
+    let case = |(name, event, site, crashed, crashes): (&str, Event, usize, usize, _)| {
+        let name = format!("sites/{name}-{}", NAMES[crashed]);
+        Case::new(name, crashes, move |at| play((&event, site), crashed, at))
+    };
+    all.into_iter().map(case).collect()
+}
+
+fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
+    let has_witness = matches!(event, Event::Outage { .. });
+    let mut cluster = events::cluster(&mut Rng::of(1, "crashes"), has_witness);
+    cluster.vms.truncate(if matches!(event, Event::AddVm) { 2 } else { 1 });
+    let mut trigger = Trigger::default();
+    let drive = |pair: &Rc<Pair>, oracle: &mut Oracle| {
+        wait(pair, || now(pair) >= PREPARATION_MS * MS)?;
+        let world = &pair.sites[crashed].world;
+        world.trigger.replace(Some(Trigger::new(at)));
+        events::happen(pair, site, event.clone());
+        let busy: Nanos = if has_witness { OUTAGE_MS * MS } else { 0 };
+        let ended = oracle.advance(pair, busy).and_then(|()| come_to_rest(pair, oracle));
+        trigger = world.trigger.take().unwrap_or_default();
+        ended?;
+        // A replica that loses its leader ends the stream, and with it a switchover.
+        let may_fail = at.is_some_and(|(_, crash)| {
+            crash.may_fail() || (crashed == WEST && matches!(event, Event::Switchover { .. }))
+        });
+        let west = pair.sites[WEST].world.committed(|state| state.dr.replications.get(ID).cloned());
+        let is_done = west.is_some_and(|west| match event {
+            Event::AddVm => west.joined().count() == 2,
+            _ => west.owns(),
+        });
+        (is_done || may_fail).then_some(()).ok_or("the operation was not carried out".to_owned())
+    };
+    let run = caught("panic", || run_with(1, (cluster, has_witness), drive));
+    let what = match run.verdict {
+        Verdict::Broken { what, .. } => Some(what),
+        Verdict::Held => trigger.unreached(),
+    };
+    (trigger.steps, what.map(|what| Failure { what, log: run.log }))
+}

@@ -1,0 +1,78 @@
+//! The model of each kind of work: what it uses, and the order of its steps, after the product's job.
+
+use bellwether_core::tasks::work::Operation;
+
+use crate::crashes::each_kind;
+
+/// What work is about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Uses {
+    Nothing,
+    /// The oracle lets nothing else that reads or replaces a VM's disks run beside work that replaces them.
+    ReadsDisks,
+    ReplacesDisks,
+    Vm,
+    Repository,
+    Plan,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part {
+    /// A step without a command, and one that cannot be undone.
+    Note,
+    Final,
+    /// A step that records a new volume.
+    Volume,
+    /// Takes time, and can fail or be cancelled until a final step is taken.
+    Copy,
+    /// Waits as the table of exclusions says.
+    Wait,
+    /// The result: without a command, completing the volume, or creating a VM with it.
+    Done,
+    Finish,
+    Provision,
+}
+
+pub type Kind = (Uses, &'static [Part]);
+
+/// Every operation that can be a task.
+pub fn kinds() -> Vec<(Operation, Kind)> {
+    use Part::{Copy, Done, Final, Finish, Note, Provision, Volume, Wait};
+    use Uses::{Nothing, Plan, ReadsDisks, ReplacesDisks, Repository, Vm};
+    let job = |uses, parts: &'static [Part]| Some((uses, parts));
+    let all = each_kind!(Operation {
+        // This is how cluster version 2 records the other copies.
+        Copy => None,
+        Create => job(Nothing, &[Volume, Copy, Provision]),
+        CreateDisk => job(Nothing, &[Volume, Copy, Finish]),
+        Clone => job(ReadsDisks, &[Note, Volume, Copy, Provision]),
+        DiskCheckpoint => job(ReadsDisks, &[Volume, Copy, Finish]),
+        Revert => job(ReplacesDisks, &[Copy, Note, Final, Copy, Note, Done]),
+        MoveDisk => job(ReplacesDisks, &[Volume, Copy, Finish]),
+        MoveStorage => job(Nothing, &[Copy, Done]),
+        RestoreBackup => job(ReplacesDisks, &[Volume, Copy, Note, Final, Finish]),
+        Upload => job(Nothing, &[Volume, Copy, Finish]),
+        Download => job(ReadsDisks, &[Copy]),
+        Backup => job(Vm, &[Wait, Copy, Note, Final, Copy]),
+        Verify => job(Repository, &[Copy]),
+        Prune => job(Repository, &[Copy]),
+        DeleteBackup => job(Repository, &[Copy]),
+        // Two sites run the real steps of these two.
+        Switchover => job(Vm, &[Note, Wait, Copy]),
+        SiteFailover => job(Vm, &[Copy, Final, Copy]),
+        RecoveryTest => job(Nothing, &[Note, Volume, Copy, Provision]),
+        RecoveryPlan => job(Plan, &[Note, Copy, Note, Copy, Note]),
+        Reboot => job(Vm, &[Note, Copy, Final, Copy]),
+        Import => job(Nothing, &[Volume, Copy, Note, Copy, Finish]),
+        Export => job(ReadsDisks, &[Note, Volume, Copy, Finish]),
+        // These are never tasks.
+        DeleteCheckpoint => None,
+        DeletePlan => None,
+        DeleteVm => None,
+    });
+    all.into_iter().filter_map(|(operation, kind)| Some((operation, kind?))).collect()
+}
+
+pub fn kind_of(operation: Operation) -> Option<Kind> {
+    kinds().into_iter().find(|(it, _)| *it == operation).map(|(_, kind)| kind)
+}
