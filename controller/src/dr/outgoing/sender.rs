@@ -11,7 +11,6 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::stream::{Stream, input};
-use crate::backup::create::check_whole;
 use crate::backup::mover::{self, Input, Job, Mover, Output};
 use crate::backup::record;
 use crate::base::controller::Controller;
@@ -40,8 +39,10 @@ pub fn subjects<'a>(
 
 fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     let name = &vm.spec.name;
-    if let Err(status) = check_whole(vm) {
-        return Some(status.message().replace("cannot back up", "cannot replicate"));
+    if let Err(refused) =
+        vm.check_not_restoring("replicate").and_then(|()| vm.check_not_reverting())
+    {
+        return Some(refused.text);
     }
     if vm.coming_back().is_some() {
         return Some(format!("VM {name} is being reverted to a checkpoint"));
