@@ -30,6 +30,8 @@ export async function newTab(browser: Browser, node: number, provider?: string):
   page.on('console', (message) => {
     const text = message.text();
     if (provider && message.location().url.startsWith(provider)) return;
+    // An upload begins by asking for an earlier one.
+    if (message.location().url.includes('/api/v1/uploads/') && text.includes('status of 404')) return;
     if (message.type() === 'error' && !FAILED_REQUEST.test(text)) problems.push(`${message.location().url}: ${text}`);
   });
   page.on('request', (request) => {

@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { createHmac } from 'node:crypto';
 import { after, afterEach, test } from 'node:test';
+import { gzipSync } from 'node:zlib';
 import type { Page, Request } from 'playwright-core';
 import {
   button,
@@ -48,6 +49,13 @@ async function vmNode(page: Page): Promise<number> {
 async function submit(page: Page, action: string): Promise<void> {
   await button(dialog(page), action).click();
   await dialog(page).waitFor({ state: 'detached' });
+}
+
+async function openFromMenu(page: Page, vm: string, item: string): Promise<void> {
+  await visit(page, `/vms/${vm}`);
+  await heading(page, vm).waitFor();
+  await button(page, 'More').click();
+  await page.getByRole('menuitem', { name: item }).click();
 }
 
 /** Types a command that the test guest answers with its own text, and waits for that answer. */
@@ -255,23 +263,78 @@ step('a migration is cancelled from the page of its task', async () => {
   await bell('cluster', 'set', '--pre-copy-mib-s', '0');
 });
 
-step('a clone survives closing its page, and shows in the task list', async () => {
+step('a clone starts although its page was closed, and shows in the task list', async () => {
   const page = await logIn(browser, 1);
   await bell('vm', 'create', 'original', '--image', setting('IMAGE'), '--memory', '64M');
-  await visit(page, '/vms/original');
-  await button(page, 'More').click();
-  await page.getByRole('menuitem', { name: 'Clone…' }).click();
+  await openFromMenu(page, 'original', 'Clone…');
+  await dialog(page).getByLabel('Start it when it is ready').check();
   const request = page.waitForRequest('**/clone');
   await submit(page, 'Clone');
   // A small disk may be copied before the page has closed.
-  assert.deepEqual((await request).postDataJSON(), { name: 'original-copy', keep_running: true });
+  assert.deepEqual((await request).postDataJSON(), { name: 'original-copy', start: true, keep_running: true });
   await page.close();
 
   await visit(admin, '/tasks?operation=clone');
   await admin.locator('main').getByRole('link', { name: 'Clone of VM original as original-copy' }).click();
   await status(admin, 'Done').waitFor();
   await admin.getByText('Clone a VM', { exact: true }).waitFor();
-  for (const name of ['original-copy', 'original']) await bell('vm', 'delete', name, '--delete-disks', '--yes');
+  await visit(admin, '/vms/original-copy');
+  await status(admin, 'Running').waitFor();
+});
+
+step('a reset is one task', async () => {
+  await openFromMenu(admin, 'original-copy', 'Reset…');
+  await submit(admin, 'Reset');
+  await visit(admin, '/tasks?operation=reboot');
+  await admin.locator('main').getByRole('link', { name: 'Reset of VM original-copy' }).click();
+  await status(admin, 'Done').waitFor();
+  await bell('vm', 'stop', 'original-copy', '--yes');
+  await bell('vm', 'delete', 'original-copy', '--delete-disks', '--yes');
+});
+
+step('a VM is exported, imported from the download, and deleted with its disks', async () => {
+  await openFromMenu(admin, 'original', 'Export…');
+  await submit(admin, 'Export');
+  await admin.locator('.toast').getByRole('link', { name: 'Download' }).waitFor();
+  await visit(admin, '/storages');
+  const link = admin.getByRole('table', { name: 'Exports' }).getByRole('link', { name: 'Download' });
+  const buffer = await (await admin.request.get((await link.getAttribute('href')) ?? '')).body();
+  await button(admin.locator('.toast', { hasText: 'The OVA of original' }), 'Dismiss').click();
+
+  await visit(admin, '/vms');
+  await button(admin, 'Import VM').click();
+  await field(admin, 'File').setInputFiles({ name: 'imported.ova', mimeType: 'application/x-tar', buffer });
+  assert.deepEqual(await inaccessible(admin), []);
+  await submit(admin, 'Import');
+  await heading(admin, 'imported').waitFor();
+
+  // The page of a deleted VM could ask for it once more.
+  await visit(admin, '/vms');
+  for (const name of ['imported', 'original']) await field(admin, `Select ${name}`).check();
+  await button(admin, 'Delete…').click();
+  await dialog(admin).getByLabel('Also delete').check();
+  await field(admin, 'Type 2 VMs to confirm').fill('2 VMs');
+  await submit(admin, 'Delete');
+  assert.doesNotMatch(await bell('disk', 'list'), /imported-|original-/);
+});
+
+step('a node converts an uploaded image, and refuses a URL on its loopback address', async () => {
+  await visit(admin, '/images');
+  await button(admin, 'Import image').click();
+  const buffer = gzipSync(Buffer.alloc(1 << 20, 7));
+  await field(admin, 'File').setInputFiles({ name: 'packed.raw.gz', mimeType: 'application/gzip', buffer });
+  await submit(admin, 'Import');
+  await admin.getByText('Image packed is ready').waitFor();
+  const { volumes } = await rest<{ volumes: { name: string; bytes: number }[] }>(admin, 'GET', '/volumes?kind=image');
+  assert.equal(volumes.find((it) => it.name === 'packed')?.bytes, 1 << 20);
+
+  await button(admin, 'Import image').click();
+  await field(admin, 'Source').selectOption('url');
+  await field(admin, 'URL').fill(`${consoleUrl(1)}/icon.svg`);
+  await field(admin, 'Name').fill('fetched');
+  await submit(admin, 'Import');
+  const refusal = admin.locator('.toast', { hasText: 'download_allow' });
+  await button(refusal, 'Dismiss').click();
 });
 
 step('a banner shows for as long as HA is off', async () => {
@@ -290,7 +353,7 @@ step('a viewer sees no forbidden action', async () => {
   await rest(admin, 'POST', '/users', { name: 'watcher', password: PASSWORD, role: 'viewer' });
   const page = await logIn(browser, 1, 'watcher', PASSWORD);
   const forbidden =
-    /^(Create|Add|Edit|Delete|Remove|Migrate|Shut down|Power off|Drain|Take|Upload|Validate|Set |Console|Access|Audit)/;
+    /^(Create|Add|Edit|Delete|Remove|Migrate|Shut down|Power off|Drain|Take|Import|Export|Reboot|Reset|Validate|Set |Console|Access|Audit)/;
   for await (const path of everyView(page)) {
     if (path.startsWith('/account')) continue;
     const offered = await page.locator('main button, .tabs a, .sidebar a').allTextContents();

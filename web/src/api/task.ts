@@ -14,6 +14,8 @@ export interface Progress {
   total_bytes?: number;
   /** The task that does the work; 0 if there is none yet. */
   task?: number;
+  /** Whether this tab still has a part in the work although it has a task. */
+  needsTab?: boolean;
 }
 
 export type Report = (progress: Progress) => void;

@@ -3,6 +3,8 @@ import type { components } from './schema';
 /** A message of the API, by its name in the OpenAPI description. */
 export type Schema<Name extends keyof components['schemas']> = components['schemas'][Name];
 
+export type Permission = Schema<'Session'>['permissions'][number];
+export type Hardware = Schema<'Hardware'>;
 export type Vm = Schema<'Vm'>;
 export type Node = Schema<'Node'>;
 export type Task = Schema<'Task'>;

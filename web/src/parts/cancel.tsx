@@ -1,5 +1,5 @@
 import { cancelTask } from '../api/task';
-import type { Task } from '../api/types';
+import type { Permission, Task } from '../api/types';
 import { sentence } from '../format';
 import { canAnywhere } from '../state/session';
 import { toast } from '../state/toasts';
@@ -7,7 +7,7 @@ import { Button, Confirm, openDialog } from '../ui';
 import { taskTitle } from './names';
 
 /** The kinds of task that can be cancelled, and the permissions that start them. The API checks the exact one. */
-const PERMISSIONS: Record<string, string[]> = {
+const PERMISSIONS: Record<string, Permission[]> = {
   migrate: ['vm.migrate'],
   save: ['vm.power'],
   checkpoint: ['vm.checkpoint'],
@@ -15,6 +15,9 @@ const PERMISSIONS: Record<string, string[]> = {
   copy: ['vm.create', 'vm.checkpoint', 'volume.manage', 'storage.manage', 'backup.restore'],
   upload: ['volume.manage'],
   download: ['vm.export'],
+  import: ['volume.fetch'],
+  export: ['vm.export'],
+  reboot: ['vm.power'],
   backup: ['backup.run'],
   verify: ['backup.run'],
   prune: ['backup.manage'],

@@ -86,12 +86,19 @@ function Guarded({ name }: { name: string }) {
 function Toasts() {
   return (
     <div class="toasts" aria-live="polite">
-      {useStore(toasts).map(({ id, tone, text, detail }) => (
+      {useStore(toasts).map(({ id, tone, text, detail, download }) => (
         <div key={id} class={`toast tone-${tone}`}>
           <Icon name={tone} />
           <div>
             {text}
             {detail && <small>{detail}</small>}
+            {download && (
+              <small>
+                <a download href={download}>
+                  Download
+                </a>
+              </small>
+            )}
           </div>
           <Button kind="quiet" small icon="close" label="Dismiss" onClick={() => dismissToast(id)} />
         </div>

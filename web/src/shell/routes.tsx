@@ -1,4 +1,5 @@
 import type { ComponentType } from 'preact';
+import type { Permission } from '../api/types';
 import { useQuery } from '../state/query';
 import { can, canAnywhere } from '../state/session';
 import { Button, Loading, Notice, NotFound, Page, type IconName } from '../ui';
@@ -17,7 +18,7 @@ export interface Route {
 }
 
 const seesVms = () => canAnywhere('vm.view');
-const needs = (permission: string) => () => can(permission);
+const needs = (permission: Permission) => () => can(permission);
 
 // prettier-ignore
 export const ROUTES: Route[] = [

@@ -1,5 +1,5 @@
 import { api, ok, rejections } from '../api/client';
-import type { Schema } from '../api/types';
+import type { Permission, Schema } from '../api/types';
 import { createStore } from './store';
 
 /** Undefined until the controller has answered, and null if nobody is logged in. */
@@ -14,18 +14,18 @@ export async function loadSession(): Promise<void> {
 }
 
 /** Whether the user has a permission on the cluster, or on the given pool. */
-export function can(permission: string, pool?: string): boolean {
+export function can(permission: Permission, pool?: string): boolean {
   const current = session.get();
   if (!current) return false;
   return current.permissions.includes(permission) || (!!pool && poolsWith(permission).includes(pool));
 }
 
 /** Whether the user has a permission on the cluster or on any pool. */
-export function canAnywhere(permission: string): boolean {
+export function canAnywhere(permission: Permission): boolean {
   return can(permission) || poolsWith(permission).length > 0;
 }
 
 /** The pools on which a permission is granted, apart from any grant on the cluster. */
-export function poolsWith(permission: string): string[] {
+export function poolsWith(permission: Permission): string[] {
   return (session.get()?.pools ?? []).filter((it) => it.permissions.includes(permission)).map((it) => it.pool);
 }

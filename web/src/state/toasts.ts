@@ -8,6 +8,8 @@ export interface Toast {
   tone: 'ok' | 'warn' | 'error';
   text: string;
   detail?: string;
+  /** The address of a file. */
+  download?: string;
 }
 
 const SHOWN_MS = 5000;
@@ -29,6 +31,11 @@ export function dismissToast(id: number): void {
 export function toast(text: string): void {
   const id = add({ tone: 'ok', text });
   setTimeout(() => dismissToast(id), SHOWN_MS);
+}
+
+/** Offers a file, until it is dismissed. */
+export function toastDownload(text: string, download: string): void {
+  add({ tone: 'ok', text, download });
 }
 
 /** Reports the notes of a request that succeeded, until they are dismissed. One toast has all, so that none is lost. */

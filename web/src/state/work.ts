@@ -11,8 +11,6 @@ export interface Work extends Progress {
   startedMs: number;
   outcome: 'running' | 'done' | 'failed' | 'cancelled';
   error?: string;
-  /** Whether this tab has a part in it even when it has a task. */
-  needsTab: boolean;
   cancel: () => void;
 }
 
@@ -30,21 +28,17 @@ function update(id: number, change: Partial<Work>): void {
 }
 
 /** Shows work in the task panel, where it can be cancelled. Resolves with its result, and rejects if it fails. */
-export async function runWork<T>(
-  title: string,
-  run: (signal: AbortSignal, report: Report) => Promise<T>,
-  { needsTab = true } = {},
-): Promise<T> {
+export async function runWork<T>(title: string, run: (signal: AbortSignal, report: Report) => Promise<T>): Promise<T> {
   const id = ++lastId;
   const abort = new AbortController();
   let task = 0;
   const cancel = () => (task ? act(() => cancelTask(task)) : abort.abort());
   const earlier = works.get().filter((it, index) => it.outcome === 'running' || index < ENDED_KEPT);
-  works.set([{ id, title, startedMs: now(), outcome: 'running', needsTab, cancel }, ...earlier]);
+  works.set([{ id, title, startedMs: now(), outcome: 'running', cancel }, ...earlier]);
   try {
-    const result = await run(abort.signal, ({ step = '', bytes, total_bytes, task: reported = 0 }) => {
+    const result = await run(abort.signal, ({ step = '', bytes, total_bytes, needsTab, task: reported = 0 }) => {
       task ||= reported;
-      update(id, { step, bytes, total_bytes, task });
+      update(id, { step, bytes, total_bytes, needsTab, task });
     });
     update(id, { outcome: 'done' });
     return result;
@@ -71,7 +65,7 @@ export function isPending({ outcome, step }: Work): boolean {
 export function startWork<T extends Progress>(
   title: string,
   request: LongRequest,
-  { then, needsTab = false }: { then?: (result: T) => unknown; needsTab?: boolean } = {},
+  { then }: { then?: (result: T) => unknown } = {},
 ): Promise<void> {
   return new Promise((accepted, refused) => {
     let isAccepted = false;
@@ -83,7 +77,7 @@ export function startWork<T extends Progress>(
       });
       if (result) await then?.(result);
     };
-    runWork(title, run, { needsTab }).then(accepted, (error: unknown) => {
+    runWork(title, run).then(accepted, (error: unknown) => {
       if (isCancellation(error)) accepted();
       else if (isAccepted) toastError(error, `${title} failed`);
       else refused(toApiError(error));

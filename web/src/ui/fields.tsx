@@ -154,14 +154,14 @@ function pair(option: Option): readonly [string, string] {
 }
 
 /** A choice without a visible label, for a toolbar. */
-export function Select({
+export function Select<Value extends string>({
   label,
   options,
   onChange,
   ...select
-}: Bound<string> & { label?: string; options: readonly Option[] }) {
+}: Bound<Value> & { label?: string; options: readonly Option[] }) {
   return (
-    <select aria-label={label} {...select} onChange={(event) => onChange(event.currentTarget.value)}>
+    <select aria-label={label} {...select} onChange={(event) => onChange(event.currentTarget.value as Value)}>
       {options.map(pair).map(([value, text]) => (
         <option key={value} value={value}>
           {text}
@@ -171,7 +171,11 @@ export function Select({
   );
 }
 
-export function SelectField({ label, hint, ...select }: FieldProps<string> & { options: readonly Option[] }) {
+export function SelectField<Value extends string>({
+  label,
+  hint,
+  ...select
+}: FieldProps<Value> & { options: readonly Option[] }) {
   return (
     <Field label={label} hint={hint}>
       {(control) => <Select {...control} {...select} />}

@@ -2,11 +2,12 @@
 
 import assert from 'node:assert/strict';
 import { afterEach, test } from 'node:test';
+import type { Destination } from '../../src/views/images/upload';
 
 type Reply = Response | 'lost';
 
 const FILE = new File(['x'.repeat(1000)], 'a.raw', { lastModified: 5 });
-const STATUS = { task: 7, resume_key: 'a.raw:1000:5', bytes: 1024, offset: 512 };
+const IMAGE = { kind: 'image', name: 'a', storage: '' } as const;
 
 const replies: Reply[] = [];
 const requests: { line: string; body: string }[] = [];
@@ -44,9 +45,11 @@ Object.assign(globalThis, {
 // These read the globals above when they are loaded.
 const { runTask } = await import('../../src/api/task');
 const { runWork, works } = await import('../../src/state/work');
-const { upload } = await import('../../src/views/images/upload');
+const { resumeKey, upload } = await import('../../src/views/images/upload');
 // Retries do not wait.
 Object.assign(globalThis, { setTimeout: (run: () => void) => setImmediate(run) });
+
+const STATUS = { task: 7, resume_key: resumeKey(FILE, IMAGE), bytes: 1000, offset: 512 };
 
 afterEach(() => {
   requests.length = 0;
@@ -59,8 +62,8 @@ const events = (...messages: object[]) =>
 const refusal = (code: string, message = code) => Response.json({ error: { code, message } }, { status: 409 });
 const lines = () => requests.map((it) => it.line);
 const clone = () => runWork('Clone', (signal, report) => runTask({ route: '/clone' }, signal, report));
-const uploadFile = () =>
-  runWork('Upload', (signal, report) => upload(FILE, { name: 'a', storage: '', raw: false }, signal, report));
+const uploadFile = (destination: Destination = IMAGE) =>
+  runWork('Upload', (signal, report) => upload(FILE, destination, signal, report));
 
 function scripted(name: string, script: Reply[], run: () => Promise<void>): void {
   void test(name, () => (replies.push(...script), run()));
@@ -123,9 +126,32 @@ scripted(
   [refusal('not_found'), 'lost', 'lost', Response.json(STATUS), Response.json({})],
   async () => {
     await uploadFile();
-    assert.match(requests[1]?.line ?? '', /resume_key=a.raw%3A1000%3A5&bytes=1024&offset=0$/);
-    assert.match(requests[4]?.line ?? '', /bytes=1024&offset=512$/);
+    assert.match(requests[1]?.line ?? '', /resume_key=1000-5-\d+&bytes=1000&offset=0$/);
+    assert.match(requests[4]?.line ?? '', /bytes=1000&offset=512$/);
     assert.equal(requests[4]?.body.length, 488);
+  },
+);
+
+scripted(
+  'only a raw upload is padded, and one with other settings begins again',
+  [Response.json(STATUS), Response.json({})],
+  async () => {
+    await uploadFile({ ...IMAGE, format: 'raw' });
+    assert.match(requests[1]?.line ?? '', /format=raw&.*&bytes=1024&offset=0$/);
+  },
+);
+
+scripted(
+  'the conversion of an upload is followed, and does not need the tab',
+  [
+    refusal('not_found'),
+    Response.json({ task: 7 }, { status: 202 }),
+    events({ task: { outcome: 'done' }, work: { vm_id: 'new' } }),
+  ],
+  async () => {
+    const result = await uploadFile({ ...IMAGE, kind: 'vm', vm: { start: true, vcpus: undefined } });
+    assert.deepEqual([result, works.get()[0]?.needsTab], [{ vm_id: 'new' }, undefined]);
+    assert.match(requests[1]?.line ?? '', /kind=vm&name=a&vm.start=true&source=a.raw&detach=true&/);
   },
 );
 

@@ -1,5 +1,5 @@
 import { api, ok } from '../../api/client';
-import type { Schema } from '../../api/types';
+import type { Permission, Schema } from '../../api/types';
 import { useQuery } from '../../state/query';
 import { Card, Checkbox, FormDialog, Icon, Loaded, Menu, Notice, Table, Tag, TextField, useForm } from '../../ui';
 import { AddButton, confirmItem, dialogItem } from '../shared/actions';
@@ -81,7 +81,7 @@ function EditRole({ catalog, role }: { catalog: Catalog; role?: Role }) {
   const { name, ...body } = values;
   const exists = !!role?.name;
   const taken = !exists && catalog.roles.some((it) => it.name === name);
-  const toggle = (permission: string, on: boolean) =>
+  const toggle = (permission: Permission, on: boolean) =>
     set({ permissions: on ? [...body.permissions, permission] : body.permissions.filter((it) => it !== permission) });
   return (
     <FormDialog

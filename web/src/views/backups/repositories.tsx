@@ -118,7 +118,7 @@ export function AddRepository() {
   const { name, s3_url, s3_region, s3_ca_pem, s3_access_key_id, s3_secret_access_key } = values;
   const [isS3, isNew] = [values.kind === 's3', values.key === 'new'];
   const add = async () => {
-    const key = isNew ? toHex(generated) : file && (await readKey(file));
+    const key = isNew ? toHex(generated) : file ? await readKey(file) : '';
     const location = isS3 ? { s3_url, s3_region, s3_ca_pem: onlyCertificates(s3_ca_pem) } : { path: values.path };
     await api.POST('/repositories', {
       body: { name, location, secrets: isS3 ? { key, s3_access_key_id, s3_secret_access_key } : { key } },

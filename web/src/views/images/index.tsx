@@ -1,17 +1,16 @@
-import { useState } from 'preact/hooks';
 import { ApiError } from '../../api/error';
-import { isCancellation } from '../../api/task';
 import { bytes } from '../../format';
 import { can } from '../../state/session';
-import { toast, toastError } from '../../state/toasts';
-import { runWork } from '../../state/work';
+import { toast } from '../../state/toasts';
 import { Button, Card, Checkbox, Empty, FormDialog, Loaded, openDialog, Page, Table, Time, useForm } from '../../ui';
 import { rowMenu } from '../shared/actions';
-import { FileField, NameField, StorageField } from '../shared/fields';
+import { NameField, StorageField } from '../shared/fields';
 import { deletion, storageLink, useVolumes, VolumeName, type Volume } from '../storages/volumes';
 import { CreateVmButton } from '../vms/create';
-import { upload } from './upload';
+import { SourceFields, startImport, useSource } from './import';
 
+const FORMATS =
+  'An ISO, or a disk image: raw, qcow2, VHD, VHDX, VMDK or VDI. It can be compressed with xz, gzip or zstd.';
 const DELETION =
   'The image is deleted permanently. VMs that were created from it have their own copies, and are not affected.';
 
@@ -20,8 +19,8 @@ export default function Images() {
   const add = (
     <>
       {can('volume.manage') && (
-        <Button icon="upload" onClick={() => openDialog(<Upload />)}>
-          Upload image
+        <Button icon="upload" onClick={() => openDialog(<Import />)}>
+          Import image
         </Button>
       )}
       {!!query.data?.length && <CreateVmButton />}
@@ -29,13 +28,9 @@ export default function Images() {
   );
   const empty = (
     <Empty icon="image" title="No images yet">
-      {can('volume.manage') ? (
-        <>
-          Upload a raw disk, or import a cloud image with <code>bell image import</code>.
-        </>
-      ) : (
-        'An administrator can add images, and allow them in your pool.'
-      )}
+      {can('volume.manage')
+        ? 'Import a cloud image, a disk image or an ISO.'
+        : 'An administrator can add images, and allow them in your pool.'}
     </Empty>
   );
   return (
@@ -67,37 +62,19 @@ export default function Images() {
   );
 }
 
-function Upload() {
+function Import() {
+  const source = useSource();
   const { values, set, bind } = useForm({ name: '', storage: '', raw: false });
-  const [file, setFile] = useState<File>();
-  const taken = useVolumes('image').data?.some((it) => it.name === values.name && it.state === 'ready');
-  const choose = (chosen?: File) => {
-    setFile(chosen);
-    if (chosen && !values.name)
-      set({
-        name: chosen.name
-          .replace(/\.\w+$/, '')
-          .replace(/[^a-zA-Z0-9]+/g, '-')
-          .slice(0, 63),
-      });
-  };
-  const start = () => {
-    if (!file) return;
-    if (taken)
-      throw new ApiError('already_exists', `There is already an image ${values.name}.`, 'Choose another name.');
-    if (file.size === 0) throw new ApiError('invalid_argument', 'The file is empty.', 'Choose a raw disk image.');
-    runWork(`Upload image ${values.name}`, (signal, report) => upload(file, values, signal, report)).then(
-      () => toast(`Image ${values.name} is ready`),
-      (error: unknown) => isCancellation(error) || toastError(error, `The upload of ${values.name} failed`),
-    );
+  const { name, storage, raw } = values;
+  const taken = useVolumes('image').data?.some((it) => it.name === name && it.state === 'ready');
+  const start = async () => {
+    if (taken) throw new ApiError('already_exists', `There is already an image ${name}.`, 'Choose another name.');
+    const destination = { kind: 'image', name, storage, format: raw ? 'raw' : undefined } as const;
+    await startImport(`Import image ${name}`, source.values, destination, () => toast(`Image ${name} is ready`));
   };
   return (
-    <FormDialog title="Upload an image" action="Upload" onSubmit={() => Promise.resolve().then(start)}>
-      <FileField
-        label="File"
-        hint="A raw disk or an ISO. Closing this tab pauses the upload. To resume it, upload the same file under the same name within an hour."
-        onChange={choose}
-      />
+    <FormDialog title="Import an image" action="Import" onSubmit={start}>
+      <SourceFields form={source} formats={FORMATS} onName={(suggested) => set({ name: name || suggested })} />
       <div class="fields">
         <NameField {...bind('name')} />
         <StorageField {...bind('storage')} />

@@ -1,28 +1,74 @@
 import { api, BASE, CSRF, ok } from '../../api/client';
 import { ApiError, errorFromBody, toApiError } from '../../api/error';
 import { cancellation, cancelTask, isTransient, pause, recoverResult, retrying, type Report } from '../../api/task';
+import type { Schema } from '../../api/types';
 
 const SECTOR_BYTES = 512;
 /** How many attempts in a row may reach the cluster and store nothing more. */
 const STALLS_MAX = 5;
 const LOOKUP_INTERVAL_MS = 1000;
-/** A key has at most 256 bytes, and a character up to four. */
-const KEY_NAME_CHARS_MAX = 54;
 
-/** Uploads an image, or the rest of it if an upload of the same file was interrupted. */
+/** What a file becomes. */
+export interface Destination {
+  kind: 'image' | 'vm';
+  name: string;
+  storage: string;
+  /** Without it, the cluster detects the format. */
+  format?: 'raw';
+  checksum?: string;
+  vm?: Record<string, string | number | boolean | undefined>;
+}
+
+/**
+ * Uploads a file, or the rest of it if the same upload was interrupted, and follows its conversion. Resolves with the
+ * result of the task, if the upload has left one running.
+ */
 export async function upload(
   file: File,
-  { name, storage, raw }: { name: string; storage: string; raw: boolean },
+  destination: Destination,
   signal: AbortSignal,
   report: Report,
-): Promise<void> {
-  const resume_key = `${[...file.name].slice(0, KEY_NAME_CHARS_MAX).join('')}:${file.size}:${file.lastModified}`;
-  const bytes = Math.ceil(file.size / SECTOR_BYTES) * SECTOR_BYTES;
-  const header = { kind: 'image', name, storage, source: file.name, format: raw ? 'raw' : '', resume_key };
+): Promise<Partial<Schema<'WorkProgress'>>> {
+  const { task, failure } = await send(file, destination, signal, (it) => report({ ...it, needsTab: true }));
+  if (!task) return {};
+  report({ task, step: 'converting' });
+  return (await recoverResult(task, failure, signal, report)) ?? {};
+}
+
+/** The task keeps the settings of its first request, so an upload with other settings must not continue it. */
+export function resumeKey(file: File, destination: Destination): string {
+  const text = file.name + JSON.stringify(destination);
+  const hash = [...text].reduce((sum, it) => (sum * 31 + it.charCodeAt(0)) >>> 0, 0);
+  return `${file.size}-${file.lastModified}-${hash}`;
+}
+
+function queryFor(file: File, destination: Destination, offset: number): URLSearchParams {
+  const { vm = {}, ...header } = destination;
+  const unit = header.format === 'raw' && !header.checksum ? SECTOR_BYTES : 1;
+  const fields = {
+    ...header,
+    ...Object.fromEntries(Object.entries(vm).map(([name, value]) => [`vm.${name}`, value])),
+    source: file.name,
+    detach: true,
+    resume_key: resumeKey(file, destination),
+    bytes: Math.ceil(file.size / unit) * unit,
+    offset: `${offset}`,
+  };
+  return new URLSearchParams(Object.entries(fields).flatMap(([name, value]) => (value ? [[name, `${value}`]] : [])));
+}
+
+/** Resolves when there is nothing more to send, with the task that has the result; 0 if the volume is complete. */
+async function send(
+  file: File,
+  destination: Destination,
+  signal: AbortSignal,
+  report: Report,
+): Promise<{ task: number; failure?: unknown }> {
   let task = 0;
+  let isSending = true;
   const lookUp = async () => {
-    const status = await findUpload(name, resume_key);
-    if (status) report({ task: (task = status.task) });
+    const status = await findUpload(destination, resumeKey(file, destination));
+    if (status && isSending) report({ task: (task = status.task) });
     return status;
   };
   // Only the status names the task, and it exists only once the first request is under way.
@@ -31,14 +77,13 @@ export async function upload(
     let failure: unknown;
     for (let stored = 0, stalls = 0; ; stalls++) {
       const status = await retrying(signal, lookUp);
-      if (task && !status) return void (await recoverResult(task, failure, signal, report));
+      if (task && !status) return { task, failure };
       const offset = status?.offset ?? 0;
       if (offset > stored) [stored, stalls] = [offset, 0];
       if (stalls === STALLS_MAX || (failure && !canResume(failure))) throw failure;
-      const query = new URLSearchParams({ ...header, bytes: `${bytes}`, offset: `${offset}` });
       const onSent = (sent: number) => report({ step: 'uploading', bytes: offset + sent, total_bytes: file.size });
       try {
-        return await post(query, file.slice(offset), signal, onSent);
+        return await post(queryFor(file, destination, offset), file.slice(offset), signal, onSent);
       } catch (error) {
         failure = error;
       }
@@ -52,6 +97,7 @@ export async function upload(
         .catch(() => undefined);
     throw error;
   } finally {
+    isSending = false;
     clearInterval(timer);
   }
 }
@@ -61,9 +107,9 @@ function canResume(error: unknown): boolean {
 }
 
 /** The unfinished upload of this very file. A leader of release 0.2 keeps none. */
-async function findUpload(name: string, key: string) {
+async function findUpload({ kind, name }: Destination, key: string) {
   try {
-    const status = await ok(api.GET('/uploads/{kind}/{name}', { params: { path: { kind: 'image', name } } }));
+    const status = await ok(api.GET('/uploads/{kind}/{name}', { params: { path: { kind, name } } }));
     return status.resume_key === key ? status : undefined;
   } catch (error) {
     if (!['not_found', 'unimplemented'].includes(toApiError(error).code)) throw error;
@@ -71,8 +117,8 @@ async function findUpload(name: string, key: string) {
 }
 
 /** Uses XMLHttpRequest, because `fetch` does not report how much it has sent. */
-function post(query: URLSearchParams, body: Blob, signal: AbortSignal, onSent: (bytes: number) => void): Promise<void> {
-  return new Promise((resolve, reject) => {
+function post(query: URLSearchParams, body: Blob, signal: AbortSignal, onSent: (bytes: number) => void) {
+  return new Promise<Schema<'Volume'>>((resolve, reject) => {
     signal.throwIfAborted();
     const request = new XMLHttpRequest();
     request.open('POST', `${BASE}/upload?${query}`);
@@ -80,13 +126,16 @@ function post(query: URLSearchParams, body: Blob, signal: AbortSignal, onSent: (
     for (const [header, value] of Object.entries({ ...CSRF, 'Content-Type': 'application/octet-stream' }))
       request.setRequestHeader(header, value);
     request.upload.onprogress = ({ loaded }) => onSent(loaded);
-    request.onload = () => (request.status === 200 ? resolve() : reject(errorFromBody(request.response)));
+    request.onload = () =>
+      [200, 202].includes(request.status)
+        ? resolve(request.response as Schema<'Volume'>)
+        : reject(errorFromBody(request.response));
     request.onerror = () =>
       reject(
         new ApiError(
           'unreachable',
           'The upload was interrupted.',
-          'Check that the file is a raw disk or an ISO and that the storage has free space, and upload it again.',
+          'Check that the storage has free space, and upload it again.',
         ),
       );
     request.onabort = () => reject(cancellation());

@@ -13,8 +13,19 @@ export const KINDS: Record<string, { label: string; text: string }> = {
   bridge: { label: 'Bridge', text: 'An existing bridge of the nodes, which connects VMs to your own network.' },
 };
 
+const DEFAULT_KIND = 'nat' as Network['kind'];
+const DEFAULT_PROTOCOL = 'tcp' as 'tcp' | 'udp';
+
 export function CreateNetwork() {
-  const { values, bind } = useForm({ name: '', kind: 'nat', bridge: '', vlan: 0, subnet: '', range: '', mtu: 0 });
+  const { values, bind } = useForm({
+    name: '',
+    kind: DEFAULT_KIND,
+    bridge: '',
+    vlan: 0,
+    subnet: '',
+    range: '',
+    mtu: 0,
+  });
   const { name, kind, bridge, vlan, subnet, range, mtu } = values;
   const body = kind === 'bridge' ? { name, kind, bridge, vlan } : { name, kind, subnet, range, mtu };
   return (
@@ -69,7 +80,7 @@ export function EditFirewall({ network: { name, firewall, members } }: { network
 
 export function AddForward({ network: { name, members } }: { network: Network }) {
   const vms = [...new Set(members.map((it) => it.vm))];
-  const { values, bind } = useForm({ protocol: 'tcp', port: 0, vm: vms[0] ?? '', to_port: 22 });
+  const { values, bind } = useForm({ protocol: DEFAULT_PROTOCOL, port: 0, vm: vms[0] ?? '', to_port: 22 });
   const add = () =>
     api.POST('/networks/{network}/forwards', { params: { path: { network: name } }, body: { forward: values } });
   return (

@@ -25,6 +25,7 @@ import {
 import { AddButton, confirmItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
 import { Disks, CreateDisk } from './disks';
+import { Exports } from './exports';
 
 type Storage = Schema<'Storage'>;
 
@@ -66,6 +67,7 @@ export default function Storages() {
           <Loaded query={query}>{({ storages }) => <List storages={storages} edited={edited} />}</Loaded>
         </Card>
       )}
+      {canAnywhere('vm.export') && <Exports />}
       <Disks />
     </Page>
   );

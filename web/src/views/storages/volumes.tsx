@@ -10,7 +10,7 @@ import { confirmItem } from '../shared/actions';
 
 export type Volume = Schema<'Volume'>;
 
-export function useVolumes(kind: 'disk' | 'image') {
+export function useVolumes(kind: 'disk' | 'image' | 'export') {
   const page = (page_token: string) => ok(api.GET('/volumes', { params: { query: { kind, page_token } } }));
   const load = async () => (await allPages(page)).flatMap((it) => it.volumes);
   return useQuery(canAnywhere('vm.view') && load, [kind]);
@@ -31,6 +31,7 @@ export function storageLink({ storage }: Volume) {
 export function deletion({ kind, name, pool, used_by }: Volume, consequence: string) {
   return (
     can('volume.manage', pool) &&
+    kind !== 'upload' &&
     used_by.length === 0 &&
     confirmItem({
       action: 'Delete',

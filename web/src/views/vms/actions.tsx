@@ -1,22 +1,23 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
-import type { Vm } from '../../api/types';
+import type { Permission, Vm } from '../../api/types';
 import { plural } from '../../format';
 import { nameOf } from '../../parts/names';
 import { navigate, path } from '../../state/router';
 import { can } from '../../state/session';
-import { act, toast } from '../../state/toasts';
+import { act, toast, toastWarnings } from '../../state/toasts';
 import { Checkbox, Confirm, openDialog, type IconName, type MenuItem } from '../../ui';
 import { Migrate } from './migrate';
 import { about, forEach, inState, isOff, isUp, subject } from './requests';
 
-export const BULK_PERMISSIONS = ['vm.power', 'vm.migrate', 'vm.delete'];
+export const BULK_PERMISSIONS: Permission[] = ['vm.power', 'vm.migrate', 'vm.delete'];
 const NAMES_SHOWN = 8;
 
 interface PowerAction {
   label: string;
   icon: IconName;
-  verb: 'start' | 'restore' | 'resume' | 'pause' | 'save' | 'shutdown' | 'stop' | 'discard';
+  verb: 'start' | 'restore' | 'resume' | 'pause' | 'save' | 'shutdown' | 'reboot' | 'stop' | 'discard';
+  body?: object;
   applies: (vm: Vm) => boolean;
   /** What is lost. An action with a consequence asks first. */
   consequence?: string;
@@ -49,6 +50,23 @@ const POWER: PowerAction[] = [
     consequence: 'The guest is asked to shut down, and stays off until you start it.',
   },
   {
+    label: 'Reboot',
+    icon: 'restore',
+    verb: 'reboot',
+    applies: inState('running'),
+    consequence:
+      'The guest is asked to shut down. The VM then starts with its pending changes, possibly on another node.',
+  },
+  {
+    label: 'Reset',
+    icon: 'restore',
+    verb: 'reboot',
+    body: { hard: true },
+    applies: isUp,
+    consequence: 'The VM is powered off and started again. Data that the guest has not written to disk will be lost.',
+    danger: true,
+  },
+  {
     label: 'Power off',
     icon: 'power',
     verb: 'stop',
@@ -68,7 +86,7 @@ const POWER: PowerAction[] = [
 
 /** What the user may do with these VMs. Each action takes those of them that it applies to. */
 export function vmActions(all: Vm[]): (MenuItem | false)[] {
-  const those = (permission: string, applies: (vm: Vm) => boolean) =>
+  const those = (permission: Permission, applies: (vm: Vm) => boolean) =>
     all.filter((vm) => can(permission, vm.pool) && applies(vm));
   const movable = those('vm.migrate', isUp);
   const deletable = those('vm.delete', (vm) => isOff(vm) || vm.state === 'saved');
@@ -84,9 +102,12 @@ export function vmActions(all: Vm[]): (MenuItem | false)[] {
   ];
 }
 
-function powerItem({ label, icon, verb, consequence, danger = false }: PowerAction, vms: Vm[]): MenuItem | false {
+function powerItem(
+  { label, icon, verb, body = {}, consequence, danger = false }: PowerAction,
+  vms: Vm[],
+): MenuItem | false {
   if (vms.length === 0) return false;
-  const run = () => forEach(vms, (vm) => api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body: {} }));
+  const run = () => forEach(vms, (vm) => api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body }));
   if (!consequence) return { label, icon, onSelect: () => act(run) };
   const dialog = () => (
     <Confirm title={`${label}: ${subject(vms)}`} action={label} danger={danger} onSubmit={run}>
@@ -105,27 +126,24 @@ function Names({ vms }: { vms: Vm[] }) {
   );
 }
 
-/** Deletes those of the named disks that no VM uses. */
-async function deleteUnused(names: string[]): Promise<void> {
-  for (const name of names) {
-    const { volumes } = await ok(
-      api.GET('/volumes', { params: { query: { kind: 'disk', filter: [`name=${name}`] } } }),
-    );
-    if (volumes[0]?.used_by.length !== 0) continue;
-    await api.DELETE('/volumes/{kind}/{name}', { params: { path: { kind: 'disk', name } } });
-  }
-}
-
 function Delete({ vms }: { vms: Vm[] }) {
   const [withDisks, setWithDisks] = useState(false);
-  const disks = [...new Set(vms.flatMap((vm) => Object.values(vm.managed_disks)))];
+  const disks = Object.fromEntries(vms.flatMap((vm) => Object.entries(vm.managed_disks)));
+  const names = Object.values(disks);
+  const mayPurge = names.length > 0 && vms.every((vm) => can('volume.manage', vm.pool));
   const remove = async () => {
+    const kept = new Set<string>();
     await forEach(vms, async (vm) => {
-      await api.DELETE('/vms/{vm}', about(vm));
+      if (withDisks) {
+        // Only the disks that the dialog has named.
+        const reply = await ok(api.POST('/vms/{vm}/purge', { ...about(vm), body: { only_disks: Object.keys(disks) } }));
+        for (const name of reply.kept_disks) kept.add(name);
+        for (const name of reply.deleted_disks) kept.delete(name);
+      } else await api.DELETE('/vms/{vm}', about(vm));
       if (`${location.pathname}/`.startsWith(path`/vms/${nameOf(vm)}/`)) navigate('/vms');
-      if (withDisks) await deleteUnused(Object.values(vm.managed_disks));
     });
     toast(`Deleted ${subject(vms)}`);
+    if (kept.size > 0) toastWarnings([`these disks were kept: ${[...kept].join(', ')}`]);
   };
   return (
     <Confirm
@@ -139,13 +157,17 @@ function Delete({ vms }: { vms: Vm[] }) {
         {withDisks ? '.' : ', and so are disks.'}
       </p>
       {vms.some((vm) => vm.checkpoints.length > 0) && (
-        <p>A VM that has checkpoints cannot be deleted. Delete them first, on its Checkpoints tab.</p>
+        <p>
+          {withDisks
+            ? 'All checkpoints are deleted too.'
+            : `To delete a VM that has checkpoints, first delete them on its Checkpoints tab${mayPurge ? ', or delete its disks too' : ''}.`}
+        </p>
       )}
       <Names vms={vms} />
-      {disks.length > 0 && vms.every((vm) => can('volume.manage', vm.pool)) && (
+      {mayPurge && (
         <Checkbox
-          label={`Also delete ${plural(disks.length, 'managed disk')} with all data`}
-          hint={`${disks.join(', ')}. A disk that another VM uses is kept.`}
+          label={`Also delete ${plural(names.length, 'managed disk')} with all data`}
+          hint={`${names.join(', ')}. A disk that another VM uses is kept.`}
           value={withDisks}
           onChange={setWithDisks}
         />

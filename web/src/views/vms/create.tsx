@@ -1,10 +1,9 @@
-import { api } from '../../api/client';
-import type { Schema, Vm } from '../../api/types';
+import type { Hardware, Schema, Vm } from '../../api/types';
 import { bytes, GIB, lines, mib, toHex, words } from '../../format';
 import { nameOf } from '../../parts/names';
 import { navigate, path } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
-import { act, toastWarnings } from '../../state/toasts';
+import { toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
 import {
   Button,
@@ -36,8 +35,8 @@ const BLANK = {
   memory_mib: 2048,
   disk_gib: 0,
   from_cd: false,
-  firmware: 'bios',
-  display: 'none',
+  firmware: 'bios' as Hardware['firmware'],
+  display: 'none' as Hardware['display'],
   emulated: false,
   start: true,
   user: '',
@@ -75,13 +74,13 @@ function request(values: Values, { networks, images }: Resources): Schema<'Provi
   const { from_cd, firmware, display, emulated } = values;
   const isPc = from_cd || emulated || firmware !== 'bios' || display !== 'none';
   const cds = images.filter((it) => from_cd && it.name === image);
-  const spec = {
+  const spec: Schema<'VmSpecInput'> = {
     name,
     vcpus,
     memory_mib,
     disks: [
       { format: 'raw', bus: emulated ? 'sata' : '' },
-      ...cds.map((it) => ({ path: it.path, format: 'raw', bus: 'cdrom', read_only: true })),
+      ...cds.map((it) => ({ path: it.path, format: 'raw', bus: 'cdrom', read_only: true }) as const),
     ],
     nics: nicOn(networks, values.network).map((nic) => ({ ...nic, model: emulated ? 'e1000' : '' })),
     hardware: isPc ? { machine: 'pc-1', firmware, display } : undefined,
@@ -93,20 +92,17 @@ function request(values: Values, { networks, images }: Resources): Schema<'Provi
     new_disks: [{ image: from_cd ? '' : image, storage, bytes: values.disk_gib * GIB }],
     cloud_init: from_cd ? undefined : cloud_init,
     edit: { description },
+    start: values.start,
   };
 }
 
-const START_HINT = 'It is started only if this tab is still open then.';
-
-/** Runs work that makes a VM. The VM's page opens afterwards, unless the user has gone elsewhere. */
-function make(title: string, route: string, body: object, name: string, start: boolean): Promise<void> {
+/** What follows work that makes a VM: its page opens, unless the user has gone elsewhere. */
+export function openWhenReady(name: string) {
   const from = location.href;
-  const then = ({ vm_id, notes }: Schema<'WorkProgress'>) => {
+  return ({ notes = [] }: Partial<Schema<'WorkProgress'>>) => {
     toastWarnings(notes);
-    if (start) act(() => api.POST('/vms/{vm}/start', { params: { path: { vm: vm_id } }, body: {} }));
     if (location.href === from) navigate(path`/vms/${name}`);
   };
-  return startWork(title, { route, body }, { then, needsTab: start });
 }
 
 function CreateForm({ all }: { all: Resources }) {
@@ -127,13 +123,18 @@ function CreateForm({ all }: { all: Resources }) {
     start: typed.start && can('vm.power', pool),
   };
   const choice = (key: 'pool' | 'image' | 'network' | 'storage') => ({ ...bind(key), value: values[key] });
-  const create = () => make(`Create ${values.name}`, '/provision', request(values, all), values.name, values.start);
+  const create = () =>
+    startWork(
+      `Create ${values.name}`,
+      { route: '/provision', body: request(values, all) },
+      { then: openWhenReady(values.name) },
+    );
 
   return (
     <FormDialog wide title={TITLE} action="Create" disabled={!values.image} onSubmit={create}>
       {images.length === 0 && (
         <Notice tone="warn" title={pool ? `Pool ${pool} has no image` : 'There is no image yet'}>
-          {pool ? 'An administrator can grant images to the pool.' : 'Upload one under Images first.'}
+          {pool ? 'An administrator can grant images to the pool.' : 'Import one under Images first.'}
         </Notice>
       )}
       <div class="fields">
@@ -179,7 +180,7 @@ function CreateForm({ all }: { all: Resources }) {
       </div>
       <Checkbox label="SATA disk and e1000 NIC" hint="For guests without virtio drivers." {...bind('emulated')} />
       {!values.from_cd && <CloudInit bind={bind} />}
-      {can('vm.power', pool) && <Checkbox label="Start it when it is ready" hint={START_HINT} {...bind('start')} />}
+      {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
     </FormDialog>
   );
 }
@@ -230,8 +231,12 @@ function CloudInit({ bind }: { bind: Bind }) {
 
 export function Clone({ vm }: { vm: Vm }) {
   const { values, bind } = useForm({ name: `${nameOf(vm)}-copy`, start: false });
-  const { name, start } = values;
-  const clone = () => make(`Clone ${nameOf(vm)}`, path`/vms/${vm.id}/clone`, { name }, name, start);
+  const clone = () =>
+    startWork(
+      `Clone ${nameOf(vm)}`,
+      { route: path`/vms/${vm.id}/clone`, body: values },
+      { then: openWhenReady(values.name) },
+    );
   return (
     <FormDialog title={`Clone ${nameOf(vm)}`} action="Clone" onSubmit={clone}>
       <TextField
@@ -240,7 +245,7 @@ export function Clone({ vm }: { vm: Vm }) {
         {...VM_NAME}
         {...bind('name')}
       />
-      {can('vm.power', vm.pool) && <Checkbox label="Start it when it is ready" hint={START_HINT} {...bind('start')} />}
+      {can('vm.power', vm.pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
     </FormDialog>
   );
 }

@@ -11,6 +11,7 @@ import { useQuery } from '../../state/query';
 import { path, usePath } from '../../state/router';
 import { can } from '../../state/session';
 import { useStore } from '../../state/store';
+import { act } from '../../state/toasts';
 import { Button, Card, Loaded, Menu, Notice, openDialog, Page, Tabs } from '../../ui';
 import { vmActions } from './actions';
 import { Checkpoints } from './checkpoints';
@@ -18,7 +19,7 @@ import { Clone } from './create';
 import { Hardware } from './hardware';
 import { hasDisplay } from './machine';
 import { Placement } from './placement';
-import { about, type Seen } from './requests';
+import { about, isOff, type Seen } from './requests';
 import { EditProfile, Summary } from './summary';
 
 /** The guest's addresses and heartbeat change without a change in the cluster. */
@@ -49,6 +50,7 @@ export function VmPage({ name }: { name: string }) {
 function Actions({ seen }: { seen: Seen }) {
   const { vm } = seen;
   const actions = vmActions([vm]).filter((item) => item !== false);
+  const openExport = () => import('./transfer').then(({ ExportVm }) => openDialog(<ExportVm vm={vm} />));
   return (
     <>
       {actions
@@ -67,6 +69,12 @@ function Actions({ seen }: { seen: Seen }) {
             onSelect: () => openDialog(<EditProfile seen={seen} />),
           },
           can('vm.create', vm.pool) && { label: 'Clone…', icon: 'copy', onSelect: () => openDialog(<Clone vm={vm} />) },
+          can('vm.export', vm.pool) &&
+            (isOff(vm) || vm.state === 'saved') && {
+              label: 'Export…',
+              icon: 'download',
+              onSelect: () => act(openExport),
+            },
           ...actions.filter(({ label }) => !FREQUENT.includes(label)),
         ]}
       >

@@ -63,7 +63,9 @@ function usePages({ tag, ...filter }: Filter) {
   const key = JSON.stringify([tag, filter]);
   const [turned, setTurned] = useState({ key, tokens: [] as string[], total: 0 });
   const tokens = turned.key === key ? turned.tokens : [];
-  const request = { ...filter, tags: tag ? [tag] : [], page_size: PAGE_SIZE, page_token: tokens.at(-1) };
+  // The controller refuses a state that it does not know.
+  const state = filter.state as Vm['state'];
+  const request = { ...filter, state, tags: tag ? [tag] : [], page_size: PAGE_SIZE, page_token: tokens.at(-1) };
   const load = (): Promise<Schema<'FindVmsReply'>> => ok(api.GET('/vms', { params: { query: request } }));
   const query = useQuery(load, [request], { keep: true });
   // Only the first page has the total.

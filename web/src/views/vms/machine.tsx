@@ -1,4 +1,4 @@
-import type { Vm } from '../../api/types';
+import type { Hardware, Vm } from '../../api/types';
 import { bytes } from '../../format';
 import { nameOf } from '../../parts/names';
 import { can } from '../../state/session';
@@ -115,7 +115,10 @@ function EditMachine({ seen }: { seen: Seen }) {
   const { values, bind } = useForm(old);
   const save = () => {
     const { order, ...others } = changed(old, values);
-    return changeHardware(seen, { ...others, boot_order: order ? { devices: order.split(', ') } : undefined });
+    return changeHardware(seen, {
+      ...others,
+      boot_order: order ? { devices: order.split(', ') as Hardware['boot_order'] } : undefined,
+    });
   };
   const orders = new Set([old.order, 'disk, cdrom', 'cdrom, disk', 'disk, network', 'network, disk']);
   return (

@@ -12,7 +12,7 @@ type Plan = Schema<'MigrationPlan'>;
 
 export function Migrate({ vms }: { vms: Vm[] }) {
   const [node, setNode] = useState('');
-  const [via, setVia] = useState('');
+  const [via, setVia] = useState<'' | 'storage' | 'network'>('');
   const nodes = useQuery(can('cluster.view') && (() => ok(api.GET('/nodes'))), [], { live: false }).data?.nodes ?? [];
   const targets = nodes.filter(({ name, phase }) => phase === 'online' && vms.some((vm) => vm.node !== name));
   const moving = vms.filter((vm) => vm.node !== node);
