@@ -10,6 +10,7 @@
     FunctionsToExport    = @(
         'Connect-Bellwether', 'Disconnect-Bellwether', 'Invoke-BwApi'
         'Get-BwVM', 'New-BwVM', 'Set-BwVM', 'Remove-BwVM', 'Checkpoint-BwVM', 'Remove-BwVMCheckpoint'
+        'Import-BwVM', 'Export-BwVM'
         'Start-BwVM', 'Stop-BwVM', 'Restart-BwVM', 'Suspend-BwVM', 'Resume-BwVM', 'Save-BwVM', 'Move-BwVM'
         'Get-BwCluster', 'Get-BwNode', 'Suspend-BwNode', 'Resume-BwNode'
         'Get-BwTask', 'Wait-BwTask', 'Stop-BwTask', 'Get-BwEvent'

@@ -12,6 +12,6 @@ class BellwetherException : System.Exception {
 # Set by Connect-Bellwether.
 $script:Connection = $null
 
-foreach ($part in 'Errors', 'Legacy', 'Http', 'Objects', 'Connection', 'Tasks', 'VM', 'Power', 'Cluster', 'Backup') {
+foreach ($part in 'Errors', 'Legacy', 'Http', 'Objects', 'Connection', 'Tasks', 'VM', 'Power', 'Transfer', 'Cluster', 'Backup') {
     . (Join-Path $PSScriptRoot "$part.ps1")
 }

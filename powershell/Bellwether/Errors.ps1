@@ -21,6 +21,13 @@ function Get-Failure([string] $Code, [string] $Message, [string] $Remedy) {
     [BellwetherException]::new($Code, $Message, $Remedy)
 }
 
+function Invoke-FileAction([string] $File, [scriptblock] $Action) {
+    try { & $Action }
+    catch [IO.IOException], [UnauthorizedAccessException] {
+        throw (Get-Failure invalid_argument "cannot use ${File}: $($_.Exception.GetBaseException().Message)" 'check the path and its permissions')
+    }
+}
+
 function ConvertTo-ErrorRecord($Failure, $Target) {
     $category = $script:ErrorCategories[$Failure.Code] ?? 'NotSpecified'
     $record = [Management.Automation.ErrorRecord]::new($Failure, $Failure.Code, $category, $Target)

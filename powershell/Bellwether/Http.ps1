@@ -1,4 +1,4 @@
-# Requests to the REST API: TLS, failover between controllers, retries, paging and event streams.
+# Requests to the REST API: TLS, failover between controllers, retries, paging, event streams and files.
 
 using namespace System.Net.Http
 using namespace System.Security.Cryptography.X509Certificates
@@ -92,6 +92,14 @@ function Read-EventStream($Response, [scriptblock] $OnMessage) {
     throw [IO.IOException]::new('the stream ended early')
 }
 
+# Reads a file into a stream. It gives up if a MiB takes a minute.
+function Read-Download($Response, [IO.Stream] $Target) {
+    $source, $buffer = (Wait-Result $Response.Content.ReadAsStreamAsync()), [byte[]]::new(1MB)
+    while ($count = Wait-Result $source.ReadAtLeastAsync($buffer, $buffer.Length, $false).AsTask().WaitAsync([timespan]::FromSeconds(60))) {
+        Invoke-FileAction $Target.Name { $Target.Write($buffer, 0, $count) }
+    }
+}
+
 # One attempt at one controller.
 function Send-Request($Connection, [string] $Server, [hashtable] $Call) {
     $request = [HttpRequestMessage]::new([HttpMethod]::new($Call.Method), "$Server/api/v1$($Call.Path)")
@@ -102,14 +110,26 @@ function Send-Request($Connection, [string] $Server, [hashtable] $Call) {
     if ($Call.Key) { $request.Headers.Add('Idempotency-Key', $Call.Key) }
     if ($Call.Json) { $request.Content = [StringContent]::new($Call.Json, [Text.Encoding]::UTF8, 'application/json') }
     $cancel, $response = [Threading.CancellationTokenSource]::new([timespan]::FromSeconds($Connection.TimeoutSec)), $null
+    # The timeout does not apply to the transfer of a file.
+    if ($Call.Upload) {
+        $Call.Upload.Position = 0
+        $request.Content = [StreamContent]::new($Call.Upload)
+        $request.Content.Headers.ContentType = 'application/octet-stream'
+        $cancel.CancelAfter(-1)
+    }
     try {
         Write-Verbose "$($Call.Method) $($request.RequestUri.AbsoluteUri)"
-        $completion = $Call.OnMessage ? 'ResponseHeadersRead' : 'ResponseContentRead'
+        $completion = $Call.OnMessage -or $Call.Download ? 'ResponseHeadersRead' : 'ResponseContentRead'
         $response = Wait-Result $Connection.Client.SendAsync($request, [HttpCompletionOption] $completion, $cancel.Token)
         if ($response.IsSuccessStatusCode -and $response.Content.Headers.ContentType.MediaType -eq 'text/event-stream' -and $Call.OnMessage) {
             $cancel.CancelAfter(-1)
             $Call.IsStreaming = $true
             return Read-EventStream $response $Call.OnMessage
+        }
+        if ($response.IsSuccessStatusCode -and $Call.Download) {
+            $cancel.CancelAfter(-1)
+            $Call.IsStreaming = $true
+            return Read-Download $response $Call.Download
         }
         $text = Wait-Result $response.Content.ReadAsStringAsync()
         if (-not $response.IsSuccessStatusCode) {
@@ -120,7 +140,7 @@ function Send-Request($Connection, [string] $Server, [hashtable] $Call) {
         if ($text) { try { ConvertFrom-Json $text @script:JsonOptions } catch { throw (ConvertFrom-ErrorBody '' $response.StatusCode) } }
     }
     catch [HttpRequestException], [IO.IOException], [OperationCanceledException], [TimeoutException] {
-        throw (ConvertFrom-TransportError $_.Exception $Server ([bool] $Call.Key))
+        throw (ConvertFrom-TransportError $_.Exception $Server ($Call.Method -ne 'GET'))
     }
     finally {
         $cancel.Cancel()
@@ -130,15 +150,16 @@ function Send-Request($Connection, [string] $Server, [hashtable] $Call) {
 }
 
 # Sends a request to one controller after the other until one answers. All attempts carry the same idempotency key.
-# With -OnMessage the reply is a stream: the block sees each message, and the last one is returned.
+# With -OnMessage the reply is a stream: the block sees each message, and the last one is returned. -Upload is the body
+# in place of JSON, and -Download gets the body of the reply.
 function Invoke-Api {
     param([string] $Method, [string] $Path, $Body, [Collections.IDictionary] $Query, [scriptblock] $OnMessage,
-        $Connection = $script:Connection)
+        [IO.Stream] $Upload, [IO.Stream] $Download, $Connection = $script:Connection)
 
     if (-not $Connection) { throw (Get-Failure not_connected 'not connected to a cluster' 'run Connect-Bellwether first') }
     if ($text = Format-Query $Query) { $Path += ($Path.Contains('?') ? '&' : '?') + $text }
-    $call = @{ Method = $Method; Path = $Path; OnMessage = $OnMessage; IsStreaming = $false }
-    if ($Method -ne 'GET') { $call.Key = [guid]::NewGuid().ToString() }
+    $call = @{ Method = $Method; Path = $Path; OnMessage = $OnMessage; Upload = $Upload; Download = $Download; IsStreaming = $false }
+    if ($Method -ne 'GET' -and -not $Upload) { $call.Key = [guid]::NewGuid().ToString() }
     if ($Method -notin 'GET', 'DELETE') { $call.Json = $Body -is [string] ? $Body : (ConvertTo-Json ($Body ?? @{}) -Depth 32 -Compress) }
     $clock, $unknown, $count = [Diagnostics.Stopwatch]::StartNew(), $null, $Connection.Servers.Count
     for ($attempt = 1; ; $attempt++) {
@@ -148,7 +169,7 @@ function Invoke-Api {
         if (-not $passing -and -not ($unknown -and (Test-StillRunning $failure))) { throw $failure }
         # A throttled login must not be repeated, and a stream cannot be resumed.
         if ($failure.Code -eq 'rate_limited' -and -not $Connection.Token) { throw $failure }
-        if ($call.IsStreaming -or ($failure.Code -eq 'outcome_unknown' -and $OnMessage)) { throw $failure }
+        if ($call.IsStreaming -or ($failure.Code -eq 'outcome_unknown' -and ($OnMessage -or $Upload))) { throw $failure }
         if ($failure.Code -eq 'outcome_unknown') { $unknown = $failure }
         $Connection.Current = ($Connection.Current + 1) % $count
         if ($attempt % $count) { continue }
@@ -157,6 +178,13 @@ function Invoke-Api {
         Write-Verbose "retrying: $($failure.Message)"
         Start-Sleep -Milliseconds ([math]::Min(200 * $attempt / $count, 2000))
     }
+}
+
+# Posts a request that release 0.2 lacks, and returns nothing there. If it is the VM that is not found, the older
+# requests say so too.
+function Invoke-IfSupported([string] $Path, [hashtable] $Body) {
+    try { Invoke-Api POST $Path $Body }
+    catch [BellwetherException] { if ($_.Exception.Code -notin 'not_found', 'unimplemented') { throw } }
 }
 
 # Returns the items of all pages of a list.

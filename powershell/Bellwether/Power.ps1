@@ -75,22 +75,27 @@ function Restart-BwVM {
     Shuts VMs down and starts them again, possibly on another node.
     .PARAMETER TurnOff
     Powers off without asking the guest. Data that it has not written to disk is lost.
+    .PARAMETER NoWait
+    Returns the task instead of waiting for it.
     .EXAMPLE
     Get-BwVM -Tag tier=web | Restart-BwVM
     #>
     [CmdletBinding(SupportsShouldProcess)]
-    [OutputType('Bellwether.VM')]
+    [OutputType('Bellwether.VM', 'Bellwether.Task')]
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
         [switch] $TurnOff,
+        [switch] $NoWait,
         [switch] $PassThru
     )
     process {
         $route, $what = $TurnOff ? ('/stop', 'Reset the VM, losing unsaved data') : ('/shutdown', 'Restart the VM')
         Invoke-VMChange $PSCmdlet $VM $what {
             param($target)
+            $reply = Invoke-IfSupported (Format-Path '/vms/{0}/reboot' $target.Id) @{ hard = [bool] $TurnOff }
+            if ($reply) { return Complete-Request $reply -NoWait:$NoWait }
             Invoke-VMRequest $target $route
-            Invoke-VMRequest $target /start
+            Invoke-VMRequest $target /start -NoWait:$NoWait
         }
     }
 }

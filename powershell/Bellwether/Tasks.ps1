@@ -53,6 +53,7 @@ function Send-Work([string] $Activity, [string] $Path, [hashtable] $Body, [bool]
     catch [BellwetherException] {
         # The REST API of release 0.2 refuses fields that it does not know.
         if (-not (Test-DetachUnknown $_.Exception)) { throw }
+        $Body.Remove('start')
         Invoke-Api POST $Path $Body -OnMessage $onProgress
     }
     finally { Write-Progress -Activity $Activity -Completed }
@@ -87,11 +88,14 @@ function Invoke-Work([string] $Activity, [string] $Path, [hashtable] $Body, [swi
     if (-not $Detach) { $result } elseif ($seen.Task) { Read-Task $seen.Task }
 }
 
-# Sends a request about a VM. With -NoWait it returns the task, if there is one; otherwise it waits for it.
+# With -NoWait it returns the task of a reply, if there is one; otherwise it waits for it.
+function Complete-Request($Reply, [switch] $NoWait) {
+    if (-not $Reply.task) { return }
+    if ($NoWait) { Read-Task $Reply.task } else { $null = Wait-Task $Reply.task }
+}
+
 function Invoke-VMRequest($VM, [string] $Suffix, $Body, [string] $Method = 'POST', [switch] $NoWait) {
-    $reply = Invoke-Api $Method ((Format-Path '/vms/{0}' $VM.Id) + $Suffix) $Body
-    if (-not $reply.task) { return }
-    if ($NoWait) { Read-Task $reply.task } else { $null = Wait-Task $reply.task }
+    Complete-Request (Invoke-Api $Method ((Format-Path '/vms/{0}' $VM.Id) + $Suffix) $Body) -NoWait:$NoWait
 }
 
 function Get-BwTask {

@@ -72,6 +72,7 @@ function New-BwVM {
     The path of a kernel on the nodes to boot directly. It needs the permission host.paths.
     .PARAMETER Detach
     Returns the task instead of waiting for it. Without -Image nothing is copied, and there may be no task to return.
+    With -Start, the result of that task has the StartTask.
     .EXAMPLE
     New-BwVM web-1 -Image debian -Memory 2GB -Vcpus 2 -DiskSize 20GB -Network lan -SshKey (Get-Content ~/.ssh/id_ed25519.pub) -Start
     #>
@@ -97,7 +98,6 @@ function New-BwVM {
     )
     process {
         Invoke-Reported $PSCmdlet $Name {
-            if ($Start -and $Detach) { throw (Get-Failure invalid_argument '-Start cannot be used with -Detach' 'run Start-BwVM after Wait-BwTask') }
             $spec = @{ name = $Name; vcpus = $Vcpus; memory_mib = ConvertTo-MiB $Memory; kernel = $Kernel; cmdline = $KernelCommandLine }
             $spec.nics = @(foreach ($one in $Network) { Get-NetworkNic $one })
             $request = @{ vm = @{ spec = $spec; pool = $Pool }; edit = @{ set_tags = ConvertTo-TagMap $Tag; description = $Description } }
@@ -107,12 +107,16 @@ function New-BwVM {
             }
             if ($User -or $SshKey) { $request.cloud_init = @{ user = $User; ssh_keys = @($SshKey | Where-Object { $_ }) } }
             if (-not $PSCmdlet.ShouldProcess($Name, "Create a VM with $Vcpus vCPUs and $($spec.memory_mib) MiB")) { return }
+            if ($Start) { $request.start = $true }
             $result = Invoke-Work "create $Name" /provision $request -Detach:$Detach
-            if ($Detach) { return $result }
             # Cluster version 2 stores no result to return after a lost connection.
             $id = $result.vm_id ?? $Name
-            if ($Start) { Invoke-VMRequest @{ Id = $id } /start }
-            Read-VM $id
+            if ($result.start_task) { $null = Wait-Task $result.start_task }
+            # A leader of release 0.2 starts nothing, and answers only when the work has ended.
+            elseif ($Start -and $result.Outcome -notin 'running', 'failed' -and (Read-VM $id).Desired -ne 'running') {
+                $null = Invoke-VMRequest @{ Id = $id } /start -NoWait:$Detach
+            }
+            if ($Detach) { $result } else { Read-VM $id }
         }
     }
 }
@@ -200,12 +204,13 @@ function Remove-BwVM {
             }
             $disks = @(if ($DeleteDisks) {
                     Get-Paged /volumes volumes @{ kind = 'disk' } |
-                        Where-Object { $current.ManagedDisks.Contains($_.path) -and -not ($_.used_by -cne $current.Name) } | ForEach-Object { $_.name }
+                        Where-Object { $current.ManagedDisks.Contains($_.path) -and -not ($_.used_by -cne $current.Name) }
                 })
-            $what = 'Delete the VM' + ($current.StateFile ? ', its saved state' : '') + ($disks ? " and the disks $($disks -join ', ')" : '')
+            $what = 'Delete the VM' + ($current.StateFile ? ', its saved state' : '') + ($disks ? " and the disks $($disks.name -join ', ')" : '')
             if (-not $PSCmdlet.ShouldProcess($current.Name, $what)) { return }
+            if ($disks -and (Invoke-IfSupported (Format-Path '/vms/{0}/purge' $current.Id) @{ only_disks = @($disks.path) })) { return }
             Invoke-VMRequest $current '' -Method DELETE
-            foreach ($disk in $disks) { $null = Invoke-Api DELETE (Format-Path '/volumes/disk/{0}' $disk) }
+            foreach ($disk in $disks) { $null = Invoke-Api DELETE (Format-Path '/volumes/disk/{0}' $disk.name) }
         }
     }
 }

@@ -70,6 +70,8 @@ Test-Case '-WhatIf shows the plan and changes nothing' {
     foreach ($verb in 'Start', 'Stop', 'Restart', 'Suspend', 'Resume', 'Save', 'Checkpoint', 'Backup', 'Remove') { & "$verb-BwVM" web-1 -WhatIf }
     Set-BwVM web-1 -NewName other -WhatIf
     New-BwVM other -Image $Image -WhatIf
+    Export-BwVM web-1 $scratch -WhatIf
+    Import-BwVM $CaFile -WhatIf
     Invoke-BwApi /vms/web-1/stop -Method POST -WhatIf
     & { [CmdletBinding(SupportsShouldProcess)] param() Stop-BwVM web-1 -TurnOff; Move-BwVM web-2 } -WhatIf
     Assert-Equal (Get-BwVM -State running).Name 'web-1 web-2'
@@ -130,14 +132,26 @@ Test-Case 'the life of a VM' {
 }
 
 Test-Case '-Detach returns the task, and Wait-BwTask its result' {
-    Assert-Failure invalid_argument { New-BwVM later -Image $Image -Start -Detach }
     $task = New-BwVM later -Image $Image -Memory 64MB -Detach
     Assert-Equal ($task.PSObject.TypeNames[0], $task.Operation) 'Bellwether.Task create'
     Assert-Equal ($task | Wait-BwTask -Result).VMId (Get-BwVM later).Id
     Assert-Equal (Checkpoint-BwVM later first -Detach | Wait-BwTask).Operation disk-checkpoint
     Assert-Equal (Backup-BwVM later -Detach | Wait-BwTask -Result).Backups.Id (Get-BwBackup later).Id
     Remove-BwVMCheckpoint later first -Confirm:$false
-    Remove-BwVM later -DeleteDisks -Confirm:$false
+}
+
+Test-Case 'a VM is exported and imported' {
+    $file = Export-BwVM later $scratch
+    Assert-Equal $file.Name later.ova
+    Assert-Equal (Invoke-BwApi /volumes -Query @{ kind = 'export' } -List volumes) ''
+    Assert-Failure already_exists { Export-BwVM later $scratch }
+    Assert-Failure already_exists { $file | Import-BwVM }
+    $vm = $file | Import-BwVM -Name copy -Memory 128MB -Start
+    Assert-Equal ($vm.Name, $vm.State, $vm.MemoryMiB) 'copy running 128'
+    Assert-Equal (Restart-BwVM copy -TurnOff -NoWait | Wait-BwTask).Operation reboot
+    Stop-BwVM copy -TurnOff
+    Remove-BwVM later, copy -DeleteDisks -Confirm:$false
+    Assert-Equal (Get-BwVM).Name 'web-1 web-2'
 }
 
 Test-Case 'a viewer logs in with a password, and cannot change anything' {
