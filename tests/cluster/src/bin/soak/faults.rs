@@ -41,6 +41,11 @@ impl Fault {
         let fault = Self { kind, delay: Duration::from_millis(delay_ms), is_remote };
         (soak.rng.one_in(ONE_COMMAND_IN) && soak.may_interrupt).then_some(fault)
     }
+
+    /// Whether a task that has begun must still succeed.
+    pub fn spares_tasks(&self) -> bool {
+        matches!(self.kind, Kind::KillClient | Kind::KillLeader)
+    }
 }
 
 impl Soak {

@@ -11,6 +11,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use crate::choice::NothingDone;
 use crate::compare::items;
@@ -110,10 +111,14 @@ impl Soak {
             .any(|it| it["operation"] == "upload"))
     }
 
-    /// Runs a command with `--detach`, and waits for its task with another one.
-    async fn detach_and_wait(&mut self, site: usize, line: &str) -> Result<()> {
+    /// Runs a command with `--detach`, and returns the output of `task wait`. The leader may be killed meanwhile.
+    pub async fn detach_and_wait(&mut self, site: usize, line: &str) -> Result<Value> {
         let begun = self.command(site, &format!("{line} --detach")).await?;
-        self.command(site, &format!("task wait {}", begun["task_id"])).await.map(drop)
+        let wait = format!("task wait {}", begun["task_id"]);
+        if let Some(fault) = Fault::choose(self).filter(Fault::spares_tasks) {
+            self.run_with_fault(site, &wait, Some(fault)).await?;
+        }
+        self.command(site, &wait).await
     }
 
     /// Whether an interrupted command is certain to have done its work.

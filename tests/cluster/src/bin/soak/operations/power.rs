@@ -3,7 +3,7 @@
 use anyhow::Result;
 use bellwether_cluster_tests::dr::EAST;
 
-use super::Operation;
+use super::{Need, Operation};
 use crate::choice::{Choose, require};
 use crate::driver::{Scope, Soak};
 use crate::model::{Power, Vm};
@@ -17,6 +17,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm stop", 6, stop),
     operation!("vm shutdown", 5, shut_down),
     operation!("vm reboot", 2, reboot),
+    operation!("vm reboot --detach", 1, reboot_detached, Need::Command("task wait")),
     operation!("vm pause", 2, pause),
     operation!("vm resume", 10, resume),
     operation!("vm save", 4, save),
@@ -65,10 +66,21 @@ async fn shut_down(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, format!("vm shutdown {}", vm.name)).changes_vm(&vm, Vm::stop).await
 }
 
-async fn reboot(soak: &mut Soak) -> Result<()> {
+fn choose_reboot(soak: &mut Soak) -> Result<(Vm, String)> {
     let vm = soak.vm(Vm::is_running)?;
     let line = format!("vm reboot {} --yes {}", vm.name, soak.rng.option("--stop", 2));
-    soak.step(vm.site, line).uninterrupted().changes_vm(&vm, Vm::reboot).await
+    Ok((vm, line))
+}
+
+/// A cancelled reboot can leave the VM off. Repeating it then starts the VM.
+async fn reboot(soak: &mut Soak) -> Result<()> {
+    let (vm, line) = choose_reboot(soak)?;
+    soak.step(vm.site, line).changes_vm(&vm, Vm::reboot).await
+}
+
+async fn reboot_detached(soak: &mut Soak) -> Result<()> {
+    let (vm, line) = choose_reboot(soak)?;
+    soak.step(vm.site, line).changes_when_detached(|model| model.vm(vm.key).reboot()).await
 }
 
 async fn change(soak: &mut Soak, verb: &str, from: Power, to: Power) -> Result<()> {

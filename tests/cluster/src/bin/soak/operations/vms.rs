@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{Need, Operation};
 use crate::OVERDUE_AFTER;
 use crate::choice::{Choose, require};
-use crate::compare::same;
+use crate::compare::{same, text};
 use crate::driver::{Scope, Soak};
 use crate::guest::CMDLINE;
 use crate::model::{Disk, Model, Nic, Vm};
@@ -22,6 +22,7 @@ const SCOPE: Scope = Scope::Vms;
 
 pub const OPERATIONS: &[Operation] = &[
     operation!("vm create", 10, create),
+    operation!("vm create --start", 2, create_started, Need::Command("task wait")),
     operation!("vm set", 14, set),
     operation!("vm rename", 6, rename),
     operation!("vm set --after", 2, set_start_order),
@@ -33,6 +34,13 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm clone", 3, clone),
     operation!("vm clone --detach", 1, clone_detached, Need::Command("task wait")),
     operation!("vm export and import", 3, export_and_import, Need::Program("qemu-img")),
+    operation!(
+        "vm export --detach",
+        1,
+        export_detached,
+        Need::Program("qemu-img"),
+        Need::Command("task wait")
+    ),
     operation!("apply", 4, apply),
     operation!("vm delete", 6, delete),
 ];
@@ -42,6 +50,27 @@ async fn create(soak: &mut Soak) -> Result<()> {
 }
 
 async fn create_vm(soak: &mut Soak, needs_pc: bool) -> Result<()> {
+    let (vm, line) = choose_new_vm(soak, needs_pc)?;
+    soak.step(vm.site, line).changes(|model| model.add(vm)).await?;
+    soak.focus = soak.model.vms.last().map(|vm| vm.key);
+    Ok(())
+}
+
+/// If only the start fails, repeating the command is refused.
+async fn create_started(soak: &mut Soak) -> Result<()> {
+    let (mut vm, line) = choose_new_vm(soak, false)?;
+    vm.boot();
+    let is_detached = soak.rng.one_in(2);
+    let step = soak.step(vm.site, format!("{line} --start"));
+    if is_detached {
+        step.changes_when_detached(|model| model.add(vm)).await
+    } else {
+        step.uninterrupted().changes(|model| model.add(vm)).await
+    }
+}
+
+/// A VM from an image, and the command that creates it.
+fn choose_new_vm(soak: &mut Soak, needs_pc: bool) -> Result<(Vm, String)> {
     let (name, site) = (soak.new_vm_name()?, soak.site());
     let images = soak.model.sites[site].images.iter().filter(|(name, _)| *name != CD_IMAGE);
     let (image, contents) = soak.rng.one_of(images)?;
@@ -60,9 +89,7 @@ async fn create_vm(soak: &mut Soak, needs_pc: bool) -> Result<()> {
         "vm create {name} --image {image} --storage {storage} --memory 32M --machine {machine} {nic} {seed} {}",
         soak.kernel(site)
     );
-    soak.step(site, line).changes(|model| model.add(vm)).await?;
-    soak.focus = soak.model.vms.last().map(|vm| vm.key);
-    Ok(())
+    Ok((vm, line))
 }
 
 async fn set(soak: &mut Soak) -> Result<()> {
@@ -181,11 +208,25 @@ async fn clone_detached(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, line).changes_when_detached(|model| model.add(vm.copy(&name))).await
 }
 
-/// An OVA is sure to keep only the hardware and the bytes.
 async fn export_and_import(soak: &mut Soak) -> Result<()> {
+    copy_through_ova(soak, false).await
+}
+
+async fn export_detached(soak: &mut Soak) -> Result<()> {
+    copy_through_ova(soak, true).await
+}
+
+/// An OVA is sure to keep only the hardware and the bytes.
+async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let (name, vm, site) = (soak.new_vm_name()?, soak.vm(Vm::is_stopped)?, soak.site());
     let file = soak.file(site, "export.ova");
-    let export = format!("vm export {} --to {}", vm.name, file.display());
+    let mut export = format!("vm export {}", vm.name);
+    if is_detached {
+        let waited = soak.detach_and_wait(vm.site, &export).await?;
+        export = format!("{export} --from {}", text(&waited["result"]["volume"]["name"]));
+    }
+    // An interrupted download leaves its OVA on the storage for a day.
+    let export = format!("{export} --to {}", file.display());
     soak.step(vm.site, export).uninterrupted().changes_nothing().await?;
 
     let mut copy = Vm { site, is_pc: false, ..vm.copy(&name) };
@@ -196,7 +237,7 @@ async fn export_and_import(soak: &mut Soak) -> Result<()> {
     copy.nics.fill(Nic::default());
     let network = if vm.nics.is_empty() { "" } else { "--network lan" };
     let import = format!("vm import {} --name {name} --machine virt-1 {network}", file.display());
-    soak.step(site, import).uninterrupted().changes(|model| model.add(copy)).await?;
+    soak.step(site, import).changes(|model| model.add(copy)).await?;
     fs::remove_file(file)?;
     let boot = format!("vm set {name} {}", soak.kernel(site));
     soak.step(site, boot).changes_nothing().await
@@ -239,11 +280,7 @@ async fn delete(soak: &mut Soak) -> Result<()> {
 pub async fn delete_vm(soak: &mut Soak, vm: &Vm) -> Result<()> {
     if soak.rng.one_in(2) {
         let line = format!("vm delete {} --delete-disks --yes", vm.name);
-        return soak
-            .step(vm.site, line)
-            .uninterrupted()
-            .changes(|model| model.remove(vm.key))
-            .await;
+        return soak.step(vm.site, line).changes(|model| model.remove(vm.key)).await;
     }
     let effect = |model: &mut Model| {
         model.set_disks(vm.key, Vec::new());
