@@ -62,7 +62,7 @@ pub async fn answer(
 
     let mut replies = call.send(request.encode_to_vec()).await?;
     if !as_events && op.is_download() {
-        return transfer::download(op, replies).await;
+        return transfer::download(&request, replies).await;
     }
     if op.name() == "Screenshot" {
         return Ok(reply::full("image/png", ScreenshotReply::decode(replies.last().await?)?.png));

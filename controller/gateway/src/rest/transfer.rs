@@ -145,7 +145,10 @@ async fn read_frame(body: &mut Body, rest: &mut Bytes, len: usize) -> Result<Vec
 }
 
 /// Sends the whole file, with zeros for its holes.
-pub async fn download(op: &Operation, mut replies: Replies) -> Result<Response<Body>, ApiError> {
+pub async fn download(
+    request: &DynamicMessage,
+    mut replies: Replies,
+) -> Result<Response<Body>, ApiError> {
     let frame = next_frame(&mut replies).await?;
     let total_bytes = frame.total_bytes;
     let parts = stream::try_unfold(Download { replies, frame, sent: 0 }, |mut download| async {
@@ -154,7 +157,9 @@ pub async fn download(op: &Operation, mut replies: Replies) -> Result<Response<B
     });
     let mut response = reply::streamed("application/octet-stream", parts);
     reply::set(&mut response, CONTENT_LENGTH, &total_bytes.to_string());
-    let name = if op.name() == "Download" { "disk.raw" } else { "vm.ova" };
+    let export = request.get_field_by_name("name").and_then(|it| it.as_str().map(str::to_owned));
+    let is_unsafe = |it: char| !it.is_ascii_alphanumeric() && it != '-';
+    let name = export.map_or("disk.raw".into(), |it| it.replace(is_unsafe, "_") + ".ova");
     reply::set(&mut response, CONTENT_DISPOSITION, &format!("attachment; filename=\"{name}\""));
     Ok(response)
 }
