@@ -181,7 +181,7 @@ async fn broken_uploads_are_refused(bench: &Bench) -> Result<()> {
         ("", cut_partition, "incomplete"),
         ("", bench.sh(backed)?, "backing file"),
         ("", bench.sh("touch a.ovf; tar -c a.ovf")?, "bell vm import"),
-        ("", b"\xbe\xba\xfe\xca".repeat(128), "ESXi snapshot"),
+        ("", b"\xbe\xba\xfe\xca\0\0\0\0".repeat(64), "ESXi snapshot"),
         ("&format=vdi", bench.sh("cat a.qcow2")?, "specified as vdi"),
         ("&format=zip", vec![1], "unknown format"),
     ] {

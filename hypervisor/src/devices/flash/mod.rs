@@ -228,4 +228,4 @@ impl SavedDevice for Flash {
 }
 
 #[cfg(test)]
-mod tests;
+mod on_kvm;
