@@ -59,3 +59,17 @@ fn every_link_leads_to_a_page_and_a_heading() {
     }
     assert!(broken.is_empty(), "{broken:#?}");
 }
+
+/// mdBook leaves out a page that the summary does not list, and does not warn.
+#[test]
+fn the_site_has_every_page_of_the_manual() {
+    let docs = root().join("docs");
+    let listed: Vec<PathBuf> = of(&docs.join("SUMMARY.md")).into_iter().map(|it| it.file).collect();
+    let mut find = Command::new("find");
+    find.arg(&docs).args(["-name", "dev", "-prune", "-o", "-name", "*.md", "-print"]);
+    let pages = output(&mut find).unwrap();
+    let is_listed = |page: &str| listed.contains(&Path::new(page).canonicalize().unwrap());
+    let missing: Vec<&str> =
+        pages.lines().filter(|page| !page.ends_with("/SUMMARY.md") && !is_listed(page)).collect();
+    assert!(missing.is_empty(), "add these to docs/SUMMARY.md: {missing:#?}");
+}

@@ -122,7 +122,7 @@ async fn one_request_does_what_bell_does(cluster: &Cluster, rest: &Rest) -> Resu
 async fn settings_are_read_as_they_are_written(rest: &Rest) -> Result<()> {
     let mut request = new_vm("kept");
     request["vm"]["rules"] = json!({
-        "preferred_owners": {"nodes": ["n1"]},
+        "preferred_owners": {"nodes": ["node1"]},
         "anti_affinity": {"groups": {"pair": "hard"}},
         "start_after": {"vms": ["db"]},
         "restart_limit": {"times": 3, "period_s": 60},
