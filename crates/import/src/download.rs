@@ -33,7 +33,7 @@ pub enum Reach {
     /// For an operator's own machine: any server, through the proxy that the environment names.
     Anywhere,
     /// For a node, whose local services and metadata server must stay out of the callers' reach.
-    Remote { proxy: ProxySettings, allowed: Vec<Cidr> },
+    Remote { proxy: Box<ProxySettings>, allowed: Vec<Cidr> },
 }
 
 /// Writes into an empty file, and returns whether the protocol has marked the end. Otherwise a broken connection looks
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn a_node_refuses_local_addresses_in_any_spelling_unless_they_are_allowed() {
         let allowed = vec!["127.0.0.2/32".parse().unwrap()];
-        let reach = Reach::Remote { proxy: ProxySettings::default(), allowed };
+        let reach = Reach::Remote { proxy: Box::default(), allowed };
         // Making the client connects to nothing.
         let is_refused = |host: &str| {
             let agent = reach.agent(&format!("http://{host}/a").parse().unwrap());

@@ -39,7 +39,7 @@ pub fn fetch(
         return Err(Status::invalid_argument("the job has no http or https URL").into());
     };
     let reach = Reach::Remote {
-        proxy: ProxySettings { url: proxy, except: fetch.proxy_exceptions.clone() },
+        proxy: ProxySettings { url: proxy, except: fetch.proxy_exceptions.clone() }.into(),
         allowed: fetch.allowed_subnets.iter().filter_map(|it| it.parse().ok()).collect(),
     };
     let target = target(fetch.target.as_ref())?;

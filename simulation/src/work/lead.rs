@@ -249,6 +249,7 @@ fn add_volume(path: &str) -> Change {
         source: String::new(),
         pool: String::new(),
         peak_bytes: 0,
+        is_from_host: false,
     };
     Change::Catalog(CatalogChange::AddVolume { path: path.into(), volume })
 }

@@ -173,7 +173,11 @@ fn run_cargo_test(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()>
     let [vmm, agent] = ["bellwether-vmm", "bellwether-agent"];
     let others = ["--workspace", "--exclude", clusters, "--exclude", vmm, "--exclude", agent];
     cargo_test(&others, &all, &[&["--skip", "on_kvm::"], selection].concat())?;
-    cargo_test(&["-p", vmm, "-p", agent], &["--bins", "--lib"], &[&["--skip", "on_kvm::"], selection].concat())
+    cargo_test(
+        &["-p", vmm, "-p", agent],
+        &["--bins", "--lib"],
+        &[&["--skip", "on_kvm::"], selection].concat(),
+    )
 }
 
 fn cargo_test(packages: &[&str], targets: &[&str], harness: &[&str]) -> Result<()> {

@@ -35,7 +35,7 @@ pub async fn failover(
     let mut told = match task.and_then(|task| task.recall(TAKEN_STEP)) {
         Some(told) => told,
         None => {
-            task.map(Task::check_recent).transpose()?;
+            task.map(|task| task.check_recent()).transpose()?;
             let prepared = prepare(controller, id, request, by, progress);
             let (told, failover) = match task {
                 Some(task) => task.unless_cancelled(prepared).await?,
