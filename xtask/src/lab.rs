@@ -88,10 +88,10 @@ pub fn run_command(arguments: &[&str]) -> Result<()> {
     }
 }
 
-/// The scenarios of CI, with the programs that the tests have built. A failure is retried once on new hosts, because a busy
-/// machine can miss a deadline. Lost data or a second writer is never retried.
+/// The scenarios of CI. A failure is retried once on new hosts, because a busy machine can miss a deadline.
+/// Lost data or a second writer is never retried.
 pub fn standard_set() -> Result<()> {
-    let words = ["--profile", "dev", "run", "--standard"];
+    let words = ["run", "--standard"];
     match status_of(&words)? {
         0 => return Ok(()),
         BROKEN_PROMISE => {

@@ -90,6 +90,7 @@ pub fn standard(lints: bool) -> Result<()> {
         let (seed, minutes) = (Some("3".into()), Some("2".into()));
         cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
     } else {
+        // The lab needs a second build of the programs, which machines with KVM are spared.
         lab::standard_set()?;
     }
     let which = if has_kvm { "all tests" } else { "the tests that were run" };
