@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use bellwether_core::{Task, TaskKind};
+
 use super::events::{self, Event};
 use super::oracle::Oracle;
 use super::pair::Pair;
@@ -44,6 +46,8 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
     let mut trigger = Trigger::default();
     let drive = |pair: &Rc<Pair>, oracle: &mut Oracle| {
         wait(pair, || now(pair) >= PREPARATION_MS * MS)?;
+        // A witness votes only on a replication whose owner has had a lease from it.
+        wait(pair, || !has_witness || pair.witness.state.borrow().dr.votes.contains_key(ID))?;
         let world = &pair.sites[crashed].world;
         world.trigger.replace(Some(Trigger::new(at)));
         events::happen(pair, site, event.clone());
@@ -51,9 +55,15 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
         let ended = oracle.advance(pair, busy).and_then(|()| come_to_rest(pair, oracle));
         trigger = world.trigger.take().unwrap_or_default();
         ended?;
-        // A replica that loses its leader ends the stream, and with it a switchover.
-        let may_fail = at.is_some_and(|(_, crash)| {
-            crash.may_fail() || (crashed == WEST && matches!(event, Event::Switchover { .. }))
+        let may_fail = at.is_some_and(|(step, crash)| match event {
+            _ if crash.may_fail() => true,
+            // A replica that loses its leader ends the stream, and with it a switchover.
+            Event::Switchover { .. } => crashed == WEST || has_ignored_shutdown(pair),
+            // It is a request and no task, so it is lost with its only commit.
+            Event::AddVm => {
+                crashed == EAST && step == 0 && matches!(crash, Crash::LeaderBeforeCommit)
+            }
+            _ => false,
         });
         let west = pair.sites[WEST].world.committed(|state| state.dr.replications.get(ID).cloned());
         let is_done = west.is_some_and(|west| match event {
@@ -68,4 +78,14 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
         Verdict::Held => trigger.unreached(),
     };
     (trigger.steps, what.map(|what| Failure { what, log: run.log }))
+}
+
+/// Some simulated guests ignore their power button, which fails a cold switchover.
+fn has_ignored_shutdown(pair: &Pair) -> bool {
+    let has_failed =
+        |task: &Task| task.kind == TaskKind::Shutdown && matches!(task.outcome, Some(Err(_)));
+    pair.sites[EAST]
+        .world
+        .committed(|state| state.tasks.values().find(|it| has_failed(it)).map(drop))
+        .is_some()
 }
