@@ -86,6 +86,11 @@ impl Report {
         }
         let time = self.started.elapsed().as_secs_f64();
         eprintln!("{:-<72}", "");
+        if cfg!(debug_assertions) {
+            eprintln!(
+                "These are the times of a debug build. `cargo xtask demo --release` is faster."
+            );
+        }
         match &self.failure {
             None => eprintln!("All {} checks passed in {time:.0} s.", self.checks),
             Some(reason) => {
