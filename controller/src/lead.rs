@@ -53,13 +53,13 @@ const JOBS: &[&tasks::Job] = &[
 /// A loop that never ends, and its name in metrics and findings.
 type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
 
-/// These run already while a recovery of the cluster is being finished.
+/// These loops also run while a cluster recovery is still being finished.
 const FIRST_LOOPS: &[Loop] = &[
     ("voters", |it| Box::pin(voters::keep(it))),
     ("lost-controllers", |it| Box::pin(recovery::shut_out::tell_lost(it))),
 ];
 
-/// What runs beside the planning rounds for as long as the leadership lasts.
+/// The loops that run alongside the planning rounds for the whole leadership.
 const LOOPS: &[Loop] = &[
     ("late-nodes", |it| Box::pin(recovery::survey_late_nodes(it))),
     ("configuration-backups", |it| Box::pin(recovery::keep_backups(it))),
@@ -91,11 +91,11 @@ pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
         if let Err(Stopped) = controller.raft.await_leadership(|term| term.is_some()).await {
             return Ok(());
         }
-        // After this the state here is as new as whatever was acknowledged before this term.
+        // After this, the local state includes everything that was acknowledged before this term.
         match controller.raft.confirm_leadership().await {
             Ok(confirmed) => {
                 let (term, since) = (confirmed.term, controller.clock.now_ms());
-                // What was heard in an earlier leadership is old news.
+                // Discard the observations from an earlier leadership, which are stale.
                 let leader_timing = LeaderTiming {
                     timing: controller.watchdog,
                     lease_ms: controller.timing.lease_ms,
@@ -122,10 +122,10 @@ struct Leader {
     controller: Arc<Controller>,
     leadership: Leadership,
     executors: JoinSet<TaskId>,
-    /// Tasks that have an executor, and which.
+    /// The executor of each task that has one.
     carried: BTreeMap<TaskId, tokio::task::Id>,
     rounds: Rounds<Leadership>,
-    /// Releases that are under way.
+    /// The releases of strays that are in progress.
     strays: BackgroundJobs<Stray>,
     maintenance: BackgroundJobs<()>,
     balloons: balloons::Balloons,
@@ -151,7 +151,7 @@ impl Leader {
         }
     }
 
-    /// Dropping this ends every executor: what they were doing is done again by the next leader.
+    /// Dropping this future aborts every executor. The next leader repeats their work.
     async fn lead(mut self) {
         let mut states = self.controller.raft.watch_state();
         let mut reports = self.controller.watch_reports();
@@ -168,7 +168,8 @@ impl Leader {
             let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
             states.mark_unchanged();
             reports.mark_unchanged();
-            // A site that was down may have been replaced, so it must not plan before it has recorded that.
+            // The other site may have failed over while this one was down, so do not plan before that doubt is
+            // recorded.
             if crate::dr::link::doubt_if_down(&self.controller).await && self.rounds.run().await {
                 self.carry_on();
                 self.clear_strays();
@@ -192,7 +193,7 @@ impl Leader {
         }
     }
 
-    /// Dropping the result ends them.
+    /// Dropping the result aborts the loops.
     fn start_loops(&self, loops: &[Loop]) -> JoinSet<()> {
         let supervised = |&(name, run): &Loop| {
             let leadership = self.leadership.clone();

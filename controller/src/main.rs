@@ -15,13 +15,13 @@ use bellwether_types::hex;
 use bellwether_types::text::Escaped;
 use clap::{Args, Parser, Subcommand};
 
-/// Raft says ten times a second that another controller does not answer; its status says so, too.
+/// openraft logs an unreachable controller ten times a second. The Raft status reports that too.
 const DEFAULT_LOG: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 
-/// It was removed from the cluster; the systemd unit does not start it again then.
+/// The controller was removed from the cluster. The systemd unit does not restart it after this exit code.
 const EXIT_REMOVED: u8 = 3;
 
-/// What is still under way at the end gets this long.
+/// How long shutdown waits for work that is still in progress.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
 /// One of the replicated controllers of a Bellwether cluster.
@@ -209,7 +209,7 @@ fn start(command: Verb) -> anyhow::Result<()> {
     outcome
 }
 
-/// What is wrong, and what to do about it if that is known.
+/// Formats an error, with its remedy if one is known.
 fn error_report(error: &anyhow::Error) -> String {
     let member_error = error.chain().find_map(|cause| cause.downcast_ref::<MemberError>());
     let remedy = member_error.and_then(MemberError::remedy);
@@ -242,7 +242,7 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
 async fn join(args: Join) -> anyhow::Result<()> {
     let name = match args.name {
         Some(name) => name,
-        // The first label, as the agent takes it: both have to come to the same name.
+        // Use the first label, as the agent does, because both must arrive at the same name.
         None => std::fs::read_to_string("/proc/sys/kernel/hostname")?
             .trim()
             .split('.')

@@ -38,24 +38,24 @@ use crate::guard::GuardLayer;
 use crate::recovery::shut_out;
 use crate::{api, audit, lead, web};
 
-/// A host that lost its power leaves connections behind that nobody would close.
+/// Keep-alives close the connections that a host leaves behind when it loses power.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// To join takes a commit; whoever stays longer, or comes with so many others, wants something else.
+/// A join takes only one commit, so connections beyond these limits are not legitimate.
 const JOIN_STAY: StayLimits = StayLimits { time: Duration::from_secs(30), connections_max: 256 };
-/// A newcomer asks once. Each further request could fill the memory with as much.
+/// A joining host sends one request. Each further concurrent request could use as much memory again.
 const JOIN_REQUESTS_MAX: u32 = 1;
 /// A site has one stream for each replication.
 const SITE_REQUESTS_MAX: u32 = 4_096;
 
-/// This controller does not belong to the cluster any more: to start it again is of no use.
+/// This controller was removed from the cluster, so restarting it is pointless.
 #[derive(Debug, thiserror::Error)]
 #[error("this controller was removed from the cluster. To join again, remove {} first", data_dir.display())]
 pub struct Removed {
     data_dir: PathBuf,
 }
 
-/// Runs a controller until it is told to stop or cannot go on.
+/// Runs a controller until it is told to stop or cannot continue.
 pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     let (member, files) = open_member(data_dir)?;
     anyhow::ensure!(
@@ -127,7 +127,7 @@ async fn removal(controller: &Controller) {
     let mut states = controller.raft.watch_state();
     while !is_removed(controller) {
         if states.changed().await.is_err() {
-            // Raft has stopped, which somebody else waits for.
+            // Raft has stopped. Another task handles that.
             std::future::pending::<()>().await;
         }
     }
@@ -161,7 +161,7 @@ async fn bootstrap(controller: &Controller) -> anyhow::Result<()> {
     if !controller.raft.is_initialized().await? {
         controller.raft.initialize_single(controller_node(&first_member(member))).await?;
     }
-    // Only the first leadership finds no cluster in the state; nobody else can lead before that.
+    // Only the first leader finds no cluster in the state, and no other controller can lead before that.
     let alone = controller.raft.status().voters.len() <= 1;
     if alone && controller.state().cluster.is_none() {
         let change = Change::InitCluster {
@@ -184,7 +184,7 @@ fn first_member(member: &MemberConfig) -> Member {
     }
 }
 
-/// The three ports, bound before anything else happens, so that a taken port is found at once.
+/// The three ports. They are bound first, so that a port in use is reported at once.
 struct Listeners {
     api: TcpListener,
     raft: TcpListener,
@@ -232,7 +232,7 @@ impl Listeners {
     }
 }
 
-/// HTTP/2 fixes its limits when a connection begins, so strangers and paired sites each have their own server.
+/// HTTP/2 fixes its limits when a connection begins, so unknown clients and paired sites each have their own server.
 fn serve_join_port(
     controller: &Arc<Controller>,
     tasks: &mut JoinSet<anyhow::Result<()>>,
@@ -270,7 +270,7 @@ fn serve_join_port(
     Ok(())
 }
 
-/// Turns controllers away that were removed while they were down: they still think that they vote.
+/// Rejects controllers that were removed while they were down, and still consider themselves voters.
 fn refuse_removed(controller: Arc<Controller>) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let id = caller(&request)?.id;

@@ -34,8 +34,8 @@ use crate::dr::service::site_link;
 use crate::members::{join, leases};
 use crate::scope::handler;
 
-/// The longest request to join, bytes: a certificate request, a secret and some words. It is read before anybody
-/// knows whose it is.
+/// The size limit of a join request: a certificate request, a secret and a few short strings. It is read before the
+/// caller is authenticated.
 const JOIN_LEN_MAX: usize = 64 * 1024;
 
 type Guarded<S> = InterceptedService<S, RequireRole>;
@@ -79,7 +79,8 @@ pub fn join_server(controller: &Arc<Controller>) -> JoinServer<join::JoinApi> {
     JoinServer::new(service).max_decoding_message_size(JOIN_LEN_MAX)
 }
 
-/// The service for a connection whose key was that of a paired site when it was made, or else for strangers.
+/// The site link service for one connection. `is_paired` says whether the client's key belonged to a paired site when
+/// it connected.
 pub fn site_link_server(
     controller: &Arc<Controller>,
     is_paired: bool,

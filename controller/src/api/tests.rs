@@ -1,4 +1,4 @@
-//! The `values` in the `.proto` files are those of the types that produce and parse them.
+//! Checks that the `values` in the `.proto` files match the Rust types that produce and parse them.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ fn set<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_declared_sets_are_those_of_the_types() {
+fn declared_values_match_the_rust_enums() {
     let check = |field: &str, names: &[&str]| {
         assert_eq!(declared(field), set(names.iter().copied()), "{field}");
     };
@@ -76,7 +76,7 @@ fn the_declared_sets_are_those_of_the_types() {
 }
 
 #[test]
-fn the_declared_kinds_and_operations_are_those_of_the_tasks() {
+fn declared_task_kinds_and_operations_match_the_code() {
     let of_vms = names!(TaskKind:
         Start Stop Shutdown Migrate Save Restore Failover Settle Delete Discard SavePacked
         Plug Checkpoint DeleteCheckpoint MoveDisk

@@ -71,7 +71,7 @@ impl Archive {
         self.dir.join(format!("{first_seq:020}.jsonl"))
     }
 
-    /// The numbers with which the files begin, in ascending order.
+    /// The first sequence number of each file, in ascending order.
     pub fn files(&self) -> io::Result<Vec<u64>> {
         let listing = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_line_is_written_again_and_a_gap_begins_a_file() {
+    fn a_torn_line_is_rewritten_and_a_gap_starts_a_new_file() {
         let dir = tempfile::tempdir().unwrap();
         let archive = Archive::new(dir.path());
         let tail = archive.append(None, &log(1..=3)).unwrap();

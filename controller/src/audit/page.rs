@@ -9,7 +9,7 @@ use tonic::Status;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1000;
-/// A page ends early after so many bytes, or after so many entries have been examined.
+/// A page ends early once it reaches this size, or once this many entries have been examined.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 const EXAMINED_MAX: usize = 200_000;
 /// Times can go back when the leader changes, so the search continues this far beyond `since_ms`.
@@ -22,7 +22,7 @@ pub struct Page {
     next: u64,
     /// Where reading begins: at `next`, or at a newer entry that holds the outcome of an older request.
     pub from: u64,
-    /// The outcomes whose requests are still to come, by the number of the request.
+    /// Outcomes whose requests have not been read yet, by the request's sequence number.
     outcomes: BTreeMap<u64, Entry>,
     entries: Vec<Entry>,
     bytes: usize,
@@ -99,7 +99,8 @@ impl Page {
             && (filter.until_ms == 0 || entry.at_ms <= filter.until_ms)
     }
 
-    /// Lists what is missing between `found` and the expected entry, whatever the filter: it might have matched.
+    /// Lists the gap between `found` and the expected entry regardless of the filter, because the missing entries might
+    /// have matched.
     pub fn note_gap(&mut self, found: u64) {
         if found < self.next {
             let error =

@@ -20,10 +20,10 @@ use crate::base::controller::Controller;
 
 /// How long an entry that nobody waits for may stay in the queue.
 const LINGER: Duration = Duration::from_millis(250);
-/// How late a window of refusals may end.
+/// How often the window of refusals is checked for expiry.
 const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUEUE_MAX: usize = 16_384;
-/// So many of the largest entries and replies fit into one Raft message.
+/// This many entries and replies of the maximum size fit into one Raft message.
 const BATCH_MAX: usize = 128;
 /// A batch is refused if an earlier one, which had timed out, was committed after all.
 const ATTEMPTS_MAX: usize = 3;
@@ -33,7 +33,7 @@ const ATTEMPTS_MAX: usize = 3;
 pub struct Recorder {
     queue: Mutex<Queue>,
     urgent: Notify,
-    /// For an entry that nobody waits for.
+    /// Signals that an entry without a waiter was queued.
     queued: Notify,
 }
 
@@ -47,7 +47,7 @@ struct Queue {
 struct Item {
     entry: Option<Entry>,
     key: Option<KeyChange>,
-    /// Gets the entry's number, or why it may not have been committed.
+    /// Receives the entry's sequence number, or the error if the commit may have failed.
     waiter: Option<oneshot::Sender<Result<u64, String>>>,
 }
 
@@ -87,7 +87,7 @@ impl Queue {
 }
 
 impl Item {
-    /// The controller's own log is the last place where the entry can be kept.
+    /// Writes the entry to the controller's own log as a last resort.
     fn fail(self, reason: &str) {
         if let Some(Entry { user, action, target, outcome, .. }) = self.entry {
             tracing::warn!(

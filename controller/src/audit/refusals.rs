@@ -10,7 +10,7 @@ use bellwether_types::audit::{Entry, REFUSED};
 use crate::base::caller::CallerKind;
 
 const WINDOW_MS: u64 = 60_000;
-/// Different refusals in one window: of one caller or anonymous address, of all anonymous callers, and in all.
+/// Limits on distinct refusals per window: per caller or anonymous address, for all anonymous callers, and in total.
 const OF_SOURCE_MAX: usize = 30;
 const ANONYMOUS_MAX: usize = 60;
 const ALL_MAX: usize = 600;
@@ -18,7 +18,7 @@ const ALL_MAX: usize = 600;
 #[derive(Default)]
 pub struct Refusals {
     window_began_ms: u64,
-    /// The refusals that were recorded in this window. Their `count` is that of the repeats since.
+    /// The refusals recorded in this window. `count` is the number of repeats since then.
     seen: Vec<Entry>,
     /// The summaries, by kind of caller and name.
     surplus: BTreeMap<(String, String), Entry>,
@@ -28,7 +28,7 @@ fn is_anonymous(entry: &Entry) -> bool {
     entry.kind == CallerKind::Anonymous.as_str()
 }
 
-/// An anonymous caller chooses the name in a login freely.
+/// Identifies an anonymous caller by address, because it can put any name into a login.
 fn source(entry: &Entry) -> (&str, &str) {
     (&entry.kind, if is_anonymous(entry) { &entry.address } else { &entry.user })
 }
@@ -70,7 +70,7 @@ impl Refusals {
             && (anonymous < ANONYMOUS_MAX || !is_anonymous(entry))
     }
 
-    /// The entries for what has only been counted so far.
+    /// Returns entries for the refusals that were counted but not yet recorded.
     pub fn take_counted(&mut self) -> Vec<Entry> {
         let repeated = self.seen.iter_mut().filter(|seen| seen.count > 0);
         let repeats =
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_neither_flood_the_log_nor_hide_the_refusals_of_users() {
+    fn anonymous_callers_cannot_flood_the_log_or_hide_refusals_of_users() {
         let mut refusals = Refusals::default();
         let flood =
             (0..1000).filter_map(|n| refusals.note(refusal("anonymous", &format!("u{n}"), n)));

@@ -96,7 +96,7 @@ fn fill(mut page: Page, log: &Log, archive: &Archive) -> io::Result<Page> {
     Ok(page)
 }
 
-/// The next entries that this controller has: those of one file, or some from the state. None at the end.
+/// The next entries that this controller has: those of one file, or some from the state. Empty at the end of the log.
 fn part_after(after: u64, log: &Log, archive: &Archive) -> io::Result<Vec<Entry>> {
     const PART_LEN: usize = 1024;
     let older = after.saturating_add(1)..log.first_seq();

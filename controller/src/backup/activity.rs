@@ -33,7 +33,7 @@ impl Activity {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where the feed of an instant restore reports.
+    /// Returns the progress handle to which the feed of an instant restore reports.
     pub fn begin_feed(&self, vm: VmId) -> Arc<Progress> {
         let (mut entries, progress) = (self.lock(), Arc::<Progress>::default());
         entries.feeds.retain(|_, feed| feed.strong_count() > 0);

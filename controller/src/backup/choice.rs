@@ -1,7 +1,8 @@
-//! Which backups the name of a VM means.
+//! Resolves a VM name to backups.
 //!
-//! A backup belongs to a VM by its ID, and records the name that the VM had then. Since then the VM may have been renamed
-//! or deleted, and another may have taken the name. So the leader resolves a name, and a data mover gets only the ID.
+//! A backup belongs to a VM by its ID, and records the name that the VM had then. Since then the VM may have been
+//! renamed or deleted, and another may have taken the name. So the leader resolves a name, and a data mover gets only
+//! the ID.
 
 use bellwether_core::State;
 use bellwether_proto::v1;
@@ -16,14 +17,14 @@ use crate::base::controller::Controller;
 /// How a name or ID relates to the VM of a backup. A greater one is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Match {
-    /// The VM had the name, and has another one now. No VM has this one.
+    /// The VM had this name and was renamed. No VM has the name now.
     Renamed,
     /// The VM had the name, and is deleted or belongs to another cluster.
     Deleted,
     Current,
 }
 
-/// `None` if the name or ID does not mean the VM of this backup.
+/// Returns `None` if the name or ID does not refer to this backup's VM.
 pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     let id = backup.vm_id.parse::<VmId>().ok();
     let holder = state.find_vm(vm).map(|it| it.id);
@@ -37,7 +38,7 @@ pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     }
 }
 
-/// Adds what the cluster knows of the backup and its VM.
+/// Adds the cluster's information about the backup and its VM.
 pub fn describe(state: &State, backup: &mut v1::Backup) {
     let id = backup.vm_id.parse::<VmId>().ok();
     backup.vm_name = id.and_then(|id| state.last_name(id)).unwrap_or(&backup.vm).to_owned();
@@ -46,8 +47,8 @@ pub fn describe(state: &State, backup: &mut v1::Backup) {
     backup.is_damaged = repository.is_some_and(|it| it.damaged.contains(&backup.id));
 }
 
-/// The ID of the VM that a name means, among those with a backup up to `at_ms` (0 for any), and a note if the name could
-/// have meant another. An ID, and the empty word for all VMs, stay as they are.
+/// Resolves a name to the ID of a VM with a backup up to `at_ms` (0 for any time), with a note if the name is
+/// ambiguous. An ID, or the empty string for all VMs, is returned unchanged.
 pub async fn resolve(
     controller: &Controller,
     access: &Access,
@@ -143,7 +144,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_name_means_the_vm_that_has_it_and_deleted_vms_that_had_it() {
+    fn a_name_matches_its_current_vm_and_deleted_vms_that_had_it() {
         let found =
             |state: &State, name| [1, 2, 9].map(|vm| matches(state, name, &backup_of(state, vm)));
         let (current, deleted) = (Some(Match::Current), Some(Match::Deleted));

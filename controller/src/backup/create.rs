@@ -58,7 +58,7 @@ pub struct Plan {
 struct Part {
     name: String,
     mover: Mover,
-    /// Set if the VM is not running. The VMM of a running one guarantees the point itself.
+    /// Set if the VM is not running. For a running VM, the VMM itself guarantees a consistent point in time.
     copied: Option<CopiedAt>,
     is_saved: bool,
 }
@@ -197,7 +197,7 @@ async fn upload(
     Ok(parts)
 }
 
-/// Has the manifests written. If that fails for a part of a group, no backup of the group stays.
+/// Tells the movers to write the manifests. If any of them fails, all backups of the group are deleted.
 async fn commit(
     controller: &Controller,
     access: &Access,
@@ -277,7 +277,7 @@ async fn await_settled(
     }
 }
 
-/// Refuses a VM whose disks hold no state that it ever had.
+/// Refuses a VM that is being restored or reverted, because its disks are inconsistent.
 pub fn check_whole(vm: &Vm) -> Result<(), Status> {
     vm.check_not_restoring("back up").and_then(|()| vm.check_not_reverting()).map_err(refusal)
 }
@@ -291,7 +291,7 @@ fn wait_max(state: &State, task: TaskId) -> Duration {
     if state.tasks.get(&task).is_none_or(copies) { COPY_WAIT_MAX } else { WAIT_MAX }
 }
 
-/// What else a backup of this VM has to wait for, and for how long at most.
+/// Returns what else a backup of this VM must wait for, and the timeout for that wait.
 fn obstacle(state: &State, vm: &Vm) -> Option<(String, Duration)> {
     let name = &vm.spec.name;
     let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
@@ -365,7 +365,7 @@ impl Part {
     ) -> Result<i32, Status> {
         loop {
             let output = self.mover.next().await;
-            // First, because a VM that has started explains whatever its mover has run into.
+            // Check this first: if the VM has started, that is the real cause of any mover error.
             self.check_unchanged(controller)?;
             match output? {
                 Output::Waiting(stage) => return Ok(stage),
@@ -404,7 +404,7 @@ struct Group<'a> {
     barrier: Barrier,
     step: String,
     progress: &'a Progress,
-    /// The bytes that each has done, and has to do.
+    /// The completed and total bytes of each mover.
     parts: Mutex<Vec<(u64, u64)>>,
 }
 

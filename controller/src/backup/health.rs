@@ -23,19 +23,19 @@ use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// After a probe without a result, as when its node was lost.
+/// The delay after an inconclusive probe, for example because its node was lost.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
-/// An older result counts as none.
+/// An older result is ignored.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(120);
 const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
 const PROBES_AT_ONCE: usize = 8;
 /// Keeps a probe's job within the size of a gRPC message.
 const EXPECTED_MAX: usize = 200_000;
-/// Cluster version 2 cannot record that a verification has failed, so this stands among the damaged backups instead.
+/// Cluster version 2 cannot record a failed verification, so this marker goes into the list of damaged backups instead.
 const ANY_BACKUP: &str = "possibly all";
 
-/// What this leader has found out about one repository.
+/// This leader's probe results for one repository.
 #[derive(Default)]
 struct Findings {
     probed_at: Option<Instant>,
@@ -43,7 +43,7 @@ struct Findings {
     error: Option<String>,
     /// The VMs' last good backups that the repository lacks.
     missing: BTreeSet<String>,
-    /// Why the nodes that would restore VMs with possible owners cannot open it.
+    /// Errors in opening the repository, for each node that would restore a VM with possible owners.
     errors_on: BTreeMap<NodeId, String>,
     /// Held during a probe, so that many requests do not use up the nodes' movers.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -100,7 +100,7 @@ impl Health {
         }
     }
 
-    /// Empty if there is none.
+    /// Describes the problem, or returns an empty string.
     pub fn problem(&self) -> String {
         match self {
             Self::Ok => String::new(),
@@ -239,8 +239,8 @@ pub fn is_overdue(policy: &Policy) -> bool {
     policy.backups.is_owed || due_at(policy, PolicyJob::Backup).is_some_and(is_late)
 }
 
-/// Whether the policy's last run has left the VM without a new backup. A run that is still going counts only once the
-/// policy is overdue, or while the VM's last attempt has failed.
+/// Whether the policy's last run has left the VM without a new backup. A run in progress counts only once the policy is
+/// overdue, or while the VM's last attempt has failed.
 fn has_left_out(policy: &Policy, vm: &Vm) -> bool {
     let Policy { settings, backups: runs, .. } = policy;
     let last_at = vm.profile.last_backups.get(&settings.repository).map_or(0, |backup| backup.at);

@@ -27,14 +27,14 @@ pub use bellwether_proto::v1::mover_input::Kind as Input;
 pub use bellwether_proto::v1::mover_job::Kind as Job;
 pub use bellwether_proto::v1::mover_output::Kind as Output;
 
-/// A mover reports every second, so one that is silent for this long is lost.
+/// A mover reports every second, so one that is silent for this long is considered lost.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How many inputs may wait for a mover before a sender has to.
+/// How many inputs may be queued for a mover before the sender blocks.
 pub const INPUTS_MAX: usize = 8;
 /// The last report of a job can describe 1,000 backups and as many damaged ones.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
-/// A repository as the cluster knew it when a piece of work began.
+/// A snapshot of a repository's record, taken when an operation began.
 #[derive(Clone)]
 pub struct Access {
     pub name: String,
@@ -49,7 +49,7 @@ impl Access {
         Ok(Self { name: name.clone(), repository: repository.clone() })
     }
 
-    /// What a task on the whole repository is about, such as "prune of repository nas".
+    /// Describes a task on the whole repository, such as "prune of repository nas".
     pub fn begin(&self, noun: &str, request: Vec<u8>) -> Begin {
         let (subject, targets) = (
             format!("{noun} of repository {}", self.name),
@@ -58,7 +58,7 @@ impl Access {
         Begin { subject, pool: String::new(), targets, request }
     }
 
-    /// Refuses another repository that has taken the name of the one with which a task has begun.
+    /// Looks up a task's repository. Fails if the name has passed to another repository since the task began.
     pub fn of_task(task: &Task, name: &str) -> Result<Self, Status> {
         let access = Self::to(&task.controller, name)?;
         let target = Target::Repository(access.repository.id.clone());
@@ -143,7 +143,8 @@ impl Mover {
         Err(failure)
     }
 
-    /// For sending while another future waits for the output. The job lasts until all of these are dropped, too.
+    /// Returns a sender for use while another future waits for output. The job also stays alive until all senders are
+    /// dropped.
     pub fn sender(&self) -> mpsc::Sender<v1::MoverInput> {
         self.input.clone()
     }
@@ -152,7 +153,7 @@ impl Mover {
         let _explained_by_the_output = self.input.send(v1::MoverInput { kind: Some(input) }).await;
     }
 
-    /// The next output. It is safe to cancel.
+    /// Returns the next output. Cancel-safe.
     pub async fn next(&mut self) -> Result<Output, Status> {
         let output = timeout(SILENCE_MAX, self.output.message()).await;
         match output.map_err(|_| silent(&self.node))? {
@@ -192,7 +193,7 @@ fn silent(node: &str) -> Status {
     Status::aborted(format!("{node}: the data mover has sent nothing for {seconds} s"))
 }
 
-/// Like [`Worker::failed`], it must not look like a failure of this controller.
+/// Converts a mover's error. As in [`Worker::failed`], the result must not look like a failure of this controller.
 fn failed(node: &str, status: &Status) -> Status {
     use Code::{Aborted, Cancelled, InvalidArgument, NotFound, ResourceExhausted};
     if CallFailure::of(status) != CallFailure::Answered {

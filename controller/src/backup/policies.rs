@@ -61,7 +61,7 @@ fn next_steps(
     controller: &Controller,
     under_way: &BTreeMap<Key, AbortHandle>,
 ) -> Vec<(Key, RunStep)> {
-    // What falls due meanwhile is made up for after the start, as after any outage.
+    // Runs that fall due during a cluster shutdown are caught up after the restart, as after any outage.
     if controller.state().shutdown.cluster.is_some() {
         return Vec::new();
     }
@@ -77,7 +77,7 @@ fn next_steps(
     steps
 }
 
-/// Whether the step was taken.
+/// Commits a step of a run, and returns whether it was applied.
 async fn advance(controller: &Controller, policy: &str, job: PolicyJob, step: RunStep) -> bool {
     let change = BackupChange::AdvanceRun { policy: policy.into(), job, step, now: wall_ms() };
     let warn = |it: &Status| tracing::warn!(policy, error = it.message(), "cannot record a run");
@@ -103,7 +103,7 @@ impl Run {
         advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
     }
 
-    /// It ends with this leader. The next one repeats the run.
+    /// Creates a task that ends with this leadership. The next leader repeats the run.
     fn task(&self, operation: Operation) -> Arc<Task> {
         let permission = if operation == Operation::Prune {
             Permission::BackupManage
@@ -119,7 +119,7 @@ impl Run {
             operation,
             false,
         );
-        // The end of the run is an event.
+        // The run raises its own event when it ends.
         task.mark_reported();
         task
     }
@@ -129,7 +129,7 @@ impl Run {
         self.controller.state().backups.policies.get(&self.policy).map(|it| it.settings.clone())
     }
 
-    /// Returns what has gone wrong.
+    /// Backs up the policy's VMs, and returns the problems.
     async fn back_up(&self, access: &Access, settings: &PolicySettings) -> Vec<String> {
         let (groups, mut problems) = groups(&self.controller.state(), settings);
         if let Some(count) = groups.iter().map(Vec::len).find(|count| *count > GROUP_MAX) {
@@ -208,7 +208,8 @@ impl Run {
     }
 }
 
-/// The VMs to back up, grouped by those that share an instant, and what is wrong with the policy on this controller now.
+/// Returns the VMs to back up, in groups that share a point in time, and the policy's current problems on this
+/// controller.
 fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<String>) {
     let covered = Vec::from_iter(state.vms_after("").filter(|vm| settings.covers(vm)));
     let deleted = settings.vm_ids.iter().filter(|id| !state.vms.contains_key(id));
@@ -220,7 +221,8 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
     }
     let zone = schedule::time_zone(&settings.time_zone);
     problems.extend(zone.err().map(|it| format!("it ran in UTC: {}", it.message())));
-    // The disks of a VM that the other site owns are a replica. A VM whose disks are incomplete fails alone.
+    // The disks of a VM that the other site owns are a replica. A VM whose disks are incomplete gets its own group, so
+    // that only its backup fails.
     let here = covered.into_iter().filter(|vm| state.is_owned(vm.id));
     let (together, alone): (Vec<&Vm>, Vec<&Vm>) =
         here.partition(|vm| settings.together && create::check_whole(vm).is_ok());

@@ -65,7 +65,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     let Definition {
         mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
         cpu_limit_percent, nics, forwards, quarantine,
-        // No VM that is made from a record gets it.
+        // A VM created from a record does not inherit the pool.
         pool: _,
     } = Definition::of(state, vm);
     let cdrom = drives::take_cd(&mut spec).map(|cd| {

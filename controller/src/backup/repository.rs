@@ -1,4 +1,4 @@
-//! Listing, verifying and pruning a repository, and keeping the VMs' last good backups true.
+//! Lists, verifies and prunes a repository, and keeps each VM's last good backup up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,7 +94,7 @@ pub async fn verify(
     Ok(result)
 }
 
-/// Waits until no prune of this leader is under way in the repository. None begins until the result is dropped.
+/// Takes the repository's prune lock. This leader runs no other prune there until the guard is dropped.
 pub async fn take_turn(
     controller: &Controller,
     repository: &str,
@@ -142,7 +142,7 @@ pub async fn prune(
         let text = format!("cannot delete backup {id}: it is being restored or read{by}");
         return Err(Status::failed_precondition(with_remedy(&text, task)));
     }
-    // As they are now, because this may have waited for its turn.
+    // Read the damaged backups again, because they may have changed while waiting for the lock.
     let damaged = Access::to(controller, name)?.repository.damaged.into_iter().collect();
     let cluster_id = record::cluster_id(&controller.state());
     let job = Job::Prune(v1::PruneJob { pinned, damaged, cluster_id, ..job });
@@ -153,7 +153,7 @@ pub async fn prune(
     Ok(result)
 }
 
-/// The mover names the backups that it would delete, and may do so once the state has recorded them.
+/// The mover reports the backups that it plans to delete, and may delete them once the state has recorded them.
 async fn follow_prune(
     controller: &Controller,
     repository: &str,
@@ -179,7 +179,7 @@ async fn follow_prune(
 }
 
 fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
-    // Before the state is read: a restore releases its pin only after the commit that marks the VM.
+    // Read the pins before the state: a restore releases its pin only after the commit that marks the VM.
     let mut pinned = controller.part::<Activity>().pinned(repository);
     let state = controller.state();
     let marks = state.restoring().filter(|(_, mark)| mark.repository == repository);
@@ -195,7 +195,7 @@ fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
 pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Status> {
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
-    // After the revision is read: the deletion that has raised it must be over.
+    // Check the lock after reading the revision: the deletion that raised the revision must have finished.
     let is_deleting = controller.part::<Activity>().turn(name).try_lock().is_err();
     if is_deleting || revision == access.repository.checked_revision {
         return Ok(());
@@ -234,7 +234,7 @@ impl Corrections {
         Self { by_vm, holders }
     }
 
-    /// Takes note of a good backup.
+    /// Records a good backup.
     fn note(&mut self, backup: &v1::Backup) {
         let holders = self.holders.get(&backup.id).into_iter().flatten().copied();
         for vm in holders.chain(backup.vm_id.parse::<VmId>().ok()) {

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daily_time_comes_once_on_the_days_that_the_clocks_change() {
+    fn a_daily_schedule_fires_once_on_daylight_saving_changes() {
         let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let cron = parse("30 2 * * *").unwrap();
         for (after, next) in [

@@ -20,14 +20,14 @@ use super::controller::Controller;
 use super::legacy;
 use super::links::Use;
 
-/// A survey names every VM of the cluster.
+/// Large, because a survey reply can list every VM of the cluster.
 const REPLY_BYTES_MAX: usize = 256 << 20;
-/// How long an order may take before its outcome counts as unknown.
+/// How long a command may take before its outcome counts as unknown.
 pub const SHORT: Duration = Duration::from_secs(15);
-/// Longer than the agent's own limit, whose message says more.
+/// Longer than the agent's own timeout, which gives a more specific error.
 const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Asks a node whether a VM's files are there and good.
+/// Asks a node whether a VM's files exist and are usable.
 pub async fn inspect(
     controller: &Controller,
     node: &Node,
@@ -36,7 +36,7 @@ pub async fn inspect(
     Ok(ask_inspect(controller, node, spec, false).await?.problems)
 }
 
-/// The same, with what each problem is about.
+/// Like `inspect`, but also returns the subject of each problem.
 pub async fn inspect_in_detail(
     controller: &Controller,
     node: &Node,
@@ -131,8 +131,7 @@ pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Resul
     }
 }
 
-/// Changes the machine of a VM that runs: its links as they are in the specification, and the size of a
-/// disk.
+/// Updates a running VM: sets its NICs' links from the spec, and optionally a disk's size.
 pub async fn adjust(
     controller: &Controller,
     vm: &Vm,
@@ -143,7 +142,7 @@ pub async fn adjust(
     agent.adjust_vm(within(SHORT, request)).await.map(drop)
 }
 
-/// Has a VM's runner measure how many bytes of its memory the guest changes a second.
+/// Asks a VM's runner to measure the guest's dirty rate, in bytes per second.
 pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Status> {
     let (mut agent, order) = runner_of(controller, vm).await?;
     let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
@@ -151,7 +150,7 @@ pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Statu
     Ok(DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes })
 }
 
-/// The agent of a VM's runner, and an order to it on behalf of no task.
+/// Returns a client for the agent of a VM's runner, and a command header that belongs to no task.
 async fn runner_of(
     controller: &Controller,
     vm: &Vm,
@@ -184,12 +183,12 @@ pub fn within<T>(timeout: Duration, message: T) -> Request<T> {
     request
 }
 
-/// Whether a status says nothing about what happened on the other side.
+/// Whether a status code leaves the outcome of the call unknown.
 pub fn is_unknown(code: Code) -> bool {
     kind(code) == Kind::Silent
 }
 
-/// Of an order that may have been carried out all the same.
+/// The error for a command that failed but may still have been executed.
 pub fn outcome_unknown(order: &str, status: &Status) -> Status {
     let why = status.message();
     Status::deadline_exceeded(format!("{order}: the outcome is unknown, retry the command: {why}"))
@@ -205,7 +204,7 @@ pub fn why(status: &Status) -> &str {
     }
 }
 
-/// An order to a node in the boot that is known of it, given by whoever leads now.
+/// Builds the header of a command from the current leader, addressed to the node's last known boot.
 pub fn order(
     term: u64,
     task: TaskId,
@@ -223,7 +222,7 @@ pub fn storage(state: &State) -> String {
     cluster.map(|cluster| cluster.storage.display().to_string()).unwrap_or_default()
 }
 
-/// What the code of a status says (`agent.proto`).
+/// Classifies a status code as `agent.proto` specifies.
 pub fn kind(code: Code) -> Kind {
     match code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
@@ -235,7 +234,7 @@ pub fn kind(code: Code) -> Kind {
     }
 }
 
-/// The answer of the first online node that gives one. `work` must be safe to repeat.
+/// Runs `work` on the online nodes until one answers. `work` must be idempotent.
 pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
     controller: &Controller,
     work: impl Fn(HostRecoveryClient<Channel>) -> F,

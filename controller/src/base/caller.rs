@@ -1,4 +1,4 @@
-//! Who makes a request: the credential that came with it, and what the leader knows about its holder.
+//! The caller of a request: its credential, and the identity and rights that the leader derives from it.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -61,7 +61,7 @@ impl CallerKind {
     }
 }
 
-/// An authenticated caller. The guard puts one into the extensions of each request that it lets pass.
+/// An authenticated caller. The guard puts one into the extensions of each request that it admits.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The name in tasks, events and the audit log: a certificate's or a user's name, or `token:NAME`.
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_called_cluster_is_not_taken_for_the_cluster() {
+    fn a_user_named_cluster_is_not_mistaken_for_the_cluster() {
         let by = |name: &str, kind| {
             let (credential, address) = (Credential::Anonymous, [127, 0, 0, 1].into());
             Caller { name: name.into(), kind, rights: Arc::default(), credential, address }.by()

@@ -37,7 +37,7 @@ impl Clock {
         self.base_ms + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0)
     }
 
-    /// Microseconds by the same clock: for measuring, as differences.
+    /// Microseconds on the same clock. Only differences are meaningful.
     pub fn now_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(0)
     }

@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::controller::Controller;
 
-/// Asks a quorum whether this controller still leads. One that was cut off knows nothing of what the others have
-/// decided since: whoever asks it something is to go on to the next one.
+/// Confirms with a quorum that this controller is still the leader. A partitioned leader does not know what the others
+/// have decided since, so its clients must try another controller.
 pub async fn confirm(controller: &Controller) -> Result<ConfirmedLeadership, Status> {
     let confirmed = controller.raft.confirm_leadership().await;
     confirmed.map_err(|error| not_started(error.to_string()))
@@ -26,7 +26,7 @@ pub fn require_access(controller: &Controller) -> Result<(), Status> {
         .map_err(refusal)
 }
 
-/// Commits a change and turns what cannot be answered into a status.
+/// Commits a change, and converts a rejection or a failed proposal into a status.
 pub async fn commit(controller: &Controller, change: Change) -> Result<Outcome, Status> {
     match controller.propose(change).await {
         Ok(Outcome::Rejected(rejection)) => Err(rejected(&rejection)),
@@ -67,7 +67,7 @@ pub fn not_proposed(controller: &Controller, error: &ProposeError) -> Status {
     }
 }
 
-/// Waits until `test` finds something in the replicated state.
+/// Waits until `test` returns `Some` for the replicated state.
 pub async fn until<T>(
     controller: &Controller,
     mut test: impl FnMut(&State) -> Option<T>,
@@ -85,7 +85,7 @@ fn stopping() -> Status {
     Status::aborted("this controller is stopping")
 }
 
-/// The controller as the steps of disaster recovery and of long work see it.
+/// Adapts the controller to the interface used by the steps of disaster recovery and long-running tasks.
 #[derive(Clone)]
 pub struct Leading(pub Arc<Controller>);
 

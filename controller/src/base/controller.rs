@@ -25,7 +25,7 @@ use super::inventory::Inventory;
 use super::links::Links;
 use super::parts::Parts;
 
-/// What an administrator sets for one controller.
+/// The operator's settings for one controller.
 pub struct Settings {
     pub timing: Timing,
     pub watchdog: Option<WatchdogTiming>,
@@ -38,9 +38,9 @@ pub struct Controller {
     pub member: MemberConfig,
     pub identity: Arc<LiveIdentity>,
     pub timing: Timing,
-    /// The times of the fence proof `watchdog`, if there is one.
+    /// The timing of the `watchdog` fence proof, if it is enabled.
     pub watchdog: Option<WatchdogTiming>,
-    /// Where the settings of the nodes' fence agents are.
+    /// Holds the settings of the nodes' fence agents.
     pub data_dir: PathBuf,
     /// For webhooks and OpenID Connect.
     pub proxy: ProxySettings,
@@ -54,11 +54,11 @@ pub struct Controller {
     /// Counts changes that are in neither the state nor the agents' reports.
     volatile_changes: watch::Sender<u64>,
     observed: Mutex<Observed>,
-    /// Commands that wait for the leader, so that no renewal waits for their commit.
+    /// Changes queued for the leader to commit, so that lease renewals do not wait for the commit.
     capability_news: watch::Sender<BTreeMap<NodeId, Change>>,
-    /// How far the pre-copies are that this leader follows.
+    /// The progress of the pre-copies that this leader monitors.
     progress: watch::Sender<BTreeMap<TaskId, Measures>>,
-    /// Counts reports, so that whoever waits for one wakes up.
+    /// Counts reports, to wake the tasks that wait for one.
     reports: watch::Sender<u64>,
 }
 
@@ -109,7 +109,7 @@ impl Controller {
         }
     }
 
-    /// What a feature keeps in this controller's memory. It is created on first use.
+    /// Returns a feature's in-memory state, which is created on first use.
     pub fn part<T: Default + Send + Sync + 'static>(&self) -> &T {
         self.parts.get()
     }
@@ -135,7 +135,7 @@ impl Controller {
         StateGuard { state: self.raft.view().state, _not_send: PhantomData }
     }
 
-    /// The same for long work in a thread of its own; see [`StateGuard`] for what keeping it costs.
+    /// Like `state`, for long work on its own thread. See [`StateGuard`] for the cost of holding it.
     pub fn state_to_keep(&self) -> Arc<State> {
         self.raft.view().state
     }
@@ -159,23 +159,23 @@ impl Controller {
         Ok(self.files().ca().ok_or(missing)?.state_key().to_vec())
     }
 
-    /// Whether a member does not belong to the cluster any more, although its certificate is good.
+    /// Whether a member was removed from the cluster. Its certificate may still be valid.
     pub fn was_removed(&self, role: MemberRole, id: u64) -> bool {
         self.state().removed.contains(&(role, id))
     }
 
-    /// What agents last reported to this controller. The lock is never held across an await.
+    /// The agents' latest reports to this controller. The lock is never held across an await.
     pub fn observed(&self) -> MutexGuard<'_, Observed> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes note of a report and wakes those who wait for one.
+    /// Updates the observations and wakes the waiters.
     pub fn note(&self, change: impl FnOnce(&mut Observed)) {
         change(&mut self.observed());
         self.reports.send_modify(|count| *count += 1);
     }
 
-    /// How far a task is within its step; volatile, as it is old in a moment.
+    /// Records a task's progress within its step. It is not replicated, because it goes stale quickly.
     pub fn note_progress(&self, task: TaskId, measures: Measures) {
         self.progress.send_modify(|all| drop(all.insert(task, measures)));
     }
@@ -188,8 +188,7 @@ impl Controller {
         self.progress.subscribe()
     }
 
-    /// Takes note of what an agent reports; those who wait are woken when it says something new, and
-    /// not by every sign of life.
+    /// Records an agent's report. Waiters are woken only if something changed, not on every heartbeat.
     pub fn take_report(&self, node: NodeId, report: NodeReport) {
         let state = self.state();
         if self.observed().take(node, report, &state) {
@@ -214,7 +213,8 @@ impl Controller {
         let _never_closed = news.wait_for(|news| !news.is_empty()).await.map(drop);
     }
 
-    /// The cluster versions that the controllers support, by their answers: the last ones, or those `since` then.
+    /// The highest cluster version that each controller supports, from its latest reply. With `since`, older replies
+    /// are ignored.
     pub fn support(&self, since: Option<Instant>) -> Support {
         let releases = self.raft.releases(since).into_iter();
         releases.map(|(id, release)| (id, release.max_cluster_version)).collect()

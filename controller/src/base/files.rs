@@ -1,4 +1,4 @@
-//! Work on the storages. A controller has no access to them, so it asks a node.
+//! File operations on the storages. A controller has no access to them, so it asks a node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,14 +19,14 @@ use super::commit::commit;
 use super::controller::Controller;
 use super::links::Use;
 
-/// Longer than the agent's own limit, whose message says more.
+/// Longer than the agent's own timeout, which gives a more specific error.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 /// For calls that copy nothing.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 /// How many nodes are tried before a request fails.
 pub const NODES_TRIED_MAX: usize = 3;
 
-/// A node that works on files.
+/// A node that performs file operations for the controller.
 #[derive(Clone)]
 pub struct Worker {
     pub node: String,
@@ -65,7 +65,7 @@ impl Worker {
         Ok(self.client.clone().check_storage(request).await?.into_inner())
     }
 
-    /// A node's failure as the answer to an operator. It must not look like a failure of this controller, which
+    /// Converts a node's error into the reply to an operator. It must not look like a failure of this controller, which
     /// would make the client try another one.
     pub fn failed(&self, status: &Status) -> Status {
         let code = match status.code() {
@@ -116,7 +116,8 @@ pub async fn change(controller: &Controller, change: CatalogChange) -> Result<Ou
     commit(controller, Change::Catalog(change)).await
 }
 
-/// Deletes a volume, removes its file, and forgets it. What fails after the first commit, the leader repeats later.
+/// Deletes a volume, removes its file, and forgets it. The leader later retries any step that fails after the first
+/// commit.
 pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), Status> {
     change(controller, CatalogChange::DeleteVolume { path: path.into() }).await?;
     if let Err(status) = remove_file(controller, path).await {

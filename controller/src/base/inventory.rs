@@ -1,4 +1,4 @@
-//! What only the leader knows about guests, networks, jails and unfinished volumes. None of it is replicated: a new
+//! The leader's in-memory data on guests, networks, jails and unfinished volumes. None of it is replicated: a new
 //! leader asks the nodes again, and cleans up after the old one's requests.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,17 +10,17 @@ use bellwether_types::{Epoch, NodeId, VmId};
 
 #[derive(Default)]
 pub struct Known {
-    /// What each guest has reported, with the epoch of the VMM that asked it.
+    /// Each guest's last report, with the epoch of the VMM that queried it.
     pub guests: BTreeMap<VmId, (Epoch, v1::GuestInfo)>,
     /// Each node's last answer to a network configuration.
     pub networks: BTreeMap<NodeId, v1::NetworkStatus>,
-    /// What each node last reported about its jail.
+    /// Each node's last reported jail status.
     pub jails: BTreeMap<NodeId, String>,
     held: BTreeSet<String>,
 }
 
 impl Known {
-    /// What a VM's guest has reported under its present runner.
+    /// The guest's last report, if it came through the VM's current runner.
     pub fn guest_of(&self, vm: &Vm) -> Option<&v1::GuestInfo> {
         let runner = vm.place.runner()?;
         self.guests.get(&vm.id).filter(|(epoch, _)| *epoch == runner.epoch).map(|(_, guest)| guest)

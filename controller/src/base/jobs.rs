@@ -28,7 +28,8 @@ impl<K: Copy + Ord + Send + 'static> BackgroundJobs<K> {
                 Ok(key) => drop(self.keys.remove(&key)),
                 Err(error) => {
                     tracing::error!(%error, "a background job panicked");
-                    // The error does not say which job it was. Repeating the commands of the others is harmless.
+                    // The error does not identify the job, so forget all keys. Repeating the other jobs' commands is
+                    // harmless.
                     self.keys.clear();
                 }
             }

@@ -1,4 +1,4 @@
-//! Hands the leadership over, and ends work with it.
+//! Transfers the leadership, and cancels work when the leadership ends.
 
 use bellwether_core::Member;
 use bellwether_raft::{ControllerNode, RaftHandle};
@@ -6,13 +6,13 @@ use tonic::Status;
 
 use super::controller::Controller;
 
-/// A leader that stops or leaves lets the one lead that has the most of the log, so that nobody has
-/// to wait for an election. Whether it works or not, the leader goes.
+/// Transfers the leadership to the controller with the most complete log, so that no election is needed when the leader
+/// stops or leaves. The leader stops or leaves even if the transfer fails.
 pub async fn hand_over(raft: &RaftHandle) {
     hand_over_to(raft, |_| true).await;
 }
 
-/// The same, to one of the controllers whose ID is eligible.
+/// Like `hand_over`, but only to a controller that `is_eligible` accepts.
 pub async fn hand_over_to(raft: &RaftHandle, is_eligible: impl Fn(u64) -> bool) {
     let status = raft.status();
     if !status.is_leader() {
@@ -28,7 +28,7 @@ pub async fn hand_over_to(raft: &RaftHandle, is_eligible: impl Fn(u64) -> bool) 
     }
 }
 
-/// A controller as Raft's membership names it.
+/// Converts a member into its entry in the Raft membership.
 pub fn controller_node(member: &Member) -> ControllerNode {
     ControllerNode {
         name: member.name.clone(),
@@ -39,7 +39,7 @@ pub fn controller_node(member: &Member) -> ControllerNode {
     }
 }
 
-/// Ends `work` with the leadership, because the next leader does not know of it and may begin the same.
+/// Cancels `work` when the leadership ends, because the next leader does not know about it and may start the same work.
 pub async fn while_leading<T>(
     controller: &Controller,
     work: impl Future<Output = Result<T, Status>>,

@@ -4,10 +4,10 @@
 use bellwether_proto::v1;
 use bellwether_types::vm::VmSpec;
 
-/// What a controller answers to the Raft calls of one that was removed. Older ones know it by this text.
+/// The error for Raft calls from a removed controller. Older releases recognize it by this exact text.
 pub const REMOVED: &str = "the calling controller was removed from the cluster";
 
-/// Finds out what a problem of `Agent.Inspect` is about.
+/// Infers the subject of an `Agent.Inspect` problem from its text.
 pub fn inspect_problem(spec: &VmSpec, text: String) -> v1::InspectProblem {
     let files = spec.kernel.iter().chain(&spec.initrd).chain(spec.disks.iter().map(|it| &it.path));
     let path =
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_of_an_older_agent_is_not_about_a_nic_because_of_a_name() {
+    fn a_name_in_a_legacy_problem_is_not_mistaken_for_a_nic() {
         let (name, kernel) = ("bridge".into(), "/bridge".into());
         let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
         let spec = VmSpec::try_from(spec).unwrap();

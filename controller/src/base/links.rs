@@ -1,7 +1,7 @@
-//! Connections to agents and to other controllers: made once per address, kept, shared.
+//! A cache of shared connections to agents and to other controllers, by address.
 //!
-//! Consoles share them with commands. [`bellwether_pki::CONNECTION_WINDOW_BYTES`] keeps a stalled console from
-//! delaying a command.
+//! Consoles share them with commands. [`bellwether_pki::CONNECTION_WINDOW_BYTES`] keeps a stalled console from delaying
+//! a command.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,10 +20,10 @@ use tonic::transport::Channel;
 
 type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
 
-/// An announced address counts for this long. A controller repeats it until the cluster has recorded it.
+/// An announced address is valid for this long. A controller repeats it until the cluster has recorded it.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(5);
 
-/// What a connection carries. Bulk data has its own, because a TCP connection delivers in order.
+/// The kind of traffic on a connection. Bulk data gets its own connection, to avoid TCP head-of-line blocking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
     Commands,
@@ -80,7 +80,7 @@ impl Links {
         open.channels.entry((server.dns_name(), addr, usage)).or_insert_with(made).clone()
     }
 
-    /// The agent of a node, wherever it registered from.
+    /// A client for a node's agent, at the address from which it registered.
     pub fn agent(&self, node: &Node) -> Result<AgentClient<Channel>, String> {
         self.host(node, Use::Commands).map(AgentClient::new)
     }
@@ -109,7 +109,7 @@ impl Links {
         self.channel(ServerIdentity::Controller(id), addr, Use::Commands)
     }
 
-    /// When the certificate ends that a member serves with.
+    /// Returns the expiry time of the certificate that a member presents.
     pub async fn certificate_end(
         &self,
         server: ServerIdentity,

@@ -1,4 +1,4 @@
-//! What every feature builds on: the state and its commits, calls to agents, and the parts of an RPC handler.
+//! Shared infrastructure for all features: the state and its commits, calls to agents, and the parts of an RPC handler.
 
 pub mod agents;
 pub mod caller;

@@ -1,7 +1,7 @@
-//! Limits how often the leader looks at everything: when changes come in bursts, and when there are none.
+//! Limits how often the leader scans the state, both during bursts of changes and when idle.
 //!
-//! A planning round examines every node and every active task, and every waiting executor examines its task. Doing
-//! that at each commit and each report would cost the product of the two. A small cluster never waits.
+//! A planning round examines every node and every active task, and every waiting executor examines its task. Doing that
+//! at each commit and each report would cost the product of the two. A small cluster never waits.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::controller::Controller;
 
 /// Far more than examining one node or task takes.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
-/// Timers are no more exact than this.
+/// The resolution of the timers.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Half of the time between two idle rounds, so that a silent node is noticed no later.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -24,7 +24,7 @@ pub fn between_rounds(state: &State) -> Duration {
     pause(state.nodes.len() + state.active_task_count())
 }
 
-/// The least time between two looks of a waiting executor.
+/// The minimum interval between two checks by a waiting executor.
 pub fn between_looks(state: &State) -> Duration {
     pause(state.active_task_count())
 }
@@ -58,8 +58,8 @@ impl Changes {
         Self(states)
     }
 
-    /// Waits until the state has changed since the last call, for at most `limit`. Then it rests for `pause`, so that a
-    /// burst of commits causes one round.
+    /// Waits until the state has changed since the last call, for at most `limit`. Then it sleeps for `pause`, so that
+    /// a burst of commits causes one round.
     pub async fn wait(&mut self, limit: Duration, pause: Duration) {
         if !limit.is_zero() {
             let _changed_or_due = timeout(limit, self.0.changed()).await;
@@ -68,7 +68,7 @@ impl Changes {
         self.0.mark_unchanged();
     }
 
-    /// Rests for `pause`. A loop that `is_idle` first waits for a change of the state, however long that takes.
+    /// Sleeps for `pause`. If `is_idle`, it first waits for a state change, without a timeout.
     pub async fn rest(&mut self, is_idle: bool, pause: Duration) {
         self.wait(if is_idle { Duration::MAX } else { Duration::ZERO }, pause).await;
     }

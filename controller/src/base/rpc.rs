@@ -38,7 +38,8 @@ macro_rules! serve {
 
 pub(crate) use serve;
 
-/// Refuses a request for these problems. Several get a common remedy, or the second would be taken for one.
+/// Refuses a request with these problems. Several problems get a generic remedy, because otherwise the second problem
+/// would be read as the remedy for the first.
 pub fn invalid(problems: &[String]) -> Status {
     let mut status = Status::invalid_argument(problems.join("; "));
     if problems.len() > 1 {

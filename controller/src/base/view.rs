@@ -26,7 +26,7 @@ pub fn member(member: &Member) -> v1::Member {
     }
 }
 
-/// A node at this time, with the proofs that the times let it yield.
+/// The API view of a node, including the fence proofs that it can yield with this timing.
 pub fn node(
     state: &State,
     observed: &Observed,
@@ -231,7 +231,7 @@ pub fn rules(state: &State, rules: &VmRules, affinity: &Groups) -> v1::VmRules {
     }
 }
 
-/// What a VM's runner has last reported of it.
+/// The latest report on a VM from its runner.
 pub fn report<'a>(observed: &'a Observed, vm: &Vm) -> Option<&'a VmReport> {
     vm.place.runner().and_then(|runner| observed.report(runner.node, vm.id, runner.epoch))
 }
@@ -240,7 +240,7 @@ fn state_and_reason(report: &VmReport) -> (VmState, &str) {
     (report.state, &report.reason)
 }
 
-/// The state as last reported. Where no runner can report, the task that works on it says more.
+/// The VM's last reported state. If no runner can report, the state is derived from the VM's task.
 pub fn seen_state(state: &State, observed: &Observed, vm: &Vm) -> (VmState, String) {
     state_by_report(state, vm, report(observed, vm).map(state_and_reason))
 }
@@ -296,7 +296,7 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
     let (outcome, error) = outcome(task.outcome.as_ref());
     let mut vms = task.work.iter().flat_map(|work| work.vms());
     let only_vm = vms.next().filter(|_| vms.next().is_none());
-    // The users of the task's pool must not learn the name that it has in another one.
+    // If the VM is now in another pool, the users of the task's pool must not learn its name there.
     let is_seen = |vm: &&Vm| task.pool.is_empty() || task.pool == vm.profile.pool;
     let vm = only_vm.and_then(|id| state.vms.get(&id)).filter(is_seen);
     v1::Task {
@@ -358,7 +358,7 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
     }
 }
 
-/// What was measured, without the leader's own time stamps.
+/// A task's measurements, without the leader's internal timestamps.
 fn measures(task: &Task) -> BTreeMap<String, u64> {
     let shown = |(name, _): &(&String, &u64)| !name.contains("_at_");
     let measures = task.measures.iter().filter(shown);

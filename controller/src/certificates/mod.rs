@@ -33,7 +33,7 @@ pub fn renew_own(data_dir: &Path) -> anyhow::Result<IdentityFiles> {
     IdentityFiles::renew_with(&ca, data_dir, five_years()).context("renew the certificate")
 }
 
-/// A new certificate, in PEM, in place of one that the cluster's CA has issued to anybody.
+/// Renews any certificate that the cluster's CA has issued, and returns the new one in PEM.
 pub fn renewed(data_dir: &Path, certificate: &Path) -> anyhow::Result<String> {
     let old = bellwether_input::read_text(certificate)
         .with_context(|| format!("read {}", certificate.display()))?;
@@ -48,7 +48,7 @@ pub(crate) fn five_years() -> Validity {
     Validity::days(SystemTime::now(), CERTIFICATE_DAYS)
 }
 
-/// So many members are asked at a time: one that is down takes a while.
+/// How many members are queried concurrently. A member that is down takes a while to time out.
 const ASKED_MAX: usize = 64;
 
 /// A member whose certificate expires soon or has expired.
@@ -85,7 +85,8 @@ struct Member {
     port: u16,
 }
 
-/// Also nodes that are not online: an agent whose certificate has ended is shut out, and so falls silent.
+/// Includes nodes that are not online, because an agent with an expired certificate cannot connect and so appears
+/// offline.
 fn members(state: &State) -> Vec<Member> {
     let controllers = state.controllers.values().map(|member| Member {
         name: member.name.clone(),
@@ -124,7 +125,7 @@ fn judge(
     Some(Expiring { name, text: format!("{problem}: {remedy}"), problem })
 }
 
-/// Puts them into the leader's log, once a day.
+/// Logs the expiring certificates on the leader, once a day.
 pub async fn watch(controller: Arc<Controller>) {
     let mut days = tokio::time::interval(DAY);
     loop {
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_named_90_days_before_its_end() {
+    fn a_certificate_is_reported_90_days_before_it_expires() {
         let now = UNIX_EPOCH + 20_000 * DAY;
         let text = |end| judge("n1".into(), ServerIdentity::Agent(1), end, now).map(|it| it.text);
         assert!(text(now + 89 * DAY).unwrap().contains("agent's certificate expires in 89 days"));

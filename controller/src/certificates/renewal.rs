@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
-/// So many members are asked at a time.
+/// How many members are queried concurrently.
 const ASKED_MAX: usize = 32;
 
 pub async fn keep(controller: Arc<Controller>) {
@@ -71,7 +71,7 @@ pub async fn keep(controller: Arc<Controller>) {
 /// When each member is checked next.
 #[derive(Default)]
 struct Schedule {
-    /// A change of these two makes all members due.
+    /// A change of `stage` or `controllers` makes all members due.
     stage: Stage,
     controllers: Vec<v1::Member>,
     next: BTreeMap<MemberId, Instant>,
@@ -80,7 +80,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// For how long no member is due unless the state changes. A rotation is followed closely.
+    /// The time until the next member is due, unless the state changes. Zero during a rotation.
     fn idle_time(&self) -> Duration {
         let next = self.next.values().min().filter(|_| self.stage.is_none());
         next.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
@@ -102,11 +102,11 @@ impl Schedule {
             let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
         };
-        // Any phase can last for long, so members that have confirmed it are still checked.
+        // A phase can last a long time, so members that have confirmed it are still checked.
         members.into_iter().filter(is_due).collect()
     }
 
-    /// Returns the members that have what they should.
+    /// Records the results, and returns the members that are up to date.
     fn record(&mut self, results: Vec<(MemberId, anyhow::Result<()>)>) -> Vec<MemberId> {
         let is_rotating = self.stage.is_some_and(|(_, phase)| phase != RotationPhase::Ready);
         let mut done = Vec::new();
@@ -136,7 +136,7 @@ impl Schedule {
     }
 }
 
-/// Reads a member's identity, and replaces it if it is not what `asked_in` calls for.
+/// Reads a member's identity, and replaces it if it does not match the stage `asked_in`.
 async fn check(
     controller: &Controller,
     member: MemberId,
@@ -153,7 +153,8 @@ async fn check(
     };
     require_own(member, controller.member.cluster_id, &in_use.certificate)?;
     let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
-    // A deposed leader would undo a later phase. After this, only a member that has not changed takes the request.
+    // A deposed leader would undo a later phase, so confirm the leadership first. After that, the member accepts the
+    // request only if its identity is unchanged since it was read.
     confirm(controller).await?;
     anyhow::ensure!(stage(&controller.state()) == asked_in, "the rotation has moved on");
     let is_new = request.replaces.as_ref().is_some_and(|it| it.certificate != request.certificate);
@@ -167,7 +168,8 @@ async fn check(
     Ok(())
 }
 
-/// Otherwise an agent could have any certificate of the old CA carried over to the new one.
+/// Checks that a certificate is the member's own. Otherwise an agent could have any certificate of the old CA reissued
+/// by the new one.
 fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Status> {
     match identity_of(certificate, cluster) {
         Ok(named) if named.role == Role::from(role) && named.id == id => Ok(()),
@@ -217,7 +219,7 @@ fn replacement(
         || is_renewal_due(old, signer.certificate_pem(), SystemTime::now());
     let has_trust =
         trusted.pins().iter().map(ToString::to_string).eq(in_use.ca_pins.iter().cloned());
-    // Within a phase it is always sent, which completes the writes that a crash has interrupted.
+    // During a rotation phase the update is always sent, which completes writes that a crash interrupted.
     if !is_due && has_trust && rotation.is_none_or(|it| it.phase == RotationPhase::Ready) {
         return Ok(None);
     }

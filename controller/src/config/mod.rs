@@ -25,7 +25,7 @@ pub struct ControllerConfig {
     /// Keeps the cluster version from rising above this, so that the controllers can still be rolled back.
     pub max_cluster_version: Option<NonZeroU32>,
     pub timing: Timing,
-    /// Without this section the defaults hold, if they fit `lease_ms`.
+    /// Without this section the defaults apply, if they fit `lease_ms`.
     pub watchdog: Option<WatchdogTiming>,
     pub raft: RaftTimers,
     pub web: WebConfig,
@@ -73,7 +73,7 @@ pub enum ConfigError {
 }
 
 impl ControllerConfig {
-    /// Reads the file if there is one, and checks what must hold between the numbers.
+    /// Reads the file if it exists, and validates the constraints between its values.
     pub fn load(data_dir: &Path) -> Result<Self, ConfigError> {
         let path = locate(&data_dir.join(CONFIG_FILE));
         let text = match read_text(&path) {
@@ -100,7 +100,7 @@ impl ControllerConfig {
         }
     }
 
-    /// The times of the fence proof `watchdog`; none if nobody gave any and the defaults do not fit.
+    /// The timing of the `watchdog` fence proof. `None` if it is not configured and the defaults do not fit the lease.
     pub fn watchdog_timing(&self) -> Option<WatchdogTiming> {
         let default = WatchdogTiming::default();
         let fits = default.validate(self.timing.lease_ms).is_ok();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_gives_defaults_and_a_wrong_one_says_where() {
+    fn an_empty_file_gives_defaults_and_errors_name_their_location() {
         assert_eq!(parse("").unwrap().timing, Timing::default());
         let unknown = parse("[timing]\nleese_ms = 3\n").unwrap_err().to_string();
         assert!(unknown.contains("leese_ms"), "{unknown}");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_times_that_prove_nothing_are_refused_and_defaults_only_used_where_they_fit() {
+    fn unsafe_watchdog_timing_is_refused_and_defaults_apply_only_if_they_fit() {
         let short = parse("[watchdog]\nwait_ms = 8000\n").unwrap_err().to_string();
         assert!(short.contains("W >= (1+d) * max(") && short.contains("8924"), "{short}");
         assert_eq!(parse("").unwrap().watchdog_timing(), Some(WatchdogTiming::default()));

@@ -19,9 +19,9 @@ pub struct WebConfig {
     pub port: NonZeroU16,
     /// The member's address if it is not set.
     pub listen: Option<IpAddr>,
-    /// The URL that users are told, such as that of a proxy.
+    /// The URL shown to users, such as that of a proxy.
     pub url: Option<String>,
-    /// The proxies whose `X-Forwarded-For` is believed.
+    /// The proxies whose `X-Forwarded-For` is trusted.
     pub trusted_proxies: Vec<IpAddr>,
     /// Further names and addresses for the certificate from the cluster's CA.
     pub names: Vec<String>,

@@ -1,7 +1,7 @@
 //! Logins through LDAP and OpenID Connect, and the service that configures them.
 //!
-//! Whoever logs in is not known yet, so they learn only that a directory cannot be asked. The reason goes to the log,
-//! and `bell directory test` shows it.
+//! The caller is not authenticated yet, so it learns only that the directory is unavailable. The reason goes to the
+//! log, and `bell directory test` shows it.
 
 mod api;
 mod convert;
@@ -27,14 +27,14 @@ pub use self::api::add_routes;
 const LOGINS_MAX: usize = 16;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Someone for whom a directory vouches.
+/// A user whom a directory has authenticated.
 #[derive(Clone, Debug)]
 pub struct Person {
     /// `USER@DIRECTORY`, in lower case.
     pub name: String,
     /// Each is `GROUP@DIRECTORY`, in lower case.
     pub groups: Vec<String>,
-    /// The directory has left the groups out, because they are too many.
+    /// The directory omitted the groups, because there are too many.
     pub lacks_groups: bool,
 }
 
@@ -53,7 +53,7 @@ impl Person {
     }
 }
 
-/// What this controller keeps in memory for each directory.
+/// This controller's cached client for each directory.
 #[derive(Default)]
 pub struct Clients(Mutex<BTreeMap<String, Arc<Client>>>);
 

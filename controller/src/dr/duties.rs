@@ -1,4 +1,4 @@
-//! Starts the leader's loops of disaster recovery, and one for the duties of each replication.
+//! Starts the leader's disaster recovery loops, and one loop for the duties of each replication.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -42,7 +42,7 @@ pub fn find(controller: &Controller, name: &str) -> Result<Replication, Status> 
     controller.state().find_replication(name).cloned().map_err(refusal)
 }
 
-/// The report of a switchover that the last leader has carried out.
+/// The report of a switchover that the previous leader carried out, so this leader has no measurements.
 fn unmeasured_switchover(task: &Task, replication: &Replication) -> v1::RecoveryReport {
     let ended_ms = task.controller.clock.now_ms();
     let begun_ms =

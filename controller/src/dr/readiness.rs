@@ -21,7 +21,7 @@ use crate::dr::outgoing::Outgoing;
 const TEST_WAIT_MAX: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Works at both sites, and waits for nothing.
+/// Returns a replication's readiness at either site, without waiting.
 pub fn failover_readiness(
     controller: &Arc<Controller>,
     state: &State,
@@ -54,7 +54,7 @@ pub fn failover_readiness(
     }
 }
 
-/// The answer, if it does not depend on a test.
+/// The readiness, if the state alone determines it without a test.
 fn from_state(replication: &Replication) -> Option<Readiness> {
     let name = &replication.name;
     Some(match replication.role {

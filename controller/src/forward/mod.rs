@@ -32,7 +32,8 @@ use crate::identity;
 
 pub use origin::Origin;
 
-/// For so long after a quorum has confirmed this leader, strangers cannot make it ask again.
+/// For this long after a quorum has confirmed this leader, unauthenticated requests cannot trigger another
+/// confirmation.
 const STRANGER_CONFIRM_INTERVAL_MS: u64 = 250;
 
 #[derive(Clone)]
@@ -94,8 +95,8 @@ enum Route {
     To(Channel),
 }
 
-/// An administrator is answered only by a leader that a quorum follows. What agents say is confirmed where it
-/// counts (`members/leases.rs`).
+/// Only a leader confirmed by a quorum answers an administrator. For agents' calls, the leadership is confirmed where
+/// it matters (`members/leases.rs`).
 async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Route, Status> {
     let ForwardLayer { controller, confirmed_ms } = layer;
     let forwarded = origin::establish(controller, request)?;
@@ -190,7 +191,7 @@ async fn pass_on(mut channel: Channel, mut request: Request<Body>) -> Response<B
     sent.unwrap_or_else(|error| unreachable_leader(&error).into_http())
 }
 
-/// Without a connection nothing was sent; afterwards nobody can know.
+/// If connecting failed, the request was not sent. After any other error, the outcome is unknown.
 fn unreachable_leader(error: &tonic::transport::Error) -> Status {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
     match causes.any(|cause| cause.is::<tonic::ConnectError>()) {

@@ -1,4 +1,4 @@
-//! Who sends a request and from where, and the headers in which a follower tells its leader.
+//! A request's caller and address, and the headers in which a follower passes them to the leader.
 //!
 //! Only a controller of the cluster may send these headers, and a follower replaces any that a client has sent. A
 //! controller of the first release knows only [`ON_BEHALF_OF`], and refuses [`WEB_CLIENT`] as its value. A web request
@@ -105,7 +105,7 @@ fn check_forwarder(
     let denied = || Status::permission_denied("only controllers may forward requests");
     let info = info.ok_or_else(denied)?;
     let by = info.identity.as_ref().filter(|by| by.role == Role::Controller).ok_or_else(denied)?;
-    // The client of a controller that was removed, and does not know it yet, has to ask another one.
+    // If the forwarding controller was removed and does not know it yet, its client must try another controller.
     if controller.was_removed(MemberRole::Controller, by.id) {
         return Err(not_started(format!(
             "the controller {} was removed from the cluster; run `bell context refresh` to update \
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_release_cannot_take_a_web_client_for_an_identity() {
+    fn the_first_release_cannot_mistake_a_web_client_for_an_identity() {
         assert!(Identity::from_uri(WEB_CLIENT).is_err());
     }
 

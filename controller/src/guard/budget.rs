@@ -65,7 +65,7 @@ impl Budgets {
 pub fn admit(call: &Call) -> Result<(), Status> {
     let Call { controller, operation, caller, .. } = call;
     let has_session = !matches!(caller.kind, CallerKind::Token | CallerKind::Certificate);
-    // It ends the session, so it cannot be repeated.
+    // Logging out ends the session, so it cannot be repeated and needs no budget.
     if has_session && operation.method.name() == "Logout" {
         return Ok(());
     }

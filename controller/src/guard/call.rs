@@ -34,7 +34,7 @@ pub struct Call {
     pub first: Bytes,
 }
 
-/// Runs work to its end even if the client disconnects, so that its outcome is known and recorded.
+/// Runs work to completion even if the client disconnects, so that its outcome is known and recorded.
 async fn to_the_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<T, Status> {
@@ -125,7 +125,7 @@ impl Call {
         checked.map_err(|status| self.refuse(status))
     }
 
-    /// The first message. One of more than `bytes_max` lacks its lists and maps.
+    /// Decodes the first message. If it is longer than `bytes_max`, its lists and maps are skipped.
     pub fn message(&self, bytes_max: usize) -> Result<DynamicMessage, Status> {
         let input = self.operation.method.input();
         let decoded = match self.first.len() <= bytes_max {

@@ -1,4 +1,4 @@
-//! Works on an encoded request. Decoded, two bytes in a list can become a whole message.
+//! Operations on a request in its encoded form. Decoding can amplify: two bytes in a list can become a whole message.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message};
@@ -10,7 +10,7 @@ const DEPTH_MAX: usize = 16;
 struct Field<'a> {
     number: u32,
     whole: &'a [u8],
-    /// The end of `whole` that follows the length, in a field that has one.
+    /// For a length-delimited field, the part of `whole` after the length.
     content: &'a [u8],
 }
 
@@ -27,7 +27,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Result<Field<'a>, DecodeError> {
     Ok(Field { number, whole, content: &whole[whole.len() - len..] })
 }
 
-/// Decodes all but the lists and maps.
+/// Decodes everything except lists and maps.
 pub fn outline(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<DynamicMessage, DecodeError> {
     let mut message = DynamicMessage::new(descriptor);
     merge_outline(&mut message, bytes, 0)?;
@@ -52,7 +52,7 @@ fn merge_outline(
     Ok(())
 }
 
-/// The same bytes with the entries of each map in order, which varies when the gateway encodes them.
+/// Re-encodes a message with the entries of each map sorted, because the gateway encodes them in varying order.
 pub fn canonical(descriptor: &MessageDescriptor, bytes: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(bytes.len());
     write_canonical(&mut out, descriptor, bytes, 0)?;
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_a_map_does_not_count() {
+    fn the_canonical_form_ignores_map_order() {
         let tag = |key: &str| {
             let set_tags = [(key.to_owned(), "1".to_owned())].into();
             v1::EditVmRequest { set_tags, ..Default::default() }.encode_to_vec()

@@ -46,7 +46,7 @@ pub enum Lookup {
     Replay(Response<Body>),
 }
 
-/// The sole right to run a request under a key.
+/// The exclusive right to run a request under a key.
 pub struct Claim {
     controller: Arc<Controller>,
     caller: String,
@@ -96,7 +96,7 @@ pub fn look_up(call: &Call, headers: &HeaderMap) -> Result<Lookup, Status> {
     let id = hash(&[caller.as_bytes(), text.as_bytes()]);
     let (request, at_ms) = (fingerprint(call, text.as_bytes())?, controller.clock.now_ms());
 
-    // Under the lock, so that the first request cannot end between the two looks.
+    // Read the state under the lock, so that the first request cannot end between the two checks.
     let mut running = controller.part::<Locks>().keys.ids();
     let stored = controller.state().audit.keys.get(&caller, &id, at_ms).cloned();
     match stored {

@@ -42,13 +42,13 @@ use crate::{audit, identity};
 
 pub use crate::base::caller::*;
 
-/// The longest first message of a caller with a certificate, which is also tonic's limit.
+/// The size limit of the first message from a caller with a certificate. It equals tonic's limit.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// That of one with a token or a session. An upload may begin with a header and 1 MiB of data.
+/// The same limit for a caller with a token or a session. An upload may begin with a header and 1 MiB of data.
 const BEARER_MESSAGE_BYTES_MAX: usize = (1 << 20) + 4096;
 const PUBLIC_MESSAGE_BYTES_MAX: usize = 32 << 10;
 
-/// What the requests that are under way hold, and what their callers have used up.
+/// The locks held by requests in progress, and their callers' rate limits.
 #[derive(Default)]
 pub struct Locks {
     budgets: budget::Budgets,

@@ -1,6 +1,6 @@
 //! `If-Match`: a change runs only if its resource still has the ETag that the client has seen.
 //!
-//! A change with the header holds the resource's lock alone, from the comparison to its reply. Changes without it
+//! A change with the header holds the resource's lock exclusively, from the comparison to its reply. Changes without it
 //! share the lock, so they never wait for each other.
 
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ pub async fn check(
     let Some(condition) = condition else { return Ok(Some(held)) };
     match current(call, get, &request).await {
         Ok(reply) if get.matches(&reply, &condition) => Ok(Some(held)),
-        // A PUT would create what is missing.
+        // For a PUT, a missing resource fails the condition, because the PUT would create it.
         Err(status) if status.code() != Code::NotFound || call.operation.http_method != "PUT" => {
             Err(status)
         }

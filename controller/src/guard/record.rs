@@ -51,7 +51,7 @@ pub fn entry(controller: &Controller, caller: &Caller, action: &str) -> Entry {
     }
 }
 
-/// An entry without the outcome. It has only the size of a request of more than `bytes_max`.
+/// Builds an entry without the outcome. For a request larger than `bytes_max`, it records only the size.
 pub fn describe(call: &Call, bytes_max: usize) -> Entry {
     let entry = entry(&call.controller, &call.caller, call.operation.method.name());
     let Ok(message) = call.message(bytes_max) else { return entry };
@@ -167,7 +167,7 @@ impl Started {
     pub async fn end(mut self, status: Status, reply: Option<Bytes>) {
         let Some((entry, key)) = self.take_outcome(&status, reply) else { return };
         match key {
-            // The reply is still true if this fails, and the key then stays unknown.
+            // If this commit fails, the reply is still valid, and the key's outcome stays unknown.
             Some(_) => drop(audit::commit(&self.call.controller, entry, key).await),
             None => audit::defer(&self.call.controller, Some(entry), None),
         }
@@ -179,7 +179,7 @@ impl Started {
         reply: Option<Bytes>,
     ) -> Option<(Entry, Option<KeyChange>)> {
         let outcome = match self.is_cut_off.load(Ordering::Relaxed) {
-            // The status looks like a refusal, but the request has run until now.
+            // The status looks like a refusal, but the request ran until it was cut off.
             true if self.call.operation.read_only => DONE,
             true if status.code() != Code::Ok => UNKNOWN,
             _ => outcome_of(status),
@@ -209,7 +209,7 @@ impl Drop for Started {
             (false, _) => {
                 bellwether_member::not_started("the client disconnected before the start")
             }
-            // That is how a console is closed.
+            // Disconnecting is the normal way to close a console.
             (true, true) => Status::ok(""),
             (true, false) => Status::cancelled("the client disconnected before the end"),
         };

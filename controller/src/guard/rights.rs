@@ -12,7 +12,7 @@ use super::call::Call;
 use crate::base::caller::Caller;
 use crate::{identity, scope};
 
-/// The two words that `Operation::permission` can have besides the name of a permission.
+/// The two special values of `Operation::permission` that are not permission names.
 pub const PUBLIC: &str = "public";
 pub const SELF: &str = "self";
 
@@ -39,7 +39,7 @@ pub fn check(caller: &Caller, operation: &Operation) -> Result<(), Status> {
     )))
 }
 
-/// Waits until the caller of an open stream may no longer use it, sets `is_cut_off`, and says why.
+/// Waits until the caller of an open stream may no longer use it, sets `is_cut_off`, and returns the reason.
 pub async fn lost(call: Call, is_cut_off: Arc<AtomicBool>) -> Status {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;

@@ -49,7 +49,7 @@ fn framed(message: &[u8]) -> Bytes {
     Bytes::from([&[0_u8][..], &length[..], message].concat())
 }
 
-/// The last of the whole messages in these bytes. A handler's data frames never split a message.
+/// The last complete message in these bytes. A handler's data frames never split a message.
 pub fn last_message(mut bytes: Bytes) -> Option<Bytes> {
     loop {
         let end = length(&bytes).map(|it| PREFIX_LEN + it).filter(|end| *end <= bytes.len())?;
@@ -92,7 +92,7 @@ pub async fn only_message(body: Body, bytes_max: usize) -> Result<(Bytes, Body),
     Ok((first, body))
 }
 
-/// Returns what it has read, and where the first message ends in that.
+/// Returns the bytes read, and the offset at which the first message ends.
 async fn read_ahead(body: &mut Body, bytes_max: usize) -> Result<(Bytes, usize), Status> {
     let mut read: Vec<u8> = Vec::new();
     loop {
@@ -141,7 +141,7 @@ pub fn reply(message: &[u8]) -> Response<Body> {
     response
 }
 
-/// The body, until `end` gives its last frame or error.
+/// Passes the body through until `end` yields a final frame or error.
 pub fn until(
     body: Body,
     end: impl Future<Output = Result<Frame<Bytes>, Status>> + Send + 'static,

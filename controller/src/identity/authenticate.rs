@@ -11,7 +11,7 @@ use super::secret::{SESSION_PREFIX, key_of};
 use crate::base::caller::{Caller, CallerKind, Credential};
 use crate::base::controller::Controller;
 
-/// What a bearer's secret stands for.
+/// The session or token that a bearer secret identifies.
 pub(super) enum Holder<'a> {
     Session(&'a Session),
     Token(&'a ApiToken),

@@ -96,7 +96,7 @@ impl IdentityApi {
         }
     }
 
-    /// The guard has refused a revoked caller, and the renewal keeps what a later revocation goes by.
+    /// The guard has already refused a revoked caller. The renewal keeps the fields that a later revocation matches on.
     async fn renew_certificate(
         &self,
         request: v1::RenewCertificateRequest,

@@ -24,7 +24,7 @@ use crate::identity::Logins;
 /// so that the time does not reveal whether it is a local user's.
 const FALLBACK_TIME: Duration = Duration::from_secs(2);
 
-/// What a password and a code proved.
+/// The result of checking a password and a code.
 enum Verdict {
     Wrong,
     CodeRequired,
@@ -76,7 +76,7 @@ impl IdentityApi {
         };
         match &reply {
             Ok(reply) if !reply.code_required => attempt.succeed(),
-            // A code that has been used, or a user without a role.
+            // An already used code, or a user without a role, still counts as a failed attempt.
             Err(status) if status.code() == Code::PermissionDenied => {}
             _ => attempt.refund(),
         }
@@ -166,7 +166,7 @@ fn check_code(user: User, code: &str) -> Verdict {
     Verdict::Local(PasswordProof { salt: user.password.salt, totp_step })
 }
 
-/// The name under which attempts are counted: one for the spellings that reach the same account.
+/// The name under which attempts are counted. All spellings that reach the same account map to one name.
 fn account_of(name: &str, ldap: &[String]) -> String {
     let name = match (name.rsplit_once('@'), ldap) {
         (Some((user, directory)), [only]) if only.eq_ignore_ascii_case(directory) => user,
@@ -186,7 +186,7 @@ fn wrong_login(ldap: &[String]) -> Status {
     ))
 }
 
-/// Opens a session for `USER@DIRECTORY`, whom that directory has vouched for. Refuses a user without any grant.
+/// Opens a session for `USER@DIRECTORY`, whom that directory has authenticated. Refuses a user without any grant.
 pub async fn open_session(
     controller: &Arc<Controller>,
     user: &str,

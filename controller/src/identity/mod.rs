@@ -35,10 +35,11 @@ use crate::base::rpc::serve;
 pub use self::authenticate::authenticate;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Strangers can send these requests. The longest has the code of an OpenID Connect provider.
+/// Unauthenticated callers can send these requests. The longest one carries the authorization code from an OpenID
+/// Connect provider.
 const SESSION_REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// What this controller knows about logins that is not replicated.
+/// This controller's in-memory login state.
 #[derive(Default)]
 pub struct Logins {
     throttle: throttle::Throttle,
@@ -62,7 +63,7 @@ async fn commit(controller: &Controller, change: AuthChange) -> Result<v1::Done,
     crate::base::commit::commit(controller, Change::Auth(change)).await.map(|_| v1::Done {})
 }
 
-/// The API's empty text means "none".
+/// In the API, an empty string means "none".
 fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }

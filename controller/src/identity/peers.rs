@@ -1,4 +1,4 @@
-//! What other controllers tell the leader.
+//! The RPCs through which other controllers report to the leader.
 
 use bellwether_core::access::auth::AuthChange;
 use bellwether_pki::Role;

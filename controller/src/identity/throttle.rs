@@ -1,7 +1,7 @@
 //! Limits failed logins with token buckets: by user and address, by address, and by user.
 //!
 //! An attempt is charged before it is checked and refunded if it was right, so parallel and cancelled attempts count.
-//! At an address from which a user has logged in, only the bucket of that pair applies, so strangers elsewhere cannot
+//! At an address from which a user has logged in, only the bucket of that pair applies, so attackers elsewhere cannot
 //! lock them out. The buckets are in the leader's memory; a new leader starts with full ones.
 
 use std::collections::{HashMap, VecDeque};
@@ -26,7 +26,7 @@ enum Key {
 }
 
 impl Key {
-    /// The failures that are allowed.
+    /// The allowed rate of failures.
     const fn rate(&self) -> Rate {
         match self {
             Self::Pair(..) => Rate::new(5, Duration::from_secs(60)),
@@ -43,7 +43,7 @@ pub struct Throttle(Mutex<Buckets>);
 struct Buckets {
     /// When each bucket will be full again. One that is not listed is full.
     full_at: HashMap<Key, Duration>,
-    /// The pairs that have logged in, the latest last.
+    /// The user and address pairs that have logged in, most recent last.
     familiar: VecDeque<Key>,
 }
 
@@ -105,7 +105,8 @@ impl Buckets {
 }
 
 impl Attempt<'_> {
-    /// It was not a wrong guess. Earlier failures still count, so a known password buys no more guesses at the code.
+    /// Refunds an attempt that was not a wrong guess. Earlier failures still count, so knowing the password gives no
+    /// extra guesses at the code.
     pub fn refund(self) {
         let mut buckets = self.throttle.lock();
         for key in &self.keys {
@@ -115,7 +116,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// It opened a session.
+    /// Records that the attempt opened a session.
     pub fn succeed(self) {
         if let Some(pair @ Key::Pair(..)) = self.keys.last() {
             let mut buckets = self.throttle.lock();
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_limited_but_cannot_lock_a_user_out() {
+    fn attackers_are_throttled_but_cannot_lock_a_user_out() {
         let throttle = Throttle::default();
         throttle.begin(Some("admin"), host(0), 0).unwrap().succeed();
         let allowed = (1..100).filter(|it| throttle.begin(Some("admin"), host(*it), 0).is_ok());

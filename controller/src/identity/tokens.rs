@@ -119,7 +119,7 @@ fn new_token(
     })
 }
 
-/// What ties a new token to its creator, and the latest time at which it may expire.
+/// The fields that tie a new token to its creator, and its latest allowed expiry.
 fn inherited(auth: &Auth, caller: &Caller, now_ms: u64) -> Result<ApiToken, Status> {
     let mut token = ApiToken { expires_ms: u64::MAX, ..ApiToken::default() };
     match Holder::of(auth, caller, now_ms)? {

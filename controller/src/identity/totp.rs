@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_codes_of_the_rfc_match_for_one_step_either_way() {
+    fn rfc_test_vectors_match_within_one_step() {
         let secret = Secret(b"12345678901234567890".to_vec());
         assert_eq!(matching_step(&secret, "287082", 59_000), Some(1));
         let (at_ms, step) = (1_111_111_109_000, 37_037_036);

@@ -22,7 +22,7 @@ use crate::base::rpc::serve;
 use crate::scope::handler::AdminApi;
 
 const AGENTS_AT_ONCE: usize = 64;
-/// No further host's drain is forecast after this time, so that the plan of a large cluster arrives in time.
+/// Stop forecasting the drains of further hosts after this time, so that the plan for a large cluster arrives in time.
 const FORECASTS_TIME: Duration = Duration::from_secs(2);
 
 serve! {
@@ -122,7 +122,8 @@ impl AdminApi {
         }
     }
 
-    /// Forecasts the first host's drain, and as many others as `time` allows. The task checks each in its turn.
+    /// Forecasts the first host's drain, and as many others as `time` allows. The task checks each when it reaches that
+    /// host.
     async fn maintenance_plan(
         &self,
         wanted: &Wanted,

@@ -1,4 +1,4 @@
-//! Raises an event when a protection of a VM would no longer work, and when it would again.
+//! Raises an event when one of a VM's protections stops being ready, and when it is ready again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::base::controller::Controller;
 use crate::vms::readiness;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Each scan of the VMs is followed by at least this many times as much rest.
+/// After each scan of the VMs, sleep at least this many times as long as the scan took.
 const REST_PER_WORK: u32 = 50;
 /// Longer than a migration or the restart of a controller keeps a VM from being ready.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
-/// For each VM that is not ready, until an event says so: whether that is certain, and since when.
+/// The VMs that are not ready and have no event yet: whether the failure is certain, and when it began.
 type Failing = BTreeMap<VmId, (bool, Instant)>;
 
 /// Longer than a new leader takes to test every VM.
@@ -50,7 +50,7 @@ pub async fn keep(controller: &Arc<Controller>) {
     }
 }
 
-/// Compares each VM's status with what the last event said.
+/// Compares each VM's status with the one that its last event reported.
 fn compare(
     controller: &Arc<Controller>,
     protection: Protection,

@@ -21,7 +21,7 @@ pub async fn plan(controller: &Controller, mode: Mode) -> Result<Plan, Status> {
     decide(controller, move |state, loads, now| balance::plan(state, loads, mode, now)).await
 }
 
-/// The automatic mode.
+/// Runs the balancer's automatic mode.
 pub(super) async fn keep(controller: &Controller) {
     loop {
         tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;

@@ -42,7 +42,7 @@ pub fn watch(
     caller: Caller,
     after: u64,
 ) -> BoxStream<v1::ClusterChange> {
-    // A client that is ahead comes from a cluster that was set up again.
+    // A client whose event number is in the future was connected to an earlier installation of the cluster.
     let after = (1..controller.state().next_event).contains(&after).then_some(after);
     let confirmed_at = Instant::now();
     let watcher =
@@ -73,7 +73,7 @@ impl Watcher {
     }
 
     fn message(&mut self) -> v1::ClusterChange {
-        // Read first, so that a change in between gives another message.
+        // Read the revision first, so that a concurrent change causes another message.
         let revision = self.controller.revision();
         let state = self.controller.state();
         let (tasks, tasks_running) = self.tasks(&state);

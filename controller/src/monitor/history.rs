@@ -10,7 +10,7 @@ use bellwether_proto::v1;
 use bellwether_types::{NodeId, VmId};
 
 const HOUR_MS: u64 = 3_600_000;
-/// The samples of all charts together, of 32 bytes each.
+/// The sample budget for all charts together. A sample is 32 bytes.
 const SAMPLES_TOTAL: usize = 1_000_000;
 /// An hour of samples at the shortest interval.
 const SAMPLES_MAX: usize = 720;
@@ -21,7 +21,7 @@ pub struct History {
     pub nodes: BTreeMap<NodeId, NodeUsage>,
 }
 
-/// What a VM has used.
+/// A VM's cumulative resource usage.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 pub struct Totals {
     pub cpu_us: u64,
@@ -35,12 +35,12 @@ pub struct VmUsage {
     pub chart: Chart,
 }
 
-/// What a node has reported of one VMM.
+/// A node's report on one VMM.
 #[derive(Clone, Copy)]
 pub struct Reading {
     /// The node, and the time at which the process started there.
     pub process: (NodeId, u64),
-    /// By the leader's clock, and by the node's.
+    /// The time of the reading by the leader's clock, and by the node's.
     pub at_ms: u64,
     pub host_us: u64,
     pub vcpus: u32,
@@ -50,7 +50,7 @@ pub struct Reading {
 
 pub struct NodeUsage {
     pub at_ms: u64,
-    /// Without the VMs.
+    /// The host's last counters, without those of its VMs.
     pub last: v1::HostCounters,
     pub chart: Chart,
 }
@@ -74,7 +74,7 @@ impl Chart {
         let excess = (self.0.len() + 1).saturating_sub(len_max);
         self.0.drain(..excess);
         if self.0.len() == self.0.capacity() {
-            // Doubling could take twice the budget.
+            // Grow by an exact amount, because the default doubling could use twice the budget.
             self.0.reserve_exact(self.0.len().clamp(1, len_max - self.0.len()));
         }
         self.0.push_back(sample);
@@ -104,8 +104,8 @@ impl Chart {
 }
 
 impl History {
-    /// Takes in a node's answer: the counters of the host, and the readings of the VMs that it runs. Returns
-    /// what those VMs have used since their last readings.
+    /// Records a node's answer: the counters of the host, and the readings of the VMs that it runs. Returns what those
+    /// VMs have used since their last readings.
     pub fn record(
         &mut self,
         node: NodeId,
@@ -130,7 +130,7 @@ impl History {
         }
         let earlier = self.nodes.remove(&node);
         let (last, mut chart) = earlier.map(|it| (Some(it.last), it.chart)).unwrap_or_default();
-        // Both fall when the host reboots.
+        // Both counters reset when the host reboots.
         if let Some(last) = last.filter(|it| it.at_us < host.at_us)
             && let Some(busy_us) = host.cpu_busy_us.checked_sub(last.cpu_busy_us)
         {
@@ -169,7 +169,7 @@ impl VmUsage {
                 (zero, new.at_ms.saturating_sub(self.last.at_ms) * 1_000)
             }
         };
-        // A VMM that has answered before was only late. The next reading covers both intervals.
+        // A VMM that reported device counters before has only answered late. The next reading covers both intervals.
         let is_late = self.last.process == new.process
             && old.devices.is_some()
             && new.counters.devices.is_none();

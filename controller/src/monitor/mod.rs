@@ -78,7 +78,7 @@ impl Usage {
 
 /// Collects while this controller leads.
 pub async fn keep(controller: Arc<Controller>) {
-    // Scrapers have seen another leader's counters since, so those of an earlier leadership must not continue.
+    // Reset the counters of an earlier leadership, because scrapers have seen another leader's counters since.
     *lock(&controller.part::<Usage>().history) = history::History::default();
     *lock(&controller.part::<Usage>().tally) = tally::Tally::new(&controller.state());
     *lock(&controller.part::<Readiness>().survey) = Survey::default();
@@ -102,7 +102,7 @@ async fn watch_certificates(controller: &Controller) {
     }
 }
 
-/// Runs work that grows with the cluster on a thread where it delays no lease renewal.
+/// Runs work that scales with the cluster's size on a blocking thread, so that it cannot delay lease renewals.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {

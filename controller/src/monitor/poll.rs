@@ -18,14 +18,14 @@ use crate::base::lock;
 use crate::monitor::Usage;
 
 const INTERVAL_MS_MIN: u64 = 5_000;
-/// A large cluster is asked less often: for at most 2,000 VMs and 50 nodes per second.
+/// A large cluster is polled less often, so that at most 2,000 VMs and 50 nodes are polled per second.
 const VMS_PER_MS: u64 = 2;
 const MS_PER_NODE: u64 = 20;
-/// A reading that is older than so many polls is left out.
+/// A reading older than this many polls is omitted.
 pub const MISSED_POLLS_MAX: u64 = 3;
 const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Deleted VMs and nodes are looked for once in so many rounds.
+/// Deleted VMs and nodes are pruned once in this many rounds.
 const ROUNDS_PER_PRUNE: u64 = 12;
 /// Limits how long the state is held.
 const LOOKUPS_AT_ONCE: usize = 1_000;

@@ -1,4 +1,4 @@
-//! The one answer to whether each protection of a VM would work. `ListProtection`, the overview, the metrics, the
+//! The single source for whether each protection of a VM would work. `ListProtection`, the overview, the metrics, the
 //! validation and the events all take it from [`Protections`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ const NAMED_MAX: usize = 1_000;
 /// How long a request waits for the tests that it has asked for.
 const TESTS_MAX: Duration = Duration::from_secs(15);
 
-/// Answers for any number of VMs, without waiting for anything.
+/// Evaluates the protections of any number of VMs, without waiting.
 pub struct Protections<'a> {
     controller: &'a Arc<Controller>,
     hosts: BTreeMap<NodeId, Host>,
@@ -35,7 +35,7 @@ pub struct Protections<'a> {
     tests: Tests,
 }
 
-/// What is known of the tests that a request has asked for.
+/// The state of the tests that a request has asked for.
 #[derive(Default)]
 struct Tests {
     /// A node's test from before this time does not show that a VM is ready.

@@ -22,7 +22,7 @@ const FAILOVER_BUCKETS_S: [f64; 10] = [0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.
 pub struct Outcomes {
     pub done: u64,
     pub failed: u64,
-    /// Of those that are done.
+    /// The durations of those that succeeded.
     pub seconds: Histogram,
 }
 

@@ -1,4 +1,4 @@
-//! Keeps the networks' configuration, because computing it examines every VM.
+//! Caches the network configuration, because computing it examines every VM.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use super::nodes::{Desired, filters};
 #[derive(Clone, Copy)]
 pub enum Freshness {
     Current,
-    /// Any of this leadership.
+    /// Any configuration computed during this leadership.
     Cached,
-    /// Current in all that concerns this VM on this node. The next periodic round sends the rest.
+    /// Up to date for this VM on this node. The next periodic round sends the rest.
     For(VmId, NodeId),
 }
 
@@ -52,7 +52,7 @@ impl VmPart {
 }
 
 impl Computed {
-    /// Computes it again from the state `at` that term and index, unless it is fresh enough.
+    /// Recomputes the configuration from the state at the term and index `at`, unless it is fresh enough.
     pub fn refresh(&mut self, state: &State, at: (u64, u64), freshness: Freshness) {
         let will_do = match freshness {
             Freshness::Current => false,

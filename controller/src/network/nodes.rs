@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A VXLAN network identifier has 24 bits, and 0 is avoided.
 const VNI_COUNT: u32 = (1 << 24) - 1;
 
-/// What all nodes should have. It is empty if the cluster manages no network and filters no NIC.
+/// The desired network configuration of all nodes. It is empty if the cluster manages no network and filters no NIC.
 #[derive(PartialEq, Default)]
 pub struct Desired {
     pub overlays: Vec<(v1::Overlay, Overlay)>,
@@ -39,7 +39,7 @@ pub struct Desired {
     pub controllers: Vec<String>,
 }
 
-/// What a node has accepted.
+/// The configuration that a node last accepted.
 struct Sent {
     desired: Arc<Desired>,
     boot: Option<BootId>,
@@ -47,7 +47,7 @@ struct Sent {
     status: v1::NetworkStatus,
 }
 
-/// Saves computing and sending the same configuration twice, as in a failover of many VMs.
+/// Avoids computing and sending the same configuration twice, as in a failover of many VMs.
 #[derive(Default)]
 pub struct NetworkCache {
     computed: Mutex<Computed>,
@@ -73,7 +73,7 @@ impl NetworkCache {
         !self.desired(view, Freshness::Current).0.nodes.is_empty()
     }
 
-    /// Makes the next [`configure`] of each node ask it.
+    /// Forces the next [`configure`] of each node to call that node.
     pub fn forget_sent(&self) {
         lock(&self.sent).clear();
     }
@@ -171,7 +171,7 @@ async fn send(
     Ok(status)
 }
 
-/// Configures all nodes now. What fails is in the inventory, and is repeated later.
+/// Configures all nodes now. Failures are recorded in the inventory, and retried later.
 pub async fn configure_all(controller: &Controller) {
     let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
     controller.part::<NetworkCache>().refresh(&controller.raft.view());

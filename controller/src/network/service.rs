@@ -1,4 +1,4 @@
-//! Named networks, port forwards, firewall rules and quarantine. Each change is on the nodes before it is answered.
+//! Named networks, port forwards, firewall rules and quarantine. Each change is applied on the nodes before the reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -50,7 +50,8 @@ pub fn failing(controller: &Controller) -> Vec<(String, u64, String)> {
     failing.map(|it| (it.name, it.pending, it.last_error)).collect()
 }
 
-/// The answer to an administrator. It is never UNAVAILABLE, which would mean that the cluster is.
+/// Converts an error into the reply to an administrator. It is never UNAVAILABLE, which would mean that the cluster
+/// itself is unavailable.
 pub fn outbound_status(error: Error) -> Status {
     match error {
         Error::Invalid(text) => Status::invalid_argument(text),

@@ -25,9 +25,9 @@ use crate::base::pace::Changes;
 use crate::base::view;
 use crate::notify::Deliveries;
 
-/// How often the targets and the event log are looked at.
+/// How often the targets and the event log are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the first event waits for those that follow from it.
+/// How long to wait after the first event, so that related events go into the same batch.
 const GATHER_TIME: Duration = Duration::from_secs(2);
 /// The pause after a mail, unless a full batch waits.
 const MAIL_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ pub async fn keep(controller: Arc<Controller>) {
 
 struct Batch {
     notice: Notice,
-    /// What to commit once the target has accepted it.
+    /// The change to commit once the target has accepted the batch.
     receipt: NotificationChange,
 }
 
@@ -118,7 +118,7 @@ async fn wait_for_events(controller: &Controller, name: &str) {
     }
 }
 
-/// Sends what waits until the target accepts it, and returns the number of events.
+/// Sends the pending events, retrying until the target accepts them, and returns their number.
 async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings) -> usize {
     let mut backoff = RETRY;
     loop {

@@ -28,11 +28,12 @@ const INTERVAL_MIN: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 const PART_BYTES: usize = 1 << 20;
-/// Keys and settings are small. A larger file is something else.
+/// Keys and settings are small, so a larger file cannot be one of them.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The directories of the fence devices' settings.
 const DIRECTORIES: [&str; 3] = ["", "power", "storage"];
-/// A restored controller gets its own. `cert.pem` is saved: during a rotation it says which CA issues.
+/// A restored controller creates its own versions of these. `cert.pem` is saved, because during a rotation it
+/// identifies the issuing CA.
 const NOT_SAVED: [&str; 2] = [MEMBER_FILE, "key.pem"];
 
 pub struct BackupsApi {
@@ -105,7 +106,7 @@ pub async fn keep(controller: Arc<Controller>) {
         }
         last = Some((Instant::now(), key));
         match store(&controller).await {
-            // The backup's own record is one more change.
+            // Recording the backup counts as one more change.
             Ok(_) => saved_changes = Some(changes + 1),
             Err(status) => note_failure(&controller, status.message().to_owned()).await,
         }
@@ -123,7 +124,7 @@ async fn note_failure(controller: &Controller, error: String) {
     }
 }
 
-/// Has a node write a backup to the default storage.
+/// Asks a node to write a backup to the default storage.
 async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, Status> {
     let data = make(controller).await?;
     let (storage, created_at_ms) = (storage(&controller.state()), controller.clock.now_ms());
@@ -137,9 +138,9 @@ async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, S
     Ok(stored)
 }
 
-/// The encrypted file.
+/// Builds the encrypted backup file.
 async fn make(controller: &Controller) -> Result<Vec<u8>, Status> {
-    // A deposed leader's backup would be the newest file, with an outdated state.
+    // Confirm the leadership. Otherwise a deposed leader could write the newest backup from an outdated state.
     let term = confirm(controller).await?.term;
     let view = controller.raft.view();
     let key = view.state.recovery.key.clone().ok_or_else(|| {

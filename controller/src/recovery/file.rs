@@ -63,7 +63,7 @@ pub fn new_key() -> Result<Secret, FileError> {
     Ok(Secret(random::<KEY_BYTES>()?.to_vec()))
 }
 
-/// The key as operators keep it.
+/// Formats the key as the text that operators store.
 pub fn show_key(key: &Secret) -> String {
     format!("{KEY_PREFIX}{}", BASE32_NOPAD.encode(&key.0).to_lowercase())
 }
@@ -139,9 +139,10 @@ mod tests {
         assert_eq!((state.version, state.cluster.unwrap().name.as_str()), (2, "golden"));
     }
 
-    /// Also, no new field is written at cluster version 2, where a controller of that release may still read it.
+    /// Also checks that no new field is written at cluster version 2, where a controller of release 0.2 may still read
+    /// the backup.
     #[test]
-    fn a_backup_that_release_0_2_has_written_opens_whole() {
+    fn a_backup_from_release_0_2_opens_completely() {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/8eba4d6d/sites.tar.xz");
         let read = |name| {
             std::process::Command::new("tar").args(["-xOf", archive, name]).output().unwrap().stdout
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damage_and_a_wrong_key_are_noticed() {
+    fn any_corruption_and_a_wrong_key_are_detected() {
         let key = parse_key(&show_key(&new_key().unwrap()).to_uppercase()).unwrap();
         let contents = Contents { state: b"secret".to_vec(), ..Contents::default() };
         let file = seal(&key, &contents).unwrap();

@@ -45,7 +45,7 @@ pub fn status(state: &State) -> v1::ClusterRecoveryStatus {
     }
 }
 
-/// What `bell cluster validate` says about the backups: that they are fine, or a warning.
+/// The finding of `bell cluster validate` on the backups: a success message, or a warning.
 pub fn check_backups(state: &State, now_ms: u64) -> Result<String, String> {
     let recovery = &state.recovery;
     let age_ms = now_ms.saturating_sub(recovery.backup_at);

@@ -21,7 +21,7 @@ use crate::config::ControllerConfig;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is about to be done. Nothing has changed yet.
+/// A planned recovery. Nothing has been changed yet.
 pub struct Plan {
     pub data_dir: PathBuf,
     pub member: MemberConfig,
@@ -131,7 +131,7 @@ impl Plan {
         plan.after_other_recoveries()
     }
 
-    /// The controllers that are given up.
+    /// The controllers that the recovery removes.
     pub fn lost(&self) -> impl Iterator<Item = &Member> {
         self.state.controllers.values().filter(|it| it.id != self.member.id.0)
     }
@@ -143,7 +143,7 @@ impl Plan {
         self.lost().filter(answers).map(|it| it.name.as_str()).collect()
     }
 
-    /// Takes a recovery into account that this state does not know, if the storage can be read here.
+    /// Accounts for any recovery that is missing from this state, if the storage is readable from this host.
     fn after_other_recoveries(mut self) -> anyhow::Result<Self> {
         let storage = self.state.cluster.as_ref().map_or(&self.member.storage, |it| &it.storage);
         let bytes = std::fs::read(storage.join("claims/recovery.json")).unwrap_or_default();

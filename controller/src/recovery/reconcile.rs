@@ -27,7 +27,7 @@ const CALLS_AT_ONCE: usize = 64;
 pub async fn finish(controller: &Controller) {
     let mut shut_out_at = None;
     while controller.state().is_recovering() {
-        // Without a node there is nobody to ask, and without a VM nothing to ask about.
+        // A cluster without nodes and VMs has nothing to survey.
         let is_empty = {
             let state = controller.state();
             state.vms.is_empty() && state.nodes.is_empty()
@@ -67,7 +67,8 @@ pub async fn survey_late_nodes(controller: Arc<Controller>) {
     }
 }
 
-/// Tells every node, also those that do not know this controller. True if one has written it to the storage.
+/// Announces the recovery to every node, including those that do not know this controller. Returns true if one of them
+/// wrote it to the storage.
 async fn announce(controller: &Controller) -> bool {
     let (nodes, announcement): (Vec<Node>, _) = {
         let state = controller.state();

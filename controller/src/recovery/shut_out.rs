@@ -1,4 +1,5 @@
-//! Finds out that this controller was removed while it was away, or replaced by a recovery. Its own log never says so.
+//! Detects that this controller was removed while it was down, or replaced by a recovery. Its own log never records
+//! that.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +25,7 @@ const REMOVED_HEADER: &str = "bellwether-removed";
 const INTERVAL: Duration = Duration::from_secs(1);
 const DAY_MS: u64 = 86_400_000;
 
-/// What a controller answers to the Raft calls of one that was removed.
+/// The error for Raft calls from a removed controller.
 pub fn refusal() -> Status {
     let mut status = Status::permission_denied(legacy::REMOVED);
     status.metadata_mut().insert(REMOVED_HEADER, MetadataValue::from_static("true"));
@@ -40,7 +41,8 @@ fn marker(data_dir: &Path) -> PathBuf {
     data_dir.join("raft.removed")
 }
 
-/// Whether this controller has learned it before. Then it must not vote again, or two such could form a quorum.
+/// Whether this controller already knows that it was removed. If so it must not vote again, or two removed controllers
+/// could form a quorum.
 pub fn is_marked(data_dir: &Path) -> bool {
     marker(data_dir).exists()
 }
@@ -86,15 +88,15 @@ fn mark(data_dir: &Path) {
     }
 }
 
-/// Looks at another controller's Raft call for word of a recovery that has replaced this one.
+/// Checks another controller's Raft call for notice of a recovery that has replaced this controller.
 pub fn hear(controller: &Controller, request: &Request<()>) {
     if recovery_term(request).is_some_and(|term| term > controller.raft.status().term) {
         mark(&controller.data_dir);
     }
 }
 
-/// Tells the lost controllers when they return, because they do not know a restored one. Left alone, they would take
-/// every node for dead and use its fence device.
+/// Notifies the lost controllers when they return, because they do not know a restored controller. Otherwise they would
+/// consider every node dead and use its fence device.
 pub async fn tell_lost(controller: Arc<Controller>) {
     loop {
         let (term, pause, lost): (_, _, Vec<_>) = {
@@ -123,7 +125,8 @@ pub async fn tell_lost(controller: Arc<Controller>) {
     std::future::pending().await
 }
 
-/// By the age of the recovery. In the end the calls cease, because the addresses may belong to other hosts by then.
+/// The pause grows with the age of the recovery. The calls eventually stop, because the addresses may belong to other
+/// hosts by then.
 fn pause_between_calls(age_ms: u64) -> Option<Duration> {
     match age_ms / DAY_MS {
         0 => Some(INTERVAL),

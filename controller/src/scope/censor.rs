@@ -57,7 +57,7 @@ impl Scope {
         if self.sees("") {
             return status;
         }
-        // These repeat the caller's own words, and must read the same whether or not those name something hidden.
+        // These errors echo the caller's own input, and must read the same whether or not it names something hidden.
         let is_echo = matches!(
             status.code(),
             Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied

@@ -13,7 +13,7 @@ use super::Scope;
 use crate::base::caller::Caller;
 use crate::base::controller::Controller;
 
-/// What keeps an RPC within the pools of a delegated caller.
+/// How an RPC is confined to the pools of a delegated caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Target {
     /// Field 1 of the request names a VM.
@@ -23,7 +23,7 @@ pub(super) enum Target {
     Handler,
 }
 
-/// `None` for an RPC that is not prepared for delegated callers.
+/// `None` for an RPC that does not support delegated callers.
 pub(super) fn target(operation: &Operation) -> Option<Target> {
     Some(match operation.method.name() {
         "GetVm" | "SetVm" | "EditVm" | "SetLink" | "ResizeDisk" | "CloneVm" | "DeleteVm" => {
@@ -46,14 +46,14 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
     })
 }
 
-/// Checks the first message of a call whose caller has the operation's permission, if only on a pool.
+/// Checks the first message of a call whose caller has the operation's permission, possibly only on a pool.
 pub fn check(
     controller: &Arc<Controller>,
     caller: &Caller,
     operation: &Operation,
     first_request: &[u8],
 ) -> Result<(), Status> {
-    // The permissions `public` and `self` are about no VM.
+    // The permissions `public` and `self` do not concern any VM.
     let Some(permission) = Permission::from_name(&operation.permission) else { return Ok(()) };
     Scope::new(caller, permission).check_request(&controller.state(), operation, first_request)
 }
@@ -88,7 +88,7 @@ impl Scope {
                 }
             }
             "RestoreBackup" => {
-                // Only the handler knows the VM. A pool in which the caller has both permissions will do here.
+                // Only the handler knows the VM. Here, any pool in which the caller has both permissions is enough.
                 let request = read::<v1::RestoreBackupRequest>(request)?;
                 let mut pools = self.rights.pools.keys();
                 match pools.any(|pool| self.check_restore(&request, pool).is_ok()) {

@@ -46,7 +46,7 @@ pub struct AdminApi {
     pub controller: Arc<Controller>,
     /// What the caller of the request that is being served may see and use.
     pub scope: Scope,
-    /// That caller, as a task names them.
+    /// The caller's name, as recorded in tasks.
     pub by: String,
     /// The caller is a policy or a schedule.
     pub is_automatic: bool,

@@ -15,13 +15,14 @@ use super::handler::AdminApi;
 /// About a tenth of a millisecond of work.
 pub const CHUNK_VMS: usize = 512;
 
-/// Limit the CPUs that listings take. Complete lists wait apart, so that no page waits for one.
+/// These limit the CPUs that listings use. Complete lists have their own semaphore, so that a page never waits behind
+/// one.
 pub static PAGES: Semaphore = Semaphore::const_new(2);
 
 pub static COMPLETE_LISTS: Semaphore = Semaphore::const_new(1);
 
 impl AdminApi {
-    /// Runs `list` in a thread of its own, when it has its turn.
+    /// Runs `list` on its own thread, once it has a permit from `turns`.
     pub async fn listing<T: Send + 'static>(
         &self,
         turns: &'static Semaphore,

@@ -37,7 +37,7 @@ use crate::base::commit::refusal;
 pub use check::check;
 pub use service::add_routes;
 
-/// A task belongs to the pool that its VM was in, whatever has become of the VM or its name since.
+/// A task belongs to the pool that its VM was in, even if the VM has since been moved, renamed or deleted.
 pub fn sees_task(caller: &Caller, _: &State, task: AnyTask<'_>) -> bool {
     Scope::viewing(caller).sees(task.pool())
 }
@@ -77,7 +77,7 @@ impl Scope {
         Self::new(caller, Permission::VmView)
     }
 
-    /// For what the cluster does by itself.
+    /// For work that the cluster starts by itself.
     pub fn unlimited() -> Self {
         Self { rights: Arc::new(Rights::all()), permission: Permission::VmView }
     }
@@ -95,12 +95,12 @@ impl Scope {
         self.rights.has_in(permission, Some(pool).filter(|pool| !pool.is_empty()))
     }
 
-    /// Whether the request may work on what is in this pool.
+    /// Whether the request may operate on the objects in this pool.
     pub fn allows(&self, pool: &str) -> bool {
         self.has(self.permission, pool)
     }
 
-    /// Whether the caller may know of what is in this pool.
+    /// Whether the caller may see the objects in this pool.
     pub fn sees(&self, pool: &str) -> bool {
         self.allows(pool) || self.has(Permission::VmView, pool)
     }

@@ -21,7 +21,7 @@ pub(super) fn replace<'a>(text: &str, replacement: impl Fn(&str) -> &'a str) -> 
     shown + &text[done..]
 }
 
-/// The path with which `rest` begins, if its first slash begins one.
+/// Returns the path at the start of `rest`, if its leading slash begins a path.
 fn path_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     let last = before.chars().next_back().unwrap_or(' ');
     if QUOTES.contains(&last) {

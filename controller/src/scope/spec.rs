@@ -1,4 +1,4 @@
-//! The files, networks and rules that a caller may give a VM. What a VM has already may stay.
+//! The files, networks and rules that a caller may give a VM. A VM may keep those that it already has.
 
 use std::path::Path;
 
@@ -16,14 +16,14 @@ use tonic::Status;
 
 use super::Scope;
 
-/// What a CPU weight of 0 stands for.
+/// The effective CPU weight when the setting is 0.
 const CPU_WEIGHT_DEFAULT: u32 = 100;
 
 impl Scope {
-    /// Checks a new VM, or what a request makes of one. `after` has no pending changes, and no disks that are
+    /// Checks a new VM, or a VM as a request would change it. `after` has no pending changes, and no disks that are
     /// still to be created.
     pub fn check_vm(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
-        // Pending changes count as made, so that nobody keeps what an administrator has removed.
+        // Treat pending changes as applied, so that a user cannot keep something that an administrator has removed.
         let before =
             before.map(|vm| Vm { changes: Vec::new(), ..hardware::changed(vm, &vm.changes) });
         self.check_files(state, before.as_ref(), after)?;
@@ -272,7 +272,7 @@ fn missing(what: &str, name: &str) -> Status {
     Status::not_found(format!("there is no {what} `{}`; see `bell {what} list`", excerpt(name)))
 }
 
-/// The same for a host's file and for another pool's disk, so that it reveals neither.
+/// The error is the same for a host file and for another pool's disk, so that it reveals neither.
 fn not_managed(path: &Path, expected: &str) -> Status {
     Status::permission_denied(format!(
         "`{}` is not {expected} that you may use for this VM; see `bell disk list` and `bell image list`. Any \

@@ -210,7 +210,7 @@ fn a_pools_user_cannot_bypass_the_firewall_rules_of_a_nic() {
 }
 
 #[test]
-fn a_hosts_file_is_not_made_writable_nor_kept_against_its_removal() {
+fn a_host_file_cannot_be_made_writable_or_kept_after_its_removal() {
     let (state, scope) = (cluster(), operator(None, Permission::VmEdit));
     let mut old = vm(1, "web", "dev");
     disk(&mut old, "/srv/file", DiskFormat::Raw);

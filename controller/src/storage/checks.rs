@@ -22,7 +22,7 @@ use super::probe::{self, Fault};
 use crate::base::agents::storage;
 use crate::base::controller::Controller;
 
-/// Between two probes of one node, milliseconds.
+/// The interval between two probes of one node.
 const RETRY_INTERVAL_MS: u64 = 30_000;
 /// The most nodes from which one node is probed.
 const READERS_MAX: usize = 16;
@@ -32,7 +32,7 @@ pub struct StorageChecks {
     /// When each boot was last probed.
     tried: BTreeMap<(NodeId, BootId), u64>,
     running: Option<AbortHandle>,
-    /// Ends with the leadership.
+    /// Dropped, and so aborted, when the leadership ends.
     probes: JoinSet<()>,
 }
 
@@ -42,7 +42,7 @@ impl StorageChecks {
         Self { controller, tried, running: None, probes: JoinSet::new() }
     }
 
-    /// Begins a probe if one is due and none runs; waits for nothing.
+    /// Starts a probe if one is due and none is running. Does not block.
     pub fn poll(&mut self) {
         while self.probes.try_join_next().is_some() {}
         if self.running.as_ref().is_some_and(|probe| !probe.is_finished()) {
@@ -77,7 +77,7 @@ fn due<'a>(
     let is_due = |node: &Node| {
         !has_passed(node) && last(node).is_none_or(|at| now >= at.saturating_add(RETRY_INTERVAL_MS))
     };
-    // Whoever has waited longest: one that does not answer is soon due again.
+    // Pick the node that has waited longest, because an unresponsive node is soon due again.
     let holder = online().filter(|node| is_due(node)).min_by_key(|node| last(node))?;
     let mut readers: Vec<&Node> = online().filter(|node| node.id != holder.id).collect();
     readers.sort_by_key(|node| !has_passed(node));
@@ -130,9 +130,9 @@ mod tests {
         BootId::from_uuid(Uuid::from_u128(id.into()))
     }
 
-    /// As one whose port a firewall closes: its probe takes longer than the pause until the next one.
+    /// For example, the probe of a node behind a firewall takes longer than the interval until its next probe.
     #[test]
-    fn a_node_that_cannot_be_tried_keeps_no_other_waiting() {
+    fn an_unreachable_node_does_not_starve_the_other_probes() {
         let mut state = State::default();
         state.nodes.extend((1..=3).map(|id| (NodeId(id), online(id))));
         let mut tried = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Has a node record disk moves on the storage, for a recovery from a state that does not know them.
+//! Asks a node to record disk moves on the storage, for a recovery from a state that predates them.
 
 use bellwether_core::storage::disk_move::Relocation;
 use bellwether_proto::v1;
@@ -9,7 +9,8 @@ use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
 use crate::base::files::CALL_TIMEOUT;
 
-/// Before a disk move is committed. Returns a warning if the default storage is full: the disk may be moved to free it.
+/// Records a disk move before it is committed. A full default storage is only a warning, because the disk may be moved
+/// to free space there.
 pub async fn begin(
     controller: &Controller,
     vm: VmId,
@@ -28,7 +29,8 @@ pub async fn begin(
     )))
 }
 
-/// After a stopped VM's disk was moved. If this fails, the VM's next start does it; until then both files are equal.
+/// Confirms the move of a stopped VM's disk. If this fails, the VM's next start does it; until then both files are
+/// identical.
 pub async fn confirm(controller: &Controller, vm: VmId, disk: &Relocation) {
     if let Err(status) = record(controller, vm, disk, true).await {
         tracing::warn!(vm_id = %vm, reason = status.message(), "cannot record a disk move yet");

@@ -28,7 +28,7 @@ pub struct NewVolumes {
     controller: Arc<Controller>,
     task: Option<Arc<Task>>,
     added: Vec<(String, Hold)>,
-    /// Those whose files are complete.
+    /// The volumes whose files are complete.
     pub finished: Finished,
     /// The bandwidth limit of their copies; 0 for none.
     pub bytes_per_s: u64,
@@ -61,7 +61,8 @@ pub fn for_vm(volume: Volume, vm: &Vm, bytes: u64) -> Volume {
     Volume { pool: vm.profile.pool.clone(), bytes: bytes - bytes % SECTOR_BYTES, ..volume }
 }
 
-/// The step that copies a disk. It has the name that the user knows: a managed disk's own, or else the file's.
+/// The progress text for copying a disk. It uses the name that the user knows: the managed disk's name, or else the
+/// file name.
 pub fn copying(controller: &Controller, disk: &str) -> String {
     match controller.state().volume_at(Path::new(disk)) {
         Some(volume) => format!("copying {} {}", volume.kind.as_str(), volume.name),
@@ -102,7 +103,7 @@ impl NewVolumes {
         self.add_as((role, &volume.name.clone()), volume, vm).await
     }
 
-    /// The same for a volume whose file is named after `stem`.
+    /// Like `add`, for a volume whose file is named after `stem`.
     pub async fn add_as(
         &mut self,
         (role, stem): (&str, &str),
@@ -204,7 +205,8 @@ impl NewVolumes {
     }
 }
 
-/// Passes a node's copy on as `step`, and returns the size of the result. Cancelling the task ends the copy.
+/// Reports the progress of a node's copy as `step`, and returns the size of the result. Cancelling the task ends the
+/// copy.
 pub async fn follow_copy(
     task: Option<&Task>,
     step: &str,

@@ -35,7 +35,7 @@ pub struct ProbeReport {
     pub wall_offset_ms: i128,
 }
 
-/// What the reader saw, and when by this controller's clock.
+/// The reader's observation, and the offset of its clock from this controller's.
 struct Seen {
     sight: v1::TrialSight,
     wall_offset_ms: i128,
@@ -58,7 +58,7 @@ pub async fn run(
     let request = v1::TrialRequest { storage, trial: id, remove: false };
     let probe = Probe { controller, holder, reader };
     let result = probe.hold_and_look(&request).await;
-    // Whatever came of it. Where this fails, too, a later probe sweeps the file.
+    // Remove the file whatever the result. If that fails too, a later probe cleans it up.
     let _swept_later = probe.look(holder, v1::TrialRequest { remove: true, ..request }).await;
     result
 }
@@ -129,7 +129,7 @@ fn said(status: &Status) -> String {
     }
 }
 
-/// What it means that `reader` saw this while `holder` held a file with `word` in it.
+/// Interprets what `reader` observed while `holder` had a locked file that contains `word`.
 fn judge_held(
     holder: &str,
     reader: &str,
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_word_under_a_lock_is_one_storage() {
+    fn storage_is_shared_only_if_the_reader_sees_the_content_and_the_lock() {
         fn judge(seen: Result<&v1::TrialSight, &Status>) -> Result<(), Fault> {
             judge_held("a", "b", "w", seen)
         }

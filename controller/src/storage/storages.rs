@@ -35,7 +35,7 @@ impl AdminApi {
         Ok(v1::ListStoragesReply { storages: join_all(checked).await })
     }
 
-    /// A storage as every online node sees it.
+    /// Checks a storage from every online node.
     pub async fn checked(&self, name: &str, storage: &Storage) -> v1::Storage {
         let nodes = files::workers(&self.controller.state());
         let check = async |node: &Node| Worker::on(&self.controller, node)?.check(storage).await;

@@ -46,7 +46,7 @@ fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume
         state: volume.state.as_str().into(),
         used_by: users.map(|vm| vm.spec.name.clone()).collect(),
         created_at_ms: volume.created_at,
-        // It can name a VM of another pool, or a URL with credentials.
+        // The source can name a VM of another pool, or a URL with credentials.
         source: if scope.sees("") { volume.source.clone() } else { String::new() },
         pool: volume.pool.clone(),
         task: 0,
@@ -134,7 +134,7 @@ impl AdminApi {
         new.settle(created).await
     }
 
-    /// A volume whose file is written, as it is once it is complete.
+    /// Describes a volume whose file is written, as it will appear once it is committed as complete.
     pub fn as_finished(&self, new: &NewVolumes, path: &str) -> Result<v1::Volume, Status> {
         let state = self.controller.state();
         let deleted = || {
@@ -320,7 +320,7 @@ impl AdminApi {
     }
 }
 
-/// Checks that nothing writes a VM's disks now. A later check of the result tells whether that has lasted.
+/// Checks that nothing writes a VM's disks now. Checking the result later shows whether that held throughout.
 pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Status> {
     let name = &vm.spec.name;
     vm.check_not_reverting().map_err(refusal)?;

@@ -30,7 +30,7 @@ impl Task {
             let task = &attended.0;
             let attended =
                 while_leading(&task.controller, async { Ok(task.carry_out(work).await) }).await;
-            // Without the leadership, the task is the next leader's.
+            // If the leadership was lost, the next leader takes over the task.
             if let Ok(result) = &attended {
                 let ended = async {
                     task.record_end(result).await;
@@ -111,7 +111,7 @@ impl Drop for Attended {
     }
 }
 
-/// A result that is small enough for the replicated state. The counts stay, and damage is never left out altogether.
+/// Shortens a result to fit into the replicated state. It keeps the counts, and at least some of any reported damage.
 fn shortened(mut message: v1::TaskProgress) -> v1::TaskProgress {
     while message.encoded_len() > RESULT_BYTES_MAX {
         let report = message.recovery.as_mut().and_then(|it| it.report.as_mut());

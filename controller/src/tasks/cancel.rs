@@ -1,4 +1,4 @@
-//! The RPC that cancels a task. `apply` decides whether that is safe; this decides who may ask.
+//! The RPC that cancels a task. `apply` decides whether that is safe; this module checks the permission.
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::command::Change;
@@ -28,7 +28,7 @@ impl AdminApi {
         let state = self.controller.state();
         let (permission, pool) = match self.scope.find_task(&state, id)? {
             AnyTask::Vm(task) if task.is_for_switchover() => (Permission::DrRun, ""),
-            // The users of a pool must not hold up what the cluster does by itself.
+            // The users of a pool must not be able to cancel tasks that the cluster started itself.
             AnyTask::Vm(task) if task.by == Actor::Cluster => (of_vm_task(task), ""),
             AnyTask::Vm(task) => (of_vm_task(task), task.pool.as_str()),
             AnyTask::Cluster(task) => (of_cluster_task(task), task.pool.as_str()),

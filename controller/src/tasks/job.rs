@@ -52,7 +52,7 @@ pub enum Mode {
     KeepRunning,
     /// It keeps running, and the reply comes once it has begun.
     Detach,
-    /// The same for a client of release 0.2, whose reply names no task.
+    /// Like `Detach`, for a client of release 0.2, whose reply has no task ID.
     DetachBackup,
 }
 
@@ -107,7 +107,7 @@ impl AdminApi {
         Ok(Box::pin(messages.map_ok(R::from_message)))
     }
 
-    /// Runs a job on its own, so that a client that reads slowly holds up nothing.
+    /// Spawns a job as its own task, so that a slow client cannot block it.
     pub fn spawn_job(&self, job: &'static Job, request: Vec<u8>, task: &Arc<Task>) {
         let (api, own) = (self.clone(), Arc::clone(task));
         // It ends with the leadership at the latest.

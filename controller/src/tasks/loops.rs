@@ -1,4 +1,4 @@
-//! Runs the leader's loops, starts one again if it ends, and knows their health.
+//! Runs the leader's loops, restarts any that ends, and tracks their health.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;

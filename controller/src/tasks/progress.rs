@@ -1,4 +1,4 @@
-//! How far work is, and the three messages in which the API says so.
+//! The progress of long work, and the three API messages that report it.
 
 use bellwether_core::tasks::work::Operation;
 use bellwether_proto::v1;
@@ -17,7 +17,7 @@ pub struct Report {
     pub task: Option<u64>,
 }
 
-/// Where work reports. A reader sees only the newest report.
+/// The channel through which work reports progress. A reader sees only the newest report.
 #[derive(Default)]
 pub struct Progress(watch::Sender<Report>);
 
@@ -56,7 +56,7 @@ impl Progress {
 }
 
 impl Report {
-    /// As the message of a request for this operation.
+    /// Converts the report into the progress message for this operation.
     pub fn message(self, operation: Operation, done: bool) -> v1::TaskProgress {
         use Operation as Is;
         let Self { step, bytes, total_bytes, warnings, vm_id, task } = self;

@@ -27,7 +27,7 @@ use crate::base::view;
 use crate::scope::Scope;
 use crate::scope::handler::{AdminApi, serve_scoped};
 
-/// For so long a stream brings no news before a quorum is asked again whether this controller leads.
+/// After a stream has been idle for this long, the leadership is confirmed with a quorum again.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 serve_scoped! {
@@ -185,7 +185,8 @@ impl AdminApi {
         Ok(self.while_leading(Box::pin(stream::unfold(start, next))))
     }
 
-    /// A leader that is cut off from the others hears of nothing: whoever follows it is to go on at another one.
+    /// Ends the stream if this leader is partitioned. It would see no more updates, so the client must continue at
+    /// another controller.
     fn while_leading<T: Send + 'static>(&self, news: BoxStream<T>) -> BoxStream<T> {
         let controller = Arc::clone(&self.controller);
         while_confirmed(news, SILENCE_MAX, move || {
@@ -195,7 +196,7 @@ impl AdminApi {
     }
 }
 
-/// The news, until after a silence something is not confirmed any more: that is then the last word.
+/// Passes `news` through, and calls `confirm` after each idle period. If that fails, its error ends the stream.
 fn while_confirmed<T, F, C>(news: BoxStream<T>, silence_max: Duration, confirm: F) -> BoxStream<T>
 where
     T: Send + 'static,
@@ -220,10 +221,10 @@ where
 
 type States = watch::Receiver<StateView>;
 type Progress = watch::Receiver<BTreeMap<TaskId, Measures>>;
-/// Who reads, the last event that was sent, where news come from, and what is still to be sent.
+/// The reader's scope, the last event sent, the source of new states, and the events still to be sent.
 type Cursor = (Scope, u64, States, std::vec::IntoIter<v1::Event>);
 
-/// The task when it no longer is what it was; none when it is forgotten.
+/// Waits until the task changes, and returns it. Returns `None` if it is no longer in the state.
 async fn next_of(
     controller: &Controller,
     states: &mut States,
@@ -247,7 +248,7 @@ async fn next_of(
     }
 }
 
-/// A task, with how far it is within its step. It is not censored yet.
+/// Describes a task with its progress within the current step. The result is not censored yet.
 pub fn describe(controller: &Controller, state: &State, task: AnyTask<'_>) -> v1::Task {
     let mut described = view::any_task(state, task);
     if !task.has_ended() {
@@ -258,7 +259,7 @@ pub fn describe(controller: &Controller, state: &State, task: AnyTask<'_>) -> v1
     described
 }
 
-/// Those of the events that the caller sees, as they see them.
+/// Filters and censors events for the caller.
 pub fn seen_events<'a>(
     scope: &Scope,
     state: &State,
@@ -275,7 +276,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_follows_a_leader_that_is_cut_off_is_sent_on() {
+    async fn a_stream_from_a_partitioned_leader_ends_with_an_error() {
         let news = stream::iter([Ok("sealed")]).chain(stream::pending());
         let mut confirmed = 0;
         let confirm = move || {

@@ -1,4 +1,4 @@
-//! Takes over the work that nobody attends to: it resumes what has a stored request, and fails the rest.
+//! Takes over orphaned work: it resumes work that has a stored request, and fails the rest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub async fn keep(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
     supervise(&Leading::of(&controller), &**Running::of(&controller), resume).await;
 }
 
-/// The last leader's host may have been a node too. No work must be given to it while it still counts as online.
+/// The previous leader's host may also have been a node. It must get no work while it still wrongly counts as online.
 async fn await_nodes(controller: &Controller) {
     let is_unheard =
         |node: &Node| node.is_online() && !controller.observed().nodes.contains_key(&node.id);

@@ -33,7 +33,7 @@ const RANDOM_BITS: u128 = (1 << 62) - 1;
 pub struct Task {
     pub controller: Arc<Controller>,
     pub progress: Progress,
-    /// What its job shares with later requests.
+    /// State that the job shares with later requests.
     pub parts: Parts,
     run: Run<Leading>,
     key: Uuid,
@@ -61,7 +61,7 @@ impl Step {
         Self::result_so_far(reply).cannot_be_undone()
     }
 
-    /// The same for a result that a cancellation does not prevent.
+    /// Like `result`, but the task can still be cancelled.
     pub fn result_so_far(reply: impl Reply) -> Self {
         Self::new(RESULT, &reply.into_result())
     }
@@ -77,7 +77,7 @@ impl Step {
 }
 
 impl Task {
-    /// Work for the caller of `api`. Nobody knows of it until it runs.
+    /// Creates work for the caller of `api`. It is not registered anywhere until it runs.
     pub fn new(api: &AdminApi, operation: Operation, keeps_running: bool) -> Arc<Self> {
         let work = Work {
             key: Uuid::now_v7().to_string(),
@@ -115,7 +115,7 @@ impl Task {
         self.begin_with_step(begin, String::new()).await
     }
 
-    /// The same, with the step that the first report names.
+    /// Like `begin`, with the step name for the first report.
     pub async fn begin_with_step(&self, begin: Begin, step: String) -> Result<(), Status> {
         if self.is_resumed {
             return Ok(());
@@ -135,7 +135,7 @@ impl Task {
         Running::of(&self.controller).obstacle(&log, &work, Rule::Refused).is_some()
     }
 
-    /// What the table of exclusions has this work wait for now.
+    /// The obstacle that this work must wait for now, according to the exclusion table.
     pub fn awaited(&self) -> Option<Obstacle> {
         Running::of(&self.controller).awaited(&self.run)
     }
@@ -150,12 +150,13 @@ impl Task {
         format!("{:08x}", self.key.as_u128() as u32)
     }
 
-    /// The value of a step that was taken.
+    /// The recorded value of a completed step.
     pub fn recall<T: Message + Default>(&self, name: &str) -> Option<T> {
         T::decode(self.value(name)?.as_slice()).ok()
     }
 
-    /// The value that was first given under this name. Before the task has begun, it is recorded with the beginning.
+    /// Records `value` under this name, or returns the value that was recorded first. Before the task has begun, the
+    /// value is committed together with its start.
     pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Status> {
         match self.recall(name) {
             Some(first) => Ok(first),

@@ -1,4 +1,5 @@
-//! Creates a VM from an OVA: what the appliance suggests, under the caller's options and within what the nodes have.
+//! Creates a VM from an OVA. The appliance's settings are overridden by the caller's options, and limited to what the
+//! nodes support.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ use crate::vms::provision::{Extras, make_room, new_id};
 use crate::vms::start::created;
 
 const DEFAULT_NETWORK: &str = "default";
-/// An appliance is untrusted, and its sentences end in the replicated state.
+/// An appliance is untrusted, and its messages end up in the replicated state.
 const SENTENCES_MAX: usize = 32;
 const SENTENCE_CHARS_MAX: usize = 300;
 
@@ -74,7 +75,7 @@ impl AdminApi {
         }
         self.scope.require(Permission::VmCreate, &options.pool, "importing a VM")?;
         self.scope.check_start(options.start, &options.pool)?;
-        // The smallest appliance shows what is wrong with the name and the options.
+        // Plan a minimal appliance, to find errors in the name and the options.
         let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
         let smallest =
             v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
@@ -295,7 +296,7 @@ fn choose_within(
         firmware: or(&options.firmware, old.firmware),
         display: or(&options.display, old.display),
         tpm: options.tpm.unwrap_or(old.tpm),
-        // A guest runs without them.
+        // A guest also runs without the Hyper-V enlightenments.
         hyperv: options.hyperv.unwrap_or(old.hyperv && has(HYPERV)),
         boot_order: options.boot_order.clone().map_or(old.boot_order, |it| it.devices),
     })?;
@@ -321,7 +322,7 @@ fn choose_within(
     Ok(if options.machine.is_empty() { chosen.with_machine_type() } else { chosen })
 }
 
-/// The choice as the options that would make it.
+/// Formats the chosen devices as the equivalent command-line options.
 fn describe(Devices { hardware, disk_bus, nic_model }: &Devices) -> String {
     let Hardware { machine, firmware, display, tpm, hyperv, .. } = hardware;
     let [tpm, hyperv] = [tpm, hyperv].map(|is_on| if *is_on { "on" } else { "off" });

@@ -99,7 +99,7 @@ impl AdminApi {
                 );
                 Ok(v1::WorkProgress::default())
             });
-            // After the end of the task, so that it is not in the way of the client's next request.
+            // Send the last frame after the task has ended, so that the task does not block the client's next request.
             let last = relayed.await.map(|_| last.unwrap_or_default());
             let _unless_it_is_gone = client.send(last.map_err(|status| api.censor(status))).await;
         });

@@ -29,7 +29,7 @@ pub const EXPORT: Job = job!(Export, AdminApi::write_ova);
 
 const KEPT_MS: u64 = 24 * 3_600_000;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
-/// Exports count against no quota, so the users of a pool can keep only so many.
+/// Exports count against no quota, so the users of a pool can keep only this many.
 const PER_POOL_MAX: usize = 8;
 
 impl AdminApi {
@@ -179,7 +179,7 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
         // Settings of this cluster, which an OVA has no place for.
         rules: _, arbiter: _, tags: _, description: _, values: _, heartbeat_restart_s: _, cpu_weight: _,
         cpu_limit_percent: _, quarantine_allow: _, pool: _, next_spec: _, next_changes: _, cdrom_image: _,
-        // No settings.
+        // Status fields, not settings.
         id: _, desired: _, state: _, reason: _, epoch: _, node: _, task: _, fence_proof: _, pending: _, guest_agent: _,
         checkpoints: _, balloon: _, addresses: _, guest: _, managed_disks: _, last_backup_ms: _,
         last_backup_repository: _, restoring_backup: _, failover_suspension: _, violations: _,
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ova_keeps_what_the_manual_says() {
+    fn an_ova_keeps_the_documented_settings() {
         let hardware = Hardware {
             machine: MachineType::Pc1,
             firmware: Firmware::Uefi,

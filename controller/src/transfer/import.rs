@@ -21,7 +21,7 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 
 pub const IMPORT: Job = job!(Import, AdminApi::import_from_url);
 
-/// The role of the volume that holds the file as it came.
+/// The role of the volume that holds the unconverted file.
 pub(super) const SOURCE: &str = "the source";
 /// The step after which that file is complete.
 pub(super) const STORED: &str = "stored";
@@ -51,7 +51,7 @@ impl Product {
 pub(super) struct Import<'a> {
     pub api: &'a AdminApi,
     pub task: &'a Arc<Task>,
-    /// With its storage and its pool chosen.
+    /// The request, with its storage and pool filled in.
     pub request: v1::ImportRequest,
     /// Where the file comes from, for display.
     pub source: String,
@@ -107,7 +107,7 @@ impl AdminApi {
 }
 
 impl Import<'_> {
-    /// Refuses what can be known to fail before the file is there.
+    /// Runs the checks that are possible before the file has arrived.
     fn check(&mut self, product: Product) -> Result<(), Status> {
         let (api, request) = (self.api, &mut self.request);
         api.require_conversions()?;
@@ -219,7 +219,7 @@ impl Import<'_> {
             .map(drop)
     }
 
-    /// Notes the size of a converted file. One that came raw is first padded to whole sectors.
+    /// Records the size of a converted file. A raw file is first padded to whole sectors.
     pub async fn finish(&self, new: &mut NewVolumes, target: &Target) -> Result<(), Status> {
         let (path, stored) = (target.file.path.clone(), stored_bytes(target).await?);
         if stored == 0 {

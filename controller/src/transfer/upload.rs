@@ -50,7 +50,7 @@ impl Default for Attempts {
     }
 }
 
-/// Whether the file of an upload that is converted has arrived.
+/// Whether the file of an upload that needs conversion has arrived completely.
 #[derive(Default)]
 struct IsStored(watch::Sender<bool>);
 
@@ -71,7 +71,7 @@ impl AdminApi {
     ) -> Result<v1::Volume, Status> {
         self.require_catalog()?;
         let mut header = checked(next(&mut frames).await.ok().and_then(|frame| frame.header))?;
-        // Until its upgrade is complete, the cluster stores a file as it comes, like the release before.
+        // Until its upgrade is complete, the cluster stores the file unconverted, as the previous release did.
         if header.format == "auto" && !can_convert(&self.controller.state()) {
             header.format = "raw".into();
             header.bytes = header.bytes.next_multiple_of(SECTOR_BYTES);
@@ -227,7 +227,7 @@ impl AdminApi {
         task.unless_cancelled(self.relay_attempts(task, (path, header.bytes), can_wait)).await
     }
 
-    /// A new attempt ends the one before, whose client may be gone unnoticed.
+    /// A new attempt cancels the previous one, whose client may have disconnected without notice.
     async fn relay_attempts(
         &self,
         task: &Task,
@@ -278,7 +278,7 @@ impl AdminApi {
                     Status::aborted("the upload was interrupted; repeat the command to continue it")
                 }
                 Failure::ClientGone => return Err(task.disconnected()),
-                // The node may be lost, or have less than it had.
+                // The node may be lost, or may have less of the file than it had before.
                 Failure::Node(status)
                     if can_wait
                         && matches!(status.code(), Code::OutOfRange | Code::FailedPrecondition) =>

@@ -1,4 +1,4 @@
-//! Has each node on CephFS check its mounts, its permission to evict, and Ceph's settings.
+//! Asks each node on CephFS to check its mounts, its permission to evict, and Ceph's settings.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ impl Validation {
     pub(super) async fn check_ceph(&self, node: &Node) {
         match self.ask_about_ceph(node).await {
             Ok(checks) => self.report_checks(&node.name, checks).await,
-            // An agent that old refuses CephFS.
+            // An agent without this RPC refuses CephFS anyway.
             Err(status) if status.code() == Code::Unimplemented => {}
             Err(status) => {
                 let text = format!("the checks of Ceph did not run: {}", why(&status));

@@ -34,7 +34,7 @@ use crate::tasks::Loops;
 const CLOCK_OFFSET_MS_MAX: u64 = 1000;
 
 impl AdminApi {
-    /// One finding after the other, as they come.
+    /// Streams the findings as they are produced.
     pub async fn validate_cluster(
         &self,
         _: v1::ValidateClusterRequest,
@@ -166,11 +166,11 @@ impl Validation {
             verdict: verdict.to_owned(),
             text,
         };
-        // Whoever asked may have gone; what is left to try does no harm.
+        // The client may have disconnected. Running the remaining checks is harmless.
         let _gone = self.report.send(finding).await;
     }
 
-    /// What a fence agent of a node says, if it says anything.
+    /// Queries one of a node's fence agents.
     async fn ask(&self, device: Device, node: &Node) -> Result<bool, Fault> {
         match power::ask(&self.controller, device, node.id, &node.name).await {
             None => Err(Fault::Off(format!(
@@ -221,7 +221,7 @@ type Verdict = Result<String, Fault>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Fault {
     Failed(String),
-    /// The cluster works, but worse than it could.
+    /// The cluster works, but is degraded.
     Warning(String),
     /// Not set up, and nothing needs it.
     Off(String),
@@ -235,7 +235,8 @@ fn off(text: &str) -> Verdict {
     Err(Fault::Off(text.to_owned()))
 }
 
-/// Whether the leader hears a controller: one that is down is not missed before the next one fails.
+/// Checks that the leader can reach a controller. Otherwise a failed controller goes unnoticed until the next one
+/// fails.
 fn heard(controller: &v1::ControllerStatus) -> Verdict {
     match (controller.silent, controller.heard_ms_ago) {
         (false, _) if controller.leader => Ok("leader".to_owned()),
@@ -294,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_controller_that_the_leader_misses_is_a_fault() {
+    fn an_unreachable_controller_is_a_fault() {
         let silent = |heard_ms_ago| v1::ControllerStatus {
             silent: true,
             heard_ms_ago,
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_that_has_failed_is_named() {
+    fn a_failed_loop_is_reported() {
         let verdict = |is_running, failures| loops(&[("expiry", is_running, failures)]);
         assert!(verdict(true, 0).is_ok());
         assert!(
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_is_named_and_the_others_are_not() {
+    fn only_the_skewed_clock_is_reported() {
         let offsets = [("a".to_owned(), 5), ("b".to_owned(), -3_600_000), ("c".to_owned(), 9)];
         let verdicts: Vec<bool> = clocks(&offsets).iter().map(|(_, it)| it.is_ok()).collect();
         assert_eq!(verdicts, [true, false, true]);

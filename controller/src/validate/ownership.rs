@@ -16,7 +16,7 @@ impl Validation {
                 Ok(Some(v1::StorageFencing { method, reason, .. })) => {
                     match FencingMethod::from_word(&method) {
                         Some(FencingMethod::Ownership) => Ok(about(&reason)),
-                        // Locks are as safe, and only slower.
+                        // Falling back to locks is just as safe, only slower.
                         _ => Err(Fault::Off(about(&reason))),
                     }
                 }

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unlabelled_controller_is_named_and_not_relied_on() {
+    fn an_unlabelled_controller_is_reported_and_not_relied_on() {
         let found = check(["a", "b", ""]);
         let [Err(Fault::Warning(_)), Err(Fault::Warning(_)), Err(Fault::Warning(text))] =
             &found[..]

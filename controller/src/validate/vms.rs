@@ -68,8 +68,8 @@ impl Validation {
         self.warn_of("disk", warnings, "no two VMs write to the same disk").await;
     }
 
-    /// A partition or logical volume reserves its whole LUN. Such a disk is refused only if a node could be asked
-    /// when it was added.
+    /// A partition or logical volume reserves its whole LUN. Such a disk is refused only if a node was reachable when
+    /// it was added.
     async fn check_block_devices(&self) {
         let has_device = |spec: &&VmSpec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
         let specs: Vec<VmSpec> = {

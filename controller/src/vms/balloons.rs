@@ -13,7 +13,7 @@ use crate::base::agents;
 use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 
-/// After an order, until the next report shows what has come of it.
+/// The wait after a command, so that the next report can show its effect.
 const PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]

@@ -82,7 +82,7 @@ impl AdminApi {
                 .check_quota(&clone.profile.pool, Amounts::disk(state.writable_bytes(&source)))
                 .map_err(refusal)?;
         }
-        // The next leader must copy the same moment.
+        // The next leader must copy the same point in time.
         let is_off = task.once("is off", source.place.runner().is_none()).await?;
         let first =
             CopiedAt { vm: source.id, epoch: Epoch(task.once("epoch", source.epoch.0).await?) };
@@ -200,7 +200,7 @@ impl AdminApi {
                 taken = await_vm_task(task, taking, "taking a checkpoint of the running VM") => taken?,
                 by = task.cancellation() => {
                     let error = task.give_up(&by);
-                    // The leader deletes a checkpoint that was complete first.
+                    // If the checkpoint completes before the cancellation, the leader deletes it later.
                     if commit(&self.controller, Change::CancelTask { task: taking, by }).await.is_ok() {
                         let _cancelled = await_vm_task(task, taking, "cancelling the checkpoint").await;
                     }

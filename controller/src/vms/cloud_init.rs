@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_operators_text_stays_text() {
+    fn operator_text_is_passed_through_unchanged() {
         let key = "ssh-ed25519 AAAA \"me\": [x] #".to_owned();
         let config = v1::CloudInit {
             ssh_keys: vec![key.clone()],

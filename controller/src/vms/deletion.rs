@@ -17,7 +17,7 @@ use crate::base::files;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Running;
 
-/// The deletion continues after this, as the task of its VM.
+/// After this timeout the deletion continues in the background, as a task of its VM.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl AdminApi {

@@ -17,7 +17,7 @@ use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 
 impl AdminApi {
-    /// Intent first: should this leader die now, asking again does the rest.
+    /// Commit the intent first. If this leader dies now, repeating the request completes the change.
     pub async fn set_link(&self, request: v1::SetLinkRequest) -> Result<v1::VmReply, Status> {
         let v1::SetLinkRequest { vm, mac, up } = request;
         let mac = crate::network::service::address(&mac)?;
@@ -27,7 +27,7 @@ impl AdminApi {
         let committed = commit(&self.controller, change(up)).await?;
         let now = self.find_vm(&id.to_string())?;
         if let Err(status) = self.adjust(&now, None).await {
-            // What may have been done stays wanted.
+            // Revert the intent only if the command certainly failed.
             if committed == Outcome::Done && !agents::is_unknown(status.code()) {
                 commit(&self.controller, change(!up)).await?;
             }
@@ -53,7 +53,8 @@ impl AdminApi {
         }
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
         match (&vm.place, vm.task) {
-            // A destination that has opened the disk already would not fit the guest.
+            // A migration's destination may have opened the disk already, and its size would no longer match the
+            // guest's.
             (Place::Runner(_), Some(task)) => {
                 return Err(refusal(self.controller.state().busy(&vm.spec.name, task)));
             }
@@ -76,7 +77,7 @@ impl AdminApi {
         }
         self.check_disk_unshared(&vm, Path::new(&path)).await?;
         let accepted = match (&vm.place, vm.task) {
-            // Also while a restore waits: the next attempt finds the acceptance.
+            // This also works while a restore is waiting: its next attempt finds the accepted file.
             (Place::Sealed { file, .. }, _) => {
                 let no_node =
                     || Status::failed_precondition("no node that may run the VM is online");

@@ -125,7 +125,7 @@ impl AdminApi {
             request,
         ))
         .await?;
-        // The checkpoint could be deleted until the task had begun.
+        // Check again, because the checkpoint could have been deleted before the task began.
         let vm = self.find_vm(&vm.id.to_string())?;
         self.controller.state().check_revertible(&vm, &name).map_err(refusal)?;
         let (copies, mut staged) = (self.controller.state().revert_copies(&vm, &name), Vec::new());
@@ -139,7 +139,7 @@ impl AdminApi {
             });
         }
         let reverted = replace_disks(task, (&vm, name), &staged).await;
-        // The next leader may be using the copies.
+        // Remove the copies only while still the leader, because the next leader may be using them.
         if reverted.is_err() && confirm(&self.controller).await.is_ok() {
             for Staged { mut worker, file, .. } in staged {
                 let _replaced_by_the_next_revert =

@@ -198,7 +198,7 @@ impl AdminApi {
                 DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
             task.commit(Step::new(moved_step(from), &*done), Change::DiskMove(copied)).await?;
             move_records::confirm(&self.controller, vm, &disk).await;
-            // As the commit has raised it.
+            // The commit has incremented the epoch.
             epoch = epoch.next();
             let state = self.controller.state();
             done.move_notes.push(state.describe_disk_move(&state.vm_name(vm), &disk, was_managed));

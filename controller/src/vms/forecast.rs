@@ -28,7 +28,7 @@ impl AdminApi {
         let fence_proof_ms = self.fence_proof_ms(&scenario);
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
-        // A large cluster has many decisions to make, and the leader has other things to do.
+        // Use a blocking thread, because a forecast for a large cluster makes many placement decisions.
         let work = move || {
             let told = match scenario {
                 Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
@@ -46,7 +46,8 @@ impl AdminApi {
             .map_err(|error| Status::internal(format!("compute the forecast: {error}")))
     }
 
-    /// When all lost nodes that have VMs under the `lease` arbiter would be proven off, if they would.
+    /// The time until all lost nodes with VMs under the `lease` arbiter would have a fence proof; `None` if one never
+    /// would.
     fn fence_proof_ms(&self, scenario: &Scenario) -> Option<u64> {
         let Scenario::NodesDown(lost) = scenario else { return None };
         let (hosts, state) = (readiness::hosts(&self.controller), self.controller.state());
@@ -141,8 +142,8 @@ fn percent(permyriad: u64) -> u32 {
     u32::try_from(permyriad / 100).unwrap_or(u32::MAX)
 }
 
-/// The recorded decision, if it is the one that counts: a VM that runs nowhere is explained by what
-/// it waits for.
+/// The recorded placement, if the VM still runs on that node. A VM that is not running is explained by what it waits
+/// for instead.
 fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
     let placed = vm.placed.as_ref()?;
     let runner = vm.place.runner().filter(|runner| runner.node == placed.node)?;

@@ -36,7 +36,7 @@ pub async fn keep(controller: Arc<Controller>) {
     }
 }
 
-/// Sends one VM its settings ahead of the next round, which makes up for a failure.
+/// Sends one VM its settings without waiting for the next round. If this fails, the next round sends them.
 pub async fn sync_now(controller: &Controller, id: VmId) {
     let node = controller.state().vms.get(&id).and_then(|vm| Some(vm.place.runner()?.node));
     if let Some(node) = node {
@@ -97,7 +97,7 @@ fn settings(state: &State, vm: &Vm, now: u64) -> Option<Asked> {
     Some((vm.id, vm.place.runner()?.epoch, settings, cpu_share(vm)))
 }
 
-/// Keeps the answers, and returns the commands for what is new of heartbeats and thaws.
+/// Stores the answers, and returns the commands that record changes in heartbeats and thaws.
 fn note(
     controller: &Controller,
     asked: &[Asked],

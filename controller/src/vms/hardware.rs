@@ -71,7 +71,7 @@ fn each<T>(
     items.into_iter().map(change).collect()
 }
 
-/// The arbiter for a word; an empty one says nothing.
+/// Parses an arbiter's name. An empty string gives `None`.
 pub fn arbiter(word: &str) -> Result<Option<Arbiter>, Status> {
     if word.is_empty() {
         return Ok(None);

@@ -49,7 +49,7 @@ impl AdminApi {
         if start {
             self.admit(&vm)?;
         }
-        // A repeated command is to be told of its name, not of its disks.
+        // Check the name first, so that a repeated command fails on its name and not on its disks.
         let (id, name) = (vm.id, &vm.spec.name);
         if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
@@ -84,7 +84,7 @@ impl AdminApi {
         let Vm { id, spec, rules, arbiter, profile, .. } = vm;
         let _requested = self.check_unshared(id, &spec).await?;
         let change = if profile.pool.is_empty() && profile.affinity.is_empty() {
-            // Controllers of the first release know only this one.
+            // Controllers of the first release know only this command.
             Change::CreateVm { id, spec, rules, arbiter }
         } else {
             let (volumes, copied) = (Default::default(), None);
@@ -93,8 +93,8 @@ impl AdminApi {
         commit(&self.controller, change).await.map(drop)
     }
 
-    /// Asks one of the VM's possible nodes whether its files are there and good, so that a mistake
-    /// is found now and not in the middle of a failover.
+    /// Asks one of the VM's possible nodes whether its files exist and are usable, so that a mistake is found now and
+    /// not in the middle of a failover.
     ///
     /// A change is not refused for a problem that the VM had `before` it.
     pub async fn inspect(&self, spec: &VmSpec, before: Option<&VmSpec>) -> Result<(), Status> {
@@ -111,7 +111,7 @@ impl AdminApi {
 
     async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
         let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
-        // A node that cannot be asked now says nothing about the VM.
+        // If the node is unreachable, assume that there are no problems.
         agents::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
             tracing::warn!(node_id = node.id.0, %error, "cannot inspect the VM's files");
             Vec::new()
@@ -249,7 +249,7 @@ impl AdminApi {
         let found = self.find_vm(vm)?;
         let change = Change::SetPaused { vm: found.id, paused };
         let committed = commit(&self.controller, change).await?;
-        // Intent first: should this leader die now, asking again does the rest.
+        // The intent is already committed. If this leader dies now, repeating the request completes the change.
         match agents::set_paused(&self.controller, &found, paused).await {
             Ok(()) => {
                 if let Some(runner) = found.place.runner() {
@@ -259,7 +259,7 @@ impl AdminApi {
                 }
                 self.vm_reply(&found, 0)
             }
-            // It may have been done, so the intent stays; asking again does the rest.
+            // The command may have been executed, so keep the intent. Repeating the request completes the change.
             Err(status) if agents::is_unknown(status.code()) => {
                 let word = if paused { "pause" } else { "resume" };
                 Err(outcome_unknown(&format!("{word} VM {vm}"), &status))

@@ -83,7 +83,7 @@ impl AdminApi {
     /// One pass counts the matches, and keeps those with the first names after `token`.
     fn page(&self, mut filter: Filter, token: &str, size: usize) -> v1::FindVmsReply {
         let reports = filter.state.map(|_| Reports::of(&self.controller)).unwrap_or_default();
-        // One more than a page, to know whether another page follows. The last name is on top.
+        // Keep one more than a page, to know whether another page follows. The greatest name is at the top of the heap.
         let (mut first, mut total) = (BinaryHeap::<(String, VmId)>::new(), 0);
         self.scan(|state, chunk| {
             let known = filter.search.may_be_address.then(|| self.controller.inventory.lock());
@@ -139,12 +139,12 @@ impl Filter {
     }
 }
 
-/// Text to find in upper or lower case.
+/// A case-insensitive text search.
 struct Search {
     lower_case: String,
     /// Addresses take long to gather, so they are searched only for text that could be part of one.
     may_be_address: bool,
-    /// The texts of one VM. It is kept so that no VM needs an allocation.
+    /// A buffer for the texts of one VM, reused to avoid an allocation per VM.
     texts: String,
 }
 

@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::base::{agents, view};
 use crate::scope::handler::AdminApi;
 
-/// A sample takes a second. The plan is made without it before `bell` gives up on this controller.
+/// A sample takes a second. After this timeout the plan is made without it, before `bell` gives up on this controller.
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 
 impl AdminApi {
@@ -26,7 +26,8 @@ impl AdminApi {
         let node = self.named_node(&request.node)?;
         let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
         let plan = self.plan_with(vm.clone(), request.clone(), None).await?;
-        // Not by its refusals: whether a move that has a destination gives up depends on the rate.
+        // Do not skip the sample because of the plan's refusals: whether a migration with a destination gives up
+        // depends on the dirty rate.
         if plan.destination.is_empty() || vm.rules.pre_copy == PreCopy::Never {
             return Ok(plan);
         }
@@ -44,7 +45,7 @@ impl AdminApi {
     ) -> Result<v1::MigrationPlan, Status> {
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
-        // A copy of a large cluster's state takes a moment, and the leader has other things to do.
+        // Use a blocking thread, because copying a large cluster's state takes a while.
         let work = move || {
             let plan = migration(&state, &timing, &Pace::measured(&state), request, sampled, now);
             to_message(&state, &vm, &plan)
@@ -53,7 +54,8 @@ impl AdminApi {
         plan.map_err(|error| Status::internal(format!("plan the migration: {error}")))
     }
 
-    /// The guest's dirty rate now, for this plan alone. It slows the guest: only for those who may move it.
+    /// Samples the guest's dirty rate for this plan only. Sampling slows the guest, so it is only for callers who may
+    /// migrate it.
     async fn sample(&self, vm: &Vm) -> Option<DirtyRate> {
         let asked = tokio::time::timeout(SAMPLE_MAX, agents::sample(&self.controller, vm)).await;
         let rate = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));

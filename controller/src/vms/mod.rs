@@ -1,4 +1,4 @@
-//! Creates, changes, copies and deletes VMs, and asks about them. The sagas then do the work on the nodes.
+//! Creates, changes, copies and deletes VMs, and answers queries about them. The sagas then do the work on the nodes.
 
 pub mod balloons;
 pub mod checkpoints;

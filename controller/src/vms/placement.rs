@@ -1,4 +1,4 @@
-//! The policy, affinity groups and violations of placement rules, between the API and the core.
+//! Converts the placement policy, affinity groups and rule violations between the API and the core.
 
 use bellwether_core::placement::affinity::Groups;
 use bellwether_core::placement::policy::{HostShutdown, Policy, PolicyPatch};
@@ -50,7 +50,7 @@ impl AdminApi {
         let supported = version::require(&self.controller.state(), &support, version::DIRECT);
         match supported {
             Ok(()) => Ok(Some(via)),
-            // Such a cluster has no other path.
+            // A cluster of an older version always migrates through the storage.
             Err(_) if via == Via::Storage => Ok(None),
             Err(rejection) => Err(refusal(rejection)),
         }

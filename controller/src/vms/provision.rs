@@ -1,4 +1,4 @@
-//! Creates a VM together with its managed disks, cloud-init seed and NVRAM disk. One commit makes all of them exist.
+//! Creates a VM together with its managed disks, cloud-init seed and NVRAM disk. A single commit creates all of them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -74,7 +74,8 @@ pub struct Extras {
     nvram: Option<usize>,
 }
 
-/// Writes these files to a new seed, and the others of the seed `copy_from`, which may be empty or the target itself.
+/// Writes these files to a new seed, and copies the remaining files from the seed `copy_from`, which may be empty or
+/// the target itself.
 pub async fn fill_seed(
     new: &mut NewVolumes,
     Target { file, worker }: Target,

@@ -22,29 +22,30 @@ use crate::network::nodes;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// While nothing changes, the nodes are visited only for the tests that have become due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Each unit of planning is followed by this many units of rest.
+/// After planning, sleep this many times as long as the planning took.
 const REST_PER_WORK: u32 = 50;
 const REST_PER_PROBE: Duration = Duration::from_millis(10);
-/// A shorter rest is saved up, because a timer is less exact.
+/// Shorter sleeps are accumulated, because timers are not that precise.
 const REST_MIN: Duration = Duration::from_millis(20);
 const PROBES_AT_ONCE: usize = 4;
 /// How often one visit plans again after new findings. The next visit continues.
 const PLANS_MAX: usize = 4;
 /// A request repeats all tests only in a cluster of at most this many VMs.
 const ON_REQUEST_VMS_MAX: usize = 500;
-/// A test that takes this long has met a hung storage, and keeps one of the agent's threads.
+/// A test that takes this long has hit a hung storage, and blocks one of the agent's threads.
 const HUNG_AFTER: Duration = Duration::from_secs(9);
-/// Beyond this many of those, each one pauses the tests on its node for a minute longer than the last. Agents of
-/// release 0.2 would otherwise run out of threads.
+/// Beyond this many hung tests, each further one pauses the tests on its node for a minute longer than the last. Agents
+/// of release 0.2 would otherwise run out of threads.
 const HUNG_TESTS_FREE: u32 = 16;
 const PAUSE_PER_HUNG_TEST: Duration = Duration::from_secs(60);
 const HUNG_FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
 
-/// What the leader knows of its tests.
+/// The leader's in-memory state of its readiness tests.
 #[derive(Default)]
 pub struct Readiness {
     pub survey: Mutex<Survey>,
-    /// Held from the plan for a node's loss until its results are recorded, so that older results replace no newer.
+    /// Held from the plan for a node's loss until its results are recorded, so that older results never replace newer
+    /// ones.
     surveying: tokio::sync::Mutex<()>,
     hung_tests: Mutex<HungTests>,
 }
@@ -97,7 +98,7 @@ pub async fn test_now(controller: &Controller, limit: Duration) -> u64 {
     since
 }
 
-/// What the leader knows of the host of each node.
+/// The leader's view of each node's host.
 pub fn hosts(controller: &Controller) -> BTreeMap<NodeId, Host> {
     let state = controller.state();
     state.nodes.keys().map(|node| (*node, host(controller, &state, *node))).collect()
@@ -130,7 +131,7 @@ async fn visit_all_paced(controller: &Controller) {
     }
 }
 
-/// Plans the loss of a node, and runs the tests that have not run `since` then. Returns the rest that this earns.
+/// Plans the loss of a node, and runs the tests that have not run `since` then. Returns how long to sleep afterwards.
 async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
     let _turn = controller.part::<Readiness>().surveying.lock().await;
     let (mut rest, changes) =
@@ -216,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_whose_tests_keep_hanging_gets_ever_longer_pauses() {
+    fn a_node_whose_tests_keep_hanging_gets_increasing_pauses() {
         let (mut hung, node, now) = (HungTests::default(), NodeId(1), Instant::now());
         (0..HUNG_TESTS_FREE).for_each(|_| hung.note(node, now));
         assert!(!hung.is_paused(node, now));

@@ -77,7 +77,7 @@ impl AdminApi {
                 plug,
             }),
             (None, Some(request)) => Change::ReconfigureNow { request, name, patch, hardware },
-            // Controllers of the release before know this one.
+            // Controllers of the previous release also know this command.
             _ if name.is_none() && hardware.is_empty() => Change::SetVm { vm: id, patch },
             _ => Change::Reconfigure { vm: id, name, patch, hardware },
         };
@@ -123,7 +123,7 @@ impl AdminApi {
         Ok(rules)
     }
 
-    /// Names become numbers and ids; words become values.
+    /// Resolves the names in a request to IDs, and parses its keywords.
     fn patch(&self, changes: v1::VmChanges) -> Result<VmPatch, Status> {
         let restart = Some(changes.restart).filter(|word| !word.is_empty()).map(restart_policy);
         let owners = changes.possible_owners.map(|names| self.nodes_named(&names)).transpose()?;
@@ -153,8 +153,8 @@ impl AdminApi {
         names.vms.iter().map(|name| Ok(self.find_vm(name)?.id)).collect()
     }
 
-    /// Refuses a VM that is to start at once and must not, before it is created. The start itself
-    /// is checked again: only there is it certain.
+    /// Before creating a VM that is to start at once, checks that it would be admitted. The start checks again, and
+    /// only that check is authoritative.
     pub fn admit(&self, vm: &Vm) -> Result<(), Status> {
         planner::admit(&self.controller.state(), vm).map_err(Status::failed_precondition)
     }

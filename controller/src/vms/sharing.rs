@@ -60,7 +60,8 @@ impl Drop for Requested<'_> {
 impl AdminApi {
     /// Checks the specification that VM `id` is to get. Keep the result until the change is committed.
     pub async fn check_unshared(&self, id: VmId, spec: &VmSpec) -> Result<Requested<'_>, Status> {
-        // Before the state is read: whatever has left the list by now is in the state, or was refused.
+        // Register before reading the state: any request that has left the list by now is either in the state or was
+        // refused.
         let (requested, earlier) = self.controller.part::<Requests>().add(id, spec);
         let known: Vec<DiskUse> = {
             let state = self.controller.state();
@@ -141,7 +142,7 @@ impl AdminApi {
             return None;
         }
         let node = possible_node(&self.controller, spec)?;
-        // A node that cannot answer says nothing about the disks. The locks and the check at a restore remain.
+        // If the node cannot answer, skip this check. The locks and the check at a restore still apply.
         let warn = |error: &Status| {
             if error.code() != Code::Unimplemented {
                 tracing::warn!(node_id = node.id.0, %error, "cannot compare the disks of VMs");
@@ -166,7 +167,7 @@ fn uses_of_others<'a>(
     vms.filter(|vm| vm.id != id).flat_map(|vm| state.disk_uses(vm)).collect()
 }
 
-/// Says whose disk `ours` is.
+/// Describes the conflict: which VM the disk `ours` belongs to.
 pub fn describe(ours: &DiskUse, theirs: &DiskUse) -> String {
     let (path, owner) = (ours.path.display(), &theirs.vm_name);
     match ours.path == theirs.path {

@@ -103,7 +103,7 @@ impl AdminApi {
             request: request.encode_to_vec(),
         })
         .await?;
-        // The caller is told of a refusal, so it needs no event.
+        // The caller receives a refusal directly, so no event is needed.
         let stop =
             self.begin_once(task, off, &request.vm).await.inspect_err(|_| task.mark_reported())?;
         task.unless_cancelled(await_vm_task(task, TaskId(stop), step)).await?;

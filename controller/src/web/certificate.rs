@@ -43,7 +43,7 @@ impl<'a> Certificates<'a> {
         }
     }
 
-    /// The best certificate that there is now.
+    /// Returns the best certificate that is available now.
     pub async fn refresh(&mut self) -> Option<Arc<ServerConfig>> {
         let read = self.read_own().await;
         self.own_warning.check(read);

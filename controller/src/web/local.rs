@@ -1,4 +1,4 @@
-//! What this controller answers without asking the leader.
+//! The web requests that this controller answers without asking the leader.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ impl Local for LocalAnswers {
         if !status.is_leader() {
             return status.leader.is_some();
         }
-        // A leader that is cut off still takes itself for one. Asking a quorum would let strangers cause Raft traffic.
+        // A partitioned leader still considers itself the leader. Use the followers' last replies, because asking a
+        // quorum would let unauthenticated callers cause Raft traffic.
         let follows = |id: &&u64| {
             **id == status.node_id
                 || status.heard_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)

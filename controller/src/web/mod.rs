@@ -1,5 +1,5 @@
-//! The web port: REST, the console, metrics and health. Nothing that goes wrong here stops the controller. It
-//! warns, and tries again.
+//! The web port: REST, the console, metrics and health. A failure here never stops the controller: it is logged and
+//! retried.
 
 mod certificate;
 mod local;
@@ -41,7 +41,7 @@ pub async fn run(controller: Arc<Controller>, config: WebConfig, api: Api) -> an
     Ok(())
 }
 
-/// Sets `url` after the first attempt: to an empty one while nothing is served.
+/// Sets `url` after the first attempt. The URL is empty while nothing is served.
 async fn serve(
     controller: &Arc<Controller>,
     config: &WebConfig,

@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::vms::hardware;
 
-/// The changes that can wait at another site too, if there are any, and the others in words.
+/// Splits pending changes into those that another site can apply, if any, and descriptions of the rest.
 pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec<String>) {
     use HardwareChange as To;
     let (mut it, mut others) = (v1::HardwareChanges::default(), Vec::new());

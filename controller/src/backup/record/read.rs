@@ -18,14 +18,14 @@ use tonic::Status;
 use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
 use crate::base::commit::refusal;
 
-/// A record in the terms of this cluster, but still with its old paths, and without its CD.
+/// A record resolved against this cluster, but still with its old paths and without its CD.
 pub struct Recorded {
     pub definition: Definition,
-    /// What this cluster cannot give it.
+    /// Notes on the settings that this cluster cannot provide.
     pub notes: Vec<String>,
 }
 
-/// What a restore makes of the recorded NICs.
+/// How a restore treats the recorded NICs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Nics {
     OldAddresses,
@@ -138,7 +138,7 @@ fn check_limits(definition: &Definition) -> Result<(), Status> {
     Profile::default().edited(edit).map(drop).map_err(refusal)
 }
 
-/// Each VM is found by its ID. Its name counts only if that is unknown here, because a restore gives it a new ID.
+/// Looks up each VM by ID. Falls back to the name if the ID is unknown here, because a restore assigns a new ID.
 fn dependencies(
     state: &State,
     names: &[String],

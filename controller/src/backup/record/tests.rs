@@ -223,7 +223,7 @@ fn arrive(state: &State, record: &v1::BackedUpVm) -> (Vm, String) {
 }
 
 #[test]
-fn a_clone_and_a_restore_keep_what_the_manual_says() {
+fn clone_and_restore_keep_the_documented_settings() {
     let (mut state, all) = with_every_setting();
     assert_eq!(Definition::of(&state, &state.vms[&id(7)]), all);
     let record = record_of_web(&state);
@@ -234,7 +234,7 @@ fn a_clone_and_a_restore_keep_what_the_manual_says() {
 
     let (mut clone, forwards) = all.clone().for_purpose(Purpose::Clone).into_vm(id(8));
     assert_eq!((definition(&clone), forwards), (new_guest.clone(), Vec::new()));
-    // It cannot be both near its source and apart from it.
+    // The clone cannot have both affinity and anti-affinity with its source.
     assert!(state.check_affinity(&clone).is_err());
     assert_eq!(state.drop_conflicting_rules(&mut clone).len(), 1);
     assert_eq!((state.check_affinity(&clone), &clone.rules), (Ok(()), &all.rules));
@@ -259,7 +259,7 @@ fn a_clone_and_a_restore_keep_what_the_manual_says() {
 }
 
 #[test]
-fn uefi_and_a_boot_order_follow_a_vm_without_a_kernel() {
+fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
     let (mut state, _) = with_every_setting();
     let vm = state.vms.get_mut(&id(7)).unwrap();
     (vm.spec.kernel, vm.spec.initrd, vm.spec.cmdline, vm.changes) = <_>::default();
@@ -274,7 +274,7 @@ fn uefi_and_a_boot_order_follow_a_vm_without_a_kernel() {
 }
 
 #[test]
-fn a_test_copy_and_a_checkpoint_keep_what_the_manual_says() {
+fn test_copy_and_checkpoint_keep_the_documented_settings() {
     let (state, all) = with_every_setting();
     let test = Definition {
         spec: VmSpec { priority: 0, ..all.spec.clone() },
@@ -308,7 +308,7 @@ fn every_setting_follows_a_vm_to_the_other_site_every_time() {
     assert_eq!(definition(&arrived), expected);
     assert!(notes.contains("port forwards stay"), "{notes}");
 
-    // Its home has kept it with none of these settings but the owners, and under another name.
+    // The home site still has a stale copy, with another name and none of these settings except the owners.
     add(&mut away, arrived);
     let mut stale = Vm::new(id(7), web().spec, VmRules::default(), 0);
     (stale.spec.name, stale.rules.preferred_owners) = ("former".into(), vec![NodeId(1)]);
@@ -316,7 +316,7 @@ fn every_setting_follows_a_vm_to_the_other_site_every_time() {
     let (back, _) = arrive(&home, &record_of_web(&away));
     assert_eq!(definition(&back), returned);
 
-    // A removal follows too.
+    // Removing a setting is replicated too.
     add(&mut home, back);
     let vm = away.vms.get_mut(&id(7)).unwrap();
     (vm.profile.quarantine, vm.rules, vm.changes) = (None, VmRules::default(), Vec::new());
@@ -330,7 +330,7 @@ fn every_setting_follows_a_vm_to_the_other_site_every_time() {
 }
 
 #[test]
-fn a_name_that_was_made_up_at_the_other_site_does_not_follow_back() {
+fn a_name_generated_at_the_other_site_is_dropped_on_failback() {
     let (home, _) = with_every_setting();
     let (cluster_id, peer_name) = (cluster_id(&site(2)), "east".into());
     let mut record = v1::BackedUpVm { cluster_id, peer_name, ..record_of_web(&home) };

@@ -52,7 +52,7 @@ impl AdminApi {
         Ok(())
     }
 
-    /// Does what follows the commit, if the last leader has not. What fails now is only a note.
+    /// Finishes the steps after the commit that the previous leader did not. Failures only become notes.
     pub(super) async fn settle_after_last_leader(
         &self,
         (access, request): (&Access, &v1::RestoreBackupRequest),
@@ -97,7 +97,7 @@ impl AdminApi {
         done
     }
 
-    /// The feed of an instant restore raises the event instead.
+    /// Raises the event for a completed restore. For an instant restore, the feed raises it instead.
     async fn announce_restored(&self, vm: &Vm, backup: &v1::Backup, task: &Task) {
         let (step, ended) = (
             Step::new(SETTLED_STEP, &()),
@@ -192,7 +192,7 @@ fn renamed(state: &State, names: &Predecessors) -> Vec<String> {
     names.iter().filter_map(note).collect()
 }
 
-/// How to delete a disk that its VM has lost.
+/// Tells the operator how to delete a disk that was detached from its VM.
 fn disposal(state: &State, path: &str, name: &str) -> String {
     let command = format!("delete it with `bell disk delete {name}`");
     match state.users_of(path).any(|vm| vm.checkpointed_files().any(|it| it == Path::new(path))) {

@@ -22,7 +22,7 @@ use crate::tasks::Progress;
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Short, because the first attempt may come before the VMM has started, and the guest waits.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// A feed that has failed for this long is an event.
+/// A feed that has been failing for this long raises an event.
 const STALL_MIN: Duration = Duration::from_secs(5);
 
 pub async fn keep(controller: Arc<Controller>) {
@@ -85,13 +85,13 @@ async fn feed(controller: Arc<Controller>, vm: VmId) {
             (backoff, good_at) = (RETRY, Instant::now());
         }
         if target.has_task {
-            // A start or a migration explains the failure, and reports its own.
+            // A start or migration is in progress. It explains the failure, and reports its own errors.
             good_at = Instant::now();
         } else if target.mark.error.is_none() && good_at.elapsed() >= STALL_MIN {
             let stalled = BackupChange::NoteFeed { vm, error: Some(error.into()) };
             let _repeated_after_the_next_failure = backup::change(&controller, stalled).await;
         }
-        // The end of that task is the moment to try again.
+        // Retry as soon as that task ends.
         let mut states = controller.raft.watch_state();
         let is_free = |vm: &Vm| target.has_task && vm.task.is_none();
         let freed = states.wait_for(|view| view.state.vms.get(&vm).is_none_or(is_free));
@@ -119,7 +119,7 @@ async fn attempt(
             let ended = BackupChange::EndRestore { vm, backup: mark.backup.clone() };
             return backup::change(controller, ended).await.map(drop);
         }
-        // Until the mover has reached the VMM, it knows no numbers.
+        // The mover has no byte counts until it has connected to the VMM.
         if report.total_bytes == 0 {
             continue;
         }

@@ -26,7 +26,7 @@ const OWN_JOB_BYTES_MIN: u64 = 16 << 20;
 pub(super) struct File {
     name: String,
     kind: VolumeKind,
-    /// Where it was; empty if it was given by its path.
+    /// The storage that held the file; empty if the file was given by path.
     storage: String,
     /// The name that it had as a volume; empty if that is not known.
     volume: String,
@@ -137,7 +137,7 @@ impl AdminApi {
             return;
         };
         let Some(node) = possible_node(&self.controller, spec) else { return };
-        // A node that cannot be asked says nothing about the CD.
+        // If the node is unreachable, assume that the CD is still there.
         let problems = agents::inspect_in_detail(&self.controller, &node, spec).await;
         if problems.unwrap_or_default().iter().any(|problem| Path::new(&problem.path) == cd.path) {
             take_cd(spec);
@@ -254,8 +254,8 @@ impl Restore {
     }
 }
 
-/// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. A backup's word is not enough,
-/// because a data mover writes and reads it.
+/// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. The backup itself is not trusted on
+/// this, because a data mover writes and reads it.
 fn is_read_by_vms(state: &State, path: &Path) -> bool {
     let Some(text) = path.to_str() else { return false };
     let is_it = |source: &v1::BackupSource| {

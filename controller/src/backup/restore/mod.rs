@@ -36,7 +36,7 @@ struct Restore {
     access: Access,
     request: v1::RestoreBackupRequest,
     backup: v1::Backup,
-    /// The VM as it is to be. The paths of files that are not written yet are placeholders.
+    /// The VM as it will be after the restore. Files that are not written yet have placeholder paths.
     vm: Vm,
     is_replacing: bool,
     /// In the order of [`record::paths`].
@@ -46,7 +46,7 @@ struct Restore {
 }
 
 impl Restore {
-    /// The next leader gets the backup by its ID, and the VM by its ID or its new name.
+    /// Describes the task so that the next leader can resume it: the backup by ID, and the VM by ID or by its new name.
     fn begin(&self) -> Begin {
         let Self { access, backup, vm, .. } = self;
         let choice = v1::BackupChoice {
@@ -166,7 +166,8 @@ impl AdminApi {
         task: &Arc<Task>,
     ) -> Result<v1::BackupProgress, Status> {
         let progress = &task.progress;
-        // A prune that is under way does not know the pin. A copy would just fail, but a guest would lose its disks.
+        // A prune that is already running does not see the pin. A full restore would just fail, but an instant restore
+        // would lose a running guest's disks.
         let turn = if is_instant(&request) {
             Some(
                 task.unless_cancelled(async {
@@ -178,8 +179,8 @@ impl AdminApi {
             None
         };
         progress.step("opening the backup");
-        // Read before the backup is opened, because the state forgets a deletion once the backup is gone. The
-        // confirmation ensures that it has those of earlier leaders.
+        // Read before the backup is opened, because the state forgets a deletion once the backup is gone. Confirming
+        // leadership ensures that the state includes the deletions of earlier leaders.
         confirm(&self.controller).await?;
         let access = Access::of_task(task, &access.name)?;
         let choice = request.choice.clone().unwrap_or_default();

@@ -21,7 +21,7 @@ use crate::storage::new_volumes::{NewVolumes, Target};
 use crate::vms::cloud_init;
 use crate::vms::provision::fill_seed;
 
-/// What a backup says about these settings.
+/// The values of these settings that the backup recorded.
 pub(super) struct Settings {
     /// The VM that was backed up: its ID, and the MAC address of its first NIC.
     original: Option<VmId>,
@@ -54,7 +54,8 @@ impl Settings {
         new: &mut NewVolumes,
     ) -> Result<Option<String>, Status> {
         let first_mac = all_nics(vm).first().map(|(mac, _)| mac.to_string());
-        // The original itself would get the instance ID that its guest knows, and cloud-init would change nothing.
+        // Renewing the original VM's seed would produce the instance ID that its guest already knows, so cloud-init
+        // would change nothing.
         let has_other_nic =
             self.original != Some(vm.id) && first_mac.is_some() && first_mac != self.first_mac;
         let is_seed = |path: &&String| {
@@ -72,7 +73,8 @@ impl Settings {
         )))
     }
 
-    /// A backup from before a quarantine may hold its cause, so the original's last quarantine counts too.
+    /// A backup from before a quarantine may contain whatever caused it, so the original VM's last quarantine applies
+    /// too.
     fn inherited_quarantine(&self, state: &State) -> Option<Quarantine> {
         let last = self.original.and_then(|id| state.last_quarantine(id));
         last.or(self.quarantine.as_ref()).cloned()

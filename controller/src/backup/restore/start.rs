@@ -63,7 +63,7 @@ impl AdminApi {
         Ok(self.start_vm(request, work.by.clone()).await?.task)
     }
 
-    /// The progress and what holds it up; `None` when all is done; or why it will not go on.
+    /// Returns the progress and any blocker, `None` when the restore is complete, or an error if it cannot continue.
     fn watch_restore(
         &self,
         id: VmId,

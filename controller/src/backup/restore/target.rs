@@ -1,4 +1,4 @@
-//! Which VM a restore creates or changes, and whose names its disks take.
+//! Chooses the VM that a restore creates or changes, and the names that its disks take over.
 
 use std::path::Path;
 
@@ -45,9 +45,9 @@ pub(super) fn target<'a>(
     Ok((name.clone(), Some(vm)))
 }
 
-/// For each restored disk, the disk whose name it takes: among those that `old` loses, the one that was backed up, else
-/// the one with its recorded name, else the one in its slot. Without `old` it is the disk that was backed up, if no VM
-/// has that.
+/// Maps each restored disk to the disk whose name it takes over. Among the disks that `old` loses, it prefers the one
+/// that was backed up, then the one with the recorded name, then the one in the same slot. Without `old` it picks the
+/// disk that was backed up, if no VM uses it.
 pub(super) fn predecessors(
     state: &State,
     record: &v1::BackedUpVm,
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_disk_follows_its_original_before_its_slot() {
+    fn a_restored_disk_is_matched_by_its_original_before_its_slot() {
         let mut state = State { version: version::BY_ID, ..cluster(&[(1, "db")]) };
         for name in ["root", "data", "other", "new-0", "new-1"] {
             let volume = new_volumes::volume(VolumeKind::Disk, name, "", "");

@@ -69,7 +69,7 @@ impl AdminApi {
         Ok(Plan { access: Access::of_task(task, &request.repository)?, vms, settings })
     }
 
-    /// Answers when the backup has ended, so that the next one can begin.
+    /// Replies only after the backup has ended, so that the next one can begin at once.
     pub(super) async fn cancel_backup(
         &self,
         request: v1::CancelBackupRequest,

@@ -52,8 +52,8 @@ impl AdminApi {
         Ok(view(&state, &name, policy, covered.map(|vm| vm.spec.name.clone()).collect()))
     }
 
-    /// The IDs of the VMs, and the names that stay names. A VM that is new to the policy must exist, so that a
-    /// misspelling does not leave a VM unprotected.
+    /// Returns the IDs of the VMs, and the entries that are kept as names. A VM that is new to the policy must exist,
+    /// so that a misspelling does not leave a VM unprotected.
     fn policy_vms(
         &self,
         policy: &str,

@@ -134,7 +134,7 @@ impl AdminApi {
         Ok(Box::pin(all.try_filter_map(move |mut backup| {
             let state = controller.state();
             choice::describe(&state, &mut backup);
-            // One that cannot be read may be of any VM.
+            // An unreadable backup may belong to any VM.
             let is_any = vm.is_empty() || !backup.problem.is_empty();
             let is_listed = is_any || choice::matches(&state, &vm, &backup).is_some();
             std::future::ready(Ok(is_listed.then_some(backup)))
@@ -192,7 +192,7 @@ impl AdminApi {
         schedule::time_zone(&request.time_zone)?;
         task.progress.step("opening the repository");
         let note = match self.resolve_once(&access, &mut request.vm, task).await {
-            // It is no error that there is nothing to delete, and unused space is still freed.
+            // Having nothing to delete is not an error, and unused space is still freed.
             Err(status) if status.code() == Code::NotFound => {
                 request.vm = VmId::from_uuid(Uuid::nil()).to_string();
                 None
@@ -246,7 +246,7 @@ impl AdminApi {
             .unless_cancelled(repository::prune(&self.controller, &access, job, &task.progress))
             .await
         {
-            // The last leader has deleted it.
+            // The previous leader already deleted it.
             Err(status) if task.is_resumed && status.code() == Code::NotFound => {
                 Ok(v1::BackupProgress::default())
             }

@@ -55,7 +55,7 @@ impl Link {
         Ok(Self { runner, up, down: down.into_inner() })
     }
 
-    /// Connects, and fetches the whole picture if the request needs the display.
+    /// Connects, and fetches the whole framebuffer if the request needs the display.
     pub async fn open(
         screen: &Screen,
         runner: Runner,
@@ -83,7 +83,7 @@ impl Link {
         in_time(async { self.up.send(message(input)).await.map_err(|_| ended()) }).await
     }
 
-    /// Ends the stream, and waits until the guest has got all input.
+    /// Ends the stream, and waits until the guest has received all input.
     pub async fn finish(self) -> Result<(), Status> {
         let Self { up, mut down, .. } = self;
         drop(up);

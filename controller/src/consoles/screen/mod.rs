@@ -35,7 +35,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a request waits for a VM that is starting or migrating.
 const OPEN_PATIENCE: Duration = Duration::from_secs(4);
 
-/// What a request needs of the VM.
+/// The device that a request needs the VM to have.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
     Display,
@@ -67,8 +67,8 @@ impl Screen {
         Ok(Self { controller, scope, id, name, needs, _slot: slot })
     }
 
-    /// Where to connect. With `last`, only the same guest will do, and not one that has booted since. Without it,
-    /// a VM that the cluster is going to start is waited for.
+    /// Decides where to connect. With `last`, it accepts only the same guest, not one that has booted since. Without
+    /// it, it waits for a VM that the cluster is about to start.
     fn next(&self, last: Option<&Runner>) -> Next {
         let (state, name) = (self.controller.state(), &self.name);
         let Some(vm) = state.vms.get(&self.id) else {
@@ -141,7 +141,7 @@ impl Screen {
     }
 }
 
-/// Why a VM cannot serve a request, in whatever state it is, and the remedy.
+/// Explains which hardware a VM lacks for a request, regardless of its power state, and how to fix that.
 fn lack_of(vm: &Vm, needs: Needs) -> Option<String> {
     let (name, hardware) = (&vm.spec.name, &vm.spec.options.hardware);
     match needs {

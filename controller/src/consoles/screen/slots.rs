@@ -1,4 +1,4 @@
-//! Limits the screens that are open at once, because each holds a copy of the picture.
+//! Limits the screens that are open at once, because each holds a copy of the framebuffer.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +15,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone, Default)]
 pub struct Slots(Arc<Mutex<Vec<String>>>);
 
-/// It is free again when this is dropped.
+/// One open screen. Dropping it frees the slot.
 pub struct Slot {
     slots: Slots,
     caller: String,

@@ -29,7 +29,7 @@ const INPUTS_MAX: usize = 1024;
 /// How long a session outlasts its VM, because a reboot is a stop and a separate start.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
-/// `data` is what the viewer's first message had.
+/// `data` is the payload of the viewer's first message.
 pub async fn attach(
     screen: Screen,
     data: Vec<u8>,
@@ -73,7 +73,7 @@ struct Session {
     inputs: VecDeque<v1::ScreenInput>,
     frame_request: Option<v1::ScreenInput>,
     retry_at: Instant,
-    /// Since when there has been no prospect of a new link.
+    /// When the VM was first seen with no prospect of a new link.
     stopped_at: Option<Instant>,
 }
 
@@ -136,7 +136,7 @@ impl Session {
                 Ok(())
             }
             Err(error) => {
-                // A refused handshake has an answer.
+                // Send the viewer the reply that explains the failed handshake.
                 self.send(v1::VncOutput { data: server.output(), notice: String::new() }).await;
                 Err(Status::invalid_argument(error.to_string()))
             }
@@ -155,7 +155,7 @@ impl Session {
         takes_input == Some(true)
     }
 
-    /// Tries once to link to the VM's runner. Returns whether the session goes on.
+    /// Tries once to link to the VM's runner. Returns whether the session continues.
     async fn reconnect(&mut self, server: &mut Server) -> bool {
         match self.screen.next(None) {
             Next::End(reason) => {

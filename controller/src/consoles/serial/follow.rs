@@ -5,7 +5,7 @@ use bellwether_types::{VmId, VmmReason};
 
 pub enum Next {
     Connect(Runner, Box<Node>),
-    /// The guest is between two nodes.
+    /// The guest is migrating between two nodes.
     Wait,
     End(String),
 }
@@ -43,7 +43,8 @@ pub fn is_switching(state: &State, vm: &Vm) -> bool {
     })
 }
 
-/// The stream from a host without power does not end by itself for a long time.
+/// Whether the VM's runner was revoked. The stream from a host that lost power would take a long time to fail by
+/// itself.
 pub fn is_lost(vm: &Vm) -> bool {
     matches!(vm.place, Place::Revoked(_))
 }

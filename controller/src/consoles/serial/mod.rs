@@ -95,7 +95,7 @@ struct Link {
     runner: Runner,
     up: mpsc::Sender<v1::ConsoleUp>,
     down: Streaming<v1::ConsoleDown>,
-    /// How far this stream is in the VMM's output, and how far the operator has seen that output.
+    /// This stream's offset in the VMM's output, and the offset up to which the operator has seen that output.
     position: u64,
     seen: u64,
 }
@@ -109,7 +109,7 @@ impl Relay {
         }
     }
 
-    /// Relays from one VMM after the other; returns why there is no further one.
+    /// Relays from each successive VMM of the VM, and returns the reason why the console ends.
     async fn follow(&mut self, mut link: Option<Link>) -> String {
         let (mut last, mut seen) = (None, 0);
         loop {
@@ -132,7 +132,7 @@ impl Relay {
         }
     }
 
-    /// Copies both ways until the VMM's stream ends, or the cluster gives its node up.
+    /// Copies in both directions until the VMM's stream ends, or the cluster declares its node lost.
     async fn relay(&mut self, link: &mut Link) {
         loop {
             // Input that reached a source after its seal would be lost, so it waits for the destination.

@@ -29,7 +29,7 @@ use crate::tasks::Task;
 /// How often a wait looks for problems, which are not part of the replicated state.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
 const LAST_ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// How long a task watches work that is held up.
+/// How long a task keeps waiting for stalled work.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Checks that this site could run the VMs now.
@@ -135,7 +135,7 @@ fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
     }
 }
 
-/// An ID for planning, because the planner places no VM that this site does not own.
+/// A placeholder ID for planning, because the planner places no VM that this site does not own.
 pub(super) fn stand_in(number: u128) -> VmId {
     VmId::from_uuid(uuid::Uuid::from_u128(number))
 }
@@ -219,7 +219,7 @@ pub(super) async fn follow(
     .await
 }
 
-/// What is being waited for, and what holds it up; `None` when it is done.
+/// The awaited step and its blocker, if any; `None` when the wait is over.
 type Waiting = Option<(String, Option<String>)>;
 
 fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
@@ -244,7 +244,7 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
     }
 }
 
-/// Reports what `look` finds until that is nothing, or has been held up for too long.
+/// Polls `look` and reports its result as progress, until it returns `None` or has been blocked for too long.
 async fn wait(
     controller: &Controller,
     id: &str,
@@ -286,9 +286,9 @@ pub(super) async fn until_left(
     find(controller, id)
 }
 
-/// Has the owner switch over to this site.
+/// Asks the owner to switch over to this site.
 ///
-/// The owner may still be working for the last leader, so a resumed task keeps asking for a while.
+/// The owner may still be serving the previous leader's request, so a resumed task keeps asking for a while.
 pub async fn switchover_here(
     task: &Task,
     replication: &Replication,
@@ -317,7 +317,7 @@ pub async fn switchover_here(
     };
     tokio::select! {
         result = switched => result,
-        // Only the owner knows whether that is in time, so the task does not count as cancelled.
+        // Only the owner knows whether the abort came in time, so the task does not count as cancelled.
         who = task.cancellation() => Err(Status::failed_precondition(format!(
             "{who} has had the owner abort it; if the VMs were already being stopped, they still switch over: see \
              `bell replication status`"

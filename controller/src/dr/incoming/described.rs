@@ -25,7 +25,7 @@ const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
 /// The longest token, hash or name of a capability.
 const WORD_BYTES_MAX: usize = 128;
 const NEEDS_MAX: usize = 64;
-/// Leaves room for all the epochs that this site will give out.
+/// Leaves headroom for all the epochs that this site will assign.
 pub const EPOCH_MAX: u64 = 1 << 62;
 
 /// One VM of a point, with its description decoded.
@@ -95,7 +95,7 @@ impl Described {
         }
     }
 
-    /// What the owner calls the networks of its NICs.
+    /// The owner's names for the networks of the VM's NICs.
     pub fn networks(&self) -> BTreeSet<String> {
         let nics = self.record.spec.iter().flat_map(|spec| &spec.nics);
         nics.zip(&self.record.networks).map(|(nic, on)| network_name(nic, on)).collect()
@@ -156,7 +156,7 @@ pub fn from_peer(
 
 fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status> {
     let described = Described::of(vm)?;
-    // The networks in this site's own descriptions are not mapped.
+    // Networks are not mapped for this site's own descriptions, so the peer must not pass one off as ours.
     if described.record.cluster_id == record::cluster_id(state) {
         return Err(invalid(vm, "it claims to be from the receiving site"));
     }
@@ -169,7 +169,7 @@ fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status>
     Ok(described)
 }
 
-/// The CPU that the guest has seen.
+/// The CPU model that the guest has seen.
 pub fn processor(vm: &v1::ReplicaVm) -> Result<Option<Processor>, Status> {
     vm.processor.clone().map(Processor::try_from).transpose().map_err(|it| invalid(vm, it))
 }

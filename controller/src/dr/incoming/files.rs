@@ -23,7 +23,7 @@ use crate::base::controller::Controller;
 use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
 
 const DIRECTORY: &str = "replicas";
-/// Bounds the record of a VM whose disks come and go.
+/// Bounds the record of a VM whose disks are repeatedly added and removed.
 const FILES_MAX: usize = 256;
 
 /// The owner's path of each file, by VM and name. A change shows that a disk was replaced by another.
@@ -36,7 +36,8 @@ pub fn origins(vms: &[Described]) -> Origins {
     vms.iter().flat_map(of).collect()
 }
 
-/// Where an owner has the disks that it took over, so that the replica can tell a disk that was moved from another one.
+/// The original paths of the disks that an owner took over. They let the replica tell a moved disk from a different
+/// one.
 pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
     let named = |(index, disk): (usize, &DiskSpec)| {
@@ -45,7 +46,8 @@ pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     member.into_iter().flat_map(|it| &it.first_disks).enumerate().map(named).collect()
 }
 
-/// Takes out of a point the paths with which its owner began. `described` has the same VMs in the same order.
+/// Removes the owner's original disk paths from a point, and returns them. `described` has the same VMs in the same
+/// order.
 pub fn take_first_origins(sent: &mut [v1::ReplicaVm], described: &[Described]) -> Origins {
     let mut origins = Origins::new();
     for (sent, vm) in sent.iter_mut().zip(described) {
@@ -129,7 +131,7 @@ impl Layout<'_> {
         })
     }
 
-    /// A path that nothing uses. The plain one may be a volume by now, or a retired file.
+    /// Chooses an unused path. The default path may belong to a volume or a retired file by now.
     pub fn new_file(
         &self,
         vm: VmId,
@@ -193,7 +195,7 @@ pub fn reference(state: &State, file: &ReplicaFile) -> v1::FileRef {
     }
 }
 
-/// Deletes a file that nothing has. A missing one is no error.
+/// Deletes an unused file. A missing file is not an error.
 async fn delete(controller: &Controller, file: &ReplicaFile) -> Result<(), Status> {
     let storage = controller.state().storage(&file.storage).map_err(refusal)?;
     let worker = Worker::find(controller, &storage, None).await?;
@@ -202,7 +204,7 @@ async fn delete(controller: &Controller, file: &ReplicaFile) -> Result<(), Statu
     removed.map(drop).map_err(|status| worker.failed(&status))
 }
 
-/// Deletes files that no record will name any more. One that stays costs only space.
+/// Deletes files that no record will refer to again. A failure only wastes space.
 pub async fn discard(controller: &Controller, files: Vec<ReplicaFile>) {
     for file in files {
         if let Err(status) = delete(controller, &file).await {

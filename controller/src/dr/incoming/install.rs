@@ -1,4 +1,4 @@
-//! Makes the files of a point the VMs of this site.
+//! Installs the files of a recovery point as VMs of this site.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ use crate::base::commit::refusal;
 
 /// The guest value that carries a plan's address where the cluster serves no DHCP.
 pub const ADDRESS_VALUE: &str = "dr.address";
-/// How many of a name's [`alternatives`] are recognized as such.
+/// How many of a name's [`alternatives`] are recognized as generated names.
 const ALTERNATIVES_MAX: usize = 32;
 
 /// A VM as it would be at this site.
@@ -60,7 +60,7 @@ pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
     }
 }
 
-/// What decides how VMs from one site arrive.
+/// The context that determines how VMs from one site are set up here.
 pub struct Arrival<'a> {
     pub state: &'a State,
     pub peer: ClusterId,
@@ -94,7 +94,7 @@ impl<'a> Arrival<'a> {
         let kept = self.state.vms.get(&id);
         self.map_nics(sent, &mut record, kept)?;
         let name = self.name(sent, &record, kept);
-        // Without a cluster, the record's node IDs name no node.
+        // Clear the cluster ID, so that the record's node IDs match no node here.
         record.cluster_id.clear();
         let recorded = record::read(self.state, &record, &name);
         let Recorded { definition, mut notes } =
@@ -121,7 +121,7 @@ impl<'a> Arrival<'a> {
         }
         notes.extend(self.state.drop_conflicting_rules(&mut vm));
         notes.extend(self.drop_impossible_changes(&mut vm, &record));
-        // A path would name any file of this site's hosts.
+        // Accept no CD by path, because the other site could then name any file on this site's hosts.
         notes.extend(record::insert_cd(self.state, &mut vm.spec, &record, |_| false));
         if self.state.check_macs_free(id, &vm.spec, &[]).is_err() {
             notes.push("another VM at this site has one of its MAC addresses".into());
@@ -140,7 +140,8 @@ impl<'a> Arrival<'a> {
     ) -> Option<String> {
         vm.spec.possible_owners.clone_from(&kept.spec.possible_owners);
         vm.rules.preferred_owners.clone_from(&kept.rules.preferred_owners);
-        // The other site drops a dependency on a VM that it does not have, so its silence removes none of those.
+        // The other site drops dependencies on VMs that it does not have, so their absence from its record does not
+        // remove them here.
         let stays = |other: &&VmId| !self.is_in_group_of(kept.id, **other);
         vm.rules.start_after.extend(kept.rules.start_after.iter().filter(stays));
         if !record.is_complete {
@@ -173,7 +174,8 @@ impl<'a> Arrival<'a> {
         is_theirs && (has_arrived || self.is_in_group_of(vm, other))
     }
 
-    /// The name that the VM has at the other site, unless it is taken here, or was made up there because it was taken.
+    /// The name that the VM has at the other site, unless it is taken here, or was generated there because it was
+    /// taken.
     fn name(&self, sent: &v1::ReplicaVm, record: &v1::BackedUpVm, kept: Option<&Vm>) -> String {
         let Some(kept) = kept else { return self.free_name(&sent.name) };
         let own = &kept.spec.name;
@@ -231,7 +233,7 @@ impl<'a> Arrival<'a> {
         Ok(())
     }
 
-    /// Says nothing about the networks that this site has.
+    /// The error for an unmapped network. It does not reveal which networks this site has.
     fn barred(&self, vm: &v1::ReplicaVm, theirs: &str) -> Status {
         let (site, theirs) = (self.state.site_name(self.peer), excerpt(theirs));
         Status::failed_precondition(format!(
@@ -251,7 +253,7 @@ impl<'a> Arrival<'a> {
         ))
     }
 
-    /// Attaches each NIC to its network. One that is left without an address gets any when the VM is installed.
+    /// Attaches each NIC to its network. One that is left without an address gets a free one when the VM is installed.
     fn assign_addresses(
         &self,
         vm: &mut Vm,

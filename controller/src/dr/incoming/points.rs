@@ -14,7 +14,7 @@ use super::run;
 use crate::backup::mover::Job;
 use crate::base::controller::Controller;
 
-/// The oldest first.
+/// Lists the recovery points, oldest first.
 pub async fn points(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -57,7 +57,7 @@ pub async fn delete_point(
     run(controller, replication, job).await.map(drop)
 }
 
-/// The point among the frames of a job.
+/// Extracts the point from a job's output frames.
 pub(super) fn restored(
     replication: &Replication,
     frames: Vec<Kind>,

@@ -1,4 +1,5 @@
-//! Keeps a VM's quarantine when it fails over to a recovery point from before it, which may hold its cause.
+//! Keeps a VM's quarantine when it fails over to a recovery point from before it, which may contain whatever caused the
+//! quarantine.
 
 use std::collections::BTreeMap;
 

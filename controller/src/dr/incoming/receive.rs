@@ -30,10 +30,10 @@ const STATE_FILE_FACTOR: u64 = 6;
 const STATE_FILE_EXTRA_BYTES: u64 = 5 << 30;
 const RANGE_BYTES_MAX: usize = 1 << 20;
 
-/// What both directions of a stream share.
+/// The state shared by both directions of a stream.
 pub struct Receiving<'a> {
     controller: &'a Arc<Controller>,
-    /// As it was when the stream began.
+    /// The replication as it was when the stream began.
     replication: &'a Replication,
     /// The time of the point whose `end` was passed on last.
     ended_ms: AtomicU64,
@@ -62,7 +62,7 @@ impl<'a> Receiving<'a> {
         self.controller.clock.now_ms()
     }
 
-    /// What the other site is told of a frame of the receiver.
+    /// Converts a frame from the receiver into the reply to the other site, if any.
     pub async fn answer(&self, kind: Kind) -> Result<Option<Kind>, Status> {
         let (controller, id) = (&self.controller, &self.replication.id);
         match kind {
@@ -105,7 +105,7 @@ pub struct Inbound<'a> {
     stream: &'a Receiving<'a>,
     /// When the last `begin` came.
     begun_ms: u64,
-    /// Of the last `begin`.
+    /// The origins from the last `begin`.
     origins: Option<Origins>,
     memory: Memory,
 }
@@ -115,14 +115,15 @@ impl<'a> Inbound<'a> {
         Self { stream, begun_ms: 0, origins: None, memory: Memory::default() }
     }
 
-    /// The frame for the receiver.
+    /// Checks a frame from the other site, and returns the frame to pass to the receiver.
     pub async fn admit(&mut self, kind: Kind) -> Result<Kind, Status> {
         let Receiving { controller, replication, .. } = *self.stream;
         match kind {
             Kind::Begin(point) => self.begin(point).await.map(Kind::Begin),
             Kind::Pages(pages) => Ok(Kind::Pages(pages)),
             Kind::End(end) => {
-                // The time that `end` has spent on the link is not in its age, but the cut came before `begin`.
+                // The age in `end` excludes its transit time, so cap the result: the point was cut before `begin`
+                // arrived.
                 let at_ms = self.stream.now_ms().saturating_sub(end.age_ms).min(self.begun_ms);
                 self.stream.ended_ms.store(at_ms, Ordering::Relaxed);
                 Ok(Kind::End(v1::PointEnd { at_ms, ..end }))
@@ -172,7 +173,7 @@ impl<'a> Inbound<'a> {
             self.memory.sizes_mib.insert(vm.id, vm.spec.memory_mib);
             placed.insert(vm.id, record);
         }
-        // A final point is sent while the guests are paused.
+        // Skip this for a final point, which is sent while the guests are paused.
         if attempt == 0 {
             self.expire(&mut placed).await;
         }
@@ -203,7 +204,7 @@ impl<'a> Inbound<'a> {
     }
 }
 
-/// Changes with each part of a point that decides whether its VMs can start.
+/// Hashes the parts of a point that determine whether its VMs can start.
 fn fingerprint(vms: &[v1::ReplicaVm]) -> u64 {
     let mut hasher = DefaultHasher::new();
     for vm in vms {
@@ -242,7 +243,7 @@ fn member(replication: &Replication, vm_id: &str) -> Result<VmId, Status> {
 /// Limits the state files of one stream.
 #[derive(Default)]
 pub struct Memory {
-    /// The VMs' memory, as far as a point has told it.
+    /// The memory size of each VM that a point has described so far.
     pub sizes_mib: BTreeMap<VmId, u64>,
     lengths: BTreeMap<VmId, u64>,
 }

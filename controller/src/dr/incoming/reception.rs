@@ -1,4 +1,4 @@
-//! What this leader knows of the streams that it receives. None of it is replicated.
+//! This leader's in-memory status of the incoming streams. None of it is replicated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,11 +55,11 @@ pub enum Newest {
     At(u64),
 }
 
-/// How a replica is doing.
+/// The status of a replica's incoming stream.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Reception {
     pub connected: bool,
-    /// True only if the replica is known to have one.
+    /// True only if the replica is known to have a point.
     pub has_point: bool,
     pub age_ms: Option<u64>,
     pub link_bytes: u64,
@@ -120,7 +120,7 @@ impl Incoming {
         self.lock().remove(id);
     }
 
-    /// Ends the previous stream. The result completes when the new one has to end in turn.
+    /// Ends the previous stream. The result completes when the new stream is displaced in turn.
     pub(super) fn begin_stream(
         &self,
         id: &str,
@@ -142,7 +142,7 @@ impl Incoming {
         self.with(id, |entry| entry.stream = None);
     }
 
-    /// Differs between replications, and between consecutive jobs of one.
+    /// Returns a number for choosing a node. It differs between replications, and between consecutive jobs of one.
     pub(super) fn next_turn(&self, id: &str) -> usize {
         self.with(id, |entry| {
             entry.jobs += 1;
@@ -154,7 +154,7 @@ impl Incoming {
         self.with(id, |entry| entry.newest = newest);
     }
 
-    /// Returns whether it was `old`.
+    /// Replaces the newest point with `new` if it is `old`, and returns whether it did.
     fn replace_newest(&self, id: &str, old: Newest, new: Newest) -> bool {
         self.with(id, |entry| {
             let is_old = entry.newest == old;

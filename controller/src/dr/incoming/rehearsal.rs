@@ -28,17 +28,17 @@ use crate::dr::incoming::Incoming;
 use crate::vms::readiness::test_start;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Each unit of planning is followed by this many units of rest.
+/// After planning, sleep this many times as long as the planning took.
 const REST_PER_WORK: u32 = 10;
 const JOBS_AT_ONCE: usize = 4;
 /// After this time a round begins no more reads or tests. The next round continues.
 const JOBS_TIME_MAX: Duration = Duration::from_secs(1);
-/// When a point is read again although no stream has changed its VMs.
+/// The interval at which a point is read again even if no stream has changed its VMs.
 const REREAD_MS: u64 = 300_000;
 const RETEST_MS_MIN: u64 = 20_000;
 /// With many replicas each is tested less often, so that there are about ten tests a second.
 const RETEST_MS_PER_TEST: u64 = 100;
-/// What has failed is repeated this many times as often.
+/// Failed work is retried this many times as often as successful work is repeated.
 const RETRIES_PER_RETEST: u64 = 10;
 
 #[derive(Default)]
@@ -162,7 +162,7 @@ impl Rehearsal {
         round
     }
 
-    /// Places the VMs of a site that is lost as a whole.
+    /// Places the VMs as if their whole site were lost.
     pub(super) fn place(
         &self,
         state: &State,
@@ -173,7 +173,7 @@ impl Rehearsal {
         for (number, it) in (1..).zip(&mut vms) {
             it.vm.id = stand_in(number);
         }
-        // A stopped VM must fit, but takes nothing from the others.
+        // A stopped VM must fit, but reserves no capacity.
         vms.sort_by_key(|it| (it.runs, urgency(&it.vm)));
         let mut planner = Planner::new(state);
         for Arriving { replication, id, vm, runs } in &vms {
@@ -281,7 +281,7 @@ pub(super) fn arriving(
         reported::check(state, replica, sent)?;
         let (mut vm, _) = Arrival::of(state, replica, None).draft(sent)?;
         vm.spec = local_vm(state, replica, sent, &points::paths(sent), None)?.spec;
-        // The others arrive with it, or stay at the other site.
+        // Its other dependencies either arrive with it or stay at the other site.
         vm.rules.start_after.retain(|other| state.is_owned(*other));
         Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs })
     };

@@ -1,4 +1,4 @@
-//! Creates a replica, from nothing, from backups or from this site's own VMs, and deletes it.
+//! Creates a replica (empty, seeded from backups, or from this site's own VMs), and deletes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ fn new_members(
     let Layout { state, peer, .. } = *layout;
     let (arrival, mut vms) = (Arrival { state, peer, is_home, plan: None }, BTreeMap::new());
     for (sent, vm) in sent.iter().zip(&described::from_peer(state, sent, None)?) {
-        // It would count as kept, and its disks would be overwritten.
+        // An existing VM would be mistaken for one kept from this replication, and its disks would be overwritten.
         if state.vms.contains_key(&vm.id) {
             return Err(Status::already_exists(format!(
                 "the recovery site still has VM {} from an earlier replication; delete it there",
@@ -123,7 +123,7 @@ pub async fn extend(
     steps::add_members(&Leading::of(controller), replication, generation, members).await
 }
 
-/// Only a backup that the other site has made counts, or it could read any VM of the repository.
+/// Considers only backups that the other site made. Otherwise that site could read any VM in the repository.
 async fn newest_backup(
     controller: &Controller,
     access: &Access,
@@ -212,7 +212,7 @@ pub(super) fn as_replica(
             description: record::of(state, vm).encode_to_vec(),
             consistency: "crash".into(),
             epoch: vm.epoch.0,
-            // It was stopped for leaving, so whoever fails over to this point expects it to start.
+            // The VM was stopped only because it left this site, so a failover to this point should start it.
             runs: true,
             ..<_>::default()
         };

@@ -159,7 +159,7 @@ fn a_site_can_be_limited_to_mapped_networks() {
     let plan = v1::RecoveryPlan { networks: networks.clone(), ..Default::default() };
     local(&state, &vm, Some(&plan)).unwrap();
 
-    // Only a VM of this site keeps a network merely because it has had it.
+    // Only a VM whose home is this site may keep an unmapped network that it had before.
     add(&mut state, web("/here"));
     assert!(local(&state, &vm, None).is_err());
     let (home, sent) = (Replication { is_home: true, ..replication() }, sent(&vm));
@@ -202,7 +202,7 @@ fn the_address_of_a_plan_is_a_lease_or_a_guest_value() {
 }
 
 #[test]
-fn a_switchover_needs_room_and_if_warm_the_same_addresses() {
+fn a_switchover_needs_capacity_and_a_warm_one_needs_the_same_addresses() {
     let check =
         |state: &State, vm: &Vm, cold| arrival::check_vms(state, &replication(), &[sent(vm)], cold);
     let mut vm = web("/there");
@@ -244,7 +244,7 @@ fn add_image(state: &mut State, path: &str) {
 }
 
 #[test]
-fn a_point_has_exactly_the_vms_and_files_that_it_should() {
+fn a_point_must_have_exactly_the_expected_vms_and_files() {
     let state = here("10.1.0.0/24");
     let passes = |change: fn(&mut v1::ReplicaVm)| {
         let mut vms = [sent(&web("/there"))];

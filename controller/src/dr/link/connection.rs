@@ -31,11 +31,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 pub type Client = SiteLinkClient<Channel>;
 
-/// Whether a site answers.
+/// The reachability of a site.
 #[derive(Clone, Default)]
 pub struct Contact {
     pub reachable: bool,
-    /// Why not; empty if it does, or has not been asked yet.
+    /// Why the site is unreachable; empty if it is reachable or has not been contacted yet.
     pub problem: String,
     /// When it last answered, or 0.
     pub heard_ms: u64,
@@ -45,7 +45,7 @@ pub struct Contact {
 /// The channels to one controller. Dropping this fails the calls on them.
 pub(super) struct Connection {
     address: String,
-    /// The CA that it trusts.
+    /// The CA that this connection trusts.
     pin: CaPin,
     pub(super) calls: Client,
     bulk: Client,
@@ -162,7 +162,8 @@ pub(super) fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Makes a call at each address at once, and returns the first success. A refusal says more than a failed connection.
+/// Calls all addresses concurrently, and returns the first success. If all fail, it prefers a refusal to a connection
+/// error, which is less informative.
 pub(super) async fn first_answer<T>(
     calls: Vec<(String, impl Future<Output = Result<T, Status>>)>,
 ) -> Result<T, Status> {
@@ -202,7 +203,7 @@ fn cause(status: &Status) -> String {
     excerpt(&bellwether_member::reason_of(status))
 }
 
-/// Names the site, and avoids the codes that a client would take to be about this cluster.
+/// Adds the site's name to an error, and replaces the codes that a client would attribute to this cluster.
 pub(super) fn named(site: &str, status: &Status) -> Status {
     let code = match status.code() {
         _ if is_broken(status) => Code::Aborted,
@@ -216,7 +217,7 @@ pub(super) fn named(site: &str, status: &Status) -> Status {
     Status::new(code, format!("site {site}: {cause}"))
 }
 
-/// Takes note of a failed call, and returns the error to pass on. That is ABORTED if the outcome is unknown.
+/// Records a failed call, and returns the error to pass on. That is ABORTED if the outcome is unknown.
 pub fn failed(controller: &Arc<Controller>, site: ClusterId, status: &Status) -> Status {
     if is_broken(status) || status.code() == Code::Unauthenticated {
         lock(&peer(controller, site).known).is_suspect = true;
@@ -267,7 +268,7 @@ pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Res
     }
 }
 
-/// The site has called, so its connections stay open.
+/// Records a call from the site, which keeps its connections open.
 pub fn note_call(controller: &Controller, site: ClusterId) {
     lock(&peer(controller, site).known).called_at = Some(Instant::now());
 }

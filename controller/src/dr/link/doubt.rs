@@ -1,8 +1,8 @@
-//! Notices that this site was down. The other site may have failed over meanwhile, so this one starts no replicated
-//! VM until its ownership is confirmed. An ordinary change of leader is no reason for that.
+//! Detects that this site was down. The other site may have failed over meanwhile, so this one starts no replicated VM
+//! until its ownership is confirmed. An ordinary leader election does not count as downtime.
 //!
-//! Only a leader with a quorum knows that the site is up. The other controllers ask each other for that knowledge, so
-//! that whichever leads next has it, also after a restart.
+//! Only a leader with a quorum knows that the site is up. The other controllers fetch that information from each other,
+//! so that the next leader has it even after a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +24,11 @@ use crate::dr::link::Links;
 const GAP_MS_MAX: u64 = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The last signs of a leader at this site, by [`boot_ms`]. A new process has none.
+/// When this site last had a leader, by [`boot_ms`]. A new process starts without this information.
 #[derive(Default)]
 pub(super) struct Presence {
-    /// When it last led with a quorum, or had a heartbeat. The sender of a heartbeat may lack a quorum.
+    /// When this controller last led with a quorum, or received a heartbeat. The sender of a heartbeat may lack a
+    /// quorum.
     heard_at: Option<u64>,
     /// When a leader last had a quorum, and had dealt with every earlier gap.
     up_at: Option<u64>,
@@ -100,7 +101,7 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
     }
 }
 
-/// Takes over what another controller knows. One of release 0.2 does not answer.
+/// Merges another controller's presence into this one's. A controller of release 0.2 does not answer.
 async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
     let (asked_at, mut client) = (boot_ms(), PresenceClient::new(channel));
     if let Ok(Ok(reply)) = timeout(ASK_TIMEOUT, client.get_presence(v1::PresenceRequest {})).await
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_process_that_leads_first_was_down() {
+    fn a_new_process_that_leads_first_treats_the_site_as_down() {
         let mut presence = Presence::default();
         presence.note_quorum(0);
         presence.note_quorum(5_000);
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn old_news_is_not_recent_on_a_host_that_has_just_booted() {
+    fn an_old_presence_is_not_recent_on_a_freshly_booted_host() {
         let mut presence = Presence::default();
         presence.note_reply(5_000, 60_000);
         assert!(!is_recent(presence.up_at, 5_000));
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_is_no_outage_but_a_long_gap_is() {
+    fn an_election_is_not_an_outage_but_a_long_gap_is() {
         let mut presence = Presence::default();
         presence.note_up(0);
         presence.note_quorum(GAP_MS_MAX);

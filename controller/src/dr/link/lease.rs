@@ -110,7 +110,8 @@ pub async fn set_witness(
     }
     commit_mode(controller, &own, automatic).await?;
     let status = match tell_peer(controller, &own, automatic).await {
-        // The witness votes only against an owner that has claimed its generation, so that cannot wait for a renewal.
+        // The witness votes only against an owner that has claimed its generation, so claim it now instead of at the
+        // next renewal.
         Ok(()) => {
             match ask_witness(controller, witness, vec![Claim::of(&own, own.generation)]).await {
                 Ok(_) => return Ok(()),

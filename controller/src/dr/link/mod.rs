@@ -36,10 +36,10 @@ pub use lease::{accept_witness, ask_witness, set_witness, withhold_grants};
 pub use sync::{answer_sync, is_release_0_2, peer_view, probe, view};
 pub use witness::answer_claims;
 
-/// No replication gets this far, and the next generation after it cannot overflow.
+/// No real replication reaches this generation, and incrementing it cannot overflow.
 const GENERATION_MAX: u64 = 1 << 62;
 
-/// What this controller knows of other sites, apart from the replicated state.
+/// This controller's in-memory state about other sites.
 #[derive(Default)]
 pub struct Links {
     peers: Mutex<BTreeMap<ClusterId, Arc<connection::Peer>>>,
@@ -59,7 +59,7 @@ pub fn site_with_key<'a>(state: &'a State, public_key: &[u8]) -> Option<&'a Site
     state.dr.sites.values().find(|site| site.public_key == public_key)
 }
 
-/// Text from another site, made fit for a message.
+/// Truncates text from another site and replaces its control characters, for use in a message.
 pub(super) fn excerpt(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(1_024).collect()
 }
@@ -104,7 +104,7 @@ pub async fn keep(controller: Arc<Controller>) {
         }
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            // Those of a site that is no longer paired are aborted.
+            // The tasks of a site that is no longer paired are aborted, which is not a failure.
             Some(ended) = tasks.join_next() => if !ended.is_err_and(|it| it.is_cancelled()) { return },
         }
     }

@@ -70,7 +70,7 @@ fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdenti
     })
 }
 
-/// Checks what a site says of itself. An empty `name` stands for its own.
+/// Validates the identity that a site presents. If `name` is empty, the site's own name is used.
 fn read_site(identity: v1::SiteIdentity, name: &str, quota_bytes: u64) -> Result<Site, Status> {
     let malformed = || Status::invalid_argument("the identity of the site is malformed");
     let name = if name.is_empty() { identity.name } else { name.to_owned() };
@@ -184,7 +184,8 @@ async fn call_pair(
     Ok(reply.into_inner())
 }
 
-/// Answers `Pair` from the holder of `public_key`. All is checked first, so that strangers cannot fill the log.
+/// Answers `Pair` from the holder of `public_key`. Everything is checked before the first commit, so that
+/// unauthenticated callers cannot fill the log.
 pub async fn redeem(
     controller: &Controller,
     public_key: &[u8],
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_can_be_repeated_only_by_the_site_that_it_has_paired() {
+    fn a_token_can_be_reused_only_by_the_site_that_it_paired() {
         let (mut state, hash, west) = (State::default(), [1; 32], site(1, 1));
         let refusal = |state: &State, key: u8, now| {
             valid_invitation(state, &hash, &[key], now).err().map(|it| it.message().to_owned())

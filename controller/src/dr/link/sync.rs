@@ -40,7 +40,7 @@ pub fn view(replication: &Replication) -> v1::ReplicationView {
     }
 }
 
-/// Limits what another site has said. A token that is dropped only costs a comparison.
+/// Bounds the size of a view from another site. Dropping a token only costs a comparison of the file.
 pub fn peer_view(view: v1::ReplicationView) -> PeerView {
     let tokens = view.base_tokens.into_iter();
     let tokens = tokens.filter(|(file, token)| file.len() + token.len() <= TOKEN_LEN_MAX);
@@ -84,7 +84,7 @@ pub(super) async fn keep(controller: Arc<Controller>, term: u64, site: ClusterId
     }
 }
 
-/// Brings the contact with a new site up to date at once.
+/// Contacts a new site at once, to update its reachability.
 pub async fn probe(controller: &Arc<Controller>, site: ClusterId) {
     if let Ok(confirmed) = controller.raft.confirm_leadership().await {
         let result = exchange(controller, confirmed.term, site).await;
@@ -122,7 +122,7 @@ fn announced(state: &State, site: ClusterId) -> BTreeSet<ReplicationId> {
     shared(state, site).filter(|it| it.owns() && it.is_announced).map(|it| it.id.clone()).collect()
 }
 
-/// Keeps what the other site says about the replications that were announced before it was asked.
+/// Records the readiness that the other site reports, for the replications that were announced before the request.
 fn note_readiness(
     controller: &Controller,
     site: ClusterId,
@@ -161,7 +161,7 @@ pub async fn answer_sync(
     Ok(reply)
 }
 
-/// Pins a site's new CA, and records that it has pinned that of this cluster.
+/// Pins a site's new CA, and records whether that site has pinned this cluster's CA.
 async fn follow_rotation(controller: &Controller, site: ClusterId, said: &v1::SiteView) {
     let own = said.ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
     let expected = said.peer_ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();

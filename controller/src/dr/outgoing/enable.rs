@@ -32,7 +32,7 @@ use crate::dr::{change, find, jobs, link};
 const MEASURING_TIME: Duration = Duration::from_secs(1);
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Creates a replication, unless the other site refuses it. If that does not answer, it is told later.
+/// Creates a replication, unless the other site refuses it. If that site does not answer, it is notified later.
 pub async fn enable(
     controller: &Arc<Controller>,
     request: v1::EnableReplicationRequest,
@@ -220,7 +220,8 @@ pub fn is_refusal(status: &Status) -> bool {
         || matches!(status.code(), Code::PermissionDenied | Code::ResourceExhausted)
 }
 
-/// The inner error is a refusal by the other site. After the outer one it is unknown whether that has the replica.
+/// The inner error is a refusal by the other site. After the outer error, it is unknown whether that site created the
+/// replica.
 async fn create_replica(
     controller: &Arc<Controller>,
     replication: &Replication,

@@ -10,26 +10,26 @@ use bellwether_types::rate::Bucket;
 
 /// The time over which rates are averaged.
 const WINDOW_S: u64 = 10;
-/// How much of the time in which it sent nothing a limited sender may catch up on.
+/// The most idle time for which a rate-limited sender may catch up in a burst.
 const BURST_US: u64 = 100_000;
-/// A shorter wait for the link comes from scheduling.
+/// Shorter waits are scheduling noise, not backpressure from the link.
 const WAIT_US_MIN: u64 = 2_000;
-/// One measurement of a link's rate needs both.
+/// A sample of a link's rate needs at least this much time and this much data.
 const SAMPLE_US_MIN: u64 = 1_000_000;
 const SAMPLE_BYTES_MIN: u64 = 4 << 20;
 const CUTS_PER_RPO: u64 = 5;
 const CUT_INTERVAL_MS_MIN: u64 = 250;
 
-/// Of one replication.
+/// The measurements of one replication.
 #[derive(Default)]
 pub struct Figures {
-    /// Whether the replica has a point; `None` until it has said so.
+    /// Whether the replica has a point; `None` until it has reported that.
     pub has_point: Option<bool>,
     /// When the replica's newest point was requested.
     pub point_ms: Option<u64>,
     /// The last point that this leader has sent, without its candidates, and when that was requested.
     pub last_sent: Option<(u64, Vec<v1::ReplicaVm>)>,
-    /// The candidates of the point under way, and how many of them are dealt with.
+    /// The size of the current point's candidate blocks, and how much of that has been processed.
     pub backlog_bytes: u64,
     pub done_bytes: u64,
     pub link: Meter,
@@ -44,7 +44,7 @@ pub struct Figures {
     pub comparisons_done: u64,
 }
 
-/// What the guests write, and what that takes on the link after compression.
+/// The guests' write rate, and the link bandwidth that it needs after compression.
 #[derive(Clone, Copy, Default)]
 pub struct Demand {
     pub written_bytes_per_s: u64,
@@ -75,11 +75,11 @@ pub fn per_s(bytes: u64, elapsed_ms: u64) -> u64 {
     bytes.saturating_mul(1_000) / elapsed_ms.max(1)
 }
 
-/// Counts bytes.
+/// Measures a byte total and its recent rate.
 #[derive(Default)]
 pub struct Meter {
     pub total: u64,
-    /// By the second.
+    /// The bytes of each recent second.
     recent: VecDeque<(u64, u64)>,
 }
 
@@ -100,7 +100,7 @@ impl Meter {
     }
 }
 
-/// A bandwidth limit. A frame waits until the earlier ones are paid for.
+/// A bandwidth limit. A frame waits until the token bucket has covered the earlier frames.
 #[derive(Default)]
 pub struct Pace {
     bytes_per_s: u64,
@@ -123,7 +123,7 @@ impl Pace {
 #[derive(Default)]
 pub struct Line {
     pub pace: Pace,
-    /// What it carried when frames last had to wait for it; 0 if they never have.
+    /// The link's throughput when it was last saturated; 0 if it never was.
     pub measured_bytes_per_s: u64,
     sent: Meter,
     sample_bytes: u64,
@@ -132,11 +132,11 @@ pub struct Line {
 }
 
 impl Line {
-    /// Notes a frame that was ready at `from_us`, and that the link took at `to_us`.
+    /// Records a frame that was ready at `from_us`, and that the link accepted at `to_us`.
     pub fn note(&mut self, from_us: u64, to_us: u64, bytes: u64) {
         self.sent.add(to_us / 1_000, bytes);
         if to_us.saturating_sub(from_us) >= WAIT_US_MIN {
-            // The time in which several streams wait counts once.
+            // Overlapping waits of several streams count once.
             self.sample_us += to_us.saturating_sub(from_us.max(self.waited_until_us));
             (self.sample_bytes, self.waited_until_us) = (self.sample_bytes + bytes, to_us);
         }
@@ -158,7 +158,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn a_limit_spaces_the_frames_and_a_new_one_forgets_the_debt() {
+    fn a_limit_paces_frames_and_a_new_limit_clears_the_debt() {
         let mut pace = Pace::default();
         let waits = [0; 3].map(|now_us| pace.reserve(now_us, MIB, 2 * MIB));
         assert_eq!(waits, [0, 500_000, 1_000_000]);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_that_of_the_last_ten_seconds() {
+    fn the_rate_covers_the_last_ten_seconds() {
         let mut meter = Meter::default();
         (0..300).for_each(|tenth| meter.add(tenth * 100, 100));
         assert_eq!((meter.total, meter.per_s(30_000), meter.per_s(40_000)), (30_000, 1_000, 0));

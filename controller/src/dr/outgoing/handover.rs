@@ -20,7 +20,7 @@ use crate::backup::mover::{Job, Mover};
 use crate::base::commit::{Leading, refusal};
 use crate::dr::jobs;
 
-/// A pre-copy is taken to be at least this fast, in case the link was measured during a stall.
+/// A pre-copy is assumed to be at least this fast, in case the link was measured during a stall.
 const PRE_COPY_BYTES_PER_S_MIN: u64 = 1 << 20;
 
 /// Waits for a switchover, and returns once all its VMs are stopped and their memory is sent.
@@ -34,7 +34,8 @@ pub async fn run(stream: &Stream) -> Result<(), Status> {
     let disks_bytes_per_s = stream.flow.figures().demand.link_bytes_per_s;
     let running = subjects.iter().filter(|subject| subject.is_running());
     let all_mib: u64 = running.map(|subject| subject.vm.spec.memory_mib).sum();
-    // The VMs wait for each other, and `try_join_all` reports the failures of a large group only in order.
+    // The VMs wait for each other, so a failure must be seen at once. For a large group, `try_join_all` reports
+    // failures only in order.
     let members = FuturesUnordered::new();
     for subject in &subjects {
         let share = (subject.vm.spec.memory_mib, all_mib);
@@ -45,7 +46,8 @@ pub async fn run(stream: &Stream) -> Result<(), Status> {
     members.try_collect().await
 }
 
-/// A VM's share of what the disks leave of the link, in proportion to its memory. It predicts the downtime.
+/// A VM's share of the bandwidth that the disks leave free, in proportion to its memory. It is used to predict the
+/// downtime.
 fn pre_copy_rate(capacity: u64, disks_bytes_per_s: u64, (own_mib, all_mib): (u64, u64)) -> u64 {
     let free = capacity.saturating_sub(disks_bytes_per_s).max(capacity / 2);
     match capacity {
@@ -88,7 +90,7 @@ async fn feed(
     Ok(())
 }
 
-/// Passes on what the mover sends, until that is the whole file.
+/// Relays the mover's frames until the whole file is sent.
 async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> Result<(), Status> {
     loop {
         match next_frame(mover, &vm.spec.name).await? {
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_vms_share_what_the_disks_leave_of_the_link() {
+    fn vms_share_the_bandwidth_that_the_disks_leave_free() {
         const MIB: u64 = 1 << 20;
         assert_eq!(pre_copy_rate(0, MIB, (64, 64)), 0, "an unknown link is no limit");
         assert_eq!(pre_copy_rate(40 * MIB, 8 * MIB, (256, 1024)), 8 * MIB);

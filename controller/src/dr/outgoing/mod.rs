@@ -49,7 +49,7 @@ pub use switchover::switchover;
 /// For a call that the other site answers after one commit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What this leader knows of the replications that its site owns.
+/// This leader's in-memory state of the replications that its site owns.
 #[derive(Default)]
 pub struct Outgoing {
     flows: Mutex<BTreeMap<ReplicationId, Arc<Flow>>>,
@@ -73,14 +73,14 @@ impl Outgoing {
         lock(&self.lines).clear();
     }
 
-    /// Has all data compared by hash for the next point.
+    /// Requests a comparison of all data by hash for the next point.
     pub fn compare(&self, replication: &Replication) {
         let flow = self.flow(replication);
         flow.figures().comparisons_asked += 1;
         flow.wake.notify_one();
     }
 
-    /// Whether the VMs would start at the other site, as that has last reported.
+    /// Whether the VMs would start at the other site, according to that site's last report.
     pub fn readiness(&self, replication: &Replication) -> Option<Readiness> {
         self.flow(replication).figures().readiness.clone()
     }
@@ -139,7 +139,7 @@ pub async fn offer(
     Ok(link::peer_view(reply.into_inner()))
 }
 
-/// Has the other site delete the replica.
+/// Asks the other site to delete the replica.
 pub async fn drop_replica(
     controller: &Arc<Controller>,
     replication: &Replication,

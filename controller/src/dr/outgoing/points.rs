@@ -26,9 +26,10 @@ use super::switch::Switch;
 use crate::base::commit::{Leading, until};
 use crate::dr::{Problems, jobs};
 
-/// During a switchover points follow each other at once, unless they take even less time than this.
+/// During a switchover, points are taken back to back, but no more often than this.
 const SWITCHING_INTERVAL_MS: u64 = 50;
-/// How long nothing may move while running guests pay for an open point, and while stopped ones wait for the final.
+/// How long a stream may stall: while an open point slows the running guests, and while stopped guests wait for the
+/// final point.
 const STALL_S_MAX: u64 = 120;
 const FINAL_STALL_S_MAX: u64 = 30;
 /// The most that the final point of a warm switchover may offer.
@@ -100,7 +101,8 @@ impl steps::Points<Leading> for Points<'_> {
 }
 
 impl Points<'_> {
-    /// Sends one point, which is the final one of `ending`. False if a VM changed, and nothing was sent.
+    /// Sends one point, which is the final point if `ending` is given. Returns false, having sent nothing, if a VM
+    /// changed.
     async fn take(
         &mut self,
         subjects: &[Subject],
@@ -114,7 +116,7 @@ impl Points<'_> {
         };
         let mut vms = self.cut(subjects, ending.is_some()).await?;
         if !subjects.iter().all(|subject| subject.is_current(&stream.controller.state())) {
-            // The jobs wait for hashes, and only their end releases the point.
+            // The jobs are waiting for hashes, and only ending them releases the point.
             self.senders.clear();
             lock(&stream.routes).clear();
             return Ok(false);
@@ -170,7 +172,7 @@ impl Points<'_> {
         Ok(())
     }
 
-    /// Cuts all VMs at one instant. Those that do not run are the same at any instant, so nobody waits for them.
+    /// Cuts all VMs at one instant. VMs that are not running do not change, so the cut does not wait for them.
     async fn cut(
         &mut self,
         subjects: &[Subject],
@@ -203,7 +205,7 @@ impl Points<'_> {
         let mut figures = self.stream.flow.figures();
         let due_ms = figures.freeze_due_ms(&self.stream.replication.settings);
         let freeze = due_ms.is_some_and(|due_ms| due_ms <= self.asked_ms);
-        // It counts even if the point fails, or a failing stream would freeze the guests again and again.
+        // Record the freeze even if the point fails. Otherwise a failing stream would freeze the guests repeatedly.
         if freeze {
             figures.frozen_ms = Some(self.asked_ms);
         }
@@ -225,7 +227,8 @@ impl Points<'_> {
         (figures.backlog_bytes, figures.done_bytes) = (backlog_bytes, 0);
     }
 
-    /// A point has what the guests wrote since the one before. A switchover adds memory to the link's bytes.
+    /// Updates the demand from a point, which holds the guests' writes since the previous one. Skipped during a
+    /// switchover, which also sends memory over the link.
     fn note_demand(&self, changed_bytes: u64, link_bytes_before: u64) {
         let Some(previous_ms) =
             self.committed_ms.filter(|_| self.stream.flow.switch.copying().is_none())

@@ -16,7 +16,7 @@ use crate::backup::record;
 use crate::base::controller::Controller;
 use crate::dr::{Problems, incoming, jobs};
 
-/// A stream that has made progress for this long has overcome what ended the one before.
+/// After a stream has made progress for this long, the error that ended the previous stream is cleared.
 const RECOVERED_AFTER_MS: u64 = 5_000;
 
 /// A VM as it was when a point was requested.
@@ -25,7 +25,7 @@ pub struct Subject {
     /// The node of its runner.
     host: Option<Node>,
     sources: Vec<v1::FileSource>,
-    /// Without what only its mover knows.
+    /// The VM's description, without the fields that its mover fills in.
     described: v1::ReplicaVm,
 }
 
@@ -69,7 +69,7 @@ fn allows_point(is_running: bool, step: &Step) -> bool {
             is_running
         }
         Step::CopyDisk => is_running,
-        // The VMM that has sealed a VM writes nothing any more.
+        // A VMM that has sealed its VM no longer writes to the disks.
         Step::Release(_) => !is_running,
         _ => false,
     }
@@ -127,7 +127,8 @@ impl Subject {
         })
     }
 
-    /// Checks that nothing has written files that were read directly. A VMM guarantees its point itself.
+    /// Checks that files that were read directly have not been written since. For a running VM, the VMM guarantees a
+    /// consistent point.
     pub fn check_rested(&self, state: &State) -> Result<(), Status> {
         let has_rested = |now: &Vm| now.epoch == self.vm.epoch && self.is_current(state);
         if self.is_running() || state.vms.get(&self.vm.id).is_some_and(has_rested) {
@@ -234,7 +235,7 @@ impl Sender {
         Ok(last.changed_bytes)
     }
 
-    /// Reads the job's signs of life between two points, until it fails.
+    /// Consumes the job's heartbeats between two points, until the job fails.
     pub async fn idle(&mut self) -> Result<(), Status> {
         next_output(&mut self.mover).await?;
         Err(confused(&self.name))
@@ -242,7 +243,7 @@ impl Sender {
 }
 
 fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
-    // A long comparison may find nothing to send.
+    // Count this as progress, because a long comparison may find nothing to send.
     let now_ms = stream.note_moved();
     if now_ms >= stream.opened_ms + RECOVERED_AFTER_MS {
         stream.controller.part::<Problems>().clear(&stream.replication.id);
@@ -252,7 +253,7 @@ fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
     figures.changed.add(now_ms, sent.changed_bytes.saturating_sub(last.changed_bytes));
 }
 
-/// The next output that is more than a sign of life. It is safe to cancel.
+/// Returns the next output that is not just a heartbeat. Cancel-safe.
 async fn next_output(mover: &mut Mover) -> Result<Output, Status> {
     loop {
         match mover.next().await? {
@@ -290,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_at_rest_is_void_after_a_new_epoch_or_with_other_files() {
+    fn a_stopped_vms_point_is_invalid_after_a_new_epoch_or_changed_files() {
         let (name, kernel) = ("web".into(), "/k".into());
         let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
         let id = VmId::from_uuid(Uuid::from_u128(7));

@@ -1,4 +1,4 @@
-//! What an operator is told of a replication: its description, and the events about its RPO.
+//! A replication's status for operators: its description, and the events about its RPO.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::dr::outgoing::Outgoing;
 use crate::dr::{Problems, change, failover_readiness, incoming, link};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A missed RPO is met again once it has been kept for one RPO, or for this long.
+/// A missed RPO counts as met again after it has held for one RPO period, or for this long.
 const KEPT_MS_MAX: u64 = 10_000;
 
 /// The most that a replication can send.
@@ -40,7 +40,7 @@ pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Ca
     lowest.map(|(bytes_per_s, cause)| Capacity { bytes_per_s, cause })
 }
 
-/// Points cannot carry more than the link, so a demand that nearly fills it counts as too much.
+/// Points cannot carry more than the link does, so a demand close to the link's capacity counts as an overload.
 fn overload(demand: Demand, capacity: &Capacity) -> Option<String> {
     (demand.link_bytes_per_s > capacity.bytes_per_s / 10 * 9).then(|| {
         format!(
@@ -183,7 +183,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Whether the RPO is missed; `None` leaves the last verdict. After a pause, a first copy or an election, the
+    /// Whether the RPO is missed; `None` keeps the previous result. After a pause, a first copy or an election, the
     /// replication has one RPO to catch up.
     fn verdict(&mut self, now_ms: u64, age_ms: Option<u64>, rpo_ms: u64) -> Option<bool> {
         if age_ms.is_none_or(|age_ms| age_ms > rpo_ms) {

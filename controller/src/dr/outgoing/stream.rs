@@ -21,17 +21,17 @@ use crate::base::controller::Controller;
 use crate::dr::link;
 use crate::dr::outgoing::Outgoing;
 
-/// What waits here delays the final point of a switchover, so it is little.
+/// Kept small, because queued frames delay the final point of a switchover.
 const QUEUED_FRAMES_MAX: usize = 2;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A site that does not answer other calls is given up once the stream has not moved for this long.
+/// If the site does not answer other calls either, the stream is abandoned after stalling for this long.
 const SILENCE_MS_MAX: u64 = 3_000;
 /// How long the reason for a closed stream may take to arrive.
 const REASON_WAIT: Duration = Duration::from_secs(1);
 
 pub struct Stream {
     pub controller: Arc<Controller>,
-    /// As it was when the stream was opened.
+    /// The replication as it was when the stream was opened.
     pub replication: Replication,
     pub flow: Arc<Flow>,
     pub opened_ms: u64,
@@ -39,9 +39,9 @@ pub struct Stream {
     pub routes: Mutex<BTreeMap<String, mpsc::Sender<v1::MoverInput>>>,
     line: Arc<Mutex<Line>>,
     frames: mpsc::Sender<v1::ReplicaFrame>,
-    /// Who waits for `committed`, and whether that is for the final point.
+    /// The waiter for `committed`, and whether it waits for the final point.
     awaited: Mutex<Option<(oneshot::Sender<()>, bool)>>,
-    /// When a frame last passed, or until when one waits for a bandwidth limit.
+    /// When a frame last passed, or when the current wait for a bandwidth limit ends.
     moved_ms: AtomicU64,
 }
 
@@ -193,7 +193,7 @@ impl Stream {
         }
     }
 
-    /// Returns the time.
+    /// Records that the stream made progress, and returns the current time.
     pub fn note_moved(&self) -> u64 {
         let now_ms = self.now_ms();
         self.moved_ms.fetch_max(now_ms, Ordering::Relaxed);
@@ -229,7 +229,8 @@ impl Stream {
         }
     }
 
-    /// The stream's own connection takes a minute to notice a cut link, and an open point burdens the guests.
+    /// Returns when the link is lost. The stream's own connection would take a minute to notice, and an open point
+    /// slows the guests meanwhile.
     async fn link_lost(&self) -> Status {
         loop {
             sleep(CHECK_INTERVAL).await;

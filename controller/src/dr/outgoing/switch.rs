@@ -1,4 +1,4 @@
-//! The memory of a switchover's VMs on its way from their VMMs to the data movers.
+//! Passes the memory of a switchover's VMs from their VMMs to the data movers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use bellwether_types::VmId;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
 
-/// The receiver flushes and acknowledges once for about this much.
+/// The receiver flushes and acknowledges once per batch of about this size.
 const BATCH_BYTES: u64 = 4 << 20;
 
 pub type Switch = steps::Switch<Pieces>;
@@ -33,12 +33,13 @@ pub struct Pieces {
     pub sent_bytes: u64,
 }
 
-/// The receiver has the first `count` pieces of a VM.
+/// Records that the receiver has the first `count` pieces of a VM.
 pub fn mark(switch: &Switch, vm: VmId, count: u64) {
     switch.update(vm, |it| it.memory.marked = count.clamp(it.memory.marked, it.memory.told));
 }
 
-/// Waits for pieces that the VM's mover has to send. `None` once the file is sealed and it has had them all.
+/// Waits for pieces that the VM's mover has to send. `None` once the file is sealed and the mover has received all
+/// pieces.
 pub async fn next_pieces(switch: &Switch, vm: VmId) -> Option<v1::MirrorPieces> {
     let has_news = |it: &steps::Member<Pieces>| !it.memory.waiting.is_empty() || it.file.is_some();
     switch.until(|shared| shared.members.get(&vm).is_none_or(has_news).then_some(())).await;
@@ -76,7 +77,8 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// It succeeds once, because pieces of two pre-copies must never be mixed.
+    /// Joins a VM's pre-copy to its switchover. It succeeds only once, because pieces of two pre-copies must never be
+    /// mixed.
     pub fn join(controller: &Arc<Controller>, vm: VmId) -> Option<Self> {
         let switch = steps::join_pre_copy(&Leading::of(controller), vm)?;
         let bytes_per_s = switch.read(|it| Some(it.members.get(&vm)?.memory.bytes_per_s))?;
@@ -126,7 +128,7 @@ mod tests {
         (switch, mirrors)
     }
 
-    /// Tells of pieces of 2 MiB.
+    /// Reports `count` pieces of 2 MiB each.
     fn tell(mirror: &Mirror, phase: &str, count: usize) {
         let piece = Some(Piece::Segment(v1::SegmentPiece { pages: 512, ..<_>::default() }));
         let about = v1::PreCopyProgress { phase: phase.into(), ..<_>::default() };

@@ -74,7 +74,7 @@ pub async fn switchover(
     Ok(v1::RecoveryReport { mode, begun_ms, ended_ms, vms, notes, ..<_>::default() })
 }
 
-/// Waits for what has become of the last leader's attempt. Returns a report if the VMs have moved.
+/// Waits for the outcome of the previous leader's attempt. Returns a report if the VMs have switched over.
 async fn finish_for_last_leader(
     task: &Task,
     id: &str,
@@ -105,12 +105,12 @@ async fn await_running(
     })
 }
 
-/// Why a switchover cannot begin yet, although that may pass by itself.
+/// A possibly transient reason why a switchover cannot begin yet.
 fn hindrance(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
     problem(controller, replication).or_else(|| steps::hindrance(replication))
 }
 
-/// Waits until the replica has a point from after the request. Returns that, and the replication as it is then.
+/// Waits until the replica has a point from after the request. Returns that point, and the updated replication.
 async fn await_point(
     task: &Task,
     id: &str,
@@ -219,7 +219,7 @@ fn report_copy(shared: &Shared, cold: bool, progress: &Progress) {
     progress.report(step, members().map(|it| it.memory.sent_bytes).sum(), total_bytes);
 }
 
-/// Waits until the other site reports the VMs running. That may change its leader meanwhile.
+/// Waits until the other site reports the VMs running. That site's leader may change meanwhile.
 async fn await_arrival(
     controller: &Arc<Controller>,
     replication: &Replication,

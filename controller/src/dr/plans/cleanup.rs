@@ -26,7 +26,7 @@ use crate::scope::handler::AdminApi;
 const BY_TEST: &str = "a recovery test";
 pub const ORIGINAL_ARRIVES: &str =
     "the test was ended, because an original is moving to this site and needs its MAC addresses";
-/// A copy's stop or deletion is requested this often, with this wait for its task in between.
+/// How many times a copy's stop or deletion is requested, and how long to wait for its task in between.
 const REQUESTS_MAX: usize = 60;
 const TASK_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -61,7 +61,8 @@ pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Re
 pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Status> {
     let test = controller.state().dr.tests.get(name).cloned();
     let Some(test) = test else { return Ok(()) };
-    // This commit also follows whatever a cancelled request has proposed, so the state then shows all that it created.
+    // This commit is also a barrier: it follows anything that a cancelled request proposed, so afterwards the state
+    // shows everything that the test created.
     let expired = Test { expires_at: controller.clock.now_ms(), ..test.clone() };
     dr::change(controller, DrChange::SetTest { name: name.into(), test: expired }).await?;
     let deletions = Vec::from_iter(test.vms.iter().map(|id| delete_vm(controller, *id)));

@@ -67,7 +67,7 @@ impl Run<'_> {
             self.report.test = name;
             return Ok(());
         }
-        // Otherwise a test of that name is another one's.
+        // Without this step, a test of that name belongs to another task.
         if task.recall::<()>(RECORDED_STEP).is_some() {
             self.progress.step("removing the copies");
             if let Err(status) = cleanup::remove(self.controller, &name).await {
@@ -276,7 +276,7 @@ fn created_step(vm: &DraftVm) -> String {
     format!("create {}", vm.id)
 }
 
-/// Clean-up goes by these names, so nothing may have them yet.
+/// Clean-up deletes by these names, so they must not be in use yet.
 fn is_unused(state: &State, name: &str, test: &Test) -> bool {
     let source = cleanup::volume_source(name);
     !state.dr.tests.contains_key(name)

@@ -22,16 +22,17 @@ const TIERS_MAX: usize = 20;
 const VMS_MAX: usize = 500;
 const NETWORKS_MAX: usize = 256;
 
-/// A plan with the VMs that its names mean now.
+/// A plan with its names resolved to the current VMs.
 #[derive(Default, Debug)]
 pub struct Resolved {
     pub tiers: Vec<Tier>,
     /// In the order of the plan.
     pub members: Vec<Member>,
     pub replications: BTreeMap<ReplicationId, Replication>,
-    /// The entries that mean no replicated VM, each with its tier and the reason. A run skips them.
+    /// The entries that match no replicated VM, each with its tier and the reason. A run skips them.
     pub missing: Vec<(String, usize, Status)>,
-    /// The VMs of its consistency groups that it does not list, each with its group. They are among the members.
+    /// VMs of the plan's consistency groups that the plan does not list, each with its group. They are included in the
+    /// members.
     pub unlisted: Vec<(String, String)>,
 }
 
@@ -66,7 +67,7 @@ impl Resolved {
         Self { tiers, members, replications, ..Self::default() }
     }
 
-    /// A group changes its site as a whole, so a VM that the plan omits starts with the last one that it lists.
+    /// A group changes site as a whole, so a VM that the plan omits starts in the last tier that has a VM of its group.
     fn add_unlisted(&mut self) {
         for group in self.replications.values() {
             let listed = self.members.iter().filter(|it| it.replication == group.id);
@@ -95,7 +96,7 @@ pub fn decode(stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
     })
 }
 
-/// A plan with the names that its VMs have now. A VM appears by its ID if no name means it.
+/// A plan with the names that its VMs have now. A VM appears by its ID if no name resolves to it.
 pub fn current(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
     let mut plan = decode(stored)?;
     for typed in plan.tiers.iter_mut().flat_map(|tier| &mut tier.vms) {
@@ -157,7 +158,7 @@ pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Status
     }
 }
 
-/// Checks all of a new plan but its schedule.
+/// Validates everything in a new plan except its schedule.
 pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Status> {
     let resolved = resolve(state, plan)?;
     if let Some((.., status)) = resolved.missing.first() {
@@ -279,7 +280,8 @@ fn check_addresses(
     Ok(())
 }
 
-/// The network that keeps this address from VMs. One in no subnet may be meant for a `bridge` network.
+/// The network that reserves this address, so that VMs cannot use it. An address outside all subnets may be meant for a
+/// `bridge` network.
 fn reserving(state: &State, address: Ipv4Addr) -> Option<&String> {
     state.catalog.networks.iter().find_map(|(name, network)| {
         let overlay = network.overlay.as_ref()?;
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_the_tiers_are_named() {
+    fn invalid_tiers_are_reported() {
         let mut state = state();
         assert_refused(&state, &plan(&[]), "no tiers");
         assert_refused(&state, &plan(&["web", ""]), "tier 2 has no VMs");

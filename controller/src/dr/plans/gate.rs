@@ -17,7 +17,7 @@ use crate::base::controller::Controller;
 
 const TIMEOUT_S_DEFAULT: u64 = 300;
 const TIMEOUT_S_MAX: u64 = 86_400;
-/// What guests report is not replicated, so no change of the state announces it.
+/// Guest reports are not replicated, so they cause no state change and must be polled.
 const GUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ enum Condition {
     Value(String, String),
 }
 
-/// What a VM must achieve before the next tier starts.
+/// The health check that a VM must pass before the next tier starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Gate {
     condition: Condition,
@@ -67,7 +67,7 @@ impl Gate {
         }
     }
 
-    /// Waits until the VM has passed. It fails at once if the task `start` does.
+    /// Waits until the VM passes the gate. Fails at once if the task `start` fails.
     pub async fn pass(
         &self,
         controller: &Controller,
@@ -113,7 +113,7 @@ impl Gate {
                 _ => Verdict::Waiting("it is not running".into()),
             };
         };
-        // A report from an earlier boot says nothing about this one.
+        // Ignore a report from an earlier boot.
         let guest = guest.filter(|(epoch, _)| *epoch == runner.epoch).map(|(_, info)| info);
         match (&self.condition, guest.filter(|info| info.heartbeat == "ok")) {
             (Condition::Started, _) | (Condition::Heartbeat, Some(_)) => Verdict::Passed,

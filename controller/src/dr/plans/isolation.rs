@@ -26,7 +26,7 @@ pub struct Port {
     pub address: Option<Ipv4Addr>,
 }
 
-/// The isolated networks of one test, by the site and the network that each stands for.
+/// The isolated networks of one test, by the site and the network that each replaces.
 #[derive(Default)]
 pub struct Networks(BTreeMap<(ClusterId, String), TestNetwork>);
 
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn vms_share_the_network_that_stands_for_their_own() {
+    fn copies_from_one_network_share_its_test_network() {
         let (mut networks, site) = (Networks::default(), ClusterId::from_uuid(Uuid::from_u128(1)));
         let mut connect = |network: &str, address: &str| {
             let known = v1::NicNetwork {

@@ -1,7 +1,7 @@
 //! Test failovers, recovery plans and drills.
 //!
-//! A task records its test or report before it changes anything else. A record that is unfinished and the target of no
-//! task was left by one that has failed. [`keep`] ends those.
+//! A task records its test or report before it changes anything else. An unfinished record that no task targets was
+//! left by a failed task. [`keep`] cleans those up.
 
 mod cleanup;
 mod copies;
@@ -36,23 +36,23 @@ pub use reports::view as report_view;
 pub use run::{Mode, run, test_one};
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// After a test could not be removed, or a drill could not begin.
+/// The delay after a failure to remove a test or to begin a drill.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// With each claim, the reason for which its holder is asked to stop.
+/// For each claim, a channel that tells its holder why it should stop.
 type Claims = BTreeMap<String, watch::Sender<Option<String>>>;
 
 /// The tests that this leader is working on.
 #[derive(Default)]
 pub struct Runs {
     claims: Mutex<Claims>,
-    /// Held while a run begins, and while the remains of runs are cleared.
+    /// Held while a run begins, and while the leftovers of runs are cleaned up.
     beginning: tokio::sync::Mutex<()>,
     /// Held from the choice of a copy's name and addresses to its commit.
     naming: tokio::sync::Mutex<()>,
 }
 
-/// The sole right to work on a test, until it is dropped.
+/// Exclusive access to a test. Dropping it releases the claim.
 struct Claim<'a> {
     runs: &'a Runs,
     subject: String,

@@ -122,7 +122,7 @@ impl Run<'_> {
         self.resolved.members.iter().any(|it| it.tier == tier && it.replication == replication.id)
     }
 
-    /// Finds what can be known to fail before anything moves. Returns the replications that have to move.
+    /// Runs the checks that are possible before anything moves. Returns the replications that have to move.
     async fn check(&mut self) -> Result<Vec<Replication>, Status> {
         let (mut away, mut failures) = (Vec::new(), Vec::new());
         for replication in self.resolved.replications.values() {
@@ -187,7 +187,7 @@ impl Run<'_> {
         let is_running = |plan: &String| is_running(self.controller, plan);
         let other = reports::arrival_plan(replication).filter(|it| *it != self.report.plan);
         let contact = link::contact(self.controller, replication.peer);
-        // A new leader has not asked yet, and knows of no problem.
+        // A new leader has not contacted the site yet, which does not mean that the link is down.
         let is_cut_off = !contact.reachable && !contact.problem.is_empty();
         let problem = match (&replication.role, other.filter(is_running)) {
             (_, Some(other)) => format!("recovery plan {other} is moving it; wait for its end"),
@@ -282,7 +282,8 @@ fn blocking_tests(state: &State, away: &[Replication]) -> Vec<String> {
     blocking.map(|(name, _)| name.clone()).collect()
 }
 
-/// What an arrival needs of a plan. Each replication stores it, so it omits the other VMs.
+/// The part of a plan that one replication's arrival needs. Each replication stores its part, so the other VMs are
+/// omitted.
 fn part_for(plan: &v1::RecoveryPlan, replication: &Replication) -> v1::RecoveryPlan {
     let mut addresses = plan.addresses.clone();
     addresses.retain(|key, _| {

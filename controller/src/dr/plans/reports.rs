@@ -23,7 +23,7 @@ pub fn view(stored: &Report) -> v1::RecoveryReport {
     v1::RecoveryReport { number: stored.number, plan: stored.plan.clone(), ..report }
 }
 
-/// Records the report under the next number, or gives it the number and the time that the last leader gave it.
+/// Records the report under the next number, or reuses the number and the time that the previous leader assigned.
 pub(super) async fn open(task: &Task, report: &mut v1::RecoveryReport) -> Result<(), Status> {
     const STEP: &str = "open the report";
     let controller = &task.controller;
@@ -60,7 +60,7 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
 /// Closes the reports, and clears the arrival plans, of plans that are not running. Returns whether it succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
     let _beginning = controller.part::<Runs>().beginning.lock().await;
-    // In this order, because a run closes its report before its task ends.
+    // Read these before checking the tasks, because a run closes its report before its task ends.
     let plans = Vec::from_iter(
         controller.state().dr.reports.iter().filter(|it| !it.has_ended).map(|it| it.plan.clone()),
     );

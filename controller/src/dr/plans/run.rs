@@ -1,4 +1,4 @@
-//! One run of a plan or a test: what its modes share.
+//! The logic that all modes of a plan run or a test share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -99,7 +99,7 @@ fn check_keep(keep_s: u64) -> Result<(), Status> {
     }
 }
 
-/// Puts a subject before an error.
+/// Prefixes an error message with its subject.
 pub fn about(subject: &str, status: &Status) -> Status {
     Status::new(status.code(), format!("{subject}: {}", status.message()))
 }
@@ -117,11 +117,11 @@ pub struct Run<'a> {
     pub copies: BTreeMap<VmId, VmId>,
     /// Its VMs are in the order of the members, followed by the missing ones.
     pub report: v1::RecoveryReport,
-    /// How many times the report was kept for the next leader.
+    /// How many times the report has been saved for the next leader.
     kept: usize,
 }
 
-/// A VM of a point, and what a failover would make of it.
+/// A VM of a point, and the VM that a failover would create from it.
 pub struct Recovered {
     pub stored: v1::ReplicaVm,
     pub vm: Vm,
@@ -156,7 +156,7 @@ pub async fn run(
     request: &v1::RunRecoveryPlanRequest,
 ) -> Result<v1::RecoveryReport, Status> {
     let controller = &task.controller;
-    // The next leader runs the plan as it was.
+    // Freeze the plan, so that the next leader runs the same version.
     let stored = match task.recall::<FrozenPlan>(PLAN_STEP) {
         Some(frozen) => frozen,
         None => {
@@ -183,7 +183,7 @@ pub async fn run(
         Box::pin(run.execute(request)).await?;
         return Ok(run.finish(Ok(())));
     }
-    // Once the task has begun, the remains of the plan's last run would count as those of this one.
+    // Clean up first: once the task has begun, leftovers of the plan's last run would be attributed to this run.
     reports::tidy(controller).await;
     task.begin(Begin {
         subject: format!("{} of recovery plan {}", mode.as_str(), request.name),
@@ -236,7 +236,7 @@ impl<'a> Run<'a> {
         format!("test-{}", self.task.suffix())
     }
 
-    /// Keeps what is measured so far for the next leader.
+    /// Saves the measurements so far for the next leader.
     pub async fn keep_report(&mut self) -> Result<(), Status> {
         // A resumed run passes through its earlier stages again.
         if self.kept_report(self.kept).is_some_and(|last| last.vms == self.report.vms) {
@@ -250,7 +250,7 @@ impl<'a> Run<'a> {
         self.task.recall(&format!("report {number}"))
     }
 
-    /// Takes over what the last leader has measured. What has failed there is tried again.
+    /// Restores the previous leader's measurements. Whatever failed under that leader is tried again.
     fn recall_report(&mut self) {
         while self.kept_report(self.kept + 1).is_some() {
             self.kept += 1;

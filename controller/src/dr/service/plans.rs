@@ -121,7 +121,7 @@ impl AdminApi {
         &self,
         request: v1::RunRecoveryPlanRequest,
     ) -> Result<Reports, Status> {
-        // Cancelling a run needs the permission that it has needed.
+        // Cancelling a run needs the same permission as starting it.
         let permission =
             if Mode::of(&request)? == Mode::Test { Permission::DrTest } else { Permission::DrRun };
         let api = Self {

@@ -97,7 +97,7 @@ impl AdminApi {
     }
 }
 
-/// What a task that moves the VMs of a replication is about.
+/// Describes a task that moves the VMs of a replication.
 pub fn about(noun: &str, replication: &Replication, request: Vec<u8>) -> Begin {
     let vms = replication.vms.keys().copied().map(Target::Vm);
     let targets = vms.chain([Target::Replication(replication.id.clone())]).collect();

@@ -42,7 +42,7 @@ impl AdminApi {
         self.require_owner(&replication, "change its replication there")?;
         let settings = outgoing::settings(replication.settings, request.settings.as_ref())?;
         let is_paused = request.paused.unwrap_or(replication.is_paused);
-        // First, because it is the part that another site can refuse.
+        // Do this first, because it is the only part that another site can refuse.
         if let Some(witness) = &request.witness {
             link::set_witness(controller, &replication, witness).await?;
         }
@@ -91,7 +91,7 @@ impl AdminApi {
         )))
     }
 
-    /// A site that has lost a failover and has its VMs back may still hold the writes that were never replicated.
+    /// A site that was failed over from and has its VMs back may still hold writes that were never replicated.
     async fn check_nothing_to_rescue(&self, replication: &Replication) -> Result<(), Status> {
         let Replication { name, generation, .. } = replication;
         // Until the third generation, no VM has come back.
@@ -109,7 +109,7 @@ impl AdminApi {
         )))
     }
 
-    /// Removes this site's part, and the replica at the other site if that answers.
+    /// Removes this site's part, and the replica at the other site if that site answers.
     async fn remove_replication(
         &self,
         replication: &Replication,

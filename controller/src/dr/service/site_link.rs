@@ -27,11 +27,11 @@ type Reply<T> = Result<Response<T>, Status>;
 
 pub struct SiteLinkApi {
     controller: Arc<Controller>,
-    /// False for connections under the limits for strangers, which may only pair.
+    /// False for a connection from an unknown key, which has stricter limits and may only pair.
     is_paired: bool,
 }
 
-/// A call from a paired site, to a leader that a quorum has confirmed since.
+/// A call from a paired site. A quorum has confirmed this leader since the call arrived.
 struct Call<T> {
     site: ClusterId,
     term: u64,
@@ -178,7 +178,7 @@ impl SiteLink for SiteLinkApi {
         request: Request<v1::TakeOwnershipRequest>,
     ) -> Reply<v1::ReplicationView> {
         let Call { site, message, .. } = self.accept(request).await?;
-        // A repetition names a generation that has passed.
+        // A retried call names a past generation.
         let (replication, generation) = self.shared(site, message.of.as_ref())?;
         let site = Leading::of(&self.controller);
         let now = steps::take_ownership(&site, &replication, generation, message.attempt).await?;
@@ -200,7 +200,7 @@ impl SiteLink for SiteLinkApi {
         let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
         let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
-        // The other site has the task that outlives its client. This one ends when that site stops asking.
+        // The durable task is at the other site. This one ends when that site cancels its request.
         let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
         api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }

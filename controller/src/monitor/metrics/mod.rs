@@ -17,7 +17,7 @@ use super::{blocking, poll};
 use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
 
-/// A part ends with the first line that reaches this size, far below gRPC's limit.
+/// A part ends with the first line that reaches this size, far below gRPC's message size limit.
 const PART_BYTES: usize = 256 << 10;
 const MIB: u64 = 1 << 20;
 

@@ -38,14 +38,14 @@ pub struct Page {
     pub families: Vec<Family>,
 }
 
-/// Things of one kind. Each metric is a column.
+/// A set of objects of one kind. Each object is a row, and each metric is a column.
 pub struct Table<'a, T> {
     page: &'a mut Page,
     rows: &'a [T],
     labels: Arc<[Labels]>,
 }
 
-/// What can be the value of a series.
+/// A type that can be the value of a series.
 pub trait Value {
     fn number(self) -> Option<f64>;
 }

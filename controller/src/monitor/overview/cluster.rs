@@ -1,4 +1,4 @@
-//! What needs attention among the controllers, nodes, storages, networks and certificates.
+//! Overview findings about the controllers, nodes, storages, networks and certificates.
 
 use std::sync::Arc;
 
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_off_for_maintenance_is_no_error() {
+    fn a_node_that_is_off_for_maintenance_is_not_an_error() {
         let level = |liveness, cordoned| {
             let joining = Node::joining(NodeId(1), "n1".into(), String::new(), 0);
             node(&State::default(), &Node { liveness, cordoned, ..joining }).map(|item| item.level)

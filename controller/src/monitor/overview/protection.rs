@@ -1,4 +1,4 @@
-//! What needs attention among backup policies, repositories, other sites and notifications.
+//! Overview findings about backup policies, repositories, other sites and notifications.
 
 use std::sync::Arc;
 

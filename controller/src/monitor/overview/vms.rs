@@ -56,7 +56,7 @@ struct Affected {
 }
 
 impl Problem {
-    /// The level, the words after one VM and after several, and the remedy. `NAME` stands for the VM.
+    /// The level, the message for one VM and for several, and the remedy. `NAME` is a placeholder for the VM.
     const fn words(self) -> (Level, &'static str, &'static str, &'static str) {
         match self {
             Self::Down => (
