@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_snapshots_lose_nothing_and_show_no_secret() {
+    fn commands_and_snapshots_round_trip_and_hide_secrets() {
         let golden = include_bytes!("../tests/golden/state-1.bin");
         let mut state = decode_state(Encoding::Postcard, golden).unwrap();
         state.version = version::ACCESS;

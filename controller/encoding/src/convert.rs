@@ -1,5 +1,5 @@
-//! The conversion between a Rust type and the generated type that stands for it, and the macros that derive one from a
-//! list of names.
+//! The conversion between a Rust type and the generated type that represents it, and the macros that derive a
+//! conversion from a list of names.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
@@ -19,7 +19,7 @@ pub trait Convert<W>: Sized {
     fn from_wire(wire: W) -> Result<Self, DecodeError>;
 }
 
-/// A message field that is not optional in Rust. If it is missing it reads as an empty message.
+/// Converts a message field that is not optional in Rust. A missing field reads as an empty message.
 macro_rules! required {
     ($rust:ty => $wire:ty) => {
         impl $crate::Convert<Option<$wire>> for $rust {
@@ -34,8 +34,8 @@ macro_rules! required {
     };
 }
 
-/// A struct and a message whose fields have the same names. All fields of the struct must be listed.
-/// Here and below, `as { ours: released }` lists those that have kept a released name in the schema.
+/// Converts between a struct and a message whose fields have the same names. All fields of the struct must be listed.
+/// Here and below, `as { ours: released }` lists the fields that have kept a released name in the schema.
 macro_rules! message {
     ($rust:ty => $wire:ident { $($field:ident),* $(,)? } $(as { $($ours:ident: $released:ident),* })?) => {
         impl $crate::Convert<pb::$wire> for $rust {
@@ -59,7 +59,7 @@ macro_rules! message {
     };
 }
 
-/// A pair and a message with two fields.
+/// Converts between a pair and a message with two fields.
 macro_rules! pair {
     ($rust:ty => $wire:ident { $first:ident, $second:ident }) => {
         impl $crate::Convert<pb::$wire> for $rust {
@@ -79,7 +79,7 @@ macro_rules! pair {
     };
 }
 
-/// An enum without data and an `enum` whose values have the same names.
+/// Converts between a Rust enum without data and a protobuf `enum` whose values have the same names.
 macro_rules! enumeration {
     ($rust:ident { $($variant:ident),* $(,)? } $(as { $($ours:ident: $released:ident),* })?) => {
         impl $crate::Convert<i32> for $rust {
@@ -101,8 +101,8 @@ macro_rules! enumeration {
     };
 }
 
-/// An enum with data and a message with a `oneof kind`. A variant without data is `Empty` there, and one with fields
-/// is a nested message of the same name. `else` has match arms for variants that are only read.
+/// Converts between an enum with data and a message with a `oneof kind`. A variant without data is `Empty` there, and
+/// one with fields is a nested message of the same name. `else` has match arms for variants that are only read.
 macro_rules! oneof {
     ($rust:ty => $wire:ident in $module:ident {
         $($variant:ident $(($value:ident))? $({ $($field:ident),* $(,)? })?),* $(,)?
@@ -142,7 +142,7 @@ macro_rules! oneof {
     };
 }
 
-/// Types that need no table.
+/// Conversions of scalar types, which need no field table.
 macro_rules! scalars {
     ($($rust:ty => $wire:ty: $to:expr, $from:expr;)*) => {$(
         impl Convert<$wire> for $rust {
@@ -241,7 +241,7 @@ impl<W, T: Convert<W>> Convert<BTreeMap<String, W>> for BTreeMap<String, T> {
     }
 }
 
-/// Messages that only wrap one field, `value`.
+/// Converts messages that only wrap one field, `value`.
 macro_rules! wrappers {
     ($($wire:ident: $value:ty,)*) => {$(
         impl<T: Convert<$value>> Convert<pb::$wire> for T {

@@ -28,7 +28,7 @@ mod tests {
     use crate::Convert;
 
     #[test]
-    fn directories_survive_and_show_no_secret() {
+    fn directories_round_trip_and_hide_secrets() {
         let secret = ServerSecret { value: "hunter2".into() };
         let urls = vec!["ldaps://a".into()];
         let ldap = LdapSettings { urls, bind_password: secret.clone(), ..LdapSettings::default() };

@@ -11,7 +11,7 @@ use bellwether_types::{ClusterId, Epoch, VmId};
 
 use crate::{Convert, DecodeError, pb};
 
-/// A map whose keys Protocol Buffers do not allow, and a list of messages with two fields.
+/// Converts between a map whose key type Protocol Buffers do not allow and a list of key-value messages.
 macro_rules! entries {
     ($key:ty, $value:ty => $wire:ident { $first:ident, $second:ident }) => {
         impl Convert<Vec<pb::$wire>> for BTreeMap<$key, $value> {

@@ -63,7 +63,7 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// What a cluster of this version writes and sends.
+    /// The encoding that a cluster of this version writes and sends.
     pub fn of_version(cluster_version: u32) -> Self {
         if cluster_version < version::PROTOBUF { Self::Postcard } else { Self::Protobuf }
     }
@@ -92,14 +92,14 @@ pub enum DecodeError {
     TooNew(u32),
 }
 
-/// A message that is stored or sent by itself.
+/// A top-level message, which is stored or sent on its own.
 pub trait Stored: Message + Default + PartialEq {
-    /// Drops what the first release does not know, or gives `None` because of it.
+    /// Encodes in postcard. Data that the first release does not know is either dropped or makes this return `None`.
     fn to_postcard(&self) -> Option<Vec<u8>>;
     fn from_postcard(bytes: &[u8]) -> Result<Self, DecodeError>;
 }
 
-/// Encodes a message as wanted, but never in postcard if that would lose anything.
+/// Encodes a message in the `wanted` encoding, but falls back to protobuf if postcard would lose anything.
 pub fn encode<M: Stored>(message: &M, wanted: Encoding) -> (Encoding, Vec<u8>) {
     let is_whole = |bytes: &Vec<u8>| M::from_postcard(bytes).is_ok_and(|read| read == *message);
     let old = (wanted == Encoding::Postcard).then(|| message.to_postcard().filter(is_whole));
@@ -116,7 +116,7 @@ pub fn decode<M: Stored>(encoding: Encoding, bytes: &[u8]) -> Result<M, DecodeEr
     }
 }
 
-/// Encodes a state as its cluster version asks.
+/// Encodes a state in the encoding of its cluster version.
 pub fn encode_state(state: &State) -> (Encoding, Vec<u8>) {
     encode::<pb::State>(&state.to_wire(), Encoding::of_version(state.version))
 }

@@ -31,7 +31,7 @@ mod tests {
     use crate::Convert;
 
     #[test]
-    fn a_target_survives_with_its_cursor() {
+    fn a_target_round_trips_with_its_cursor() {
         let mail = MailSettings { to: vec!["a@example.com".into()], ..MailSettings::default() };
         let [nodes, vms, pools] = ["n1", "web", "lab"].map(|name| vec![name.to_owned()]);
         let vm_ids = [bellwether_types::VmId::from_uuid(uuid::Uuid::from_u128(7))].into();
