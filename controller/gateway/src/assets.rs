@@ -15,7 +15,7 @@ use crate::request::Head;
 /// The path, the contents, and the same compressed.
 const EMBEDDED: &[(&str, &[u8], &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 const PAGE: &str = "/index.html";
-/// The names of the files here have a hash of their contents.
+/// The files under this path have a content hash in their names.
 const HASHED: &str = "/assets/";
 const NONCE_MARK: &str = "__CSP_NONCE__";
 
@@ -34,7 +34,7 @@ pub fn answer(head: &Head) -> Result<Response<Body>, ApiError> {
     if path.starts_with(HASHED) {
         return Err(missing("this release of the console has no such file; reload the page"));
     }
-    // The console has its own routes, so every other path is its page.
+    // The console does its own routing, so every other path serves its page.
     let unbuilt = "this controller was built without the web console; build `web/dist` first";
     Ok(page(&find(PAGE).ok_or_else(|| missing(unbuilt))?.plain))
 }

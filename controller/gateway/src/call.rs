@@ -19,7 +19,7 @@ use crate::error::ApiError;
 use crate::request::{Head, read_body};
 use crate::{Api, Gateway, WebClient, reply, session};
 
-/// All VMs of the largest cluster fit.
+/// Large enough for a list of all VMs of the largest cluster.
 const REPLY_LEN_MAX: usize = 256 << 20;
 /// The largest message that the services read, with its prefix.
 const GRPC_REQUEST_LEN_MAX: usize = (4 << 20) + 5;
@@ -48,7 +48,7 @@ impl Call {
                 headers.insert(name, value.clone());
             }
         }
-        // A session that has expired must not stand in the way of the next login.
+        // Send no secret to a public RPC, because an expired session must not block the next login.
         let secret = session::secret(head).filter(|_| op.permission != "public");
         if let Some(Ok(mut value)) = secret.map(|it| HeaderValue::try_from(format!("Bearer {it}")))
         {
@@ -79,9 +79,9 @@ impl Call {
 }
 
 impl Replies {
-    /// It may be cancelled without losing a message.
+    /// Returns the next message. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
-        // A stream from this process is always ready, and would never let other requests run.
+        // Yield to the runtime: an in-process stream is always ready, and would starve other requests.
         tokio::task::coop::consume_budget().await;
         self.messages.message().await.map_err(|status| ApiError::of(&status, self.op.read_only))
     }
@@ -97,7 +97,7 @@ impl Replies {
     }
 }
 
-/// Passes on a gRPC request, as `bell` sends with a token. The cookie does not count here.
+/// Passes on a gRPC request, such as `bell` sends with a token. The session cookie is ignored here.
 pub async fn pass_through(
     gateway: &Gateway,
     head: Head,

@@ -16,7 +16,7 @@ pub struct ApiError {
     pub code: ErrorCode,
     /// The cause, and optionally a semicolon and the remedy.
     text: String,
-    /// The remedy, if the error gives it apart from its text.
+    /// The remedy, if the error carries it separately from its text.
     remedy: Option<String>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
@@ -40,7 +40,7 @@ impl ApiError {
         self
     }
 
-    /// The error of a call. One that changes nothing has no outcome that could be unknown.
+    /// Converts the error of a call. A read-only call never has an unknown outcome.
     pub fn of(status: &Status, read_only: bool) -> Self {
         let metadata = |name| status.metadata().get(name).and_then(|value| value.to_str().ok());
         let code = match metadata(CODE_HEADER).and_then(ErrorCode::named).unwrap_or(code_of(status))
@@ -87,7 +87,7 @@ impl ApiError {
         response
     }
 
-    /// The gateway's own refusal of a gRPC request.
+    /// Converts the gateway's own refusal of a gRPC request into a status.
     pub fn into_status(self) -> Status {
         let code = match self.code {
             ErrorCode::RateLimited | ErrorCode::TooLarge => Code::ResourceExhausted,
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quoted_value_or_a_second_problem_is_not_taken_for_the_remedy() {
+    fn a_quoted_value_or_a_second_problem_is_not_mistaken_for_the_remedy() {
         let mut listed = Status::invalid_argument("no kernel; no disk");
         listed.metadata_mut().insert(REMEDY_HEADER, MetadataValue::from_static("fix both"));
         for (status, message, remedy) in [

@@ -48,15 +48,15 @@ pub struct WebClient {
     pub address: IpAddr,
 }
 
-/// What a controller answers by itself, also without a leader.
+/// The queries that a controller answers locally, even without a leader.
 pub trait Local: Send + Sync {
-    /// Whether it follows a leader, or is one that a quorum follows.
+    /// Whether this controller follows a leader, or is a leader with a quorum.
     fn has_leader(&self) -> bool;
 
     /// Whether this is the secret of a valid session or token. A follower learns of a new one a moment late.
     fn knows(&self, secret: &str) -> bool;
 
-    /// Its own metrics, if the holder of the secret may see them.
+    /// This controller's own metrics, if the holder of the secret may see them.
     fn metrics(&self, secret: Option<&str>, address: IpAddr) -> Result<String, Status>;
 }
 
@@ -67,7 +67,7 @@ pub struct Gateway {
     limits: Limits,
     /// The console's origin behind a proxy, which the `Host` header may not show.
     public_url: Option<String>,
-    /// The peers whose `X-Forwarded-For` is believed.
+    /// The peers whose `X-Forwarded-For` is trusted.
     trusted_proxies: Vec<IpAddr>,
     rates: Rates,
     requests: Slots,

@@ -1,4 +1,4 @@
-//! What one client, and all of them together, may cost.
+//! Resource limits, per client and in total.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -27,7 +27,7 @@ pub struct Limits {
     pub burst: NonZeroU32,
     /// The size of a JSON body.
     pub body_bytes: NonZeroU32,
-    /// They take file descriptors, which the other ports need too.
+    /// Connections use file descriptors, which the other ports need too.
     pub connections: NonZeroU32,
     pub connections_per_address: NonZeroU32,
     /// Requests under way, including open streams.
@@ -84,7 +84,8 @@ impl Rates {
         }
     }
 
-    /// Counts a request, unless it is one too many. The next one is then allowed within a second.
+    /// Counts a request, or refuses it if the rate is exceeded. After a refusal, the next one is allowed within a
+    /// second.
     pub fn take(&self, address: IpAddr, secret: Option<&str>) -> Result<(), ApiError> {
         let now = self.begun.elapsed();
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -125,7 +126,7 @@ pub fn too_many_requests() -> ApiError {
     ApiError::new(ErrorCode::RateLimited, text)
 }
 
-/// Counts what is in use, in all and by each client.
+/// Counts the slots in use, in total and per client.
 pub struct Slots {
     total_max: u32,
     each_max: u32,
@@ -138,7 +139,7 @@ struct Used {
     by_client: HashMap<IpAddr, u32>,
 }
 
-/// Free again when it is dropped.
+/// A slot in use. Dropping it frees the slot.
 pub struct Slot {
     client: IpAddr,
     used: Arc<Mutex<Used>>,

@@ -32,7 +32,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const STRANGER_AGE_MAX: Duration = Duration::from_secs(90);
 const HEADER_LEN_MAX: u32 = 32 * 1024;
 const STREAMS_PER_CONNECTION_MAX: u32 = 100;
-/// How long to leave the listener alone after an error, such as a lack of file descriptors.
+/// How long to pause accepting after an error, such as running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -110,7 +110,7 @@ impl Gateway {
     }
 }
 
-/// Whether a connection has ever carried a valid secret.
+/// Tracks whether a connection has ever carried a valid secret.
 struct Visitor {
     gateway: Arc<Gateway>,
     login: Mutex<Login>,
@@ -119,12 +119,12 @@ struct Visitor {
 #[derive(Default)]
 struct Login {
     is_known: bool,
-    /// The latest one. It is checked again, because it may have been too new for this controller.
+    /// The latest secret. It is checked again later, because this controller may not have replicated it yet.
     secret: Option<String>,
 }
 
 impl Visitor {
-    /// Takes the secret of a request, and returns whether the client is known.
+    /// Records the secret of a request, and returns whether the client is authenticated.
     fn note(&self, secret: Option<&str>) -> bool {
         let mut login = self.login.lock().unwrap_or_else(PoisonError::into_inner);
         if !login.is_known {
@@ -134,7 +134,7 @@ impl Visitor {
         login.is_known
     }
 
-    /// Returns after this time, unless the client is known by then.
+    /// Returns after `time` if the client is still unauthenticated, and otherwise never.
     async fn still_unknown(&self, time: Duration) {
         sleep(time).await;
         if self.note(None) {
@@ -160,7 +160,7 @@ fn builder() -> Builder<TokioExecutor> {
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(IDLE_TIMEOUT)
-        // On a slow link the answer waits behind an upload.
+        // On a slow link, the reply to a ping is queued behind an upload.
         .keep_alive_timeout(IDLE_TIMEOUT * 2)
         .max_header_list_size(HEADER_LEN_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX);

@@ -22,10 +22,11 @@ use crate::runtime::THREADS;
 pub const JSON: &str = "application/json";
 /// Smaller bodies are not worth compressing.
 const GZIP_LEN_MIN: usize = 4096;
-/// Work on more bytes than this would hold up other requests.
+/// Work on more bytes than this runs on a blocking thread, so that it does not delay other requests.
 const INLINE_LEN_MAX: usize = 8192;
 
-/// For everything but the console's page. There is no HSTS: it would apply to all ports of the host.
+/// The headers for everything except the console's page. HSTS is omitted, because it would apply to all ports of the
+/// host.
 const SECURITY_HEADERS: [(&str, &str); 7] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
@@ -61,7 +62,7 @@ pub fn full(content_type: &str, body: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-/// An error in the stream breaks the response off, so that the client sees that it is incomplete.
+/// An error in the stream aborts the response, so that the client sees that it is incomplete.
 pub fn streamed(
     content_type: &str,
     parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
@@ -109,12 +110,13 @@ pub async fn unless_unchanged(
     Ok(response)
 }
 
-/// Does work on `len` bytes, on a thread for blocking work if they are many.
+/// Runs work on `len` bytes: inline if they are few, and otherwise on a blocking thread.
 pub async fn work<T: Send + 'static>(
     len: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    // Work waits here, where it ends with its request. The queue of those threads would keep it.
+    // Work waits for this semaphore, where it is cancelled with its request. In the blocking pool's queue it could not
+    // be cancelled.
     static FREE_THREADS: Semaphore = Semaphore::const_new(THREADS);
     if len <= INLINE_LEN_MAX {
         return work();

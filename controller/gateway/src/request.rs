@@ -16,7 +16,8 @@ use crate::error::ApiError;
 
 /// The time for a whole body, and for each part of an upload.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The largest body or message of a caller whom this controller does not know. The leader decides about smaller ones.
+/// The size limit of a body or message from a caller whom this controller cannot authenticate. The leader decides about
+/// smaller ones.
 pub const STRANGER_LEN_MAX: usize = 32 << 10;
 
 /// A request without its body.
@@ -77,7 +78,7 @@ impl Head {
         form_urlencoded::parse(query.as_bytes()).into_owned().collect()
     }
 
-    /// For paths that are only read.
+    /// Refuses any method except GET and HEAD.
     pub fn require_get(&self) -> Result<(), ApiError> {
         match matches!(self.parts.method, Method::GET | Method::HEAD) {
             true => Ok(()),
@@ -86,7 +87,7 @@ impl Head {
     }
 }
 
-/// Reads a whole body, within the limits of size and time. Only a known caller's may be large.
+/// Reads a whole body, within the limits of size and time. Only an authenticated caller may send a large one.
 pub async fn read_body(mut body: Body, len_max: usize, is_known: bool) -> Result<Bytes, ApiError> {
     let check = |len: u64| {
         if !is_known && len > STRANGER_LEN_MAX as u64 {
@@ -100,7 +101,7 @@ pub async fn read_body(mut body: Body, len_max: usize, is_known: bool) -> Result
     };
     check(body.size_hint().lower())?;
     let read = async {
-        // A copy, because each small frame would keep a whole buffer of the connection.
+        // Copy the data, because each small frame would otherwise keep a whole connection buffer alive.
         let mut bytes = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(|_| broken_body())?.into_data().unwrap_or_default();

@@ -19,7 +19,7 @@ use crate::{Api, Gateway};
 
 pub const THREADS: usize = 2;
 
-/// A runtime that may be dropped in a task of another one. That ends its tasks.
+/// A runtime that may be dropped from a task of another runtime. Dropping it aborts its tasks.
 pub struct WebRuntime(Option<Runtime>);
 
 impl WebRuntime {

@@ -14,7 +14,7 @@ use crate::call::Replies;
 use crate::error::ApiError;
 use crate::reply;
 
-/// Proxies close connections that stay silent, and only a write finds out that a client has gone.
+/// Proxies close connections that stay silent, and only a write detects a disconnected client.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// Only the filters of `page` apply.
@@ -32,7 +32,7 @@ pub fn respond(op: &'static Operation, replies: Replies, page: Option<Page>) -> 
         Some((Ok(Bytes::from(event)), open))
     });
     let mut response = reply::streamed("text/event-stream", events);
-    // Otherwise nginx holds events back.
+    // Otherwise nginx buffers the events.
     reply::set(&mut response, "x-accel-buffering", "no");
     response
 }

@@ -23,7 +23,7 @@ pub fn fields(
         ));
     }
     query.extend(op.path_fields().map(str::to_owned).zip(path_values));
-    // Otherwise a proxy in front and the leader might each take another of two values.
+    // Refuse repeated parameters. Otherwise a reverse proxy and the leader might each use a different value.
     let mut single = Vec::new();
     for (name, _) in &query {
         if field_at(&op.method.input(), name).is_some_and(|field| !field.is_list()) {
@@ -70,7 +70,7 @@ pub fn parse(op: &Operation, json: &[u8]) -> Result<DynamicMessage, ApiError> {
     Ok(op.request_from_json(json)?)
 }
 
-/// The fields replace those of the message.
+/// Sets these fields in the message, replacing its own values.
 pub fn merge(mut message: DynamicMessage, fields: &Fields) -> Result<DynamicMessage, ApiError> {
     for (name, text) in fields {
         set_from_text(&mut message, name, text)?;

@@ -81,7 +81,7 @@ pub async fn answer(
 async fn respond(op: &Operation, head: &Head, output: Output) -> Result<Response<Body>, ApiError> {
     let Output { json, etag, task, cookie } = output;
     let mut response = match etag {
-        // The length of a compressed body tells something about what is in it.
+        // Do not compress secrets, because the compressed length leaks information about the contents.
         _ if op.secret_reply => reply::full(reply::JSON, json),
         Some(etag) => {
             reply::unless_unchanged(head, &etag, reply::compressed(head, reply::JSON, json)).await?

@@ -32,7 +32,7 @@ impl Page {
     /// If the operation returns a list: removes the parameters for paging from the query.
     pub fn take_from(op: &Operation, query: &mut Fields) -> Result<Option<Self>, ApiError> {
         let Some(item) = op.paged_item() else {
-            // A second page of a POST would do the work again.
+            // Return everything in one page, because fetching a second page of a POST would repeat the work.
             return Ok(op.list_item().map(|item| Self::new(item, usize::MAX)));
         };
         let mut page = Self::new(item, PAGE_SIZE_MAX);

@@ -10,7 +10,7 @@ use crate::error::ApiError;
 /// The operation, and the values of its path's fields.
 pub fn find(method: &Method, path: &str) -> Result<(&'static Operation, Vec<String>), ApiError> {
     let path = path.strip_prefix(API_PREFIX).ok_or_else(no_such_path)?;
-    // As in OpenAPI, `/backups/verify` goes before `/backups/{id}`.
+    // As in OpenAPI, `/backups/verify` takes precedence over `/backups/{id}`.
     let fitting = operations().iter().filter(|op| fits(&op.path, path));
     let best = fitting.min_by_key(|op| op.path_fields().count()).ok_or_else(no_such_path)?;
     let at_path = || operations().iter().filter(|op| op.path == best.path);

@@ -106,7 +106,7 @@ async fn relay(
             output.send(Message::text(error.json())).await?;
         }
         let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
-        // This fails if the client has closed first. Reading then sends the answer.
+        // This fails if the client has closed first. Reading then sends the reply to its close frame.
         let _sent = output.send(Message::Close(Some(frame))).await;
         while input.next().await.transpose()?.is_some() {}
         Ok::<(), Error>(())
@@ -114,7 +114,7 @@ async fn relay(
     let _closed = timeout(CLOSE_TIMEOUT, close).await;
 }
 
-/// Returns when the client has gone.
+/// Returns when the client has disconnected.
 async fn pass_requests(
     op: &Operation,
     input: &mut SplitStream<Socket>,
@@ -137,7 +137,7 @@ async fn pass_requests(
         *first = DynamicMessage::decode(op.method.input(), frame.encode_to_vec().as_slice())?;
     }
     while let Some(request) = next {
-        // If the call takes no more, its replies say why.
+        // If the call accepts no more requests, its replies carry the reason.
         let _sent = requests.send(request.encode_to_vec().into()).await;
         next = read(op, input).await?;
     }

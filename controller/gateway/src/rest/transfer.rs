@@ -62,7 +62,8 @@ async fn relay(
     let reply = tokio::select! {
         reply = &mut reply => reply?,
         sent = send_body(header, body, frames) => {
-            // The leader removes what it has of an upload that cannot be resumed before it replies.
+            // Wait for the reply: before sending it, the leader removes the partial data of an upload that cannot be
+            // resumed.
             let reply = reply.await;
             sent.and(reply)?
         }
@@ -105,7 +106,7 @@ async fn send_body(
 ) -> Result<(), ApiError> {
     let (mut offset, total_bytes) = (header.offset, header.bytes);
     let encode = |header, data| Bytes::from(UploadFrame { header, data }.encode_to_vec());
-    // If the call takes no more, its reply says why.
+    // If the call accepts no more frames, its reply carries the reason.
     let _sent = frames.send(encode(Some(header), None)).await;
     let mut rest = Bytes::new();
     loop {
@@ -166,7 +167,7 @@ pub async fn download(
 
 struct Download {
     replies: Replies,
-    /// Without its data once that has been sent.
+    /// The current frame. Its data is removed once it has been sent.
     frame: DataFrame,
     sent: u64,
 }

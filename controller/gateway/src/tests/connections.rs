@@ -120,7 +120,7 @@ async fn an_event_stream_keeps_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stranger_who_never_reads_is_cut_off() {
+async fn an_unauthenticated_client_that_never_reads_is_disconnected() {
     let it = fixture(|_| stream::pending().boxed());
     let (mut client, server) = tokio::io::duplex(64);
     client.write_all(b"GET /api/v1/changes HTTP/1.1\r\n\r\n").await.unwrap();

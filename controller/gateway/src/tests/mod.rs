@@ -28,7 +28,7 @@ const HOST: &str = "console.test:7443";
 
 type Script = BoxStream<'static, Result<Bytes, Status>>;
 
-/// What the service was asked.
+/// A request that the service received.
 #[derive(Clone, Default)]
 struct Seen {
     rpc: String,

@@ -20,7 +20,7 @@ async fn every_operation_is_reached_at_its_route() {
         let answer = it.send(&line, &[("accept", "text/event-stream")]).await;
         assert_eq!((answer.status, it.seen().rpc.as_str()), (200, op.name()), "{line}");
     }
-    // It shares its reply with a list, and so its schema.
+    // This RPC has the same reply type as a list, and so the same schema.
     assert_eq!(it.send("POST /api/v1/certificates/revoke", &[]).await.json["next_page_token"], "");
     let served = it.send("GET /api/v1/openapi.json", &[]).await;
     assert!(served.json == bellwether_schema::openapi());
@@ -53,7 +53,7 @@ async fn a_request_is_made_of_path_query_and_body_and_a_task_gives_202() {
 }
 
 #[tokio::test]
-async fn wrong_requests_never_reach_the_service() {
+async fn invalid_requests_never_reach_the_service() {
     let it = fixture(done);
     let deep = "[".repeat(30_000);
     for (line, body, expected) in [

@@ -9,7 +9,7 @@ fn texts(_: Bytes) -> Script {
 }
 
 #[tokio::test]
-async fn a_stream_is_a_list_its_last_message_or_events() {
+async fn a_stream_is_returned_as_a_list_its_last_message_or_events() {
     let it = fixture(texts);
     let page = it.send("GET /api/v1/metrics?page_size=1&page_token=1", &[]).await;
     assert_eq!(page.json, json!({"items": [{"text": "b\n"}], "next_page_token": "2"}));
@@ -102,7 +102,7 @@ async fn the_body_of_a_refused_upload_is_read_for_a_while() {
 }
 
 #[tokio::test]
-async fn a_raw_download_fills_holes_and_breaks_off_if_it_is_incomplete() {
+async fn a_raw_download_fills_holes_and_aborts_if_incomplete() {
     let frame = |offset, data: &[u8], last| v1::DataFrame {
         offset,
         data: data.into(),
