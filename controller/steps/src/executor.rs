@@ -15,11 +15,12 @@ use futures::future::{Either, join, select};
 use crate::orders::Orders;
 use crate::{Agents, Leader, Progress, Result, Sealed};
 
-/// The pause before an order with an unknown outcome is given again.
+/// The pause before a command with an unknown outcome is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// For this long, a pre-copy that is joined again counts as alive even if it gets no further.
+/// For this long, a rejoined pre-copy counts as alive even if it makes no progress.
 const PRE_COPY_MS_MAX: u64 = 900_000;
-/// How often a waiting executor checks the clock, and one with an order under way checks that it still matters.
+/// How often a waiting executor checks the clock, and how often one with a command in flight checks that the result is
+/// still needed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub struct Executor<'a, L: Leader> {
@@ -27,7 +28,7 @@ pub struct Executor<'a, L: Leader> {
     id: TaskId,
     reply_timer: StepTimer,
     waiting: StepTimer,
-    /// Of the pre-copy that the seal ends.
+    /// The tail of the pre-copy, which runs until the seal.
     tail: Option<<L::Agents as Agents>::Tail>,
     /// The result of the load that was sent along with a claim. No other command was sent for that claim yet.
     claimed: Option<Result<StepEvent>>,
@@ -44,7 +45,7 @@ impl<'a, L: Leader> Executor<'a, L> {
     /// Works until the task has ended.
     pub async fn run(mut self) {
         loop {
-            // Before the state is read, so that no change is missed.
+            // Subscribe before reading the state, so that no change is missed.
             let news = self.leader.news();
             let Some((task, action)) = self.next() else { return };
             if let Some(loaded) = self.take_claim(&task) {
@@ -66,7 +67,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         }
     }
 
-    /// The task and what it does next; none when it has ended.
+    /// The task and its next action; `None` once it has ended.
     fn next(&self) -> Option<(Task, Action)> {
         let state = self.leader.state();
         let task = state.tasks.get(&self.id).filter(|task| task.outcome.is_none())?;
@@ -79,7 +80,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         timed_out(&self.leader.state(), task, waited_ms)
     }
 
-    /// Gives the orders of a step and commits the result.
+    /// Sends the commands of a step, and commits the result.
     async fn carry_out(&mut self, task: &Task, mut action: Action) {
         let (leader, progress) = (self.leader, Progress::default());
         let orders = Orders::new(leader, task);
@@ -87,16 +88,17 @@ impl<'a, L: Leader> Executor<'a, L> {
         if let Action::Activate { attempt, file: Some(file), release } = &mut action
             && self.loaded != Some(*attempt)
         {
-            // The leader that claimed it may have died before this order. What cannot be loaded is not activated.
+            // Load first, because the leader that claimed the file may have died before loading it. An attempt that
+            // cannot load is not activated.
             let loaded = unless_overtaken(leader, task, orders.agents.load(*attempt, file)).await;
             if loaded.is_err() && file.is_direct() {
-                // The source may have the only copy of the memory.
+                // Do not release the source, which may have the only copy of the memory.
                 *release = None;
             }
         }
         let result = unless_overtaken(leader, task, orders.give(action, &progress)).await;
         if progress.latest().is_some() {
-            // It went on: only silence from here on counts.
+            // The step made progress, so restart the reply timeout.
             self.reply_timer = StepTimer::default();
         }
         leader.failpoint(task, task.step.name(), "after").await;
@@ -111,7 +113,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         }
     }
 
-    /// Commits a known result. After an unknown one the task stays at its step, and the order is given again.
+    /// Commits a known result. After an unknown one the task stays at its step, and the command is sent again.
     async fn conclude(&mut self, task: &Task, result: Result<StepEvent>) {
         let leader = self.leader;
         match result {
@@ -120,7 +122,7 @@ impl<'a, L: Leader> Executor<'a, L> {
                 tracing::warn!(task = self.id.0, step = task.step.name(), %error, "step failed");
                 advance(leader, task, StepEvent::Failed { error, retry }).await;
             }
-            // What follows is known without it.
+            // The next step no longer depends on this result.
             Err(Failure::Unknown(_)) if no_longer_matters(leader, task) => {}
             Err(Failure::Unknown(error)) => {
                 tracing::warn!(task = self.id.0, step = task.step.name(), %error, "step outcome unknown; retrying");
@@ -132,7 +134,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         }
     }
 
-    /// The destination reads along while the source writes and its guest runs.
+    /// Runs the pre-copy. The destination prefetches while the source writes and its guest keeps running.
     async fn pre_copy(&mut self, task: &Task, source: Runner, load_at: Option<Attempt>) {
         let (leader, progress) = (self.leader, Progress::default());
         let agents = leader.agents(task);
@@ -146,10 +148,10 @@ impl<'a, L: Leader> Executor<'a, L> {
         let waited_ms = self.waiting.waited_ms(task.step_no, leader.now_ms());
         let latest = progress.latest();
         if progress.has_advanced() || (latest.is_some() && waited_ms < PRE_COPY_MS_MAX) {
-            // It went on: only silence from here on counts.
+            // The step made progress, so restart the reply timeout.
             self.reply_timer = StepTimer::default();
         }
-        // Placement must know of a guest that changes its memory too fast to be migrated.
+        // Placement needs to know about a guest that dirties its memory too fast to be migrated.
         if matches!(result, Err(Failure::Refused { .. }))
             && let Some(dirtying) = latest.and_then(|it| Dirtying::measured(&it, leader.now_ms()))
         {
@@ -181,13 +183,13 @@ impl<'a, L: Leader> Executor<'a, L> {
         self.claimed = Some(join(advance(leader, task, claim), loading).await.1);
     }
 
-    /// The result of the load, if the task stands at a claim that this executor has committed.
+    /// The result of the load, if the task is at a claim that this executor has committed.
     fn take_claim(&mut self, task: &Task) -> Option<Result<StepEvent>> {
         self.claimed.take().filter(|_| task.step.is_claim_of(self.leader.term()))
     }
 
-    /// Starts the attempt and releases its source, once the attempt has loaded the file. Until then it is
-    /// certain that it has not run; afterwards only its agent can say so, as after any start.
+    /// Starts the attempt and releases its source, once the attempt has loaded the file. Until then it is certain that
+    /// it has not run; afterwards only its agent knows whether it has, as after any start.
     async fn resume(&mut self, task: &Task, loaded: Result<StepEvent>) {
         let Step::Resume { attempt, from, file, .. } = &task.step else { return };
         let leader = self.leader;
@@ -220,7 +222,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         }
     }
 
-    /// What follows when a claim's load has no answer, and its node is lost or had long enough; none to ask again.
+    /// The event to commit when a claim's load is unanswered and its node is lost or has timed out; `None` to send the
+    /// load again.
     fn given_up(&mut self, task: &Task, error: String) -> Option<StepEvent> {
         tracing::warn!(task = self.id.0, error, "no reply to the load command");
         match no_longer_matters(self.leader, task) {
@@ -235,9 +238,10 @@ impl<'a, L: Leader> Executor<'a, L> {
     }
 }
 
-/// Commits the result of a step. If this leader is deposed meanwhile, the next one finds the step done or to do.
+/// Commits the result of a step. If this leader is deposed meanwhile, the next one finds the step either done or still
+/// pending.
 async fn advance(leader: &impl Leader, task: &Task, event: StepEvent) {
-    // A save or a checkpoint has no attempt, and so no step Abandon that would end its pre-copy.
+    // A save or a checkpoint has no attempt, and therefore no Abandon step that would end its pre-copy.
     let leaves_pre_copy = matches!(event, StepEvent::Failed { .. })
         && matches!(task.step, Step::PreCopy(None) | Step::Seal(None) | Step::Checkpoint);
     let change = Change::Advance { task: task.id, step_no: task.step_no, event };
@@ -262,9 +266,9 @@ async fn load<L: Leader>(
     loaded
 }
 
-/// The result of an order, which is unknown once the state no longer waits for it: a connection to a dead
-/// host takes seconds to break. This polls, and does not wake at each change, because thousands of orders
-/// may be under way and most are answered before the first poll.
+/// Awaits a command, but returns an unknown outcome once the state no longer needs the result, because a connection to
+/// a dead host takes seconds to break. This polls, and does not wake at each change, because thousands of commands may
+/// be in flight and most are answered before the first poll.
 async fn unless_overtaken<T>(
     leader: &impl Leader,
     task: &Task,
@@ -290,8 +294,8 @@ fn no_longer_matters(leader: &impl Leader, task: &Task) -> bool {
     is_overtaken(&leader.state(), &leader.observed(), task, leader.now_ms())
 }
 
-/// The result of a claim whose attempt was told to run, and the name of that branch. An answer that does not say
-/// that it runs is asked for again in the next step, where any leader may ask.
+/// The result of a claim whose attempt was told to run, and the name of that branch. Unless the reply confirms that the
+/// attempt runs, the command is repeated in the next step, which any leader can execute.
 fn activated_after(loaded: StepEvent, activated: Result<StepEvent>) -> (StepEvent, &'static str) {
     match (loaded, activated) {
         (StepEvent::Loaded { measures: mut all }, Ok(StepEvent::Activated { measures })) => {

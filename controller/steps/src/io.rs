@@ -29,9 +29,9 @@ pub trait Leader {
     fn state(&self) -> impl Deref<Target = State>;
     /// What the agents have reported. Do not hold it across an await.
     fn observed(&self) -> impl Deref<Target = Observed>;
-    /// Changes that, and wakes those who wait for news.
+    /// Updates the agents' reports, and wakes the tasks that wait for a change.
     fn note(&self, change: impl FnOnce(&mut Observed));
-    /// Ends when the state or a report has changed since this call.
+    /// Completes when the state or a report has changed since this call.
     fn news(&self) -> impl Future<Output = ()> + use<Self>;
 
     fn still_leads(&self) -> bool;
@@ -44,7 +44,7 @@ pub trait Leader {
         proposals: Vec<impl Future<Output = Result<(), String>>>,
     ) -> Result<(), String>;
 
-    /// The means to give the orders of a task's current step.
+    /// The interface for sending the commands of a task's current step.
     fn agents(&self, task: &Task) -> Self::Agents;
     async fn release_stray(&self, stray: Stray) -> Result<(), String>;
     async fn remove_stray_state(&self, stray: Stray) -> Result<(), String>;
@@ -55,15 +55,16 @@ pub trait Leader {
     }
     /// A step has ended, so its progress need not be shown any more.
     fn forget_progress(&self, _task: TaskId) {}
-    /// Passed `"before"` an order is given, and `"after"` it has a result that is not committed yet.
+    /// Called with `"before"` ahead of sending a command, and with `"after"` when its result is known but not yet
+    /// committed.
     async fn failpoint(&self, _task: &Task, _order: &str, _when: &str) {}
     /// Counts a rare branch for the simulator's coverage.
     fn count(&self, _group: &'static str, _name: &'static str) {}
 }
 
-/// Orders to agents on behalf of one task; see `agent.proto`.
+/// Commands to agents on behalf of one task; see `agent.proto`.
 pub trait Agents {
-    /// What a pre-copy keeps sending until the seal.
+    /// The part of a pre-copy that keeps sending until the seal.
     type Tail;
 
     /// The task's VM as it was when the step began.
@@ -91,7 +92,7 @@ pub trait Agents {
     ) -> Result<StepEvent>;
     async fn release(&self, attempt: Attempt) -> Result<StepEvent>;
     async fn shut_down(&self, runner: &Runner) -> Result<()>;
-    /// Removes state files up to an epoch, and checkpoints that do not count. A purge also removes the claim.
+    /// Removes state files up to an epoch, and leftover checkpoints. A purge also removes the claim.
     async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()>;
     /// Follows the copy of a disk until it is complete, or delivers the decision on it.
     async fn move_disk(
@@ -103,7 +104,7 @@ pub trait Agents {
 
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent>;
     async fn checkpoint(&self, runner: &Runner, progress: &Progress) -> Result<StepEvent>;
-    /// The simulator's checkpoints have no files, so it leaves this as it is.
+    /// The simulator's checkpoints have no files, so it keeps this default implementation.
     async fn bring_back(
         &self,
         _attempt: Attempt,
@@ -120,9 +121,10 @@ pub(crate) fn no_such_order<T>() -> Result<T> {
 
 /// The result of a takeover.
 pub enum Locks {
-    /// With what the last runner left in the claim: a state file that it handed over, and its promise.
+    /// The locks are held. The fields are what the last runner left in the claim: a state file that it handed over, and
+    /// its promise.
     Held { handover: Option<StateFileRef>, predecessor: Option<PausePromise> },
-    /// `lives`: the holder has written the claim meanwhile.
+    /// Another holder has the locks. `lives` is true if it has written the claim in the meantime.
     Busy { holder: String, lives: bool },
 }
 

@@ -20,7 +20,7 @@ pub trait Log {
     async fn sleep(&self, duration: Duration);
     /// The replicated state. Do not hold it across an await.
     fn state(&self) -> impl Deref<Target = State>;
-    /// Ends when the state has changed since this call. Fails if the controller is stopping.
+    /// Completes when the state has changed since this call. Fails if the controller is stopping.
     fn changed(&self) -> impl Future<Output = Result<(), Self::Error>> + use<Self>;
     /// After an error, the change may still be committed.
     async fn propose(&self, change: Change) -> Result<Outcome, Self::Error>;
@@ -54,7 +54,7 @@ pub async fn commit<L: Log>(log: &L, change: Change) -> Result<Outcome, L::Error
     }
 }
 
-/// Waits until `test` finds something in the replicated state.
+/// Waits until `test` returns `Some` for the replicated state.
 pub async fn until<L: Log, T>(
     log: &L,
     mut test: impl FnMut(&State) -> Option<T>,
@@ -68,7 +68,7 @@ pub async fn until<L: Log, T>(
     }
 }
 
-/// Waits for the first of two futures, and drops the other. If both are ready, the left one counts.
+/// Waits for the first of two futures, and drops the other. If both are ready, the left one wins.
 pub(crate) async fn first<A, B>(
     left: impl Future<Output = A>,
     right: impl Future<Output = B>,

@@ -17,7 +17,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The least time between two log lines on what a step waits for.
 const LOG_INTERVAL_MS: u64 = 15_000;
 
-/// What a maintenance needs from a leader. An error is a reason to wait, and the call is repeated.
+/// The operations that a maintenance needs from a leader. An error means that the step must wait, and the call is
+/// retried.
 pub trait Hosts: Leader {
     fn controllers(&self) -> Controllers;
     async fn check_capacity(&self, node: NodeId) -> Result<(), String>;
@@ -45,14 +46,14 @@ pub enum CommandState {
         error: String,
         output: Vec<String>,
     },
-    /// By a signal or a reboot.
+    /// The command was interrupted by a signal or a reboot.
     Interrupted {
         error: String,
         output: Vec<String>,
     },
 }
 
-/// How a step stands after one action.
+/// The status of a step after one action.
 enum Progress {
     Ended(HostEvent),
     Waiting(String),
@@ -93,7 +94,8 @@ pub async fn maintain(leader: &impl Hosts) {
     }
 }
 
-/// The timeout, or a new reason for the log. `logged` is the last reason, and when it was logged.
+/// Handles a waiting step: returns its timeout, or logs a new reason. `logged` is the last reason, and when it was
+/// logged.
 fn waiting(
     it: &Maintenance,
     reason: String,

@@ -54,7 +54,7 @@ impl<'a, L: Leader> Orders<'a, L> {
                 Ok(StepEvent::Purged)
             }
             Action::Checkpoint(runner) => {
-                // A checkpoint that was cut off may take up the space that this one needs.
+                // An interrupted checkpoint may occupy the space that this one needs.
                 self.sweep(runner.node, Epoch(0)).await;
                 self.agents.checkpoint(&runner, progress).await
             }
@@ -72,7 +72,7 @@ impl<'a, L: Leader> Orders<'a, L> {
         }
     }
 
-    /// An agent holds one VMM of a VM at a time, so what an earlier fault left there is released first.
+    /// An agent runs only one VMM per VM, so first release any that an earlier fault left there.
     async fn prepare(&self, attempt: Attempt) -> Result<StepEvent> {
         let left =
             strays_of(&self.leader.state(), &self.leader.observed(), attempt.node, self.task.vm);
@@ -118,7 +118,7 @@ impl<'a, L: Leader> Orders<'a, L> {
     }
 
     /// Waits until the old runner's guest has stopped. The runner cannot be reinstated meanwhile, because that happens
-    /// in a later step, which makes this step's result count for nothing. A new leader waits again.
+    /// in a later step, which invalidates this step's result. A new leader waits again.
     async fn await_pause(&self, old: &Runner, promise: PausePromise) {
         let leader = self.leader;
         let now = leader.now_ms();
@@ -134,7 +134,7 @@ impl<'a, L: Leader> Orders<'a, L> {
         Ok(method == FencingMethod::Ownership && !self.terms()?.may_shut_out)
     }
 
-    /// Without the locks the attempt writes no disk.
+    /// Reverts the disks to a checkpoint. The attempt writes to no disk unless it holds the locks.
     async fn bring_back(
         &self,
         attempt: Attempt,
@@ -177,7 +177,8 @@ impl<'a, L: Leader> Orders<'a, L> {
         join(activate, release).await.0
     }
 
-    /// The task goes on whether the attempt's node answers or not: what is left there is a stray.
+    /// Abandons an attempt. The task continues whether or not the attempt's node answers: anything left there becomes a
+    /// stray.
     async fn abandon(&self, attempt: Attempt) -> StepEvent {
         let end_pre_copy = async {
             if self.task.kind == TaskKind::Migrate {
@@ -193,7 +194,7 @@ impl<'a, L: Leader> Orders<'a, L> {
         })
     }
 
-    /// Ends the pre-copy of this task. One that cannot be reached gives up by itself.
+    /// Ends this task's pre-copy. If the source is unreachable, the pre-copy stops by itself.
     pub async fn end_pre_copy(&self) {
         let Some(source) = self.agents.vm().ok().and_then(|vm| vm.place.runner()) else { return };
         if let Err(failure) = self.agents.end_pre_copy(source).await {
@@ -221,7 +222,7 @@ impl<'a, L: Leader> Orders<'a, L> {
         }
     }
 
-    /// What this cannot remove goes with the next start or checkpoint.
+    /// Any file that this cannot remove is removed at the next start or checkpoint.
     async fn sweep(&self, node: NodeId, up_to: Epoch) {
         if let Err(failure) = self.agents.remove_state(node, up_to, false).await {
             tracing::warn!(task = self.task.id.0, ?failure, "cannot remove old state files");

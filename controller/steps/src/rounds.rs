@@ -8,9 +8,9 @@ use bellwether_core::reconcile;
 
 use crate::Leader;
 
-/// How often the leader plans although nothing has changed: silence is no event.
+/// How often the leader plans when nothing has changed, because a node's silence raises no event.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Rounds in a row: one begins a task, one gives it a node, and one does what follows at once.
+/// Consecutive rounds: one begins a task, one assigns its node, and one does whatever follows immediately.
 const ROUNDS_MAX: usize = 3;
 
 pub struct Rounds<L> {
@@ -27,7 +27,8 @@ impl<L: Leader> Rounds<L> {
     pub async fn run(&mut self) -> bool {
         let is_committed = self.start_what_is_needed().await;
         if !is_committed {
-            // Without a quorum nothing that this leader hears counts. Afterwards it counts silence anew.
+            // Without a quorum, this leader's observations are not valid. Silence is measured from zero again once the
+            // quorum is back.
             self.leader.count("raft", "leader without quorum");
             while self.leader.still_leads() && !self.leader.confirm().await {
                 self.leader.sleep(TICK).await;
@@ -36,15 +37,15 @@ impl<L: Leader> Rounds<L> {
         is_committed
     }
 
-    /// A new task gets its node in the next round, together with all others that wait for one: their
-    /// executors, each by itself, would all choose the same.
+    /// A new task gets its node in the next round, together with all other waiting tasks. If each executor chose on its
+    /// own, they would all choose the same node.
     async fn start_what_is_needed(&mut self) -> bool {
         self.detect_stall();
         for _ in 0..ROUNDS_MAX {
             let mut changes = self.plan();
             if changes.iter().any(|change| matches!(change, Change::NodeUnknown { .. })) {
-                // Without a quorum no renewal counts, so all nodes seem silent. Proposed now, that
-                // would be committed when the quorum is back, and be wrong.
+                // Without a quorum no renewal counts, so all nodes seem silent. A change proposed now would be
+                // committed when the quorum returns, and would be wrong.
                 if !self.leader.confirm().await {
                     return false;
                 }
@@ -63,7 +64,7 @@ impl<L: Leader> Rounds<L> {
         true
     }
 
-    /// A node that the leader could not hear while it was stalled is not silent.
+    /// Detects a stall of the leader itself, during which a node's missed heartbeats must not count as silence.
     fn detect_stall(&mut self) {
         if let Some(stood_still_ms) = self.stall_detector.round(self.leader.now_ms()) {
             tracing::warn!(stood_still_ms, "leader stalled or had no quorum");
@@ -79,7 +80,7 @@ impl<L: Leader> Rounds<L> {
     }
 
     async fn commit(&self, change: Change) -> Result<(), String> {
-        // Committing takes time in which a silent node may have been heard.
+        // Earlier commits take time, during which a silent node may have reported again.
         if self.is_overtaken(&change) {
             return Ok(());
         }

@@ -25,7 +25,7 @@ pub async fn release_stray(leader: &impl Leader, stray: Stray) {
         return leader.sleep(RELEASE_RETRY_DELAY).await;
     }
     tracing::info!(node_id, vm_id = %vm, epoch, "released a stray VMM");
-    // The last report would name it again if it was taken before the release.
+    // Remove it from the last report, which may predate the release and would list it as a stray again.
     leader.note(|observed| {
         if let Some(report) = observed.nodes.get_mut(&stray.node) {
             report.vms.retain(|seen| seen.vm != vm || seen.epoch != stray.epoch);

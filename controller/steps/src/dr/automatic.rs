@@ -1,7 +1,7 @@
 //! Automatic failover. The owner holds a site lease, and grants VM leases only while that lasts. The replica promises
 //! such leases, and fails over once the witness has voted for it. The rules are in [`bellwether_core::dr::witness`].
 //!
-//! A `term` is that of a leadership which a quorum has confirmed.
+//! Every `term` argument must be a leadership term that a quorum has confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -21,7 +21,7 @@ use crate::watch::lock;
 /// The most claims in a request, and the most replications of one site that a witness records.
 pub const CLAIMS_MAX: usize = 4_096;
 
-/// What a site asks of a witness. Generation 0 asks only for its vote.
+/// A site's request to a witness. Generation 0 only queries the witness's vote.
 #[derive(Clone, Debug)]
 pub struct Claim {
     pub id: ReplicationId,
@@ -38,12 +38,12 @@ impl Claim {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {
-    /// Of the witness's vote.
+    /// The generation that the witness has voted for.
     pub generation: u64,
     pub lease_ms: u64,
 }
 
-/// The times of automatic failover. They hold for one leadership only.
+/// The timers of automatic failover. They are valid for one leadership term only.
 #[derive(Default)]
 pub struct Timers(Mutex<OfTerm>);
 
@@ -52,7 +52,7 @@ struct OfTerm {
     term: u64,
     since: u64,
     leases: BTreeMap<ReplicationId, SiteLease>,
-    /// With the generation that each is about.
+    /// Each standby record, with the generation that it applies to.
     standbys: BTreeMap<ReplicationId, (u64, Standby)>,
     grants: BTreeMap<ReplicationId, Grants>,
 }
@@ -70,7 +70,7 @@ impl Timers {
     }
 }
 
-/// The replications that have this witness and fit `test`.
+/// The replications that have this witness and pass `test`.
 fn witnessed(
     state: &State,
     witness: ClusterId,
@@ -88,7 +88,7 @@ fn by_witness(state: &State, witness: ClusterId) -> String {
 
 // --- the owner ---
 
-/// Takes a lease for one generation of a replication, from a request that was made at `asked_at`.
+/// Extends the lease for one generation of a replication, from a request that was made at `asked_at`.
 pub(super) fn extend_lease<S: Site>(
     site: &S,
     term: u64,
@@ -145,7 +145,8 @@ pub async fn renew_leases<S: Site>(site: &S, term: u64, witness: ClusterId) {
 
 // --- the replica ---
 
-/// Uses the record of the replication's generation, which begins when this leader first sees that generation.
+/// Calls a closure with the standby record of the replication's generation. The record is created when this leader
+/// first sees that generation.
 fn with_standby<S: Site, T>(
     site: &S,
     term: u64,
@@ -164,8 +165,8 @@ fn with_standby<S: Site, T>(
     Ok(action(&mut known.1, now))
 }
 
-/// For how long this site will not fail over by itself. It also promises in manual mode, so that the owner has a lease
-/// at the moment when it changes the mode.
+/// Promises not to fail over automatically, and returns for how long. It also promises in manual mode, so that the
+/// owner has a lease at the moment when it changes the mode.
 pub fn promise<S: Site>(site: &S, term: u64, own: &Replication) -> Result<u64, S::Error> {
     match own.role {
         Role::Replica | Role::Leaving { .. } | Role::Removing { keeps_vms: false } => {
@@ -199,8 +200,8 @@ pub fn review_replicas<S: Site>(site: &S, term: u64) -> (BTreeSet<ClusterId>, Ve
     (witnesses, voted)
 }
 
-/// Asks for the next generation where the owner is silent. For the others it only asks what the witness has committed,
-/// because an earlier leader may have got a vote.
+/// Claims the next generation of each replication whose owner is silent. For the others it only queries the witness's
+/// committed vote, because an earlier leader may have won one.
 pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     let replicas = witnessed(&site.state(), witness, is_standing_by);
     let mut claims = Vec::new();
@@ -234,7 +235,8 @@ pub async fn take_over<S: Site>(site: &S, term: u64, own: &Replication) {
     tracing::warn!(replication = own.name, "the witness has voted for a failover to this site");
     let Err(error) = wait_and_fail_over(site, term, own).await else { return };
     site.problems().note(&own.id, &format!("automatic failover has failed: {}", S::text(&error)));
-    // This changes nothing. Once it is committed, no `Failover` with an unknown outcome can follow a new promise.
+    // This commit is only a barrier. After it, no earlier `Failover` with an unknown outcome can be committed after a
+    // new promise.
     let barrier =
         DrChange::Learn { id: own.id.clone(), view: PeerView::default(), is_fresh: false };
     if site.propose(Change::Dr(barrier)).await.is_ok() {

@@ -1,4 +1,4 @@
-//! Carries out the [`Duty`] of a replication, for as long as it stays the same, and repeats what fails.
+//! Carries out the [`Duty`] of a replication, for as long as it stays the same, and retries on failure.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -26,7 +26,7 @@ impl Problems {
         lock(&self.0).get(id).cloned()
     }
 
-    /// Work that does not end calls this once it makes progress again.
+    /// Clears a replication's problem. Work that runs indefinitely calls this once it makes progress again.
     pub fn clear(&self, id: &str) {
         lock(&self.0).remove(id);
     }

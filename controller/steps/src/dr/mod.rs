@@ -45,7 +45,7 @@ use crate::log::{Log, commit};
 
 /// The leader of one site.
 pub trait Site: Log {
-    /// What a switchover keeps of each VM's memory while that is sent.
+    /// The per-VM state that a switchover keeps while it sends the VM's memory.
     type Memory: Default;
     /// Keeps the failover mode from changing while it exists.
     type ModeGuard;
@@ -81,7 +81,7 @@ pub trait Site: Log {
         own: &Replication,
         number: u64,
     ) -> Result<(Encoded, BTreeMap<String, String>), Self::Error>;
-    /// Commits `Install`. That ends the duty, so whatever has to follow it must not be dropped with this call.
+    /// Commits `Install`. That ends the duty, so any follow-up work must survive the cancellation of this call.
     async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Self::Error>;
     /// Makes the disks of the stopped VMs a replica, and returns its files.
     async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Self::Error>;

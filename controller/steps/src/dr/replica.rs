@@ -12,7 +12,7 @@ use super::{Site, change, find, note_joined};
 use crate::log::Cause::{Aborted, Invalid, Refused};
 use crate::log::Log;
 
-/// Whether this site takes a stream from the owner of generation `theirs`.
+/// Checks that this site accepts a stream from the owner of generation `theirs`.
 pub fn check_stream<L: Log>(own: &Replication, theirs: u64) -> Result<(), L::Error> {
     let ours = own.generation;
     let not_yet = |why: &str| Err(Aborted.of::<L>(format!("the recovery site {why}")));
@@ -46,7 +46,7 @@ pub fn other_vms<L: Log>() -> L::Error {
     Invalid.of::<L>("these are not the VMs of the replication; disable it, and enable it again")
 }
 
-/// Comes before a point of the VMs `sent` is written. `attempt` is 0 unless it is the final point of a switchover.
+/// Call this before writing a point of the VMs in `sent`. `attempt` is 0 unless it is the final point of a switchover.
 /// Returns the replication as it is now.
 pub async fn admit_point<S: Site>(
     site: &S,
@@ -66,7 +66,7 @@ pub async fn admit_point<S: Site>(
         return Err(other_vms::<S>());
     }
     let own = find(site, &opened.id)?;
-    // This point overwrites the final one of that attempt, whose memory must then never resume.
+    // This point overwrites the final point of that attempt, so that attempt's memory must never be resumed.
     let overwritten = own.prepared.as_ref().map(|it| it.attempt);
     if let Some(last) = overwritten.filter(|last| *last != attempt && !has_refused(&own, *last)) {
         answer(site, &own, last, Some("the owner has continued to replicate".into())).await?;
@@ -74,7 +74,7 @@ pub async fn admit_point<S: Site>(
     Ok(own)
 }
 
-/// Comes after a point is durable, and before the owner hears of it. `encode` is called for a final point.
+/// Call this after a point is durable, and before acknowledging it to the owner. `encode` is called for a final point.
 pub async fn commit_point<L: Log>(
     log: &L,
     opened: &Replication,
@@ -92,7 +92,7 @@ pub async fn commit_point<L: Log>(
 }
 
 /// Adds the VMs that `new_members` returns. The owner takes a refusal to mean that this site will never start them, so
-/// whatever could hide a failover with them is [`Aborted`] instead.
+/// any error that could hide a failover of these VMs is [`Aborted`] instead.
 pub async fn add_members<L: Log>(
     log: &L,
     own: &Replication,
@@ -154,10 +154,10 @@ async fn answer<S: Site>(
     }
 }
 
-/// What is asked of a failover.
+/// The options of a failover.
 #[derive(Clone, Copy)]
 pub struct Choice<'a> {
-    /// It names a point, instead of taking the newest.
+    /// Whether the request names a point instead of taking the newest.
     pub has_point: bool,
     pub start: bool,
     pub by: &'a str,
@@ -181,7 +181,7 @@ pub struct Failover {
 }
 
 /// Decides on a failover of a replication that is not `Leaving`. `read_point` is run if it needs a point, and returns
-/// the number of that, and the quarantines that began after it.
+/// that point's number and the quarantines that began after it.
 pub async fn plan_failover<S: Site>(
     site: &S,
     own: &Replication,
@@ -190,7 +190,7 @@ pub async fn plan_failover<S: Site>(
 ) -> Result<Failover, S::Error> {
     let Replication { id, name, generation, .. } = own;
     let arrives = matches!(own.role, Role::Arriving { .. });
-    // Its point could not be restored, so another one may be chosen.
+    // The point of an earlier failover could not be restored, so another one may be chosen.
     let is_stuck =
         matches!(own.role, Role::Arriving { point: None, .. }) && site.problems().of(id).is_some();
     let (source, (number, quarantines)) = match &own.role {
@@ -210,7 +210,7 @@ pub async fn plan_failover<S: Site>(
     let change = DrChange::Failover {
         id: id.clone(),
         generation: *generation,
-        // Without a choice, a point that is committed meanwhile is even better.
+        // If no point was chosen, use the newest, including any that is committed in the meantime.
         number: if choice.has_point { number } else { 0 },
         start: choice.start,
         by: choice.by.into(),

@@ -27,8 +27,8 @@ pub trait Points<S: Site> {
     fn subjects(&self) -> Result<Vec<Self::Subject>, String>;
     /// Waits until a point is due and possible.
     async fn await_turn(&mut self) -> Result<Vec<Self::Subject>, S::Error>;
-    /// Sends one point, which is the final one of `ending`, and waits until the replica has committed it. False if a
-    /// VM changed, and nothing was sent.
+    /// Sends one point, which is the final point if `ending` is given, and waits until the replica has committed it.
+    /// Returns false, having sent nothing, if a VM changed.
     async fn send(
         &mut self,
         subjects: &[Self::Subject],
@@ -70,7 +70,7 @@ pub(super) async fn send<S: Site>(site: &S, own: &Replication) -> Result<(), S::
     }
 }
 
-/// Has the replica take the joining VMs, or withdraws them and returns false if it refuses. Only the replication's
+/// Offers the joining VMs to the replica. If it refuses, this withdraws them and returns false. Only the replication's
 /// duty calls this, so a refusal cannot overtake an acceptance.
 async fn offer_members<S: Site>(site: &S, group: &Replication) -> Result<bool, S::Error> {
     let Some(why) = site.extend_replica(group).await? else { return Ok(true) };
@@ -78,7 +78,8 @@ async fn offer_members<S: Site>(site: &S, group: &Replication) -> Result<bool, S
     change(site, DrChange::Withdraw { id, generation, vms, why }).await.map(|_| false)
 }
 
-/// Whether the stream has to be opened again. That would lose the memory that a switchover has sent, so it waits.
+/// Whether the stream must be reopened. Reopening is deferred during a switchover, because it would lose the memory
+/// that was already sent.
 fn is_reconfigured(state: &State, opened: &Replication) -> bool {
     let differs = |now: &Replication| {
         now.settings != opened.settings
@@ -89,7 +90,7 @@ fn is_reconfigured(state: &State, opened: &Replication) -> bool {
         && state.dr.replications.get(&opened.id).is_some_and(differs)
 }
 
-/// Waits until the state has a switchover that nobody continues, and returns why.
+/// Waits until the state has a switchover that is no longer being driven, and returns the reason.
 async fn abandoned<S: Site>(site: &S, own: &Replication) -> Result<String, S::Error> {
     let attempt = until(site, |state| switching(state, &own.id)).await?;
     Ok(match site.last_switch(own).of(attempt) {
@@ -143,7 +144,7 @@ pub async fn send_points<S: Site, P: Points<S>>(
     };
     site.failpoint("dr.switchover.copied").await;
     if !switch.stop(site.now_ms()) {
-        // It has just failed, which ends the stream.
+        // The switchover has just failed, which will end the stream.
         return std::future::pending().await;
     }
     switch.all_stopped().await;
@@ -157,7 +158,7 @@ pub async fn send_points<S: Site, P: Points<S>>(
     Ok(DrChange::Surrender { id: opened.id.clone(), attempt: switch.attempt, epochs })
 }
 
-/// Waits until a switchover copies. `None` if an earlier leader has begun it.
+/// Waits until a switchover is in its copying stage. Returns `None` if an earlier leader began it.
 pub async fn await_copying<S: Site>(
     site: &S,
     opened: &Replication,
@@ -188,7 +189,7 @@ pub async fn hand_over<S: Site>(
 pub async fn seal<S: Site>(site: &S, switch: &Switch<S::Memory>, vm: &Vm) -> Result<(), S::Error> {
     let file = match &vm.place {
         Place::Sealed { file, .. } => Some(file.clone()),
-        // Its save pauses it at once, so all of its memory is sent during the downtime.
+        // Without pre-copy the save pauses the VM at once, so all of its memory is sent during the downtime.
         _ if vm.rules.pre_copy == PreCopy::Never => {
             stop_with_the_others(site, switch, vm, TaskKind::Save).await?
         }

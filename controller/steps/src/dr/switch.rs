@@ -16,7 +16,8 @@ use bellwether_types::{StateFileRef, VmId};
 
 use crate::watch::{Watch, lock};
 
-/// A point that took longer has let many new changes collect, which would be sent during the downtime.
+/// The VMs are stopped only after a point this quick. A slower one lets many new changes accumulate, which would be
+/// sent during the downtime.
 const POINT_MS_MAX: u64 = 500;
 /// How long VMs that are ready wait for such a point.
 pub const READY_MS_MAX: u64 = 30_000;
@@ -39,7 +40,7 @@ pub struct Switch<M> {
 pub struct Shared<M> {
     pub stage: Stage,
     pub members: BTreeMap<VmId, Member<M>>,
-    /// Since when all VMs could be stopped, and when that was requested.
+    /// When all VMs became ready to stop, and when the stop was requested.
     ready_ms: Option<u64>,
     pub stopped_ms: u64,
 }
@@ -57,7 +58,7 @@ pub enum Stage {
 #[derive(Default)]
 pub struct Member<M> {
     pub memory: M,
-    /// From when its pre-copy is wanted until an executor has started it.
+    /// True from when the pre-copy is requested until an executor has started it.
     pub wants_pre_copy: bool,
     /// More copying would not shorten its downtime.
     pub is_ready: bool,
@@ -149,7 +150,8 @@ impl<M> Switch<M> {
         self.until(|shared| shared.members.values().all(|it| it.is_sent).then_some(())).await;
     }
 
-    /// Whether a VM is as this switchover has left it: sealed in the file that is sent, or stopped if none is.
+    /// Whether a VM is still in the state in which this switchover left it: sealed in the file being sent, or stopped
+    /// if there is no file.
     pub(super) fn has_stopped(&self, vm: &Vm) -> bool {
         let sent = self.read(|shared| shared.members.get(&vm.id)?.file.clone());
         match &vm.place {
@@ -159,7 +161,7 @@ impl<M> Switch<M> {
         }
     }
 
-    /// It succeeds once, because pieces of two pre-copies must never be mixed.
+    /// Claims a VM's pre-copy. It succeeds only once, because pieces of two pre-copies must never be mixed.
     pub fn take_pre_copy(&self, vm: VmId) -> bool {
         self.update(vm, |member| std::mem::take(&mut member.wants_pre_copy)).unwrap_or(false)
     }

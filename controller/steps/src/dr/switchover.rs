@@ -62,7 +62,7 @@ pub fn refusal(state: &State, replication: &Replication, cold: bool) -> Option<S
     })
 }
 
-/// Why a switchover cannot begin yet, although that may pass by itself.
+/// A possibly transient reason why a switchover cannot begin yet.
 pub fn hindrance(own: &Replication) -> Option<String> {
     let is_settled = own.role == Role::Owner && own.to_resume.is_empty();
     let settling = (!is_settled).then(|| "the VMs are being started".to_owned());
@@ -73,7 +73,7 @@ fn under_way(name: &str) -> String {
     format!("a switchover of {name} is already under way")
 }
 
-/// What an operator must know while a surrender is unanswered.
+/// The message for the operator while a surrender is unanswered.
 pub fn stranded(name: &str, site: &str) -> String {
     format!(
         "{name} was offered to site {site}, which has not answered. Unless that site has taken it, it runs at \
@@ -95,7 +95,7 @@ pub async fn switch_over<S: Site, L: Log<Error = S::Error>>(
     (own, switch): (&Replication, &Arc<Switch<S::Memory>>),
     watcher: impl Future<Output = S::Error>,
 ) -> Result<u64, S::Error> {
-    // Before the commit, or the stream would take it for the switchover of an earlier leader.
+    // Register it before the commit, or the stream would mistake it for an earlier leader's switchover.
     if !site.last_switch(own).replace(switch) {
         return Err(Refused.of::<S>(under_way(&own.name)));
     }
@@ -144,8 +144,8 @@ async fn await_answer<S: Site>(
     )))
 }
 
-/// Waits for what has become of the last leader's attempt to give `generation` away. Returns the replication if the
-/// VMs have moved, and `None` if the switchover has to begin again.
+/// Waits for the outcome of the previous leader's attempt to hand over `generation`. Returns the replication if the VMs
+/// have moved, and `None` if the switchover has to begin again.
 pub async fn await_last_attempt<L: Log>(
     log: &L,
     id: &str,

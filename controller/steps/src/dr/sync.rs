@@ -1,4 +1,5 @@
-//! Commits what is new in another site's views of the shared replications, and doubts this site's after an outage.
+//! Commits the changes in another site's views of the shared replications, and marks this site's ownership as
+//! unconfirmed after an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +12,12 @@ use super::automatic::extend_lease;
 use super::{Site, change};
 use crate::log::Log;
 
-/// What the other site says about one replication.
+/// The other site's report on one replication.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub view: PeerView,
     pub is_paused: bool,
-    /// In a reply, for how long it will not fail over by itself.
+    /// In a reply, how long that site promises not to fail over automatically.
     pub promise_ms: u64,
 }
 
@@ -26,7 +27,8 @@ pub fn shared(state: &State, peer: ClusterId) -> impl Iterator<Item = &Replicati
     state.dr.replications.values().filter(move |replication| replication.peer == peer)
 }
 
-/// One exchange of views. `call` sends this site's once it is polled, and returns the reply and whatever else it has.
+/// Runs one exchange of views. `call` sends this site's views when it is first polled, and returns the other site's
+/// reports and any extra data.
 pub async fn exchange<S: Site, T>(
     site: &S,
     (term, peer): (u64, ClusterId),
@@ -52,13 +54,14 @@ pub async fn exchange<S: Site, T>(
     Ok(rest)
 }
 
-/// Takes the views of a caller. The reply is made after this, with a [`promise`](super::promise) for each replication.
+/// Applies a calling site's views. The reply is made after this, with a [`promise`](super::promise) for each
+/// replication.
 pub async fn answer_sync<L: Log>(log: &L, peer: ClusterId, reports: &Reports) {
     let changes = news(&log.state(), peer, reports, None);
     commit_all(log, changes).await;
 }
 
-/// The next exchange repeats what fails.
+/// Failed commits are retried at the next exchange.
 async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
     let commits: Vec<_> = changes.into_iter().map(|news| change(log, news)).collect();
     for error in join_all(commits).await.into_iter().filter_map(Result::err) {
@@ -66,7 +69,8 @@ async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
     }
 }
 
-/// The commands that a site's views call for. For a reply, `doubted` has what was unconfirmed before the request.
+/// The commands that follow from a site's views. For a reply, `doubted` holds the replications that were unconfirmed
+/// before the request.
 fn news(
     state: &State,
     peer: ClusterId,
@@ -78,7 +82,8 @@ fn news(
         let (id, report) = (own.id.clone(), reports.get(&own.id));
         let view = match report {
             Some(report) => report.view.clone(),
-            // It may have failed over and then ended the replication, so only an operator can confirm.
+            // The other site may have failed over and then ended the replication, so only an operator can confirm the
+            // ownership.
             None if own.is_announced => continue,
             None => PeerView::default(),
         };
@@ -105,7 +110,7 @@ fn is_news(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
     match own.role {
         Role::Removing { .. } => false,
         _ if view.generation > own.generation => is_peers,
-        // The new owner knows them only once it has restored its point.
+        // The new owner knows the base tokens only once it has restored its point.
         Role::Leaving { unreplicated: true, ref base_tokens }
             if view.generation == own.generation =>
         {
@@ -126,8 +131,8 @@ pub async fn doubt<L: Log>(log: &L) -> bool {
     !is_needed || change(log, DrChange::Doubt).await.is_ok()
 }
 
-/// Follows an exchange. A site with no node and no link counts as down, but only once for each outage, so that an
-/// operator's confirmation stands.
+/// Call this after each exchange. A site with no node and no link counts as down, but only once for each outage, so
+/// that an operator's confirmation stands.
 pub async fn doubt_if_cut_off<L: Log>(
     log: &L,
     peer: ClusterId,

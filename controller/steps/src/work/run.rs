@@ -19,7 +19,7 @@ use crate::watch::{Watch, lock};
 /// The step whose value is the result of the work.
 pub const RESULT: &str = "result";
 const DISCONNECTED: &str = "its client, which disconnected";
-/// After this, what a user has asked for may no longer be what they want.
+/// After this time, a user's request may no longer reflect what they want.
 const RECENT_MS_MAX: u64 = 10 * 60_000;
 
 pub struct Run<L> {
@@ -30,7 +30,7 @@ pub struct Run<L> {
     /// Whether it is to outlive its client and its leader.
     pub(super) keeps_running: bool,
     pub(super) record: Mutex<Record>,
-    /// Who has cancelled it without a commit.
+    /// Who cancelled the task locally, without a commit.
     stopped_by: Watch<Option<String>>,
     has_given_up: AtomicBool,
     is_reported: AtomicBool,
@@ -38,7 +38,7 @@ pub struct Run<L> {
     pub(super) is_over: Watch<bool>,
 }
 
-/// As in the replicated state, which at cluster version 2 has less of it, or nothing.
+/// A local copy of the task's record. At cluster version 2, the replicated state holds only part of it, or nothing.
 pub(super) struct Record {
     /// `None` until it has begun, and 0 if the cluster's version does not record it.
     pub id: Option<TaskId>,
@@ -85,7 +85,7 @@ impl<L: Log> Run<L> {
         read(&lock(&self.record).work)
     }
 
-    /// The value of a step that was taken.
+    /// The recorded value of a completed step.
     pub fn value(&self, step: &str) -> Option<Vec<u8>> {
         self.read(|work| work.steps.get(step).cloned())
     }
@@ -99,7 +99,8 @@ impl<L: Log> Run<L> {
         if let Some(error) = cancelled() {
             return Err(error);
         }
-        // Work that ends with its leader needs no record of its steps, but a cancellation must meet the final one.
+        // Work that ends with its leader needs no record of its steps. The final step is still recorded, so that it is
+        // ordered against a cancellation.
         let change = if self.is_recorded() && (self.keeps_running || step.is_final) {
             let change = change.map(Box::new);
             Some(Change::WorkStep { task: self.id(), step: step.clone(), change })
@@ -123,7 +124,7 @@ impl<L: Log> Run<L> {
         Ok(outcome)
     }
 
-    /// Whether the replicated state has all of it, and not only what cluster version 2 knows.
+    /// Whether the replicated state has the task's full record, and not only the part that cluster version 2 knows.
     fn is_recorded(&self) -> bool {
         let (state, id) = (self.log.state(), self.id());
         let work = state.cluster_tasks.get(&id).and_then(|task| task.work.as_ref());
@@ -142,7 +143,7 @@ impl<L: Log> Run<L> {
         self.stopped_by.update(|first| _ = first.get_or_insert_with(|| by.into()));
     }
 
-    /// Its client has gone, which cancels it unless it is to keep running.
+    /// Handles a client's disconnection, which cancels the task unless it is meant to keep running.
     pub fn lose_client(&self) {
         if !self.keeps_running() {
             self.stop(DISCONNECTED);
@@ -161,13 +162,13 @@ impl<L: Log> Run<L> {
         who
     }
 
-    /// The error with which work ends that heeds a cancellation.
+    /// Marks the cancellation as honoured, and returns the error with which the work ends.
     pub fn give_up(&self, who: &str) -> L::Error {
         self.has_given_up.store(true, Ordering::Relaxed);
         Refused.of::<L>(cancelled_by(who))
     }
 
-    /// Whether it has heeded a cancellation.
+    /// Whether the work has honoured a cancellation.
     pub fn has_given_up(&self) -> bool {
         self.has_given_up.load(Ordering::Relaxed)
     }
@@ -182,7 +183,8 @@ impl<L: Log> Run<L> {
         &self,
         work: impl Future<Output = Result<T, L::Error>>,
     ) -> impl Future<Output = Result<T, L::Error>> {
-        // Jobs nest these, and each level would otherwise hold several copies of the one within.
+        // Box the future, because jobs nest these calls, and each level would otherwise hold several copies of the
+        // inner one.
         let work = Box::pin(work);
         async move {
             match first(self.cancellation(), work).await {
@@ -192,7 +194,7 @@ impl<L: Log> Run<L> {
         }
     }
 
-    /// When the leader before this one began it.
+    /// For a resumed task, when an earlier leader began it.
     pub fn first_begun_ms(&self) -> Option<u64> {
         let begun_ms = self.log.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
         begun_ms.filter(|_| self.is_resumed)
@@ -210,7 +212,7 @@ impl<L: Log> Run<L> {
         }
     }
 
-    /// The work has raised its own event about its failure.
+    /// Records that the work has already raised its own event about its failure.
     pub fn mark_reported(&self) {
         self.is_reported.store(true, Ordering::Relaxed);
     }
@@ -228,7 +230,7 @@ impl<L: Log> Run<L> {
         if let Some(result) = self.value(RESULT).and_then(decode) {
             return Ok(result);
         }
-        // Work that has not begun has nothing to clean up that the leader would not find.
+        // Work that has not begun can just be dropped, because the leader finds and cleans up anything that it leaves.
         let dropped = async {
             self.stopped().await;
             if self.has_begun() { pending().await } else { Err(self.disconnected()) }

@@ -16,10 +16,10 @@ use crate::log::Cause::{Aborted, Refused};
 use crate::log::{Log, commit, first, until};
 use crate::watch::lock;
 
-/// How long new work waits for work in its way that is already ending.
+/// How long new work waits for conflicting work that is already ending.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// What a task is about.
+/// The description of a task that is about to begin.
 #[derive(Default)]
 pub struct Begin {
     /// A noun phrase, such as "clone of VM a as b".
@@ -35,7 +35,7 @@ pub struct Begin {
 pub struct Running<T> {
     tasks: Mutex<Vec<Arc<T>>>,
     reserved: Mutex<Vec<Weak<ClusterTask>>>,
-    /// Held from the look at the table of exclusions until the new work has its targets.
+    /// Held from the check of the exclusion table until the new work has its targets.
     admission: Mutex<()>,
 }
 
@@ -45,7 +45,7 @@ impl<T> Default for Running<T> {
     }
 }
 
-/// Stands for a request in the table of exclusions. Keep it until the request has committed its change.
+/// Represents a request in the exclusion table. Keep it until the request has committed its change.
 #[must_use]
 pub struct Reservation {
     _outline: Arc<ClusterTask>,
@@ -55,7 +55,7 @@ fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
     Refused.of::<L>(with_remedy(text, *task))
 }
 
-/// What the table of exclusions needs of a task.
+/// The part of a task that the exclusion table needs.
 fn outline(id: TaskId, subject: String, work: &Work) -> ClusterTask {
     let Work { operation, is_committed, .. } = *work;
     let (key, targets) = (work.key.clone(), work.targets.clone());
@@ -82,7 +82,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         lock(&self.tasks).iter().find(|task| task.id() == id).cloned()
     }
 
-    /// Whether any work uses this, also work that an earlier leader has left to this one.
+    /// Whether any work uses this target, including work that this leader inherited from an earlier one.
     pub fn uses(&self, state: &State, target: &Target) -> bool {
         let uses = |work: &Work| work.targets.contains(target);
         self.find(uses).is_some() || state.running_work().any(uses)
@@ -103,7 +103,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         log.state().obstacle((work, rule), &local)
     }
 
-    /// What the table of exclusions has this work wait for now.
+    /// The obstacle that this work must wait for now, according to the exclusion table.
     pub fn awaited(&self, run: &Run<L>) -> Option<Obstacle> {
         let work = run.read(|work| outline(TaskId(0), String::new(), work)).work?;
         self.obstacle(&run.log, &work, Rule::Waits)
@@ -121,7 +121,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
             self.await_ending(&run.log, &obstacle).await;
             self.admit(run, &subject, &work).map_err(|it| refused::<L>(&it))?;
         }
-        // From now on no request can take them away.
+        // From now on, no request can remove the targets.
         run.log.state().check_targets(&work).map_err(L::rejected)?;
         work.request.take_if(|_| !run.keeps_running);
         let recorded = match run.log.state().version {
@@ -151,7 +151,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         Ok(())
     }
 
-    /// Lets a command be repeated at once after it was interrupted.
+    /// Waits for conflicting work to end, so that an interrupted command can be repeated at once.
     async fn await_ending(&self, log: &L, Obstacle { task, key, .. }: &Obstacle) {
         let is_over =
             |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended()).then_some(());
@@ -167,8 +167,9 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         let _refused_then = first(ended, log.sleep(ENDING_WAIT_MAX)).await;
     }
 
-    /// Refuses a request that is no task wherever the table of exclusions refuses `operation`. Otherwise it keeps
-    /// such tasks from beginning. Two reservations do not exclude each other, because `apply` orders their commits.
+    /// Applies the exclusion table to a request that is not a task. It fails if the table refuses `operation`, and
+    /// otherwise keeps conflicting tasks from beginning. Two reservations do not exclude each other, because `apply`
+    /// orders their commits.
     pub fn reserve(
         &self,
         log: &L,

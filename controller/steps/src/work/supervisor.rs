@@ -1,4 +1,4 @@
-//! Takes over the work that nobody attends to, and finds the volumes that such work has left.
+//! Takes over orphaned work, and finds the volumes that such work has left behind.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::log::{Log, commit, first};
 
 /// Keeps a burst of commits from causing as many rounds.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Work can also be dropped without a commit.
+/// Recheck periodically, because work can also be dropped without a commit.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; check \
                            whether its result exists, and otherwise run the command again";
 
-/// Resumes the tasks that nobody attends to, and ends those that cannot be resumed. It runs while this controller
-/// leads. `resume` adds a task to `running` and starts its job, or returns false.
+/// Resumes orphaned tasks, and ends those that cannot be resumed. It runs while this controller leads. `resume` adds a
+/// task to `running` and starts its job, or returns false.
 pub async fn supervise<L: Log, T: Deref<Target = Run<L>>>(
     log: &L,
     running: &Running<T>,
@@ -54,13 +54,13 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
     let ids = Vec::from_iter(
         log.state().active_cluster_tasks().filter(|it| !is_attended(it)).map(|it| it.id),
     );
-    // Read again: work is attended to until after the commit that ends it.
+    // Read the state again: work stays registered until after the commit that ends it.
     let state = log.state();
     let is_left = |task: &&ClusterTask| ids.contains(&task.id) && !state.is_recovering();
     state.active_cluster_tasks().filter(is_left).cloned().collect()
 }
 
-/// It has succeeded if it has committed its result.
+/// Ends an orphaned task. It counts as successful if it has committed its result.
 async fn end<L: Log>(log: &L, task: &ClusterTask) {
     let result =
         task.work.as_ref().and_then(|work| work.steps.get(RESULT).filter(|_| work.is_committed));
@@ -72,7 +72,8 @@ async fn end<L: Log>(log: &L, task: &ClusterTask) {
     }
 }
 
-/// The volumes that are not complete, and that no task or request is working on. `is_held` knows the requests.
+/// The volumes that are not complete, and that no task or request is working on. `is_held` says whether a request holds
+/// a volume.
 pub fn abandoned_volumes(
     log: &impl Log,
     is_held: impl Fn(&str) -> bool,
@@ -88,7 +89,7 @@ pub fn abandoned_volumes(
     let is_abandoned = |(path, stage): &(String, VolumeState)| match stage {
         _ if state.is_being_moved(path) => false,
         VolumeState::Ready => false,
-        // A task keeps only what it is creating.
+        // A task protects only the volumes that it is creating.
         VolumeState::Deleting => true,
         VolumeState::Creating => state.tasks_using(Target::Volume(path.clone())).next().is_none(),
     };
