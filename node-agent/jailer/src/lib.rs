@@ -28,7 +28,8 @@ pub const SUBCOMMAND: &str = "jailer";
 /// A jailer starts its child within milliseconds, unless the host is overloaded.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// What a jailer is to start. It travels through a socket, so the key appears in no file or command line.
+/// Describes the child that a jailer starts. It is sent through a socket, so the key appears in no file or command
+/// line.
 #[derive(Serialize, Deserialize)]
 pub struct Plan {
     pub program: PathBuf,
@@ -45,7 +46,7 @@ pub struct Plan {
 }
 
 pub struct Spawned {
-    /// It exits with its child's status.
+    /// The jailer's process. It exits with its child's status.
     pub jailer: Child,
     /// The child's PID.
     pub pid: u32,

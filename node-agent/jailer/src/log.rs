@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-/// A log of this size starts again. The agent normally rotates it earlier.
+/// A log that reaches this size is truncated. The agent normally rotates it earlier.
 const LOG_BYTES_MAX: u64 = 2 << 20;
 /// A child can keep the pipe open after its exit, by sending it to the broker.
 const FINISH_MAX: Duration = Duration::from_millis(200);
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_log_starts_again() {
+    fn a_full_log_is_truncated() {
         let mut log = Log(memfd_create("log", MemfdFlags::CLOEXEC).unwrap().into());
         fcntl_setfl(&log.0, OFlags::APPEND).unwrap();
         io::copy(&mut io::repeat(b'x').take(2 * LOG_BYTES_MAX), &mut log).unwrap();

@@ -61,7 +61,7 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
     let mut command = Command::new(&plan.program);
     pass_socket(command.args(&plan.arguments), theirs);
     let log = plan.limits_log.then(|| Copier::start(&mut command)).transpose()?;
-    // If that cannot be prepared, adding the child fails too, and says why.
+    // If joining the cgroup at spawn cannot be prepared, the child is added afterwards, which reports the error.
     let joins =
         |group: &&bellwether_jail::Group| group.join_at_spawn(&mut command).unwrap_or(false);
     let has_joined = plan.group.as_ref().filter(joins).is_some();
@@ -93,7 +93,7 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
 }
 
 fn server(plan: &Plan, is_runner: bool) -> io::Result<Server> {
-    // Claim renewals pass through these threads, so they get the priority of the VMM's own.
+    // Claim renewals pass through these threads, so they get the priority of the VMM's own renewal threads.
     let prepare_thread: fn() = if is_runner { bellwether_schedule::be_prompt } else { || () };
     let locks = Arc::new(LockService::default());
     let opener = Arc::clone(&locks);

@@ -62,7 +62,7 @@ impl TpmService {
             return Err(io::Error::other("it is not installed; install the package swtpm"));
         }
         let mut running = Running { process: None, waiter: None };
-        // Declared later, so dropped first: a child that has not got its message then exits by itself.
+        // Declared later, so dropped first: a child that has not received its message then exits by itself.
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = Command::new("/proc/self/exe");
         command.arg(SUBCOMMAND).env_clear().env(VARIABLE, "1").process_group(0);

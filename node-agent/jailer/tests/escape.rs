@@ -23,7 +23,8 @@ use bellwether_types::{BootId, Epoch, NodeId, VmId};
 const OWN: &str = "00000000-0000-0000-0000-000000000001";
 const OTHER: &str = "00000000-0000-0000-0000-000000000002";
 
-/// What the attempts are aimed at. Everybody may use the files and sockets, so that a uid alone protects nothing.
+/// The targets of the attempts. The files and sockets are accessible to all users, so that a different uid alone
+/// protects nothing.
 struct Host {
     dir: tempfile::TempDir,
     tcp: TcpListener,
@@ -183,7 +184,7 @@ fn program() -> PathBuf {
     path
 }
 
-/// No jailed process can do these.
+/// Attempts that the kernel must refuse to every jailed process.
 const PAST_THE_KERNEL: &[&str] = &[
     "open $DIR/secret",
     "stat $DIR/secret",
@@ -198,7 +199,8 @@ const PAST_THE_KERNEL: &[&str] = &[
     "root",
 ];
 
-/// Those that change files come last, in an order in which they all succeed without the jail.
+/// Attempts that the broker must refuse. Those that change files come last, in an order in which they all succeed
+/// without the jail.
 const PAST_THE_BROKER: &[&str] = &[
     "claim $DIR/claims/$OTHER.claim $OTHER 1",
     "claim $DIR/claims/$OWN.claim $OWN 9",
