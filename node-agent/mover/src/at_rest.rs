@@ -1,4 +1,4 @@
-//! What backups and replication need to know of a file that no VMM writes.
+//! File metadata that backups and replication need for a file that no VMM is writing.
 
 use std::path::Path;
 

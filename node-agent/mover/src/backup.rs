@@ -32,7 +32,7 @@ pub fn run(
     link: &Link,
 ) -> Result<v1::BackupProgress> {
     link.meter.begin(format!("preparing {}", job.vm_name), 0);
-    // The writer comes first: from then on, a prune leaves it what it finds in the repository.
+    // Create the writer first: from then on, a prune keeps the data that the writer may reuse.
     let mut writer = catalog.repository.writer(job.bytes_per_s)?;
     let previous = catalog.repository.list()?.backups.into_iter().rfind(|it| it.vm_id == job.vm_id);
     let (mut live, mut at_rest) = (Vec::new(), Vec::new());
@@ -85,7 +85,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Tells the leader of a stage, and waits until it may be passed.
+    /// Reports a stage to the leader, and waits for permission to continue.
     fn reach(&mut self, stage: BackupStage, failpoint: &str) -> Result<()> {
         pass(failpoint)?;
         self.link.send(mover_output::Kind::Waiting(stage.into()))?;
@@ -123,7 +123,7 @@ impl Run<'_> {
         point::plan(live, ready.disks, everything)
     }
 
-    /// The point comes first, because the VMM keeps overwritten data for as long as it lasts.
+    /// Upload the point's disks first, because the VMM has to preserve overwritten data for as long as the point lasts.
     fn upload(
         &mut self,
         writer: &Writer,

@@ -38,7 +38,7 @@ impl Catalog {
         self.repository.id()
     }
 
-    /// Also returns the reasons why it may not be the backup that was meant.
+    /// Chooses a backup. Also returns the reasons why it may not be the one that was meant.
     pub fn choose(&self, choice: &v1::BackupChoice) -> Result<(Manifest, Vec<String>)> {
         let vm = choice.vm.as_str();
         if !choice.id.is_empty() {
@@ -202,7 +202,7 @@ impl Catalog {
     }
 }
 
-/// Checks that the repository is there, and names those of the `expected` backups that it lacks.
+/// Checks that the repository exists, and reports which of the `expected` backups it lacks.
 pub fn probe(job: &v1::MoverJob, expected: &[String], link: &Link) -> Result<v1::BackupProgress> {
     let secrets = job.secrets.clone().unwrap_or_default();
     let location = location(job, &secrets)?;
@@ -213,7 +213,7 @@ pub fn probe(job: &v1::MoverJob, expected: &[String], link: &Link) -> Result<v1:
     Ok(<_>::default())
 }
 
-/// Names the backups to the leader, and waits until it has recorded them. From then on no instant restore reads them,
+/// Reports the backups to the leader, and waits until it has recorded them. From then on no instant restore reads them,
 /// however late this mover deletes them.
 fn ask_to_delete(backups: &[Manifest], mut inputs: Inputs, link: &Link) -> Result<()> {
     for backup in backups {

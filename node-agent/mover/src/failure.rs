@@ -68,7 +68,7 @@ impl From<bellwether_backup::Error> for Failure {
             ErrorKind::Full => Code::ResourceExhausted,
             ErrorKind::Damaged => Code::DataLoss,
             ErrorKind::Busy => Code::Aborted,
-            // Callers would take PERMISSION_DENIED and UNAVAILABLE to be about the cluster.
+            // Callers would attribute PERMISSION_DENIED and UNAVAILABLE to the cluster itself.
             ErrorKind::WrongKey | ErrorKind::Denied | ErrorKind::Unreachable => {
                 Code::FailedPrecondition
             }

@@ -1,5 +1,5 @@
-//! What a jailed mover may reach. It follows from the job and the leader's later inputs, and never from a repository,
-//! a replica's record, the other site or a VMM.
+//! The grants of a jailed mover. They are derived from the job and the leader's later inputs, and never from a
+//! repository, a replica's record, the other site or a VMM.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use bellwether_volume::marker::MARKER_FILE;
 
 use crate::memory::{incoming_prefix, state_directory};
 
-/// Beside a VMM's API socket: one NBD socket for each point that it can have at once.
+/// The extensions of the sockets next to a VMM's API socket: one NBD socket for each point that it can have at once.
 const NBD_EXTENSIONS: [&str; 4] = ["nbd", "nb1", "nb2", "nb3"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ enum Access {
 
 use Access::{Read, Write};
 
-/// The grants with which a job begins. An invalid part of it gets none; the mover then reports what is wrong.
+/// A job's initial grants. An invalid part of the job gets none, and the mover then reports the error.
 pub fn of_job(job: &v1::MoverJob) -> Grants {
     let mut grants = Grants::default();
     let mut to = Builder(&mut grants);
@@ -76,7 +76,7 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
     grants
 }
 
-/// Adds what an input needs, and returns whether anything was lacking. The leader sets the paths in these frames.
+/// Adds the grants that an input needs, and returns whether any were new. The leader sets the paths in these frames.
 pub fn extend(grants: &mut Grants, job: &v1::MoverJob, input: &v1::MoverInput) -> bool {
     let Some(mover_input::Kind::Frame(frame)) = &input.kind else { return false };
     let count = |grants: &Grants| grants.files.len() + grants.keys_of.len();
@@ -148,7 +148,7 @@ impl Builder<'_> {
     fn point(&mut self, replica: &v1::ReplicaRef, point: &v1::ReplicaPoint) {
         for vm in &point.vms {
             for file in &vm.files {
-                // The storage may be newer than the job.
+                // The storage may have been added after the job began.
                 if let Some(storage) = file.file.as_ref().and_then(|it| it.storage.as_ref()) {
                     self.directory(&storage.path, replica, Write);
                 }

@@ -195,7 +195,7 @@ fn parse_unless<T: std::str::FromStr<Err = String>>(text: &str, none: &str) -> R
     Ok((text != none).then(|| text.parse()).transpose().map_err(Status::invalid_argument)?)
 }
 
-/// All but a full storage is INVALID_ARGUMENT, which the leader does not retry.
+/// Every error except a full storage becomes INVALID_ARGUMENT, which the leader does not retry.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let remedy = match &error {

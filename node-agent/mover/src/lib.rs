@@ -1,8 +1,8 @@
 //! The data mover, which runs one job on a backup repository, a replica or an image. See `mover.proto`.
 //!
-//! The repository's calls block, perhaps for ever, so a job has a thread of its own. [`run`] stays responsive beside
-//! it: it reports the progress, and gives up on a cancelled job that does not end. Ending the process at any moment
-//! harms neither the repository nor a guest.
+//! The repository's calls block, possibly indefinitely, so a job has a thread of its own. [`run`] stays responsive
+//! beside it: it reports the progress, and gives up on a cancelled job that does not end. Ending the process at any
+//! moment harms neither the repository nor a guest.
 #![forbid(unsafe_code)]
 
 mod at_rest;
@@ -40,7 +40,7 @@ use self::link::{Inputs, Link, Meter, on_thread};
 pub use self::settings::{Settings, choose_proxy};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a cancelled job may take to leave the repository in order.
+/// How long a cancelled job may take to clean up in the repository.
 const CANCEL_MAX: Duration = Duration::from_millis(1500);
 /// More than a backup has stages.
 const QUEUED_INPUTS_MAX: usize = 8;
@@ -81,7 +81,7 @@ pub async fn run(
     Ok(outputs.send(progress(last)).await.map_err(|_| cancelled())?)
 }
 
-/// Returns what the last progress has to say besides the figures.
+/// Runs the job, and returns the fields of the final progress message other than the byte counts.
 fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::BackupProgress> {
     let kind = job.kind.as_ref().ok_or_else(|| {
         Status::unimplemented("this node's agent does not know the job; upgrade it")
@@ -133,7 +133,7 @@ async fn forward(mut inputs: Inputs, queue: mpsc::Sender<v1::MoverInput>) {
     }
 }
 
-/// Returns when nobody listens any more.
+/// Returns when the receiver of `outputs` is dropped.
 async fn report(meter: &Meter, outputs: &mpsc::Sender<v1::MoverOutput>) {
     let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,4 +1,4 @@
-//! What connects the thread of a job to its caller.
+//! The channels between a job's thread and its caller.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -73,11 +73,11 @@ impl Link {
     }
 }
 
-/// How far a job has come.
+/// A job's progress.
 #[derive(Default)]
 pub struct Meter {
     own: Mutex<v1::BackupProgress>,
-    /// For work that the repository counts.
+    /// The progress of work that the repository measures itself.
     pub counted: Progress,
 }
 

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// As between two sites.
+/// The same limit as between two sites.
 pub const MESSAGE_BYTES_MAX: u32 = 16 << 20;
 
 pub fn encode(message: &impl Message) -> Vec<u8> {
@@ -21,7 +21,7 @@ pub async fn read<M: Message + Default>(from: &mut (impl AsyncRead + Unpin)) -> 
     Ok(M::decode(body.as_slice())?)
 }
 
-/// The same as [`read`], for a thread.
+/// The blocking version of [`read`].
 pub(crate) fn read_blocking<M: Message + Default>(from: &mut impl Read) -> io::Result<M> {
     let mut length = [0; 4];
     from.read_exact(&mut length)?;

@@ -23,7 +23,7 @@ use crate::vmm;
 const REQUESTS_MAX: usize = 3;
 /// How long the VMM may take to end the call, or to say why a read has failed.
 const LAST_WORD_MAX: Duration = Duration::from_secs(2);
-/// For one read. A VMM that is frozen, or whose storage hangs, must not hold a mover for ever.
+/// The timeout of one read. A VMM that is frozen, or whose storage hangs, must not block a mover indefinitely.
 const READ_MAX: Duration = Duration::from_secs(120);
 
 /// Dropping it ends the point, which resumes and thaws the guest.
@@ -100,7 +100,7 @@ impl<'a> Point<'a> {
             sender
         });
         for request in requests {
-            // If the call has ended, its replies say why.
+            // If the call has ended, its replies carry the reason.
             let _ = sender.try_send(PointRequest { kind: Some(request) });
         }
         self.link.wait(async {
@@ -122,7 +122,7 @@ impl<'a> Point<'a> {
         })
     }
 
-    /// NBD has only error numbers. The call has the reason.
+    /// NBD reports only error numbers, so get the reason from the gRPC call.
     fn explain(&mut self, error: &io::Error) -> Failure {
         self.last_word().err().unwrap_or_else(|| {
             Failure(Status::aborted(format!("the VMM did not deliver the disk's data ({error})")))

@@ -1,6 +1,6 @@
 //! The mover as a process: one job, on standard input and output.
 //!
-//! The pipes have threads of their own, so that the process ends with its input whatever the job waits for.
+//! The pipes have threads of their own, so that the process exits when its input ends, even if the job is blocked.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -34,7 +34,7 @@ pub fn main(settings: Settings) -> io::Result<()> {
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (input_sender, inputs) = mpsc::channel(QUEUED_MESSAGES_MAX);
     let (outputs, output_receiver) = mpsc::channel(QUEUED_MESSAGES_MAX);
-    // `Stdout` would look for line breaks in all data.
+    // Bypass `Stdout`, whose line buffering would scan all data for newlines.
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let writer = thread::Builder::new().spawn(|| write_outputs(output_receiver, stdout))?;
     thread::Builder::new().spawn(move || read_inputs(&input_sender))?;
@@ -68,7 +68,7 @@ fn write_outputs(mut outputs: mpsc::Receiver<v1::MoverOutput>, mut stdout: File)
     }
 }
 
-/// A pipe reports that its writer is gone even while it has data that nobody reads.
+/// Polls for a hang-up, which a pipe reports even while it still has unread data.
 fn exit_after_input() {
     let stdin = io::stdin();
     if retry_on_intr(|| poll(&mut [PollFd::new(&stdin, PollFlags::HUP)], None)).is_ok() {

@@ -15,7 +15,7 @@ use crate::failure::Result;
 use crate::link::{Inputs, Link, on_thread};
 
 const READ_BYTES_MAX: u32 = 2 << 20;
-/// For a caller that asks ahead.
+/// Serves a caller that pipelines its requests.
 const READS_AT_ONCE: usize = 4;
 
 pub fn run(
@@ -53,7 +53,7 @@ pub fn run(
     Ok(<_>::default())
 }
 
-/// Reads a range, or what the file has of it. Zeros are not returned as data.
+/// Reads a range, clipped to the end of the file. Zeros are not returned as data.
 pub fn answer(reader: &Reader, offset: u64, length: u32) -> Result<v1::BackupData> {
     let bytes = reader.bytes();
     if length > READ_BYTES_MAX || offset > bytes {

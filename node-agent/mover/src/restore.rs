@@ -16,8 +16,8 @@ use crate::failure::{Result, pass};
 use crate::link::Link;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
-/// How long an instant restore looks for the zeros of one job's disks. What it has not looked at by then counts as
-/// missing, so that a large VM starts as soon as a small one.
+/// How long an instant restore scans one job's disks for zeros. Anything not scanned by then counts as missing, so that
+/// a large VM starts as quickly as a small one.
 const SURVEY_MAX: Duration = Duration::from_millis(500);
 
 /// One file to write.
@@ -25,7 +25,7 @@ struct Planned {
     target: Target,
     reader: Reader,
     on_demand: bool,
-    /// Where it has data, as far as that was surveyed.
+    /// The ranges that have data, within the surveyed part.
     data: Vec<Range<u64>>,
     surveyed_bytes: u64,
 }

@@ -15,7 +15,7 @@ const BACKGROUND_NICE: i32 = 5;
 /// A nice value counts only within a cgroup. These weights have the same effect between cgroups.
 const BACKGROUND_WEIGHT: u32 = 33;
 const USUAL_WEIGHT: u32 = 100;
-/// The agent's protection is inherited, but a host that lacks memory should lose a mover before a VM.
+/// The mover inherits the agent's OOM protection, but a host that is short of memory should kill a mover before a VM.
 const OOM_SCORE: &str = "500";
 /// More than the largest point of a replica needs, with its page cache.
 const MEMORY_BYTES: u64 = 4 << 30;
@@ -112,7 +112,7 @@ impl Settings {
     /// The process must have only one thread, and later threads inherit the result.
     pub(crate) fn apply(self) -> io::Result<()> {
         let confinement = bellwether_broker::connect_from_env()?;
-        // Failing changes only who is served first.
+        // Errors are ignored, because they affect only priorities.
         let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);
         if self.background {
             let _ = rustix::process::nice(BACKGROUND_NICE);

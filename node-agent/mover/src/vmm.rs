@@ -40,7 +40,7 @@ pub fn lost(detail: impl std::fmt::Display) -> Failure {
     Failure(Status::aborted(format!("the connection to the VM's VMM was lost ({detail})")))
 }
 
-/// What an error of a call means for the job.
+/// Converts the error of a call into the job's failure.
 pub fn failed(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure(Status::failed_precondition(

@@ -51,7 +51,7 @@ impl AtRest {
         Ok(self.source.read_into(offset, into)?)
     }
 
-    /// Checks that what was read shows one instant.
+    /// Checks that the file did not change while it was read.
     pub fn require_unchanged(&self) -> Result<()> {
         if version(&self.source)? == self.version {
             return Ok(());

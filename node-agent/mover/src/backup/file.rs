@@ -1,4 +1,4 @@
-//! What a backup reads of one file, and how that gets into the repository.
+//! Decides which parts of one file a backup reads, and uploads them to the repository.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -18,21 +18,21 @@ const READ_BYTES: u64 = 4 << 20;
 /// One in this many consecutive backups of a tracked disk checks its tracking.
 const SCRUB_EVERY: u32 = 30;
 
-/// A file, and what the previous backup has of it.
+/// A file, and its record in the previous backup.
 pub struct File {
     pub path: PathBuf,
     /// Empty if there is none.
     pub previous: BackupFile,
-    /// Why all of it is read even if its changes are known.
+    /// The reason to read the whole file even if its changes are known.
     pub distrust: Option<&'static str>,
     name: String,
     parent: Option<Parent>,
 }
 
-/// What is known of a file at the backup's instant. The bitmaps are in chunks.
+/// The state of a file at the time of the backup. The bitmaps have one bit per chunk.
 pub struct Survey {
     pub bytes: u64,
-    /// What may differ from the previous backup, or why that is not known.
+    /// The chunks that may differ from the previous backup, or why they are not known.
     pub changed: std::result::Result<Bitmap, String>,
     /// Of the chunks that matter, those that may not be zero.
     pub data: Bitmap,
@@ -47,7 +47,7 @@ pub struct Upload {
     /// The chunks that are not taken from the parent, and those of them that are read. The others become zero.
     replaced: Bitmap,
     read: Bitmap,
-    /// What tracking has reported, if that can be checked against a comparison.
+    /// The changes that tracking reported, if they can be checked against a comparison.
     claimed: Option<Bitmap>,
     id: Option<FileId>,
 }

@@ -1,4 +1,4 @@
-//! What a backup asks of a running VM's point, and what it reads of it.
+//! Builds a backup's request for a running VM's point, and plans what to read from it.
 
 use std::path::Path;
 
@@ -35,7 +35,7 @@ pub fn plan(
         return Err(Status::aborted("the VM's disks were changed while its backup began").into());
     }
     let plan = |((slot, mut file), disk): ((u32, File), v1::PointDisk)| {
-        // The VMM preserves all of every disk until it is read, so none is left out.
+        // The VMM preserves every disk in full until it is read, so no disk is skipped.
         file.distrust = file.distrust.or(everything.then_some("another disk had to be compared"));
         let changed = Bitmap::from_bytes(CHUNK, &disk.changed);
         let survey = Survey {

@@ -45,7 +45,7 @@ impl Incoming {
         Self { directory, prefix, state_key: state_key.to_vec(), parts: BTreeMap::new() }
     }
 
-    /// For a `memory` frame.
+    /// Handles a `memory` frame.
     pub fn write(&mut self, range: &v1::MemoryRange) -> Result<()> {
         if range.offset > FILE_BYTES_MAX {
             return Err(Status::invalid_argument("a part of a state file is out of range").into());
@@ -54,20 +54,20 @@ impl Incoming {
         part.file.write_all_at(&range.data, range.offset).map_err(failed(&part.path))
     }
 
-    /// Before a `mark` is answered.
+    /// Flushes a VM's state file. Call it before answering a `mark`.
     pub fn sync(&mut self, vm_id: &str) -> Result<()> {
         let part = self.part(vm_id)?;
         part.file.sync_data().map_err(failed(&part.path))
     }
 
-    /// For a `sealed` frame.
+    /// Handles a `sealed` frame.
     pub fn seal(&mut self, sealed: v1::MemorySealed) -> Result<()> {
         let part = self.part(&sealed.vm_id)?;
         part.sealed = Some(sealed);
         Ok(())
     }
 
-    /// Verifies a VM's state file, and makes it one of this cluster, to resume on `disks` as they are now. That includes
+    /// Verifies a VM's state file, and adopts it into this cluster, to resume on `disks` as they are now. That includes
     /// the read-only disks. `None` if the VM has come without memory.
     pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
         let vm = parse_vm(vm_id)?;

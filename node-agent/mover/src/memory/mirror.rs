@@ -17,7 +17,7 @@ use tonic::Status;
 use crate::failure::Result;
 use crate::link::{Inputs, Link};
 
-/// Small, so that the pages of disks pass between them without a long wait.
+/// Small, so that disk pages can be interleaved with these frames without a long wait.
 const FRAME_BYTES: u64 = 256 << 10;
 
 struct Mirror<'a> {

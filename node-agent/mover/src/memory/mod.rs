@@ -16,12 +16,12 @@ pub fn state_directory(storage: &Path) -> PathBuf {
     storage.join("state")
 }
 
-/// How the names of a replication's incomplete state files begin.
+/// The name prefix of a replication's incomplete state files.
 pub fn incoming_prefix(replication: &str) -> String {
     format!("incoming.{replication}.")
 }
 
-/// A jailed mover's job has no key: its jailer derives those of single files.
+/// A jailed mover's job has no key, because its jailer derives the key of each file.
 fn state_key(bytes: &[u8]) -> Result<StateKey> {
     if bellwether_broker::is_jailed() {
         return Ok(StateKey::brokered());

@@ -15,7 +15,7 @@ use crate::failure::{Result, cancelled, no_thread};
 use crate::link::{Inputs, Link};
 use crate::memory::Incoming;
 
-/// Between the job's thread and the one that hashes.
+/// Signals between the job's thread and the hashing thread.
 #[derive(Default)]
 struct Signals {
     stop: AtomicBool,
@@ -26,7 +26,7 @@ struct Stream<'a> {
     inputs: Inputs,
     link: &'a Link,
     signals: &'a Signals,
-    /// Before the receiver, because it cleans up under the replica's lock.
+    /// Declared before the receiver, so that it is dropped first: it must clean up under the replica's lock.
     memory: Incoming,
     receiver: Receiver,
 }
@@ -47,7 +47,7 @@ pub fn run(job: &v1::ReceiveJob, inputs: Inputs, link: &Link) -> Result<()> {
         signals.stop.store(true, Ordering::Relaxed);
         last
     })?;
-    // The answer lets a VMM start, which needs the locks.
+    // Release the locks first, because the reply lets a VMM start, which needs them.
     drop(stream);
     link.send_frame(Frame::Committed(last))
 }
@@ -58,7 +58,8 @@ impl<'a> Stream<'a> {
         'a: 's,
     {
         let (mut hashing, link) = (None, self.link);
-        // The way back may be full of hashes, which move only while this thread reads.
+        // Answer marks on another thread. The output may be full of hashes, which drain only while this thread keeps
+        // reading.
         let (marks, to_answer) = std::sync::mpsc::channel();
         let answer =
             move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));

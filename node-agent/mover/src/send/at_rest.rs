@@ -19,7 +19,7 @@ pub struct AtRest {
     seen: Seen,
 }
 
-/// A file as a point has shown it.
+/// The state of a file as a point recorded it.
 pub struct Seen {
     state: FileState,
     content_hash: Vec<u8>,
@@ -30,7 +30,7 @@ struct FileState {
     path: PathBuf,
     bytes: u64,
     version: Option<DiskVersion>,
-    /// Of the last runner, for a writable disk.
+    /// The epoch of the last runner, for a writable disk.
     epoch: u64,
 }
 
@@ -93,7 +93,7 @@ impl AtRest {
         Ok(self.source.read_into(offset, into)?)
     }
 
-    /// Checks that what was read shows one instant.
+    /// Checks that the file did not change while it was read.
     pub fn finish(self) -> Result<Seen> {
         if version(&self.source)? == self.seen.state.version {
             return Ok(self.seen);

@@ -14,7 +14,7 @@ use super::{Offer, malformed};
 use crate::failure::{Failure, Result};
 use crate::link::{Inputs, Link};
 
-/// What is read at once, and about what one frame carries. Reading, sending and staging overlap.
+/// The size of one read, and roughly of one frame. Reading, sending and staging overlap.
 const RUN_BYTES: u64 = 256 << 10;
 const RANGES_MAX: usize = 4096;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,7 +34,7 @@ impl<'a> Comparison<'a> {
         Self { vm_id, inputs, link, sent, reported_at: Instant::now(), changes }
     }
 
-    /// Deals with all candidates of one file. `read` is called at most once for each block.
+    /// Processes all candidates of one file. `read` is called at most once for each block.
     pub fn send(
         &mut self,
         offer: &Offer,
@@ -95,14 +95,14 @@ impl<'a> Comparison<'a> {
                     let is_bounded = told.zero_blocks <= u64::from(u32::MAX);
                     return (is_whole && is_bounded).then_some(told).ok_or_else(out_of_turn);
                 }
-                // About a file without blocks.
+                // Skip the reply for a file that has no blocks.
                 Some(Frame::Hashes(told)) if told.has_file => {}
                 _ => return Err(out_of_turn()),
             }
         }
     }
 
-    /// Without `theirs`, the replica has zeros.
+    /// Where `theirs` has no hash, the replica has zeros.
     fn compare(&mut self, name: &str, start: u64, ours: &[u8], theirs: &[u8]) -> Result<()> {
         let theirs = theirs.chunks(HASH_BYTES).chain(std::iter::repeat(&ZERO_HASH[..]));
         let pages = (start..).step_by(PAGE_BYTES as usize).zip(ours.chunks(PAGE_BYTES as usize));

@@ -39,7 +39,7 @@ struct Sender<'a> {
     vmm_socket: &'a str,
     inputs: Inputs,
     link: &'a Link,
-    /// By name, the files at rest as the last point showed them.
+    /// The files at rest as the last point recorded them, by name.
     seen: BTreeMap<String, Seen>,
 }
 
@@ -212,7 +212,7 @@ fn path_of(source: &v1::FileSource) -> &Path {
     Path::new(source.file.as_ref().map_or("", |file| &file.path))
 }
 
-/// What the replica has of a file, if it is not in doubt.
+/// The replica's base for a file, unless it is in doubt.
 fn base_of<'r>(request: &'r v1::CutRequest, source: &v1::FileSource) -> Option<&'r v1::FileBase> {
     request.base.iter().find(|base| base.name == source.name && !base.token.is_empty())
 }

@@ -62,7 +62,7 @@ async fn only_data_is_read_and_only_changes_are_stored() {
 }
 
 #[tokio::test]
-async fn tracking_serves_until_something_else_writes_the_disk() {
+async fn tracking_is_used_until_something_else_writes_the_disk() {
     let site = Site::new().await;
     let tracker = begin_tracking(&site, 0);
     guest_writes(&site, &tracker, CHUNK - 1, b"two chunks");
@@ -99,7 +99,7 @@ async fn the_thirtieth_backup_finds_what_tracking_has_missed() {
 }
 
 #[tokio::test]
-async fn a_backup_that_is_cancelled_at_any_stage_does_not_exist() {
+async fn a_backup_cancelled_at_any_stage_leaves_no_backup() {
     use BackupStage::{Cut, Frozen, Prepared, Uploaded};
     let site = Site::new().await;
     for stage in [Prepared, Frozen, Cut, Uploaded] {

@@ -56,7 +56,7 @@ async fn a_prune_keeps_what_is_pinned_or_of_another_policy() {
 }
 
 #[tokio::test]
-async fn a_prune_spares_another_cluster_and_keeps_no_damaged_backup_instead_of_a_good_one() {
+async fn a_prune_spares_other_clusters_and_prefers_good_backups_to_damaged_ones() {
     let site = Site::new().await;
     let mut backups = Vec::new();
     for cluster in ["there", "here", "here", "here"] {

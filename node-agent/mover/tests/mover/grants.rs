@@ -1,4 +1,4 @@
-//! What each kind of job may reach in the jail.
+//! Checks the grants of each kind of job in the jail.
 
 use bellwether_broker::{Grants, Reach};
 use bellwether_mover::Settings;

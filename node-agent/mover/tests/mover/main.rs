@@ -50,7 +50,7 @@ impl Running {
         self.inputs.send(v1::MoverInput { kind: Some(input) }).await.unwrap();
     }
 
-    /// Skips the progress before the last.
+    /// Returns the next output, skipping all progress messages except the last.
     async fn next(&mut self) -> Result<Output, Status> {
         while let Some(output) = self.outputs.recv().await {
             match output.kind.unwrap() {
