@@ -32,9 +32,10 @@ use crate::threads::{REQUESTS, for_each};
 use crate::verify::Scrub;
 use crate::{ErrorKind, Progress, Repository, Result};
 
-/// Packs that are more than half unused are always repacked, and others until only this share of all is unused.
+/// Packs that are more than half unused are always repacked. Others are repacked until the unused share of all packs is
+/// at most this.
 const UNUSED_PERCENT_MAX: u64 = 10;
-/// When a temporary file whose writer is unknown is removed. Removing it early would only fail that write.
+/// The age at which a temporary file of an unknown writer is removed. Removing it too early would only fail that write.
 const TEMPORARY_AGE_MAX: Duration = Duration::from_secs(3600);
 
 type Packs = BTreeSet<PackId>;
@@ -42,14 +43,14 @@ type Packs = BTreeSet<PackId>;
 #[derive(Default, Debug)]
 pub struct Collected {
     pub freed_bytes: u64,
-    /// What a later collection frees, once the backups that are running now have ended.
+    /// The space that a later collection will free, once the backups that are running now have ended.
     pub deferred_bytes: u64,
-    /// What the operator should know: deferred space, fenced writers, damage that prevents freeing.
+    /// Notes for the operator: deferred space, fenced writers, and damage that prevents freeing.
     pub notes: Vec<String>,
 }
 
 impl Repository {
-    /// Frees the space that no backup uses. Safe beside writers, readers and other collectors.
+    /// Frees the space that no backup uses. Safe to run concurrently with writers, readers and other collectors.
     pub fn collect_garbage(&self, progress: &Progress) -> Result<Collected> {
         let fenced = fence_silent_writers(self)?;
         let mut collector = Collector::new(self, progress);
@@ -108,7 +109,8 @@ impl<'a> Collector<'a> {
 
     fn run(&mut self) -> Result<()> {
         let store = &*self.repository.store;
-        // In this order: the writer of each listed pack is either registered, or its backup is listed.
+        // Load the index before listing the writers, so that the writer of each indexed pack is either still registered
+        // or has its backup listed.
         let mut index = Arc::new(Index::load(self.repository)?);
         let writers = WRITERS.list(store)?;
         if !self.find_needs(&index)? {
@@ -116,7 +118,7 @@ impl<'a> Collector<'a> {
         }
         let copies = self.needs.copies(&index);
         let mut wasteful = choose(&index, &copies, &writers);
-        // Before the marks, so that new backups find a usable copy of all that their parents need.
+        // Copy before condemning, so that new backups find a usable copy of everything that their parents need.
         let stranded = self.evacuate(&index, copies, &wasteful, false)?;
         if self.was_full {
             wasteful = &wasteful - &stranded;
@@ -140,7 +142,8 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Adds the needs of all backups. False if damage hides some of them, so that nothing may be deleted.
+    /// Adds the blobs that all backups need. Returns false if damage hides some of them, in which case nothing may be
+    /// deleted.
     fn find_needs(&mut self, index: &Arc<Index>) -> Result<bool> {
         let listing = self.repository.list()?;
         let fetcher = Fetcher::new(self.repository, Some(index.clone()));
@@ -158,8 +161,8 @@ impl<'a> Collector<'a> {
         Ok(damaged.is_empty())
     }
 
-    /// Which of the condemned packs no running writer can rely on, and the records that are then obsolete. Records
-    /// what the other packs wait for.
+    /// Returns the condemned packs that no running writer can rely on, and the pending records that are now obsolete.
+    /// It records which writers the other packs wait for.
     fn release(&self, condemned: &Packs) -> Result<(Packs, Vec<u128>)> {
         let (repository, store) = (self.repository, &*self.repository.store);
         let writers = WRITERS.list(store)?;
@@ -169,7 +172,7 @@ impl<'a> Collector<'a> {
             match repository.get_sealed(&PENDING.object(id))?.and_then(|it| Pending::parse(&it)) {
                 Found::Intact(record) => {
                     unrecorded.retain(|pack| !record.packs.contains(pack));
-                    // Listed again: the record may be newer than `writers`.
+                    // List the writers again, because the record may be newer than `writers`.
                     if record.writers.is_disjoint(&writers)
                         && record.writers.is_disjoint(&WRITERS.list(store)?)
                     {
@@ -197,7 +200,8 @@ impl<'a> Collector<'a> {
     fn delete(&mut self, index: &Arc<Index>, released: &Packs) -> Result<Packs> {
         let store = &*self.repository.store;
         if index.packs_from(Source::Nowhere).iter().any(|(pack, _)| released.contains(pack)) {
-            // Only the maps tell what such a pack holds, and the first walk may not have asked them.
+            // Only the file maps show what a pack without a table holds, and the first walk may not have consulted
+            // them.
             self.needs = Needs::default();
         }
         if !self.find_needs(index)? {
@@ -258,7 +262,7 @@ impl<'a> Collector<'a> {
     }
 
     fn repack(&mut self, blobs: Vec<Blob>) -> Result<Scrub> {
-        // Only so that other collectors leave the new packs alone. Being fenced does no harm.
+        // Register only so that other collectors leave the new packs alone. Being fenced is harmless here.
         let session = Session::register(self.repository)?;
         let packer = &Packer::new(self.repository, session.id, 0)?;
         let copied = Scrub::run(self.repository, blobs, self.progress, || {
@@ -312,7 +316,7 @@ fn choose(index: &Index, copies: &[Blob], writers: &BTreeSet<BackupId>) -> Packs
             *used.entry(blob.pack).or_insert(TRAILER_BYTES as u64) += bytes;
         }
     }
-    // The packs of a running backup look unused, and are not.
+    // Skip the packs of running backups, which only appear unused.
     let packs = index.packs.iter().filter(|pack| !writers.contains(&writer_of(pack.id)));
     let mut packs: Vec<(u64, u64, PackId)> =
         packs.map(|pack| (used.get(&pack.id).copied().unwrap_or(0), pack.bytes, pack.id)).collect();

@@ -30,7 +30,7 @@ impl Error {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
-    /// A bad argument, a place that holds something else, or a newer format.
+    /// A bad argument, a location that holds something other than a repository, or a newer format.
     Invalid,
     /// The key does not open the repository.
     WrongKey,

@@ -1,4 +1,4 @@
-//! Reads blobs: neighbours with one request, and from another pack if theirs is gone or damaged.
+//! Reads blobs. Adjacent blobs share one request, and another copy is used if a pack is missing or damaged.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +12,7 @@ use crate::{Error, Repository, Result};
 /// A request reads at most this much, and spans unwanted data up to `GAP_BYTES`.
 const REQUEST_BYTES: u64 = 5 << 20;
 const GAP_BYTES: u64 = 384 << 10;
-/// How often the index is consulted for a blob that keeps moving.
+/// How many times the index is consulted for a blob that repacks keep moving.
 const LOOKUPS: usize = 4;
 
 /// Splits sorted blobs into the runs that one request reads.
@@ -126,7 +126,7 @@ impl Fetcher {
         Ok((0..blobs.len()).filter(|it| !is_read[*it]).collect())
     }
 
-    /// An index that is newer than `outdated`.
+    /// Returns an index that is newer than `outdated`, loading one if necessary.
     fn reload(&self, outdated: Option<Arc<Index>>) -> Result<Arc<Index>> {
         let _loading = lock(&self.loading);
         let is_newer = |it: &Arc<Index>| outdated.as_ref().is_none_or(|old| !Arc::ptr_eq(old, it));

@@ -1,5 +1,5 @@
-//! What a repository needs from its host's own files. A jailed process has none, so it calls [`preload`] before it
-//! enters the jail.
+//! The host files that a repository needs. A jailed process cannot read them, so it calls [`preload`] before it enters
+//! the jail.
 
 use std::sync::OnceLock;
 
@@ -31,7 +31,7 @@ pub fn pid_namespace() -> Option<String> {
     Some(format!("{} {}", boot.trim(), std::fs::read_link("/proc/self/ns/pid").ok()?.display()))
 }
 
-/// False if that cannot be found out.
+/// Whether the process has exited. Returns false if that cannot be determined.
 pub(crate) fn has_exited(pid: &str) -> bool {
     let processes = bellwether_broker::fs::read_dir(PROCESSES);
     processes.is_ok_and(|all| all.iter().all(|entry| entry.name != pid))

@@ -1,7 +1,7 @@
 //! Which packs hold which blobs.
 //!
-//! The listing of `packs/` is the truth. Index objects only cache the packs' tables: a pack that none of them covers
-//! is asked for its own, and what they say of a pack that is gone is ignored. So losing them loses nothing.
+//! The listing of `packs/` is authoritative. Index objects only cache the packs' tables: the table of a pack that they
+//! do not cover is read from the pack, and their entries for deleted packs are ignored. So losing them loses nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -16,16 +16,16 @@ use crate::{Repository, Result};
 const OBJECT_BYTES: usize = 1 << 20;
 
 pub struct Index {
-    /// By ID.
+    /// Sorted by ID.
     pub packs: Vec<Pack>,
-    /// Also those that are gone.
+    /// The condemned packs, including those that are already deleted.
     pub condemned: BTreeSet<PackId>,
     /// The index objects that were listed.
     pub objects: BTreeSet<u128>,
     pub damaged_objects: usize,
     /// Whether the objects describe packs twice, or packs that are gone.
     pub has_surplus: bool,
-    /// By blob ID, and then by pack.
+    /// Sorted by blob ID, and then by pack.
     entries: Vec<Entry>,
 }
 
@@ -55,7 +55,7 @@ struct Entry {
 impl Index {
     pub fn load(repository: &Repository) -> Result<Self> {
         let store = &*repository.store;
-        // In this order, because a collector deletes a pack before its mark.
+        // List the marks before the packs, because a collector deletes a pack before its mark.
         let condemned = CONDEMNED.list(store)?;
         let mut packs = Vec::new();
         for object in store.list(PACKS.name)? {

@@ -40,7 +40,7 @@ pub fn check_key(key: &[u8]) -> Result<()> {
     }
 }
 
-/// A config record whose checksum is right. So if it cannot be decrypted, the key is wrong.
+/// A config record with a valid checksum, so a failure to decrypt it means that the key is wrong.
 pub struct Config {
     pub record: Vec<u8>,
     pub id: u128,
@@ -114,7 +114,7 @@ impl Keys {
         u128::from_le_bytes(std::array::from_fn(|n| hash.as_bytes()[n]))
     }
 
-    /// The key depends on the object's name, so an object that was renamed does not open.
+    /// The key depends on the object's name, so an object that was renamed fails to decrypt.
     pub fn cipher(&self, name: &str, salt: &[u8]) -> Cipher {
         let input = [name.as_bytes(), &[0], salt].concat();
         Cipher::new(blake3::keyed_hash(&self.objects, &input).as_bytes())

@@ -68,7 +68,7 @@ pub struct BackupFile {
     /// Set by [`crate::Writer::commit`].
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// Where its map is. Set by [`crate::Writer::commit`].
+    /// The location of its map. Set by [`crate::Writer::commit`].
     #[prost(bytes = "vec", tag = "3")]
     pub root: Vec<u8>,
     // The rest is opaque to the repository.
@@ -145,7 +145,7 @@ impl Repository {
         }
     }
 
-    /// Deletes a backup, also an unreadable one. [`Self::collect_garbage`] frees its space.
+    /// Deletes a backup, even an unreadable one. [`Self::collect_garbage`] frees its space.
     pub fn delete(&self, id: &str) -> Result<()> {
         match self.manifest(id) {
             Err(error) if error.kind() != ErrorKind::Damaged => Err(error),
@@ -167,7 +167,7 @@ impl Repository {
 }
 
 pub(crate) fn backup_ids(store: &dyn Store) -> Result<BTreeSet<BackupId>> {
-    // In this order, because an aborted manifest may arrive after its mark.
+    // List the manifests before the abort marks, because an aborted manifest may arrive after its mark.
     let published = BACKUPS.list(store)?;
     Ok(&published - &ABORTED.list(store)?)
 }

@@ -13,7 +13,7 @@ use crate::threads::{REQUESTS, for_each, into_inner, lock};
 use crate::{BackupFile, CHUNK, Error, Result};
 
 pub const FANOUT: u64 = 256;
-/// Stands for the chunks below a node that cannot be read.
+/// A placeholder for the chunks below a node that cannot be read.
 pub const UNKNOWN: BlobId = BlobId::MAX;
 
 const NODES_PER_FETCH: usize = 64;

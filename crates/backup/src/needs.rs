@@ -70,7 +70,7 @@ impl Needs {
     }
 }
 
-/// Those of `backups` that still exist and need one of the `lost` blobs.
+/// The backups that still exist and need one of the `lost` blobs.
 pub fn affected(
     fetcher: &Fetcher,
     backups: &[Manifest],
@@ -95,7 +95,7 @@ pub fn affected(
             damaged.push(Damage { id, vm, at_ms: backup.at_ms, problem });
         }
     }
-    // A backup that was pruned meanwhile has lost its data too.
+    // Skip backups that were pruned in the meantime, whose data is missing for that reason.
     let existing = fetcher.repository.backup_ids()?;
     damaged.retain(|damage| BACKUPS.parse(&damage.id).is_some_and(|id| existing.contains(&id)));
     Ok(damaged)

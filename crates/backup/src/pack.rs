@@ -9,12 +9,12 @@ use crate::{CHUNK_BYTES, Error, ErrorKind, Repository, Result};
 
 /// The bytes of a table for one blob: its ID and its length.
 pub const ROW_BYTES: usize = 20;
-/// What follows the rows: their tag and their number.
+/// The size of the trailer after the rows: their authentication tag and their count.
 pub const TRAILER_BYTES: usize = TAG_BYTES + 4;
 pub const ROWS_MAX: usize = 16_384;
 
 const TABLE_CONTEXT: &[u8] = b"table";
-/// Enough for the table of most packs.
+/// How much of a pack's end is read first. It is enough for the table of most packs.
 const TAIL_BYTES: u64 = 16 * 1024;
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
@@ -168,7 +168,7 @@ impl Encoder {
         })
     }
 
-    /// Compresses `data` if that saves 3 %. zstd itself passes quickly over what is incompressible.
+    /// Compresses `data` if that saves 3 %. zstd itself skips incompressible data quickly.
     pub fn encode<'a>(&'a mut self, data: &'a [u8]) -> Encoded<'a> {
         self.buffer.clear();
         match self.compressor.compress_to_buffer(data, &mut self.buffer) {
@@ -211,7 +211,7 @@ impl Decoder {
             }
             _ => return None,
         };
-        // The tag does not show damage that the writer's memory did before encryption.
+        // Check the hash too: the tag does not detect corruption in the writer's memory before encryption.
         (keys.blob_id(data) == blob.id).then_some(data)
     }
 }

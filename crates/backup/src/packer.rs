@@ -18,7 +18,8 @@ use crate::{CHUNK_BYTES, Repository, Result};
 const UPLOADS: usize = 3;
 /// How far a writer that has fallen behind its bandwidth limit may catch up.
 const BURST: Duration = Duration::from_millis(100);
-/// Under a bandwidth limit, packs hold so many seconds' worth, because each is sent at the speed of the link.
+/// Under a bandwidth limit, a pack holds this many seconds' worth of data, because each pack is sent at full link
+/// speed.
 const PACK_SECONDS: u64 = 2;
 
 pub struct Packer {
@@ -28,7 +29,7 @@ pub struct Packer {
     begun: Instant,
     state: Mutex<State>,
     stored_bytes: AtomicU64,
-    /// The buffers of uploaded packs. Using them again saves a page fault for each page.
+    /// The buffers of uploaded packs. Reusing them saves a page fault for each page.
     spare: Arc<Mutex<Vec<Vec<u8>>>>,
     uploads: Pool<(PackId, Vec<u8>)>,
 }

@@ -56,7 +56,7 @@ impl<T> Found<T> {
         }
     }
 
-    /// Sorts the result of [`Store::get`].
+    /// Classifies the result of [`Store::get`].
     pub fn of(read: Result<Option<T>>) -> Result<Self> {
         match read {
             Ok(object) => Ok(object.map_or(Self::Absent, Self::Intact)),

@@ -8,8 +8,8 @@ use jiff::{Timestamp, Zoned};
 
 use crate::{Error, Manifest, Result, host};
 
-/// Which backups of a VM are kept: the newest `last`, and the newest of each of the last so many hours, days, weeks
-/// and months that have one. If all are zero, every backup is kept.
+/// Which backups of a VM are kept: the newest `last`, and the newest of each of the given number of most recent hours,
+/// days, weeks and months that have a backup. If all are zero, every backup is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Retention {
     pub last: u32,
@@ -43,10 +43,10 @@ impl Retention {
         expired
     }
 
-    /// The positions to keep of `times`, which has the newest first.
+    /// The positions in `times` to keep. `times` is sorted newest first.
     fn kept(&self, times: &[Zoned]) -> BTreeSet<usize> {
         let rules: [(u32, Period); 4] = [
-            // The offset tells apart the two hours that have one name when daylight saving time ends.
+            // The UTC offset distinguishes the repeated hour when daylight saving time ends.
             (self.hourly, |it| (it.year(), it.day_of_year(), it.hour(), it.offset().seconds())),
             (self.daily, |it| (it.year(), it.day_of_year(), 0, 0)),
             (self.weekly, |it| {

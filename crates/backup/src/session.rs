@@ -47,7 +47,8 @@ impl Session {
             while stopped.recv_timeout(repository.tuning.heartbeat)
                 == Err(RecvTimeoutError::Timeout)
             {
-                // The random salt makes each one different. If the target fails, the uploads report it.
+                // The random salt makes each heartbeat different. Errors are ignored, because the uploads report a
+                // failing target.
                 let name = HEARTBEATS.object(id);
                 let sealed = repository.keys.seal(&name, &[]);
                 let _ = sealed.and_then(|it| repository.store.overwrite(&name, it.into()));

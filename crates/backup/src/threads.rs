@@ -70,7 +70,7 @@ where
     })
 }
 
-/// Threads that work off a bounded queue. After the first error they take no more jobs, and every call returns it.
+/// Threads that process a bounded queue. After the first error they take no more jobs, and every call returns it.
 /// Dropping the pool discards the queue, and waits for the running jobs.
 pub struct Pool<T> {
     shared: Arc<Shared<T>>,
@@ -163,7 +163,7 @@ impl<T> Drop for Pool<T> {
     }
 }
 
-/// Counters that another thread reads while a call works.
+/// Progress counters that another thread reads while a call is running.
 #[derive(Default, Debug)]
 pub struct Progress {
     bytes: AtomicU64,

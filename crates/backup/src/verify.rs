@@ -18,7 +18,7 @@ use crate::{Damage, Error, Manifest, Progress, Repository, Result};
 pub struct Verified {
     /// Exactly those of the given backups that cannot be restored.
     pub damaged: Vec<Damage>,
-    /// What the operator should know, such as damage that affects no backup.
+    /// Notes for the operator, such as damage that affects no backup.
     pub notes: Vec<String>,
 }
 
@@ -77,7 +77,7 @@ impl Repository {
         let scrub = Scrub::check(self, copies, progress)?;
         damaged_packs.extend(&scrub.damaged_packs);
 
-        // A repack may have moved what was not found.
+        // A concurrent repack may have moved the blobs that were not found.
         let unread = needs.chunks().filter(|id| !scrub.intact.contains(id));
         let mut lost: HashSet<BlobId> = unread.collect();
         if !lost.is_empty() {
@@ -110,7 +110,8 @@ impl Repository {
         Ok(into_inner(damaged))
     }
 
-    /// Returns a note. A target that cannot be written can still be verified.
+    /// Condemns the damaged packs, and returns a note. A failure is not an error, because a read-only target can still
+    /// be verified.
     fn condemn_damaged(&self, packs: &BTreeSet<PackId>) -> Option<String> {
         let mut subject = format!("{}/{}", self.store, PACKS.object(*packs.first()?));
         if packs.len() > 1 {

@@ -46,7 +46,7 @@ pub struct FileId(usize);
 /// Writes one backup. Dropping it abandons the backup, and waits for the uploads that are under way; the next backup
 /// reuses what was uploaded.
 pub struct Writer {
-    // Dropped in this order: the registration outlasts the uploads.
+    // The fields are dropped in this order, so that the registration outlasts the uploads.
     workers: Pool<(FileId, u64, Vec<u8>)>,
     shared: Arc<Shared>,
     session: Session,
@@ -85,7 +85,8 @@ impl File {
 impl Repository {
     /// Begins a backup: registers it and loads the index. `bytes_per_s` limits what is written; 0 for no limit.
     pub fn writer(&self, bytes_per_s: u64) -> Result<Writer> {
-        // In this order: a collector either sees the registration, or has condemned its packs before they are listed.
+        // Register before loading the index: a collector then either sees the registration, or has condemned its packs
+        // before they are listed.
         let session = Session::register(self)?;
         let shared = Arc::new(Shared {
             repository: self.clone(),
@@ -108,7 +109,7 @@ impl Repository {
 }
 
 impl Writer {
-    /// Loads the map of an earlier file, and checks that its chunks are in the repository. Damage is no error.
+    /// Loads the map of an earlier file, and checks that its chunks are in the repository. Damage is not an error.
     pub fn load_parent(&self, file: &BackupFile) -> Result<Parent> {
         let map = FileMap::load(&self.shared.fetcher(), file)?;
         let mut missing: Vec<Range<u64>> = Vec::new();
@@ -183,7 +184,7 @@ impl Writer {
         changed
     }
 
-    /// After [`Self::finish`]: makes the backup exist. `manifest.files` names the started files.
+    /// After [`Self::finish`]: publishes the backup. `manifest.files` names the started files.
     pub fn commit(mut self, mut manifest: Manifest) -> Result<Manifest> {
         let roots = match &self.stage {
             Stage::Finished(roots) => roots,
@@ -239,7 +240,7 @@ impl Shared {
         self.locate(id).map_or_else(|| self.packer.add(id, encoder.encode(data)), Ok)
     }
 
-    /// Leaves out the zeros at the end, so that the last chunk of a file keeps its ID when the file grows.
+    /// Stores a chunk without its trailing zeros, so that the last chunk of a file keeps its ID when the file grows.
     fn store_chunk(&self, encoder: &mut Encoder, mut data: &[u8]) -> Result<BlobId> {
         while let Some(rest) = data.strip_suffix(&[0; 512]) {
             data = rest;
@@ -250,7 +251,8 @@ impl Shared {
         }
     }
 
-    /// Also cuts the chunk in which the file now ends. Otherwise its old end would return if the file grew again.
+    /// Truncates a map, including the chunk in which the file now ends. Otherwise that chunk's old tail would reappear
+    /// if the file grew again.
     fn truncate(&self, mut map: FileMap, bytes: u64) -> Result<FileMap> {
         for (chunk, _) in map.stored(bytes.div_ceil(CHUNK)..u64::MAX).collect::<Vec<_>>() {
             map.set(chunk, 0);
@@ -283,7 +285,7 @@ impl Shared {
             roots.push(file.map.save(file.bytes, locate, |node| self.store(&mut encoder, node))?);
         }
         let mut tables = self.packer.flush()?;
-        // Those of interrupted backups, or of a lost index.
+        // Also index the packs of interrupted backups, or those whose index was lost.
         tables.extend(self.index.tables(|pack| pack.source == Source::Pack));
         index::write(&self.repository, &tables)?;
         Ok(roots)

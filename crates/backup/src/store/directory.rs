@@ -44,7 +44,7 @@ impl Directory {
         CONFIGS.iter().any(|name| fs::stat(self.root.join(name)).is_ok())
     }
 
-    /// Tells a missing object from a missing repository.
+    /// Fails if the repository is not mounted, to distinguish that from a missing object.
     fn require_mounted(&self) -> Result<()> {
         if self.is_mounted() {
             return Ok(());
@@ -78,7 +78,7 @@ impl Directory {
 
     fn read(&self, path: &Path, range: Option<Range<u64>>) -> io::Result<Bytes> {
         let mut file = fs::open(path, Open::read()).or_else(|_| {
-            // An NFS client remembers that a name was absent.
+            // An NFS client caches negative lookups.
             fs::refresh_name(path);
             fs::open(path, Open::read())
         })?;
@@ -149,7 +149,7 @@ impl Store for Directory {
             let is_ours = |file: &Object| file.name.ends_with(".config");
             let is_ignored = match entry.name.to_str() {
                 Some("lost+found") => true,
-                // An interrupted creation leaves this.
+                // An interrupted creation leaves this directory behind.
                 Some(TEMPORARY) => {
                     files_in(&self.root.join(TEMPORARY)).is_ok_and(|it| it.iter().all(is_ours))
                 }

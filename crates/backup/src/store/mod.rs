@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use self::s3::{endpoint as s3_endpoint, port as s3_port};
 use crate::Result;
 
-/// No read returns more, whatever the target holds.
+/// The size limit of one read, whatever the target holds.
 pub const READ_BYTES_MAX: u64 = 64 << 20;
 
 const FULL_REMEDY: &str = "Free space on the target, or delete old backups";

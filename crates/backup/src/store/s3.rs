@@ -21,12 +21,12 @@ use super::{FULL_REMEDY, Object, S3Location, Store};
 use crate::threads::{cpus, pause_until};
 use crate::{Error, ErrorKind, Result};
 
-/// With the pauses between them, these outlast 35 s of errors, such as a restart of the server.
+/// With the pauses between them, this many attempts outlast 35 s of errors, such as a server restart.
 const ATTEMPTS: u32 = 12;
 /// Until the server has answered once, a wrong address is more likely than an outage.
 const FIRST_ATTEMPTS: u32 = 5;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// No attempt begins later than so many stall timeouts after the first failure.
+/// No attempt begins later than this many stall timeouts after the first failure.
 const STALLS: u32 = 3;
 
 pub struct S3 {
@@ -233,7 +233,7 @@ impl Store for S3 {
 
     fn is_empty(&self) -> Result<bool> {
         self.call("list", "", |bucket, path| async move {
-            // Consoles show an empty folder by an object of the folder's own name.
+            // S3 web consoles represent an empty folder as an object with the folder's own name.
             let others = bucket.list(Some(&path)).take(2).try_collect::<Vec<_>>().await?;
             Ok(others.iter().all(|object| object.location == path))
         })

@@ -44,7 +44,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// The reply can quote the access key, which is left out.
+    /// The reply can quote the access key ID, which is removed.
     fn new(status: StatusCode, body: &[u8], access_key_id: &str) -> Self {
         let body = String::from_utf8_lossy(body);
         let after = |tag| body.split_once(tag).map_or("", |(_, rest)| rest);
@@ -96,7 +96,7 @@ impl Transport {
         Ok(Self { client, stall_timeout, access_key_id, has_seen_versions: Arc::default() })
     }
 
-    /// Whether a reply has shown that the bucket keeps versions, as that to each PUT and DELETE does.
+    /// Whether a reply has shown that the bucket is versioned. Every reply to a PUT or DELETE on such a bucket does.
     pub fn has_seen_versions(&self) -> bool {
         self.has_seen_versions.load(Relaxed)
     }

@@ -1,7 +1,7 @@
 //! Removes the old versions of an object from a bucket that keeps them. `object_store` has no requests for that.
 //!
 //! Only objects that we have just deleted or overwritten are cleaned. What a reader sees never changes: the current
-//! version stays, and a current delete marker goes last, once nothing is left that it hides.
+//! version stays, and a current delete marker is removed last, once no version is left behind it.
 
 use bytes::Bytes;
 use http::{Method, Request};

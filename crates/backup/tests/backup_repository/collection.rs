@@ -118,7 +118,7 @@ fn a_reader_survives_a_repack() {
 }
 
 #[test]
-fn a_backup_that_crashes_at_any_request_is_whole_or_absent() {
+fn a_backup_that_crashes_at_any_request_is_complete_or_absent() {
     let (target, repository) = with_garbage();
     let (victim, client) = target.client(TUNING);
     at_each_request(&target, &client, false, crash(), || {
@@ -167,7 +167,7 @@ fn a_prune_that_crashes_at_any_request_loses_nothing() {
 }
 
 #[test]
-fn a_prune_at_any_request_of_a_backup_leaves_it_whole_or_fences_it() {
+fn a_prune_at_any_request_of_a_backup_leaves_it_intact_or_fences_it() {
     for has_heartbeat in [true, false] {
         let (target, repository) = with_garbage();
         let ((writer, client), pruner) = (target.client(TUNING), repository.clone());
@@ -213,7 +213,7 @@ fn a_manifest_that_arrives_after_the_fence_never_counts() {
 }
 
 #[test]
-fn a_backup_at_any_request_of_a_prune_is_whole() {
+fn a_backup_started_at_any_request_of_a_prune_is_intact() {
     let (target, repository) = with_garbage();
     let ((pruner, client), writer) = (target.client(TUNING), repository.clone());
     let fault = once(move || drop(back_up(&writer, "new", &disk(seeds("new"))).unwrap()));
@@ -224,7 +224,7 @@ fn a_backup_at_any_request_of_a_prune_is_whole() {
 }
 
 #[test]
-fn a_backup_that_begins_at_any_request_of_a_prune_and_outlasts_it_is_whole() {
+fn a_backup_that_starts_during_a_prune_and_outlasts_it_is_intact() {
     let (target, repository) = with_garbage();
     let ((pruner, client), writer) = (target.client(PATIENT), repository.clone());
     let running = Arc::new(Mutex::new(None));

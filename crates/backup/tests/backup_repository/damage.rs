@@ -19,7 +19,7 @@ fn three_backups() -> (TempDir, Repository, Manifest, PathBuf) {
 }
 
 #[test]
-fn verify_names_the_backups_that_need_a_lost_chunk_and_the_next_backup_is_whole() {
+fn verify_reports_backups_with_a_lost_chunk_and_the_next_backup_is_intact() {
     let faults: [fn(&Path); 3] = [
         |pack| flip_bit(pack, 1000),
         |pack| fs::remove_file(pack).unwrap(),
@@ -148,7 +148,7 @@ fn an_unreadable_manifest_hides_no_other_and_keeps_its_data_until_it_is_deleted(
 }
 
 #[test]
-fn an_object_under_another_name_is_damage() {
+fn a_renamed_object_is_reported_as_damage() {
     let (directory, repository, web, pack) = three_backups();
     let backups = directory.path().join("backups");
     fs::copy(backups.join(&web.id), backups.join("0123456789abcdef")).unwrap();

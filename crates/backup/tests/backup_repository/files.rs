@@ -106,7 +106,7 @@ fn an_incremental_backup_stores_and_reports_only_the_changes() {
 }
 
 #[test]
-fn what_a_file_loses_by_shrinking_is_zero_when_it_grows_again() {
+fn truncated_data_reads_as_zeros_when_the_file_grows_again() {
     let (_directory, repository) = in_directory();
     let mut data = disk(1..=4);
     let mut backup = back_up(&repository, "web", &data).unwrap();

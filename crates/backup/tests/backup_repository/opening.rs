@@ -30,7 +30,7 @@ fn a_repository_opens_only_with_its_key_and_its_id() {
 }
 
 #[test]
-fn a_damaged_config_is_not_a_wrong_key_and_its_copy_repairs_it() {
+fn a_damaged_config_is_not_reported_as_a_wrong_key_and_its_copy_repairs_it() {
     let (directory, _) = in_directory();
     let [config, copy] = ["config", "config.copy"].map(|name| directory.path().join(name));
     flip_bit(&config, 40);

@@ -30,7 +30,7 @@ impl Server {
     fn start(uses_tls: bool) -> Self {
         let directory = TempDir::new().unwrap();
         let [data, certs] = ["data", "certs"].map(|name| directory.path().join(name));
-        // MinIO takes a directory for a bucket.
+        // MinIO treats a directory as a bucket.
         fs::create_dir_all(data.join("bucket")).unwrap();
         fs::create_dir(&certs).unwrap();
         let address = listen().local_addr().unwrap();
@@ -281,7 +281,7 @@ fn a_server_that_keeps_failing_ends_the_request_with_its_cause() {
 
 #[test]
 #[ignore = "needs the S3 server MinIO"]
-fn a_versioned_bucket_keeps_nothing_that_was_deleted_unless_it_refuses() {
+fn deleting_from_a_versioned_bucket_removes_old_versions_unless_refused() {
     let server = Server::start(false);
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     server.ask("PUT", "/bucket?versioning=", &[], enabled);

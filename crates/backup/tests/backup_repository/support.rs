@@ -15,7 +15,7 @@ pub const KEY: &[u8] = b"correct horse battery staple";
 pub const DISK: &str = "disk-0";
 pub const CHUNK: u64 = CHUNK_BYTES as u64;
 
-/// Packs of four chunks, and a prune that soon fences.
+/// Packs of four chunks, and a short timeout after which a prune fences a writer.
 pub const TUNING: Tuning = Tuning {
     pack_bytes: 1 << 20,
     heartbeat: Duration::from_millis(20),
