@@ -18,7 +18,7 @@ const VERSION: u32 = 1;
 
 static CLIENT: OnceLock<Client> = OnceLock::new();
 
-/// What a jailer tells its child, once the child is in its cgroup.
+/// The jailer's first message to its child, sent once the child is in its cgroup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confinement {
     pub uid: u32,
@@ -124,7 +124,7 @@ impl Client {
         Ok(channel.into())
     }
 
-    /// A channel that failed is not used again.
+    /// Returns a channel to the pool. A channel that failed is not reused.
     fn give_back(&self, channel: Option<UnixStream>) {
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         match channel {

@@ -79,7 +79,7 @@ pub struct NicGrant {
     pub bridge: String,
     /// An existing tap, in place of a bridge.
     pub tap: String,
-    /// It names the new tap, and the firewall's rules go by that name.
+    /// The new tap's name is derived from it, and the firewall's rules match on that name.
     pub mac: Option<Mac>,
     pub vlan: u16,
     pub isolated: bool,
@@ -147,7 +147,7 @@ impl Grants {
     }
 
     pub fn load(path: &Path) -> io::Result<Self> {
-        // Not the original kind: a caller would take NotFound to be about the file that it asked for.
+        // Change the error kind, because a caller would attribute NotFound to the file that it asked for.
         let unreadable = |error| io::Error::other(format!("read `{}`: {error}", path.display()));
         Ok(serde_json::from_slice(&std::fs::read(path).map_err(unreadable)?)?)
     }

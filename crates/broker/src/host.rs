@@ -1,5 +1,5 @@
-//! What a VMM needs of its host besides files: the Unix sockets and the exit record beside its API socket, and the
-//! sector size of a disk.
+//! The host services that a VMM needs besides files: the Unix sockets and the exit record beside its API socket, and
+//! the sector size of a disk.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -18,7 +18,7 @@ use crate::{Grants, Serve, Service, call, is_jailed, refused};
 
 /// The NBD sockets of a VMM's points.
 const POINT_SOCKETS: [&str; 4] = ["api.nbd", "api.nb1", "api.nb2", "api.nb3"];
-/// A port follows: programs listen there for the guest's vsock connections.
+/// A port number follows this prefix. Programs listen on these sockets for the guest's vsock connections.
 const VSOCK_PREFIX: &str = "vsock.sock_";
 const EXIT_BYTES_MAX: usize = 8 << 10;
 

@@ -1,4 +1,4 @@
-//! The jailer's side of the broker. Every request is hostile.
+//! The jailer's side of the broker. Every request is treated as hostile.
 
 use std::fmt::Display;
 use std::io;

@@ -1,4 +1,4 @@
-//! The few steps that safe Rust does not offer.
+//! The few operations that need `unsafe`.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::io::{FdFlags, fcntl_setfd};
 
-/// Holds the number of the inherited socket.
+/// The environment variable that holds the inherited socket's descriptor number.
 const VARIABLE: &str = "BELLWETHER_BROKER_FD";
 
 /// Lets the process that `command` starts, and no other, inherit a socket. Dropping the command closes this end.

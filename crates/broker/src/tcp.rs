@@ -38,13 +38,13 @@ pub(crate) fn listen_here(Ports { ip, first, last }: Ports) -> io::Result<OwnedF
     };
     let bound = (first..=last).map(|port| TcpListener::bind((ip, port))).find(|it| !is_taken(it));
     let listener = bound.ok_or(Errno::ADDRINUSE)??;
-    // Accepted connections inherit it.
+    // Accepted connections inherit this option.
     set_tcp_nodelay(&listener, true)?;
     listener.set_nonblocking(true)?;
     Ok(listener.into())
 }
 
-/// It must not wait, because the jailer also renews the claim.
+/// Starts a non-blocking connection. It must not block, because the jailer also renews the claim.
 pub(crate) fn connect_here(peer: SocketAddr) -> io::Result<OwnedFd> {
     let family = if peer.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;

@@ -28,7 +28,7 @@ pub fn vmm_files(
     files.extend(boot_files.iter().map(|path| FileGrant::read(path, Reach::File)));
     files.extend(firmware::paths().map(|path| FileGrant::read(path, Reach::File)));
     for disk in disks {
-        // A file beside a device would take the host's memory. The path decides, because a stat could hang.
+        // A file next to a device node would be in the host's memory. Decide by the path, because a stat could hang.
         let is_device = disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm");
         // The map of a disk that is being restored, and its next version.
         files.extend(["restoring", "new-map"].map(|extension| FileGrant {

@@ -29,8 +29,8 @@ pub const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
 
 /// Whether a file may be on CephFS. It needs no `/proc`, and is also true for other FUSE file systems.
 ///
-/// A Ceph client may keep a file's new length and times to itself until `fsync`; `fdatasync` leaves them there. If its
-/// host fails, Ceph takes the end of the last write as the length.
+/// A Ceph client may cache a file's new length and times until `fsync`; `fdatasync` does not flush them. If its host
+/// fails, Ceph takes the end of the last write as the length.
 pub fn may_be_cephfs(file: impl AsFd) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
 }
@@ -205,7 +205,7 @@ fn stat_with(path: impl AsRef<Path>, operation: OnPath) -> io::Result<Stat> {
 }
 
 fn descriptor((_, mut fds): (Outcome, Vec<OwnedFd>)) -> io::Result<OwnedFd> {
-    // The kernel drops a descriptor for which the receiver has no room.
+    // The kernel drops a passed descriptor if the receiver is at its descriptor limit.
     fds.pop().ok_or_else(|| rustix::io::Errno::MFILE.into())
 }
 

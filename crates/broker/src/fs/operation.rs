@@ -38,7 +38,7 @@ pub enum OnPath {
     Temporary,
 }
 
-/// An operation on an open file. A copy's source follows its destination.
+/// An operation on an open file. For a copy, the destination's descriptor comes before the source's.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum OnFile {
     Fallocate { mode: u32, offset: u64, bytes: u64 },
@@ -149,7 +149,8 @@ fn space(path: &Path) -> io::Result<Space> {
     Ok(Space { total_bytes, available_bytes, magic: found.f_type as u64 })
 }
 
-/// An NFS client trusts a cached name until it sees that the directory has changed. A link has two directories.
+/// An NFS client trusts a cached name until it sees that the directory has changed. For a symbolic link, its target's
+/// directory is refreshed too.
 fn refresh_name(path: &Path) {
     let target = fs::canonicalize(path).ok().filter(|target| target != path);
     for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent)

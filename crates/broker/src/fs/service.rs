@@ -35,7 +35,8 @@ impl FileService {
         Self { identity_of: Box::new(identity_of) }
     }
 
-    /// The kernel checks that the descriptors were opened for this. The opener's uid keeps a fenced disk fenced.
+    /// The kernel checks that the descriptors were opened with the necessary access. Using the opener's uid keeps a
+    /// fenced disk fenced.
     fn on_files(&self, operation: OnFile, fds: Vec<OwnedFd>) -> Answer {
         let files: Vec<File> = fds.into_iter().map(File::from).collect();
         if !files.iter().all(|file| file.metadata().is_ok_and(|it| it.is_file())) {
@@ -170,7 +171,8 @@ fn resolve(grants: &Grants, path: &Path, writes: bool) -> io::Result<Resolved> {
     Ok(Resolved { directory: Some(directory), path })
 }
 
-/// Resolves a name that is to be removed, replaced or linked. A device such as /dev/kvm is writable, but stays.
+/// Resolves a name that is to be removed, replaced or linked. A device such as /dev/kvm is writable, but must not be
+/// moved.
 fn movable(grants: &Grants, path: &Path) -> io::Result<Resolved> {
     let resolved = resolve(grants, path, true)?;
     match std::fs::symlink_metadata(&resolved.path) {

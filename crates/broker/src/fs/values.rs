@@ -90,7 +90,7 @@ pub struct Stat {
     /// The device that holds it.
     pub device: u64,
     pub inode: u64,
-    /// The device that it stands for, if it is a device file.
+    /// The device number, if it is a device file.
     pub rdev: u64,
     pub bytes: u64,
     pub allocated_bytes: u64,
