@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 
 const BLOCK_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const BLOCK_END: &str = "---- END SSH2 PUBLIC KEY ----";
-/// The options of sshd(8), without the prefix `no-`. It ignores a key with any other text before it.
+/// The options of sshd(8), without the prefix `no-`. sshd ignores a key with any other text before it.
 const OPTIONS: [&str; 17] = [
     "agent-forwarding",
     "cert-authority",

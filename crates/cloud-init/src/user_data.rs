@@ -14,7 +14,7 @@ const HEADERS: [&str; 6] =
 /// cloud-init looks for the header of a MIME archive in this many bytes.
 const MIME_SEARCH_BYTES: usize = 4096;
 
-/// A sentence about a probable mistake. It is no error, because the guest's cloud-init has the last word.
+/// A warning about a probable mistake. It is not an error, because only the guest's cloud-init can decide that.
 pub fn warning(data: &[u8]) -> Option<String> {
     let start = String::from_utf8_lossy(&data[..data.len().min(MIME_SEARCH_BYTES)]).to_lowercase();
     if data.is_empty() || data.starts_with(GZIP_MAGIC) || start.contains("mime-version:") {
