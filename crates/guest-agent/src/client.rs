@@ -13,14 +13,14 @@ use crate::wire::{ANSWER_MAX, AgentError, Wire};
 
 /// A healthy agent answers within milliseconds.
 const URGENT_SYNC_MAX: Duration = Duration::from_secs(1);
-/// Nobody waits for the poller, and a guest that is only slow must not count as silent.
+/// Long, because nobody waits for the poller, and a slow guest must not count as unresponsive.
 const BACKGROUND_SYNC_MAX: Duration = Duration::from_secs(10);
-/// A refused shutdown is answered at once; one that is accepted, not at all.
+/// How long to wait for a refusal. The agent answers a refused shutdown at once, and an accepted one not at all.
 const REFUSAL_MAX: Duration = Duration::from_millis(300);
 const NAME_BYTES_MAX: usize = 64;
 const COMMANDS_MAX: usize = 256;
 
-/// What an agent says of itself.
+/// The version and commands that an agent reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentInfo {
     pub version: String,
@@ -30,7 +30,7 @@ pub struct AgentInfo {
 
 pub struct GuestAgent {
     wire: Mutex<Wire>,
-    /// Makes the background request give up the wire.
+    /// Makes the background request release the connection.
     urgent: Notify,
     answers: AtomicU64,
     runs_hooks: AtomicBool,
@@ -50,13 +50,13 @@ impl GuestAgent {
         }
     }
 
-    /// How often the agent has proved that it is alive, by returning a random number.
+    /// How many times the agent has proved that it is alive, by echoing a random number.
     pub fn answers(&self) -> u64 {
         self.answers.load(Ordering::Relaxed)
     }
 
-    /// Whether a freeze or a thaw is open. The agent answers nothing else until the guest's hooks have ended, however
-    /// long ago the caller gave up.
+    /// Whether a freeze or a thaw is in progress. The agent answers nothing else until the guest's hooks have ended,
+    /// even if the caller has timed out.
     pub fn runs_hooks(&self) -> bool {
         self.runs_hooks.load(Ordering::Relaxed)
     }
@@ -72,7 +72,7 @@ impl GuestAgent {
         })
     }
 
-    /// Asks the guest to shut down. An agent that does it does not answer.
+    /// Asks the guest to shut down. An agent that accepts the command does not answer.
     pub async fn shut_down(&self) -> Result<(), AgentError> {
         let mode = json!({ "mode": "powerdown" });
         match self.call_urgently("guest-shutdown", mode, REFUSAL_MAX).await? {
@@ -144,7 +144,7 @@ impl GuestAgent {
         &self,
         work: impl AsyncFnOnce(&mut Wire) -> Result<T, AgentError>,
     ) -> Result<T, AgentError> {
-        // Before the lock, so that it also sees an urgent request that queues behind this one.
+        // Subscribe before taking the lock, so that an urgent request that queues behind this one is noticed too.
         let interrupted = self.urgent.notified();
         let mut wire = self.wire.lock().await;
         let work = async {

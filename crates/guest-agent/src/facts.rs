@@ -25,7 +25,7 @@ const COMMANDS_USED: [&str; 12] = [
     "guest-shutdown",
 ];
 
-/// What a guest has reported. What is unknown is empty.
+/// The facts that a guest has reported. Unknown fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     pub os: String,
@@ -92,7 +92,7 @@ fn text(value: &Value) -> String {
     clean(value.as_str().unwrap_or_default(), TEXT_BYTES_MAX)
 }
 
-/// The beginning of a guest's text, without characters that control a terminal or hide in a line.
+/// Truncates a guest's text, and removes terminal control characters and invisible characters.
 pub(crate) fn clean(text: &str, bytes_max: usize) -> String {
     let mut clean: String = text.chars().filter(|it| !needs_escape(*it)).take(bytes_max).collect();
     clean.truncate(clean.floor_char_boundary(bytes_max));

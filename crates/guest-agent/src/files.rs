@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::client::GuestAgent;
 use crate::wire::{AgentError, FILE_OPEN};
 
-/// In Base64 it still fits into the pipe.
+/// Small enough to fit into the pipe after Base64 encoding.
 const CHUNK_BYTES: usize = 32 * 1024;
 
 impl GuestAgent {
@@ -27,7 +27,7 @@ impl GuestAgent {
     /// Replaces the contents of a file.
     pub async fn write_file(&self, path: &str, contents: &[u8]) -> Result<(), AgentError> {
         let _one_at_a_time = self.files.lock().await;
-        // The agent creates files that every user can write, so none is created just to be empty.
+        // The agent creates world-writable files, so do not create one just to leave it empty.
         let handle = match contents.is_empty() && !self.can_read(path).await? {
             true => return Ok(()),
             false => self.open_file(path, "w").await?,

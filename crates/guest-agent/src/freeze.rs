@@ -16,13 +16,13 @@ use tokio::time::{Instant, sleep};
 use crate::services::{GuestServices, Vm};
 use crate::wire::AgentError;
 
-/// For the guest's hooks and for flushing its file systems.
+/// The timeout for running the guest's hooks and flushing its file systems.
 const FREEZE_MAX: Duration = Duration::from_secs(60);
 /// The agent replies only after the guest's thaw hooks.
 const THAW_MAX: Duration = Duration::from_secs(10);
 /// The Volume Shadow Copy Service releases writes by itself after this time.
 const VSS_HOLD_MAX: Duration = Duration::from_secs(10);
-/// That time begins before the agent replies, so only a part of it is certain.
+/// That time starts before the agent replies, so only this much of it is guaranteed.
 const VSS_HOLD_CERTAIN: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(crate) enum Freeze {
     #[default]
     Thawed,
     InUse,
-    /// A thaw has been wanted since then.
+    /// A thaw has been pending since this time.
     Due(Instant),
     Unknown,
 }
@@ -56,7 +56,7 @@ impl Freeze {
 /// A frozen guest. Dropping this thaws it in the background.
 pub struct Frozen<'a> {
     services: &'a GuestServices,
-    /// Whether its applications were told, by a hook or by Windows' Volume Shadow Copy Service.
+    /// Whether its applications were notified, by a hook or by Windows' Volume Shadow Copy Service.
     pub has_hooks: bool,
     /// On Windows, when the agent reported the freeze.
     vss_since: Option<Instant>,
@@ -92,8 +92,8 @@ impl Drop for Frozen<'_> {
 }
 
 impl GuestServices {
-    /// Runs the guest's hooks and freezes its file systems. After an error, or if this future is dropped, the guest
-    /// is thawed in the background.
+    /// Runs the guest's hooks and freezes its file systems. After an error, or if this future is dropped, the guest is
+    /// thawed in the background.
     pub async fn freeze(&self) -> Result<Frozen<'_>, AgentError> {
         let is_windows = self.is_windows().await?;
         let has_hooks = is_windows || self.has_hook_setting().await?;

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 /// More than three pings.
 const LOST_AFTER: Duration = Duration::from_secs(10);
-/// With less, one lost ping would end a healthy guest.
+/// With a shorter timeout, one lost ping would terminate a healthy guest.
 const RESTART_AFTER_MIN: Duration = Duration::from_secs(15);
 /// A guest that still answers this long after a shutdown request has ignored it.
 const SHUTDOWN_IGNORED_AFTER: Duration = Duration::from_secs(600);
-/// A guest that has not finished a freeze or a thaw after this long hangs in it.
+/// A guest that has not finished a freeze or a thaw after this long is considered hung.
 const HOOKS_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(crate) struct Heartbeat {
     is_armed: bool,
     last: Sample,
     silence: Duration,
-    /// The guest's running time since the open freeze or thaw was sent.
+    /// The guest's running time since the pending freeze or thaw was sent.
     in_hooks: Duration,
     /// The guest's running time since it was asked to shut down.
     shutting_down: Option<Duration>,
@@ -95,7 +95,7 @@ impl Heartbeat {
         }
     }
 
-    /// The length of the silence, if the VM is to be ended for it.
+    /// The duration of the silence, if it is long enough to terminate the VM.
     pub fn expired(&self, restart_after: Option<Duration>) -> Option<Duration> {
         let limit = restart_after?.max(RESTART_AFTER_MIN);
         (self.shutting_down.is_none() && self.silence >= limit).then_some(self.silence)

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
 
-/// What waits in one direction.
+/// The buffer size in each direction.
 const BYTES_MAX: usize = 128 * 1024;
 
 #[derive(Default)]
@@ -26,13 +26,13 @@ struct Port {
 pub struct Pipe {
     inside: Mutex<Inside>,
     port: watch::Sender<Port>,
-    /// Wakes the device: there is something to send, or room again.
+    /// Wakes the device when there is data to send, or buffer space is free again.
     wake_device: Box<dyn Fn() + Send + Sync>,
     /// Wakes the reader.
     news: Notify,
 }
 
-/// More came than a line may have.
+/// A line exceeded the length limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TooLong;
 
@@ -50,7 +50,7 @@ impl Pipe {
         self.port.borrow().is_open
     }
 
-    /// How often the port has been opened. A higher number means that the agent has restarted.
+    /// How many times the port has been opened. A higher number means that the agent has restarted.
     pub(crate) fn openings(&self) -> u64 {
         self.port.borrow().openings
     }
@@ -73,13 +73,13 @@ impl Pipe {
         has_room
     }
 
-    /// Forgets what the guest has sent.
+    /// Discards the data that the guest has sent.
     pub fn discard(&self) {
         self.lock().from_guest.clear();
         (self.wake_device)();
     }
 
-    /// The next line of the guest, without its end.
+    /// The next line from the guest, without its line terminator.
     pub(crate) async fn line(&self, bytes_max: usize) -> Result<Vec<u8>, TooLong> {
         loop {
             let news = self.news.notified();
@@ -118,12 +118,12 @@ impl Pipe {
         });
     }
 
-    /// How many bytes of the guest fit.
+    /// How many more bytes from the guest fit into the buffer.
     pub fn room(&self) -> usize {
         BYTES_MAX.saturating_sub(self.lock().from_guest.len())
     }
 
-    /// Takes what the guest has sent; the device has asked for room before.
+    /// Buffers data from the guest. The device has checked the free space before.
     pub fn receive(&self, bytes: &[u8]) {
         self.lock().from_guest.extend(bytes);
         self.news.notify_one();
@@ -133,7 +133,7 @@ impl Pipe {
         !self.lock().to_guest.is_empty()
     }
 
-    /// Removes up to `bytes_max` of what waits for the guest.
+    /// Removes and returns up to `bytes_max` of the data queued for the guest.
     pub fn take(&self, bytes_max: usize) -> Vec<u8> {
         let mut inside = self.lock();
         let count = inside.to_guest.len().min(bytes_max);

@@ -24,7 +24,7 @@ const QUERIES: [(&str, SetFact); 4] = [
     ("guest-info", Facts::set_blocked_commands),
 ];
 
-/// What has been done for one agent process.
+/// The poller's state for one agent process.
 struct Session {
     openings: u64,
     begun: Instant,
@@ -70,7 +70,7 @@ impl<'a, V: Vm> Poller<'a, V> {
             self.session = Session::new(openings);
         }
         self.services.agent.ping().await?;
-        // A frozen agent refuses all the rest.
+        // A frozen agent refuses all other commands.
         if self.services.state().freeze.is_known_frozen() {
             return Ok(());
         }
@@ -102,7 +102,7 @@ impl<'a, V: Vm> Poller<'a, V> {
         };
         match self.services.agent.call("guest-set-time", now).await {
             Ok(_) => tracing::info!("guest clock set"),
-            // Also where it has set the system time, and only `hwclock` is missing.
+            // The agent also reports an error if it has set the system time and only `hwclock` is missing.
             Err(error @ AgentError::Refused(_)) => {
                 tracing::info!(%error, "the guest's clock may not have been set");
             }

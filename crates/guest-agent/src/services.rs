@@ -19,22 +19,23 @@ use crate::wire::AgentError;
 const STEP: Duration = Duration::from_secs(1);
 /// The guest's clock is set after a restore that took longer.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(1);
-/// Its clock keeps running during a pause, but its time daemon does not.
+/// The guest's clock is also set after a longer pause. Its clock keeps running during a pause, but its time daemon does
+/// not.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How often `guest-set-time` is sent to an agent that does not reply to it.
 const CLOCK_ATTEMPTS: u8 = 3;
 
-/// What the services need of the VM.
+/// The interface to the VM that the services need.
 pub trait Vm: Sync {
     /// For how long the guest has been running at full speed; `None` while it is paused.
     fn running_for(&self) -> Option<Duration>;
-    /// Ends the VM as failed, unless it has been paused in the last moment. Returns whether it did.
+    /// Terminates the VM as failed, unless it has just been paused. Returns whether it did.
     fn end(&self) -> bool;
     /// The host's time, in nanoseconds since 1970.
     fn wall_ns(&self) -> u64;
 }
 
-/// What the cluster wants of the services.
+/// The cluster's settings for the services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub values: Values,
@@ -42,7 +43,7 @@ pub struct Settings {
     pub restart_after: Option<Duration>,
 }
 
-/// What is known of the guest.
+/// The guest's current status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub health: Health,
@@ -99,7 +100,7 @@ impl GuestServices {
         Ok(())
     }
 
-    /// It never waits for the guest.
+    /// Returns the guest's status, without waiting for the guest.
     pub fn report(&self) -> Report {
         let mut state = self.state();
         state.heartbeat.observe(self.sample(), Duration::ZERO);
@@ -120,7 +121,7 @@ impl GuestServices {
         }
     }
 
-    /// The guest is being asked to shut down, by whatever means, so its silence is no failure.
+    /// The guest is being asked to shut down, by whatever means, so its silence is not a failure.
     pub fn expect_shutdown(&self) {
         self.state().heartbeat.expect_shutdown();
     }
@@ -166,7 +167,8 @@ impl GuestServices {
         }
     }
 
-    /// Returns the length of the silence, if the VM is to be ended for it.
+    /// Adds running time to the heartbeat. Returns the duration of the silence, if it is long enough to terminate the
+    /// VM.
     fn count(&self, ran: Duration) -> Option<Duration> {
         let mut state = self.state();
         // A guest that we have frozen may be unable to run its agent.

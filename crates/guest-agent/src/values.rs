@@ -47,7 +47,7 @@ pub(crate) fn format(values: &Values) -> Result<String, InvalidValue> {
     values.iter().map(line).collect()
 }
 
-/// Skips lines that are not pairs, and one that the size limit cuts. The last line of a key counts.
+/// Skips lines that are not pairs, and a line that the size limit truncates. The last line for a key wins.
 pub(crate) fn parse(file: &[u8]) -> Values {
     let mut lines = file[..file.len().min(GUEST_FILE_BYTES_MAX)].split(|byte| *byte == b'\n');
     if file.len() > GUEST_FILE_BYTES_MAX {

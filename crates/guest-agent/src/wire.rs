@@ -18,7 +18,7 @@ pub const FILE_OPEN: &str = "guest-file-open";
 const LINE_BYTES_MAX: usize = 64 * 1024;
 /// How much stale output one synchronisation skips. It limits the CPU time that a flood can take.
 const STALE_BYTES_MAX: usize = 256 * 1024;
-/// What a shorter line counts as.
+/// A shorter line counts as this many bytes against that limit.
 const STALE_LINE_BYTES_MIN: usize = 128;
 const REFUSAL_BYTES_MAX: usize = 200;
 /// Resets the agent's parser, and precedes its reply to a synchronisation.
@@ -62,7 +62,7 @@ impl Wire {
         self.unanswered.map_or(Duration::ZERO, |(_, at)| ANSWER_MAX.saturating_sub(at.elapsed()))
     }
 
-    /// Finds the point in the agent's output after which its replies are to new requests.
+    /// Resynchronises with the agent, by skipping its output until its replies are to new requests.
     pub async fn sync(&mut self, longest: Duration) -> Result<(), AgentError> {
         if !self.pipe.is_open() {
             return Err(AgentError::Absent);
@@ -70,7 +70,7 @@ impl Wire {
         if self.unanswered.is_none() {
             self.pipe.discard();
         }
-        // Agents keep it as a signed number.
+        // Agents parse the ID as a signed number.
         let id = uuid::Uuid::new_v4().as_u64_pair().0 >> 1;
         self.write(&[SENTINEL], "guest-sync-delimited", json!({ "id": id }))?;
         within(longest, self.skip_to(id)).await
@@ -86,7 +86,7 @@ impl Wire {
             }
             self.note(&reply);
             skipped += bytes.max(STALE_LINE_BYTES_MIN);
-            // A guest that never stops talking must not keep this thread from other work.
+            // Yield, so that a guest that floods the port cannot starve this thread's other work.
             tokio::task::yield_now().await;
         }
         Err(AgentError::Nonsense)
@@ -109,7 +109,7 @@ impl Wire {
         .await
     }
 
-    /// Takes this for the reply to the unanswered command, if there is one.
+    /// Treats this as the reply to the unanswered command, if there is one.
     fn note(&mut self, reply: &Result<Value, AgentError>) {
         if let (Some((FILE_OPEN, _)), Ok(handle)) = (self.unanswered.take(), reply) {
             self.open_file = handle.as_i64();

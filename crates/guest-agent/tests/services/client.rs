@@ -11,7 +11,7 @@ use crate::rig::{Rig, pass};
 use crate::scripted::{Agent, SYNC};
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_is_found_behind_old_replies_and_what_it_says_is_bounded() {
+async fn sync_skips_stale_replies_and_agent_info_is_bounded() {
     let rig = Rig::start();
     let agent = Agent::start(&rig);
     let commands =

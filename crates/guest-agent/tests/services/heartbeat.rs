@@ -1,4 +1,4 @@
-//! When a silent guest is ended, and when it is not.
+//! When an unresponsive guest is terminated, and when it is not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ async fn assert_ends_after(rig: &Rig, seconds: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guest_that_is_silent_floods_or_replays_is_ended() {
+async fn a_guest_that_is_silent_floods_or_replays_is_terminated() {
     for reply in [&b""[..], &[b'x'; 100_000], &[b'\n'; 5_000], b"\xff{\"return\": 1}\n"] {
         let (rig, agent) = healthy().await;
         agent.sends(SYNC, reply);
@@ -42,7 +42,7 @@ async fn a_guest_that_is_silent_floods_or_replays_is_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_policy_a_heartbeat_is_only_lost_and_found() {
+async fn without_the_policy_a_lost_heartbeat_is_only_reported() {
     let (rig, agent) = healthy().await;
     restart_after(&rig, None);
     agent.hang();
@@ -54,7 +54,7 @@ async fn without_the_policy_a_heartbeat_is_only_lost_and_found() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_guest_is_not_ended_however_short_the_timeout() {
+async fn a_slow_guest_is_not_terminated_however_short_the_timeout() {
     let (rig, agent) = healthy().await;
     restart_after(&rig, Some(1));
     agent.script().delays.insert(SYNC, Duration::from_secs(8));
@@ -90,7 +90,7 @@ async fn an_agent_that_never_answered_counts_only_if_it_was_restored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_agent_ends_nothing_until_it_is_started_again() {
+async fn a_stopped_agent_does_not_terminate_the_vm_until_it_is_started_again() {
     let (rig, agent) = healthy().await;
     agent.hang();
     pass(50).await;

@@ -1,4 +1,4 @@
-//! What the poller asks for, when, and what it makes of the replies.
+//! The poller's requests, their timing, and the handling of the replies.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn writes(agent: &Agent) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn addresses_are_asked_for_often_until_there_is_one_and_are_parsed() {
+async fn addresses_are_polled_often_until_one_is_found_and_are_parsed() {
     let rig = Rig::start();
     let agent = Agent::start(&rig);
     pass(10).await;

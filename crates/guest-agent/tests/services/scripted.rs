@@ -84,7 +84,7 @@ impl Script {
     fn usual_reply(&mut self, command: &str, arguments: &Value) -> Vec<u8> {
         let value = match command {
             SYNC => {
-                // What is left of earlier requests comes first.
+                // Send leftovers of earlier requests first.
                 let reply = format!("{{\"return\": {}}}\n", arguments["id"]);
                 return [b"{\"return\": 7}\nnonsense\n{\xff", reply.as_bytes()].concat();
             }
