@@ -31,9 +31,9 @@ const LINKS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Image {
     pub(crate) file: File,
-    /// For messages.
+    /// The name to use in messages.
     pub(crate) name: String,
-    /// What the names in it are relative to; none for a download or a member of an OVA.
+    /// The base directory for the file names in the image; `None` for a download or a member of an OVA.
     pub(crate) directory: Option<PathBuf>,
 }
 
@@ -110,7 +110,7 @@ impl Image {
     }
 }
 
-/// The image that another one is based on, as that one names it.
+/// An image's reference to its backing file.
 struct Backing {
     name: Vec<u8>,
     /// None if the image does not record it.

@@ -36,8 +36,8 @@ pub enum Reach {
     Remote { proxy: Box<ProxySettings>, allowed: Vec<Cidr> },
 }
 
-/// Writes into an empty file, and returns whether the protocol has marked the end. Otherwise a broken connection looks
-/// like the end.
+/// Writes into an empty file, and returns whether the protocol marked the end of the data. If it did not, a broken
+/// connection looks like the end.
 pub(crate) fn download(job: &Job, url: &Uri, reach: &Reach, file: &File) -> Result<bool, Error> {
     job.report(STEP, 0, 0)?;
     let mut url = url.clone();
@@ -71,7 +71,7 @@ fn failed(reason: impl ToString) -> Error {
     Error::Download(reason.to_string())
 }
 
-/// Where a redirect leads. ureq could follow it, but would allow http, then https, then http again.
+/// Resolves a redirect's target. ureq could follow it, but would allow http, then https, then http again.
 fn redirect(from: &Uri, location: &str) -> Result<Uri, Error> {
     let scheme = from.scheme_str().unwrap_or_default();
     let origin = format!("{scheme}://{}", from.authority().map_or("", |it| it.as_str()));
@@ -122,7 +122,7 @@ impl Reach {
 /// Whether the address leads to this host itself, or to something that only its link can reach.
 fn is_local(address: IpAddr) -> bool {
     match address {
-        // Linux takes 0.0.0.0 for this host.
+        // Linux treats 0.0.0.0 as this host.
         IpAddr::V4(it) => it.is_loopback() || it.is_link_local() || it.octets()[0] == 0,
         IpAddr::V6(it) => {
             it.is_loopback()

@@ -23,7 +23,7 @@ pub enum Location {
 }
 
 impl Location {
-    /// A word that begins with `SCHEME://` is a URL, and any other a path.
+    /// An argument that begins with `SCHEME://` is a URL, and anything else is a path.
     pub fn parse(word: OsString) -> Result<Self, String> {
         let text = word.to_string_lossy();
         let is_scheme = |scheme: &&str| scheme.bytes().all(|it| it.is_ascii_alphanumeric());
@@ -74,7 +74,7 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
     image.unpacked(job)
 }
 
-/// Downloads into an empty file. It refuses a download whose end could be missing unnoticed.
+/// Downloads into an empty file. It refuses a download whose truncation could not be detected.
 pub fn fetch_into(
     job: &Job,
     (url, reach): (&Uri, &Reach),
@@ -98,7 +98,7 @@ impl Image {
         Ok(matches!(signature(&self.file)?, Some(Foreign::Compressed { .. })))
     }
 
-    /// Its contents if it is compressed, and otherwise itself.
+    /// The decompressed image, or the image itself if it is not compressed.
     pub fn unpacked(self, job: &Job) -> Result<Self, Error> {
         Ok(Self { file: unpack(job, &self.name, self.file)?, ..self })
     }

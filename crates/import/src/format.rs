@@ -49,7 +49,7 @@ impl Format {
     /// Detects the format of an image, or checks the given one. A file without a signature is raw by default.
     pub(crate) fn detect(image: &Image, given: Option<Self>) -> Result<Self, Error> {
         let Some(found) = signature(&image.file)? else {
-            // A fixed-size VHD that has lost its end has lost its signature too.
+            // A truncated fixed-size VHD has lost its signature, so go by the file name.
             let name = Path::new(&image.name);
             let is_vhd =
                 has_extension(name, "vhd") || has_extension(&name.with_extension(""), "vhd");
@@ -65,7 +65,7 @@ impl Format {
     }
 }
 
-/// What the first or last sector says that the file is.
+/// The format that the signature in the first or last sector indicates.
 pub(crate) fn signature(file: &File) -> Result<Option<Foreign>, Error> {
     length(file).and_then(|bytes| identify(file, bytes)).map_err(Error::during("reading the image"))
 }

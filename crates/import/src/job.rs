@@ -34,7 +34,7 @@ impl Scratch {
 
 type Report = dyn Fn(&str, u64, u64) -> ControlFlow<()> + Send;
 
-/// What long work needs: temporary files, and somebody to report to.
+/// The context of long work: a directory for temporary files, and a progress callback.
 pub struct Job {
     directory: PathBuf,
     report: Box<Report>,
@@ -70,7 +70,7 @@ impl Job {
         self.store_in(&file, step, from).map(|()| file)
     }
 
-    /// The same into an empty file.
+    /// Like `store`, into a given empty file.
     pub(crate) fn store_in(
         &self,
         file: &File,
@@ -103,7 +103,7 @@ impl Job {
         Metered { job: self, step, bytes: 0, total_bytes, inner }
     }
 
-    /// The same for a whole file.
+    /// Like `meter`, for a whole file.
     pub(crate) fn read<'a>(
         &'a self,
         step: &'a str,

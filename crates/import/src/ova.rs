@@ -61,7 +61,7 @@ pub fn pack(job: &Job, image: Image, configuration: Option<&str>) -> Result<Sour
     }
     let (hrefs, name) = (parse(&image, configuration)?.hrefs, image.name.clone());
     let file = image.file.try_clone().map_err(Error::during("reading the appliance"))?;
-    // Opening it reports a missing or damaged file in terms of the directory.
+    // Open the appliance first, so that a missing or damaged file is reported in terms of the directory.
     Appliance::open(
         job,
         Image { file, name: name.clone(), directory: image.directory.clone() },
@@ -177,7 +177,7 @@ impl Members {
     fn unpacked(&self, job: &Job, file: &FileRef, format: Option<Format>) -> Result<Image, Error> {
         let member = self.require("the descriptor", &file.href)?;
         let failed = Error::during("reading the appliance");
-        // Exporters give wrong sizes for sparse images, which show by themselves whether they are complete.
+        // Exporters give wrong sizes for sparse images, whose own tables show whether they are complete.
         let bytes = length(&member.file).map_err(&failed)?;
         if bytes < file.bytes && format.is_none() && signature(&member.file)?.is_none() {
             return Err(Error::Incomplete { file: member.name.clone(), bytes });

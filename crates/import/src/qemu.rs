@@ -26,7 +26,7 @@ const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// The files that `qemu-img` gets.
 pub(crate) struct Qemu<'a> {
     job: &'a Job,
-    /// With their names for messages.
+    /// Each file, with its name for messages.
     files: Vec<(File, String)>,
 }
 
@@ -79,8 +79,8 @@ impl<'a> Qemu<'a> {
         Ok(file)
     }
 
-    /// The words that drop root's privileges as far as the files can still be opened. In some containers, and on
-    /// some NFS mounts, that is not possible at all.
+    /// The command prefix that drops as many of root's privileges as possible while the files can still be opened. In
+    /// some containers, and on some NFS mounts, that is not possible at all.
     fn confinement(&self) -> Vec<&'static str> {
         let can_open = |words: &Vec<&str>| {
             let mut probe = Command::new(words[0]);
@@ -124,7 +124,7 @@ impl<'a> Qemu<'a> {
     /// Replaces the paths of descriptors with the names that the user knows.
     fn with_names(&self, text: String) -> String {
         let mut files = Vec::from_iter(&self.files);
-        // The path of descriptor 1 is the beginning of that of 10.
+        // Replace the higher numbers first, because the path of descriptor 1 is a prefix of that of 10.
         files.sort_by_key(|(file, _)| std::cmp::Reverse(file.as_raw_fd()));
         files.iter().fold(text, |text, (file, name)| text.replace(&descriptor_path(file), name))
     }

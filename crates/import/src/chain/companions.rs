@@ -52,7 +52,7 @@ impl Companions {
         found.next().filter(|_| found.next().is_none())
     }
 
-    /// The allowed file that `image` means by `name`. The named path itself is never opened.
+    /// Resolves a `name` in `image` to one of the allowed files. The named path itself is never opened.
     pub(crate) fn find(
         &self,
         image: &Image,

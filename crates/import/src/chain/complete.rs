@@ -52,7 +52,7 @@ pub(super) fn check(
     }
 }
 
-/// An image that cannot be read beyond its end.
+/// An image with bounds-checked reads.
 pub(super) struct Bounded<'a> {
     job: &'a Job,
     image: &'a Image,

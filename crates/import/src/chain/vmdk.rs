@@ -143,7 +143,7 @@ impl Extent {
     }
 }
 
-/// What stands between the first two quotation marks.
+/// The text between the first two quotation marks.
 fn quoted(line: &[u8]) -> Option<&[u8]> {
     let mut parts = line.split(|byte| *byte == b'"');
     parts.nth(1).filter(|_| parts.next().is_some())

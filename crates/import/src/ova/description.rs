@@ -49,7 +49,7 @@ fn description(machine: &Machine, configurations: &Configurations, disks: usize)
     }
 }
 
-/// An unknown word stands for the default.
+/// An unknown keyword is read as the default.
 impl From<&v1::Appliance> for Machine {
     fn from(appliance: &v1::Appliance) -> Self {
         let v1::Appliance { name, vcpus, memory_mib, networks, hardware, cloud_init, .. } =

@@ -19,7 +19,7 @@ const CIM: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2";
 const CONTROLLER_ID: usize = 3;
 const WRITING: &str = "writing the OVA";
 
-/// An OVA in the making.
+/// An OVA that is being built.
 pub struct Export {
     machine: Machine,
     disks: Vec<Disk>,

@@ -1,4 +1,4 @@
-//! The virtual hardware that an appliance's guest needs here, judged by what it had where it was exported.
+//! Infers the virtual hardware that an appliance's guest needs here from the hardware that it was exported with.
 
 use bellwether_types::vm::{
     BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel,
@@ -92,7 +92,7 @@ impl Devices {
         devices.with_machine_type()
     }
 
-    /// What [`Self::elements`] has written.
+    /// Reads the settings that [`Self::elements`] has written.
     fn recorded(system: Node<'_, '_>) -> Option<Self> {
         let element = system.descendants().find(|it| it.has_tag_name((NAMESPACE, "Machine")))?;
         let word = |name| attribute(element, name).unwrap_or_default();

@@ -37,9 +37,9 @@ pub struct Machine {
 pub(super) struct Disk {
     /// None for an empty disk.
     pub file: Option<FileRef>,
-    /// What the descriptor says. oVirt has called qcow2 images VMDK, so a signature overrides it.
+    /// The format according to the descriptor. oVirt has labelled qcow2 images as VMDK, so a signature overrides it.
     pub format: Option<Format>,
-    /// 0 if only the image says it.
+    /// 0 if only the image gives the size.
     pub bytes: u64,
 }
 
@@ -47,11 +47,11 @@ pub(super) struct Disk {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct FileRef {
     pub href: String,
-    /// 0 if the descriptor does not say it.
+    /// 0 if the descriptor does not give the size.
     pub bytes: u64,
 }
 
-/// What a descriptor says, for one configuration.
+/// A parsed descriptor, for one configuration.
 pub(super) struct Descriptor {
     pub machine: Machine,
     pub configurations: Configurations,

@@ -1,8 +1,8 @@
-//! Images that have lost their end.
+//! Truncated images.
 
 use crate::{Bench, assert_refused};
 
-/// Cuts a file at many places. The import must refuse each, unless only padding was lost.
+/// Truncates a file at many offsets. The import must refuse each, unless only padding was lost.
 #[track_caller]
 fn assert_no_cut_is_misread(bench: &Bench, image: &str, cut: &str, with: &[&str], what: &str) {
     let expected = bench.import(image, with).unwrap_or_else(|error| panic!("{what}: {error}"));
@@ -24,7 +24,7 @@ fn assert_no_cut_is_misread(bench: &Bench, image: &str, cut: &str, with: &[&str]
 }
 
 #[test]
-fn an_image_of_any_format_that_is_cut_short_is_refused() {
+fn a_truncated_image_of_any_format_is_refused() {
     let bench = Bench::new();
     for (driver, options, with) in [
         ("qcow2", "", None),

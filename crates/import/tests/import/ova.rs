@@ -127,7 +127,7 @@ fn the_dialects_of_other_exporters_are_imported() {
 }
 
 #[test]
-fn one_iso_is_kept_and_other_media_are_named() {
+fn one_iso_is_kept_and_other_media_are_reported() {
     let bench = Bench::new();
     members(&bench);
     let iso = [&[0; 32 << 10][..], b"\0BEA01", &[7; 2042]].concat();
