@@ -10,7 +10,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::{JailError, Profile, during, landlock, privileges, root, seccomp};
 
-/// What confines this process, and what this host cannot provide.
+/// The confinement of this process, including the layers that this host cannot provide.
 #[derive(Clone, Debug)]
 pub struct Protection {
     uid: u32,

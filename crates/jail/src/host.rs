@@ -6,7 +6,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::{Profile, root, seccomp};
 
-/// The first uid of a jailed process, and the end of those of processes and disk owners.
+/// The range of uids that jailed processes and disk owners use: its first uid, and its end.
 const UIDS: (u64, u64) = (0x7000_0000, 0x7FFE_0000);
 
 const NEEDED: [(CapabilitySet, &str); 6] = [

@@ -29,7 +29,7 @@ fn limit(resource: Resource, value: u64) -> Result<()> {
     setrlimit(resource, Rlimit { current: Some(value), maximum: Some(value) })
 }
 
-/// Takes `id` as uid and gid, and gives up every way back.
+/// Switches to `id` as uid and gid, and irreversibly drops all privileges.
 pub fn drop_to(id: u32) -> std::result::Result<(), JailError> {
     clear_bounding_set().map_err(during("clear the capability bounding set"))?;
     change_identity(id).map_err(during("change the uid"))?;

@@ -102,7 +102,7 @@ fn add_network_files() -> io::Result<()> {
     paths.extend(env::var_os("SSL_CERT_DIR").iter().flat_map(env::split_paths));
     paths.retain(|path| path.is_absolute() && path.exists());
     paths.retain(|path| path.components().all(|part| part != Component::ParentDir));
-    // A directory brings along what is in it.
+    // Skip paths below another one, because binding a directory includes its contents.
     paths.sort();
     paths.dedup_by(|later, earlier| later.starts_with(earlier));
     paths.iter().try_for_each(|path| bind(path, READ_ONLY))

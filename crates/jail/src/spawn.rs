@@ -28,8 +28,8 @@ pub fn spawn_in_pid_namespace(
     // SAFETY: the closure makes one system call, and neither allocates nor locks.
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
     let (sender, pid) = mpsc::sync_channel(1);
-    // A thread of its own, because it cannot start threads after `unshare`. It also waits, because the
-    // parent-death signal is sent when the spawning thread ends.
+    // Use a dedicated thread, because a thread cannot start threads after `unshare`. It also waits for the child,
+    // because the parent-death signal is sent when the spawning thread ends.
     let parent = thread::Builder::new().name("parent".into()).spawn(move || {
         // SAFETY: the flags do not include FILES, so all threads keep seeing the same descriptors.
         unsafe { unshare_unsafe(UnshareFlags::NEWPID) }?;

@@ -32,7 +32,8 @@ pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
         }
         return Ok(directories);
     }
-    // Only the root, which has no `cgroup.type`, is exempt from the rule about processes.
+    // Only the root, which has no `cgroup.type`, is exempt from the rule against having both processes and children
+    // with limits.
     match own("").filter(|own| has_controllers(own) && !own.join("cgroup.type").exists()) {
         Some(root) => enable_controllers(&root).map_err(unusable),
         None => Err("the agent has no cgroup with the memory and pids controllers; start \

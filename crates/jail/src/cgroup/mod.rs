@@ -76,7 +76,7 @@ impl Groups {
         let memory_file = if *is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
         write(memory, memory_file, limits.memory_bytes)?;
         write(pids, "pids.max", limits.tasks.min(TASKS_MAX))?;
-        // A weight that the host cannot apply is no reason not to start.
+        // A weight that the host cannot apply must not prevent the start.
         if cpu.is_some() || limits.cpu.limit_percent.is_some() {
             locks.extend(cpu::set(&group.directories, limits.cpu)?);
         }
@@ -109,7 +109,7 @@ impl Groups {
     }
 }
 
-/// Units such as `bellwether-agent.service` are not.
+/// Whether a cgroup is one of ours. Those of systemd units, such as `bellwether-agent.service`, are not.
 fn is_ours(path: &Path) -> bool {
     let is_unit =
         path.extension().is_some_and(|it| it == "service" || it == "slice" || it == "scope");
@@ -175,7 +175,7 @@ fn create_locked(path: &Path) -> io::Result<File> {
         create_directory(path)?;
         let Ok(directory) = File::open(path) else { continue };
         directory.lock_shared()?;
-        // A sweep may have come before the lock.
+        // A sweep may have removed the directory before it was locked.
         if path.exists() {
             return Ok(directory);
         }

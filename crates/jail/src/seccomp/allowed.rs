@@ -105,7 +105,7 @@ const VMM: &[i64] = &[
     libc::SYS_timerfd_settime,
 ];
 
-/// What it takes to start a dynamically linked program.
+/// The calls that starting a dynamically linked program needs.
 const LOADER: &[i64] = &[
     libc::SYS_access,
     libc::SYS_arch_prctl,
