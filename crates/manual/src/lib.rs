@@ -70,7 +70,7 @@ pub fn markdown(command: Command) -> String {
 fn add_help(mut command: Command, page: &mut String) {
     let name = command.get_bin_name().unwrap_or(command.get_name()).to_owned();
     let is_top = !name.contains(' ');
-    // A group's help only lists the sections that follow.
+    // Skip a command group's help, which only lists the sections that follow.
     if is_top || !command.has_subcommands() {
         let about = command.get_long_about().or(command.get_about()).cloned().unwrap_or_default();
         command = command.about(about).mut_args(|it| {
