@@ -33,7 +33,7 @@ pub fn serve(mut stream: impl Read + Write, exports: &dyn Exports) -> io::Result
     }
 }
 
-/// Many clients just close the connection.
+/// Whether an error just means that the client has disconnected, as many do without notice.
 fn has_left(error: &io::Error) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | BrokenPipe | ConnectionReset)

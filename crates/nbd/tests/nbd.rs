@@ -48,7 +48,7 @@ fn read(client: &mut Client<UnixStream>, offset: u64, length: usize) -> io::Resu
     client.read(offset, &mut data).map(|()| data)
 }
 
-/// A peer that says what it was given, whatever it hears.
+/// A peer that sends fixed bytes, and records what it receives.
 struct Script<'a> {
     says: &'a [u8],
     heard: Vec<u8>,
