@@ -86,8 +86,8 @@ fn accepts(rule: &Value, bridge: &str) -> bool {
         && items(&rule["expr"]).any(selects_bridge)
 }
 
-/// The VLANs, by bridge, that no port leads out of this host. Each problem is a sentence with a remedy. Bridges that
-/// this host lacks are skipped.
+/// Reports the VLANs, by bridge, that no uplink of this host carries. Each problem is a sentence with a remedy. Bridges
+/// that this host lacks are skipped.
 pub fn vlan_problems(wanted: &BTreeMap<String, BTreeSet<u32>>) -> Result<Vec<String>, Error> {
     if wanted.values().all(BTreeSet::is_empty) {
         return Ok(Vec::new());

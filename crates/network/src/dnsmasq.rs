@@ -43,7 +43,7 @@ pub fn ensure(dir: &Path, overlay: &Overlay, bridge_index: u32) -> Result<(), Er
     }
     stop(dir)?;
     fs::write(&path, wanted).map_err(Error::file("write", &path))?;
-    // It returns once the daemon listens.
+    // dnsmasq's parent process exits once the daemon is listening.
     DNSMASQ.run("start its DHCP and DNS server", &arguments(dir), "")?;
     tracing::info!(network = overlay.name, "started a network's DHCP and DNS server");
     Ok(())
@@ -70,7 +70,7 @@ fn arguments(dir: &Path) -> [OsString; 2] {
     })
 }
 
-/// A pidfd of the running server. Its command line tells it from a process that has reused its ID.
+/// A pidfd of the running server. Its command line distinguishes it from a process that has reused its ID.
 fn find(dir: &Path) -> Option<OwnedFd> {
     let id: u32 = fs::read_to_string(dir.join(PID_FILE)).ok()?.trim().parse().ok()?;
     let process = pidfd_open(Pid::from_raw(id.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
@@ -112,7 +112,7 @@ fn lease_lines(Lease { mac, address, name }: &Lease, domain: Option<&str>) -> Ve
     lines
 }
 
-/// Whether the text is a name to DNS, and nothing else to dnsmasq, which reads digits as a number or an address.
+/// Whether the text is a valid DNS name that dnsmasq cannot misread. It parses digits as a number or an address.
 fn is_dns_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_is_no_host_name_stays_out_of_the_configuration() {
+    fn an_invalid_host_name_stays_out_of_the_configuration() {
         let lines = |name: &str| {
             let (mac, address) = ("02:00:00:00:00:01".parse().unwrap(), [10, 88, 0, 2].into());
             lease_lines(&Lease { mac, address, name: name.into() }, Some("lan"))

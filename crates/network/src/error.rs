@@ -1,4 +1,4 @@
-//! What can go wrong, in words for the operator who reads `bell network show`.
+//! Errors, worded for the operator who reads `bell network show`.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,8 @@
 //! The table `bridge bellwether`: the firewall rules and quarantines of NICs, on any bridge.
 //!
-//! What a VM sends is judged before the bridge forwards it, and what it receives after, so traffic with the host is
-//! covered too. Of TCP only the first SYN is judged: a connection then needs no state, and survives a migration.
+//! A VM's outgoing traffic is filtered before the bridge forwards it, and its incoming traffic after, so traffic with
+//! the host is covered too. Of TCP only the first SYN is filtered: a connection then needs no state, and survives a
+//! migration.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +12,11 @@ use bellwether_types::network::{Cidr, Direction, FirewallRule, Protocol, tap_pre
 use crate::nft::{chain, header_of, set};
 use crate::{Config, Policy};
 
-/// How one direction of a NIC's traffic is found.
+/// How the rules match one direction of a NIC's traffic.
 struct Side {
     direction: Direction,
     hook: &'static str,
-    /// How the keys for the NIC's bridge port begin.
+    /// The prefix of the nft keys for the NIC's bridge port.
     port: &'static str,
     /// The address fields of the VM and of the other end.
     own: &'static str,

@@ -52,7 +52,7 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// `record` is a directory for this alone, which a reboot removes. It is created when it is needed.
+    /// `record` is a dedicated directory, which a reboot removes. It is created when it is needed.
     pub fn new(record: PathBuf) -> Self {
         // dnsmasq changes its directory before it writes its pid file.
         let record = std::path::absolute(&record).unwrap_or(record);
@@ -80,7 +80,7 @@ impl Networks {
     fn apply_all(&mut self, config: &Config, problems: &mut Vec<Error>) -> Result<(), Error> {
         fs::create_dir_all(&self.record).map_err(Error::file("create", &self.record))?;
         problems.extend(self.apply_filters(config).err());
-        // A bridge never exists without the rules that confine its guests: they come first and go last.
+        // A bridge never exists without the rules that confine its guests: they are added first and removed last.
         let links = Links::read()?;
         self.remove_stale(config, &links)?;
         let is_router = config.overlays.iter().any(Overlay::is_routed_here);

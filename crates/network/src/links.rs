@@ -47,7 +47,7 @@ struct ForwardingEntry {
     dst: Option<IpAddr>,
 }
 
-/// It does not begin with `bw`, by which the NIC filters recognise taps.
+/// The name must not begin with `bw`, which is how the NIC filters recognise taps.
 fn tunnel_name(id: u32) -> String {
     format!("vxbw{id}")
 }

@@ -7,8 +7,8 @@ use crate::config::VXLAN_PORT;
 use crate::nft::{chain, header_of, set};
 use crate::{Config, Forward, Overlay};
 
-/// Servers on these ports trust the host's address, which masquerading lends to guests: rpcbind, NFS, iSCSI, VXLAN
-/// and NFS's mountd. DHCP passes every NIC filter, so it must not leave the network either.
+/// Servers on these ports trust the host's address, which masquerading gives to guests: rpcbind, NFS, iSCSI, VXLAN and
+/// NFS's mountd. DHCP passes every NIC filter, so it must not leave the network either.
 const BLOCKED_PORTS: [u16; 6] = [67, 111, 2049, 3260, VXLAN_PORT, 20048];
 /// A router never forwards to these, and a cloud provider serves the host's credentials there.
 const LINK_LOCAL: &str = "169.254.0.0/16";

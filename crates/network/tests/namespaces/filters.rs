@@ -28,7 +28,7 @@ fn filter(world: &mut World, policy: &Policy) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root and the network programs"]
-fn rules_judge_new_connections_and_follow_a_migration() {
+fn rules_filter_new_connections_and_follow_a_migration() {
     isolated(|mut world| {
         world.add_network(1, true);
         let (guest, near, far) = (world.guest(0, 1, 2), world.guest(0, 1, 3), world.guest(1, 1, 4));

@@ -72,7 +72,7 @@ fn only_what_is_ours_is_removed() {
 
 #[test]
 #[ignore = "needs root and the network programs"]
-fn a_busy_port_is_reported_and_a_stale_pid_file_harms_nobody() {
+fn a_busy_port_is_reported_and_a_stale_pid_file_is_harmless() {
     isolated(|mut world| {
         world.add_network(1, true);
         let node = &mut world.nodes[1];

@@ -20,7 +20,7 @@ use bellwether_types::network::tap_prefix;
 use rustix::thread::move_into_link_name_space;
 
 pub const LONG: Duration = Duration::from_secs(10);
-/// How long something that must not arrive is waited for. What may arrive takes about a millisecond.
+/// How long to wait for traffic that must not arrive. Allowed traffic takes about a millisecond.
 const SHORT: Duration = Duration::from_millis(300);
 const INSIDE: &str = "BELLWETHER_TEST_IN_NAMESPACES";
 
