@@ -21,7 +21,7 @@ use crate::wire::PAGE_BYTES;
 const SPARE_BYTES: u64 = 256 << 10;
 
 impl Receiver {
-    /// Makes the files those of the committed point, and trims the journal.
+    /// Applies the committed point to the files, and trims the journal.
     pub fn apply(&mut self) -> Result<()> {
         if self.store.record.pending.is_some() {
             let changed = self.changed_files()?;
@@ -55,7 +55,7 @@ impl Receiver {
         let mut changed = Outputs::new();
         for (_, file) in files_of(&vms).filter(|(_, file)| !is_original(file)) {
             let (path, disk) = (path_of(file), self.store.disk(file.file.as_ref())?);
-            // The recorded size, because an earlier attempt may have resized the file.
+            // Use the recorded size, because an earlier attempt may have resized the file.
             let recorded = self.store.record.files.get(path).and_then(|it| it.version);
             let is_resized = !disk.is_device && recorded.is_none_or(|it| it.bytes != file.bytes);
             if is_resized || self.staging.runs(path, 0..file.bytes).next().is_some() {
@@ -69,7 +69,7 @@ impl Receiver {
         let Some(previous) = self.store.record.previous() else { return Ok(()) };
         let (directory, number) = (&self.store.directory, previous.number);
         if self.journal.contains_key(&number) {
-            // The last job has written it, and may have changed the files since.
+            // The previous job already wrote the undo file, and may have changed the files since.
             return Ok(sync_parent(&point_path(directory, number))?);
         }
         let mut undo = Undo::create(directory, previous, self.pinned_bytes_max())?;
@@ -117,7 +117,7 @@ impl Receiver {
         self.journal_bytes_max.saturating_mul(2)
     }
 
-    /// Moves the record's oldest point. The caller saves the record, and then removes the files.
+    /// Advances the record's oldest point. The caller saves the record, and then removes the files.
     pub(crate) fn trim(&mut self) {
         let (directory, record) = (&self.store.directory, &self.store.record);
         let now_ms = record.newest.as_ref().map_or(0, |it| it.until_ms);
@@ -158,7 +158,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Repeats `work` while the journal's storage is full, each time without the oldest quarter of the points.
+    /// Retries `work` while the journal's storage is full, dropping the oldest quarter of the points each time.
     pub(crate) fn with_space(&mut self, work: impl Fn(&mut Self) -> Result<()>) -> Result<()> {
         loop {
             let result = work(self);
@@ -175,7 +175,7 @@ impl Receiver {
         }
     }
 
-    /// Checks that the staged pages fit into their files. The undo data is not counted, because it can be given up.
+    /// Checks that the staged pages fit into their files. The undo data is not counted, because it can be discarded.
     pub(crate) fn require_space_to_apply(&self) -> Result<()> {
         let directory = &self.store.directory.path;
         let mut storages = BTreeMap::<u64, (PathBuf, Vec<(&String, &Arc<Disk>)>)>::new();

@@ -19,9 +19,9 @@ use crate::wire::{FILE_BYTES_MAX, unpack_blocks};
 const VMS_MAX: usize = 32;
 /// The disks, a kernel and an initrd.
 const FILES_MAX: usize = DISKS_MAX + 2;
-/// Of all points of the journal.
+/// The limit on distinct files across all points of the journal.
 const RECORDED_FILES_MAX: usize = 4096;
-/// The candidates of this much take 512 MiB of memory.
+/// The candidate bitmaps for a point of this size take 512 MiB of memory.
 const POINT_BYTES_MAX: u64 = 256 << 40;
 const TEXT_BYTES_MAX: usize = 256;
 const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
@@ -33,9 +33,9 @@ pub struct Expected {
     pub path: String,
     pub bytes: u64,
     pub candidates: Bitmap,
-    /// `None` for a read-only file that the replica has.
+    /// `None` for a read-only file that the replica already has.
     pub disk: Option<Arc<Disk>>,
-    /// A point contains the file, so it is not written in place.
+    /// An existing point contains the file, so its changes are staged instead of written in place.
     pub is_staged: bool,
 }
 
@@ -65,7 +65,7 @@ pub fn validate(vms: &[v1::ReplicaVm]) -> Result<()> {
     require(total_bytes <= POINT_BYTES_MAX, "a point is larger than 256 TiB")
 }
 
-/// Removes from a VM what a stored point does not have.
+/// Strips a VM of the fields that a stored point does not keep.
 pub fn stored(vm: &v1::ReplicaVm) -> v1::ReplicaVm {
     let consistency = CONSISTENCIES[rank(&vm.consistency)].into();
     let mut vm = v1::ReplicaVm {
@@ -118,13 +118,13 @@ impl Store {
         Ok(expected)
     }
 
-    /// Makes a read-only file its original, if that has the right contents.
+    /// Uses this site's original in place of a read-only file, if the original has the right contents.
     fn use_original(&mut self, file: &mut v1::ReplicaFile) -> bool {
         if file.slot.is_some() || file.original.is_empty() || file.content_hash.is_empty() {
             return false;
         }
         let path = file.original.clone();
-        // An original that cannot be read is only a missed saving.
+        // An unreadable original is not an error: the file is just transferred instead.
         let version = Version::at(&path).ok().flatten();
         if version.is_none_or(|it| it.bytes != file.bytes) {
             return false;
@@ -188,7 +188,7 @@ impl Store {
         let is_staged = state.is_some_and(|it| record.protects(it));
         let has_base = file.slot.is_some() && state.is_some_and(|it| it.has_base);
         if disk.is_some() && !has_base && !candidates.all(&(0..file.bytes)) {
-            // The next stream then learns that the file has no token.
+            // Save first, so that the next stream learns that the file has no token.
             self.save()?;
             return Err(Error::Refused(format!(
                 "`{path}` has to be compared completely; the next attempt does that"
@@ -208,7 +208,7 @@ impl Store {
     }
 }
 
-/// Gives a file another path if its own is an original's. That happens to one that this site once received.
+/// Gives a file another path if its own belongs to an original. That happens to a file that this site received earlier.
 fn avoid(originals: &BTreeSet<String>, file: &mut v1::ReplicaFile) {
     let Some(file) = &mut file.file else { return };
     while originals.contains(&file.path) {

@@ -1,7 +1,7 @@
-//! Copies a point beside a receiver.
+//! Copies a point while a receiver is running.
 //!
-//! The receiver changes the files while they are copied. But it saves the undo data of a page before it changes that,
-//! so undoing all points that exist once the copy is complete gives exactly the wanted one.
+//! The receiver changes the files while they are copied. But it saves the undo data of a page before it changes the
+//! page, so undoing all points that exist once the copy is complete gives exactly the wanted one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::points::{Points, restored};
 use crate::record::{Point, Record, files_of, is_original, key_of, path_of};
 use crate::store::{Directory, LOCK_WAIT, READERS, STAGING};
 
-/// How often, and how long each time, a copy waits for a receiver to apply its point. That saves a second attempt.
+/// How many times, and how long each time, a copy waits for a receiver to apply its point. Waiting avoids a second
+/// attempt.
 const APPLY_CHECKS_MAX: usize = 100;
 const APPLY_WAIT: Duration = Duration::from_millis(20);
 
@@ -118,7 +119,7 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
     Ok((drafts, outputs))
 }
 
-/// No journal covers an original.
+/// Checks the copy of an original, because no journal protects an original against changes.
 fn require_original(file: &v1::ReplicaFile, copy: &Disk) -> Result<()> {
     let is_same = copy.bytes()? == file.bytes
         && (file.content_hash.is_empty() || content_hash(copy, file.bytes)? == file.content_hash);

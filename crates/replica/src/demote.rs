@@ -36,7 +36,7 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
     if recorded < generation {
         store.finish_promotion()?;
         let record = &store.record;
-        // A failover may be overtaken before its promotion. The files have then stayed a replica.
+        // A failover may be superseded before its promotion, in which case the files are still a replica.
         let was_replica = recorded > 0 && !record.is_owner && (!record.is_final || vms.is_empty());
         if !was_replica || store.lock_disks()? {
             missing = store.convert(job, vms, generation, report)?;
@@ -65,7 +65,7 @@ impl Store {
         report: Report,
     ) -> Result<Vec<String>> {
         let (mut vms, missing) = self.survey(vms)?;
-        // The files of an accepted final point are the VMs' own, even those that they have detached since.
+        // The files of an accepted final point are the VMs' own, even those that were detached since.
         let arrived = self.record.newest.as_ref().filter(|_| self.record.is_final);
         let arrived = arrived.map_or(&[][..], |it| it.vms.as_slice());
         let own = [arrived, vms.as_slice()].concat();
@@ -158,7 +158,7 @@ impl Store {
     }
 }
 
-/// A read-only file stays where the VM had it.
+/// Marks a read-only file as an original, so that it stays where the VM had it.
 fn make_original(file: &mut v1::ReplicaFile) {
     if file.original.is_empty() {
         file.original = path_of(file).to_owned();

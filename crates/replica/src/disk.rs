@@ -49,7 +49,7 @@ pub fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     range.step_by(PIECE_BYTES as usize).map(move |start| start..end.min(start + PIECE_BYTES))
 }
 
-/// A missing file is no error.
+/// Removes a file. A missing file is not an error.
 pub fn unlink(path: &Path) -> Result<()> {
     if_found(fs::remove_file(path).context("remove", path))?;
     Ok(())
@@ -154,7 +154,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes a hole where that is possible.
+    /// Zeroes a range, by punching a hole if possible.
     pub fn zero(&self, range: Range<u64>) -> Result<()> {
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if range.is_empty()
@@ -178,7 +178,7 @@ impl Disk {
         changes.zeros.iter().try_for_each(|range| self.zero(range.start..range.end.min(end)))
     }
 
-    /// Includes the modification time, which the record relies on.
+    /// Flushes the file including its modification time, which the record relies on.
     pub fn sync(&self) -> Result<()> {
         self.flushed(self.file.sync_all())
     }
@@ -189,7 +189,7 @@ impl Disk {
 
     fn flushed(&self, result: std::io::Result<()>) -> Result<()> {
         self.unflushed_bytes.store(0, Ordering::Relaxed);
-        // After a failed flush the cache shows data that the storage lacks, and the next job would believe it.
+        // After a failed flush, drop the cache: it holds data that the storage lacks, which the next job would trust.
         Ok(result.inspect_err(|_| self.drop_cache()).context("flush", &self.path)?)
     }
 

@@ -9,10 +9,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A job or a frame is wrong, whatever the replica holds.
+    /// A job or a frame is invalid, regardless of the replica's state.
     #[error("{0}")]
     Invalid(String),
-    /// What the replica holds does not allow the request.
+    /// The replica's state does not allow the request.
     #[error("{0}")]
     Refused(String),
     #[error("{0}")]

@@ -1,4 +1,4 @@
-//! The frames of which all of a replica's own files consist. The crate's documentation has their layout.
+//! The frame format of all of a replica's own files. The crate's documentation has the layout.
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::wire::Changes;
 const MAGIC: &[u8; 7] = b"BWREPLI";
 const VERSION: u8 = b'1';
 const HEADER_BYTES: u64 = 24;
-/// Where the bytes begin that the checksum covers.
+/// The offset of the first byte that the checksum covers.
 const CHECKED_FROM: usize = 16;
 const BODY_BYTES_MAX: u64 = 256 << 20;
 
@@ -72,7 +72,7 @@ pub fn encode(message: &impl Message, data: &[u8]) -> Vec<u8> {
 /// Reads the frames of a file in order.
 pub struct Reader<'a> {
     disk: &'a Disk,
-    /// What follows the last valid frame.
+    /// The range after the last valid frame.
     pub rest: Range<u64>,
 }
 
@@ -111,7 +111,7 @@ impl<'a> Reader<'a> {
         Ok(Some((message, data)))
     }
 
-    /// The same for a frame that must be there.
+    /// Like `read`, for a frame that must exist.
     pub fn require<M: Message + Default>(&mut self) -> Result<(M, Vec<u8>)> {
         self.read()?.ok_or_else(|| Error::Damaged(self.disk.path.clone()))
     }
@@ -123,7 +123,7 @@ pub fn first<M: Message + Default>(path: &Path) -> Result<Option<M>> {
     Ok(Some(Reader::new(&disk)?.require()?.0))
 }
 
-/// A file of frames that gets its name once it is whole. It is removed if it is dropped before.
+/// A file of frames that is renamed into place once it is complete. It is removed if it is dropped before that.
 pub struct Writer {
     part: Disk,
     pub bytes: u64,

@@ -1,4 +1,4 @@
-//! Hashes the candidate blocks of a point, as the replica has them with what is staged.
+//! Hashes the candidate blocks of a point, as they are in the replica with the staged pages applied.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::error::Result;
 use crate::staging::Staging;
 use crate::wire::{HASHED_BLOCKS_MAX, hash_block, is_zero};
 
-/// For one message. These are below the protocol's limits, so that the sender starts soon and a stop is noticed.
+/// The limits of one message. They are below the protocol's limits, so that the sender starts soon and a stop is
+/// noticed.
 const BLOCKS_READ_MAX: usize = HASHED_BLOCKS_MAX / 4;
 const ZERO_BLOCKS_MAX: u64 = 1 << 20;
 

@@ -17,7 +17,7 @@ use crate::wire::{Changes, PAGE_BYTES};
 pub const JOURNAL: &str = "journal";
 const ZERO_RANGES_PER_FRAME_MAX: usize = 1 << 16;
 
-/// By the path of a replica's file: what is to get that file's contents, and their size.
+/// For each path of a replica's file, the disk that receives its contents, and their size.
 pub type Outputs = BTreeMap<String, (Arc<Disk>, u64)>;
 
 pub fn point_path(directory: &Directory, number: u64) -> PathBuf {
@@ -86,7 +86,7 @@ impl Undo {
         self.append(path, &old)
     }
 
-    /// Returns the size of the file; `None` if it was given up because it is too large.
+    /// Returns the size of the file; `None` if it was discarded because it is too large.
     pub fn commit(mut self) -> Result<Option<u64>> {
         if self.is_too_large() {
             return Ok(None);

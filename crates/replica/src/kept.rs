@@ -1,4 +1,5 @@
-//! Points of the kind `unreplicated`. They are outside the record, so that one can be deleted beside a receiver.
+//! Points of the kind `unreplicated`. They are outside the record, so that one can be deleted while a receiver is
+//! running.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +47,7 @@ pub fn find(directory: &Directory, number: u64) -> Result<Option<Point>> {
     frame::first(&point_path(directory, number))
 }
 
-/// In ascending order, and including those whose deletion was interrupted.
+/// The numbers of the kept points in ascending order, including those whose deletion was interrupted.
 pub fn numbers(directory: &Directory) -> Result<Vec<u64>> {
     let found = numbered(&directory.path.join(KEPT))?;
     let points = found.into_iter().filter(|(_, rest, _)| rest == "point" || rest == "deleted");
@@ -56,7 +57,7 @@ pub fn numbers(directory: &Directory) -> Result<Vec<u64>> {
 /// Returns whether the point existed.
 pub fn delete(directory: &Directory, number: u64) -> Result<bool> {
     let listed = point_path(directory, number);
-    // The point is no longer listed when its first copy disappears.
+    // Rename first, so that the point is no longer listed by the time its first copy disappears.
     let path = listed.with_extension("deleted");
     if if_found(fs::rename(&listed, &path).context("rename", &listed))?.is_some() {
         sync_parent(&path)?;

@@ -35,7 +35,7 @@ impl Points {
         Ok(Self { directory, record, is_taken_over })
     }
 
-    /// The oldest first.
+    /// Lists the points, oldest first.
     pub fn list(&self) -> Result<Vec<v1::RecoveryPoint>> {
         let summarise = |point: Point| summary(&self.directory, &point);
         let mut listed: Vec<_> =
@@ -82,7 +82,7 @@ impl Points {
         })
     }
 
-    /// The newest first. It ends at a point that a receiver has just trimmed, or that is damaged.
+    /// The journal's points, newest first. It ends at a point that a receiver has just trimmed, or that is damaged.
     fn journal(&self) -> impl Iterator<Item = Result<Point>> {
         let newest = self.record.newest.as_ref().map_or(0, |it| it.number);
         (self.record.oldest..=newest).rev().map_while(|number| match self.in_journal(number) {

@@ -37,13 +37,13 @@ pub fn promote(job: &v1::PromoteJob) -> Result<(v1::ReplicaPoint, bool)> {
     };
     store.finish_promotion()?;
     let mut answer = restored(&store.directory, &point);
-    // The size depends on what has been deleted, and a repetition gives the same answer.
+    // Clear the size, which depends on what has been deleted, so that a repeated call gives the same answer.
     answer.summary.iter_mut().for_each(|it| it.bytes = 0);
     Ok((answer, store.record.is_in_doubt))
 }
 
 impl Store {
-    /// Chooses the point, and records that the files are to become it. No receiver writes them afterwards.
+    /// Chooses the point, and records that the files will be reverted to it. No receiver writes them afterwards.
     fn decide(&mut self, generation: u64, number: u64, members: &[String]) -> Result<Point> {
         self.lock_disks()?;
         if self.record.is_stale(generation) {
@@ -55,7 +55,7 @@ impl Store {
         // The first point of a VM that is being added is durable before the cluster counts that VM as a member.
         point.vms.retain(|vm| members.is_empty() || members.contains(&vm.vm_id));
         if point.copies.is_empty() {
-            // Damage that is found halfway would cost the newer points too.
+            // Verify the journal first, because damage found halfway through would destroy the newer points too.
             rewind(&self.directory, &self.record, point.number, &Outputs::new())?;
         }
         // No copy is kept of a read-only file that this site has itself.

@@ -31,7 +31,7 @@ pub struct Receiver {
 struct Incoming {
     point: v1::ReplicaPoint,
     files: Arc<[Expected]>,
-    /// How much the pages may still change. No page comes twice, so this bounds the staging log.
+    /// How many more bytes the pages may change. No page is sent twice, so this bounds the staging log.
     allowed_bytes: u64,
 }
 
@@ -74,7 +74,7 @@ impl Receiver {
         Ok(receiver)
     }
 
-    /// What the replica has at the leader's time `now_ms`.
+    /// The replica's current base, at the leader's time `now_ms`.
     pub fn base(&self, now_ms: u64) -> v1::ReplicaBase {
         let record = &self.store.record;
         let states = record.files.values().filter(|it| !it.is_original);
@@ -100,7 +100,7 @@ impl Receiver {
         }
         validate(&point.vms)?;
         let files: Arc<[Expected]> = self.store.expect(&mut point.vms)?.into();
-        // What an earlier attempt has staged stays only where it is compared again.
+        // Keep an earlier attempt's staged pages only where they will be compared again.
         self.with_space(|receiver| {
             receiver.staging.retain(|path, range| {
                 let file =
@@ -210,7 +210,7 @@ impl Receiver {
         (record.last_number, record.pending) = (number, Some(Pending { previous, staged_bytes }));
     }
 
-    /// Makes the files' states those of the newest point, and returns its number.
+    /// Updates the files' recorded states to match the newest point, and returns its number.
     fn record_files(&mut self) -> u64 {
         let record = &mut self.store.record;
         let Some(newest) = &record.newest else { return 0 };

@@ -1,4 +1,4 @@
-//! What a replica records about itself. The messages here are stored, so their fields never change meaning.
+//! A replica's persistent record. The messages here are stored, so their fields never change meaning.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +16,7 @@ pub const CONSISTENCIES: [&str; 4] = ["crash", "file-system", "application", "st
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Record {
-    /// Rises with each write; 0 if there was none.
+    /// Incremented with each write; 0 if there was none.
     #[prost(uint64, tag = "1")]
     pub serial: u64,
     #[prost(uint64, tag = "2")]
@@ -92,7 +92,7 @@ pub struct FileState {
     pub token: String,
     #[prost(bytes = "vec", tag = "4")]
     pub also: Vec<u8>,
-    /// Of a read-only file; empty if it is unknown.
+    /// The content hash of a read-only file; empty if it is unknown.
     #[prost(bytes = "vec", tag = "5")]
     pub content_hash: Vec<u8>,
     /// Unset if the file does not exist.
@@ -101,7 +101,7 @@ pub struct FileState {
     /// The last point that contains the file, or 0.
     #[prost(uint64, tag = "7")]
     pub last_point: u64,
-    /// It is being written in place, so only the inode of `version` holds.
+    /// The file is being written in place, so only the inode of `version` is valid.
     #[prost(bool, tag = "8")]
     pub is_open: bool,
     /// It is an `original`, which is neither written nor locked.
@@ -167,7 +167,7 @@ pub fn rank(consistency: &str) -> usize {
 }
 
 impl FileState {
-    /// Its contents are no longer known.
+    /// Marks the file's contents as unknown.
     pub fn doubt(&mut self) {
         self.has_base = false;
         self.token.clear();
@@ -218,7 +218,7 @@ impl Record {
         (self.newest, self.oldest, self.is_in_doubt) = (None, self.last_number + 1, false);
     }
 
-    /// Gives up whatever relied on a file that something else has changed, and returns whether there was one.
+    /// Invalidates everything that relied on an externally modified file, and returns whether there was one.
     pub fn note_foreign_changes(&mut self) -> Result<bool> {
         let mut found = false;
         let paths: Vec<String> = self.files.keys().cloned().collect();
@@ -255,7 +255,8 @@ impl Record {
         Ok(found)
     }
 
-    /// The newest point stays unless the file `is_lost`: after a disaster, a disk that was touched is better than none.
+    /// The newest point stays unless the file `is_lost`: after a disaster, an externally modified disk is better than
+    /// none.
     fn distrust(&mut self, path: &str, now: Option<Version>, is_lost: bool) {
         let Some(state) = self.files.get_mut(path) else { return };
         state.doubt();

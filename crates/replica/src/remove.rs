@@ -97,7 +97,7 @@ fn remove_unlisted(mut store: Store) -> Result<Store> {
     }
     record.files.retain(|path, _| !used.contains(path));
     record.drop_points();
-    // On a full storage the save may fail, and deleting is what helps.
+    // Ignore a failed save: on a full storage, the deletion is what frees space.
     let _deleted_anyway = store.save();
     store.forget_files(|_, _| false)?;
     Ok(store)

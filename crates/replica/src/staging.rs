@@ -14,7 +14,7 @@ use crate::wire::Changes;
 
 const RUNS_MAX: usize = 1 << 24;
 const DROPPED_PER_FRAME_MAX: usize = 1 << 16;
-/// A log with more superseded data than this, and than current data, begins again.
+/// A log is reset once its superseded data exceeds both this size and its current data.
 const GARBAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// A staged range, and the offset of its data in the log; `None` for zeros.
@@ -80,7 +80,7 @@ impl Index {
     }
 }
 
-/// One thread changes it, and others may read.
+/// The staging log. One thread modifies it, and others may read it.
 pub struct Staging {
     log: Disk,
     index: Mutex<Index>,
@@ -133,7 +133,7 @@ impl Staging {
         self.log.resize(0)
     }
 
-    /// Returns the length of the log.
+    /// Flushes the log, and returns its length.
     pub fn sync(&self) -> Result<u64> {
         let log_bytes = self.index().log_bytes;
         if log_bytes > 0 {
@@ -160,7 +160,7 @@ impl Staging {
         })
     }
 
-    /// Puts what is staged over `data`, which was read from `offset` of the file.
+    /// Overlays the staged pages on `data`, which was read from `offset` of the file.
     pub fn overlay(&self, path: &str, offset: u64, data: &mut [u8]) -> Result<()> {
         for (range, at) in self.runs(path, offset..offset + data.len() as u64) {
             let part = &mut data[(range.start - offset) as usize..(range.end - offset) as usize];

@@ -66,7 +66,7 @@ impl Directory {
         Ok(Self { storage: storage.into(), id: id.into(), path: storage.join("replicas").join(id) })
     }
 
-    /// Also returns the generation.
+    /// The directory that a job names, and the job's generation.
     pub fn of(replica: Option<&v1::ReplicaRef>) -> Result<(Self, u64)> {
         let named = replica.and_then(|it| Some((it, it.storage.as_ref()?)));
         let (replica, storage) =
@@ -83,7 +83,7 @@ impl Directory {
         path.parent().is_some_and(|it| it.ends_with(Path::new("replicas").join(&self.id)))
     }
 
-    /// Reads the record, perhaps beside a writer. A replica that has none gets the default.
+    /// Reads the record, possibly while a writer is running. A replica without one gets the default.
     pub fn read(&self) -> Result<Record> {
         let slot = |name: &str| match Disk::peek(&self.path.join(name))? {
             Some(disk) if disk.bytes()? > 0 => {
@@ -92,7 +92,7 @@ impl Directory {
             _ => Ok(None),
         };
         let mut before = None;
-        // The slots are not read at one instant, so only two equal readings show what was current.
+        // The slots are not read atomically, so only two identical readings in a row are consistent.
         for _ in 0..READ_ATTEMPTS_MAX {
             let slots = [slot(RECORDS[0])?, slot(RECORDS[1])?];
             if before.as_ref() == Some(&slots) {
@@ -107,7 +107,7 @@ impl Directory {
         Err(Error::Refused("the replica changes too fast to be read; try again".into()))
     }
 
-    /// The same, without the points that a change by something else has spoilt.
+    /// Like `read`, but without the points that an external modification has invalidated.
     pub fn read_checked(&self) -> Result<Record> {
         let mut record = self.read()?;
         if !record.is_owner && record.note_foreign_changes()? {
@@ -121,13 +121,13 @@ impl Directory {
     }
 }
 
-/// The right to change a replica.
+/// Exclusive write access to a replica.
 pub struct Store {
     pub directory: Directory,
     pub record: Record,
     /// The locked files, by path.
     pub disks: BTreeMap<String, Arc<Disk>>,
-    /// Last, so that the next job finds the disks unlocked.
+    /// Declared last, so that it is unlocked last and the next job finds the disks unlocked.
     slots: [Disk; 2],
 }
 

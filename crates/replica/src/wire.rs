@@ -12,9 +12,9 @@ pub const PAGE_BYTES: u64 = 4096;
 pub const HASH_BYTES: usize = 16;
 /// The hashes of one block. A short last block has as many, of pages that are padded with zeros.
 pub const BLOCK_HASH_BYTES: usize = HASH_BYTES * (BLOCK_BYTES / PAGE_BYTES) as usize;
-/// Of one `PageHashes`.
+/// The most blocks in one `PageHashes`.
 pub const HASHED_BLOCKS_MAX: usize = 1024;
-/// Of one `Pages` or `MemoryRange`.
+/// The most data in one `Pages` or `MemoryRange`.
 pub const DATA_BYTES_MAX: usize = 1 << 20;
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
 /// The fastest level, so that one core fills a link of 1 Gbit/s.
@@ -126,7 +126,7 @@ impl Changes {
         })
     }
 
-    /// Checks that the ranges ascend, lie within the file, and consist of whole pages but for the file's last.
+    /// Checks that the ranges ascend, lie within the file, and consist of whole pages except for the file's last page.
     pub fn unpack(pages: &v1::Pages, file_bytes: u64) -> io::Result<Self> {
         let (ranges, zeros) =
             (ranges(&pages.ranges, file_bytes)?, ranges(&pages.zeros, file_bytes)?);

@@ -30,7 +30,7 @@ fn tracked(site: &Site, token: &str) -> Option<u64> {
     changes_at_rest(site.storage.path(), of, (&path, &disk), token).ok().map(|it| it.bytes())
 }
 
-/// Changes the replica's disk as something other than a receiver would.
+/// Modifies the replica's disk behind the receiver's back.
 fn tamper(site: &Site) {
     let disk = File::options().write(true).open(site.path("disk-0")).unwrap();
     disk.write_all_at(&[0xee; PAGE], 0).unwrap();
@@ -99,7 +99,7 @@ fn a_copy_is_exact_while_points_arrive_and_postpones_their_trimming() {
 }
 
 #[test]
-fn an_application_that_was_interrupted_halfway_is_repeated() {
+fn an_apply_interrupted_halfway_is_repeated() {
     let (mut site, mut receiver) = with_points(1);
     let first = site.files.clone();
     site.write("disk-0", 0, 9 * BLOCK, 5);
@@ -127,7 +127,7 @@ fn an_application_that_was_interrupted_halfway_is_repeated() {
 }
 
 #[test]
-fn a_disk_that_something_else_has_changed_is_compared_and_loses_its_older_points() {
+fn an_externally_modified_disk_is_compared_and_loses_its_older_points() {
     let (mut site, receiver) = with_points(3);
     drop(receiver);
     tamper(&site);
@@ -295,7 +295,7 @@ fn frames_that_do_not_fit_are_refused() {
 }
 
 #[test]
-fn a_removal_leaves_only_what_is_not_the_replicas() {
+fn a_removal_deletes_only_the_replicas_own_files() {
     let (mut site, mut receiver) = with_points(1);
     for contents in [Some(vec![1; PAGE]), None] {
         site.replace("disk-1", contents);

@@ -82,7 +82,7 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn every_listed_point_is_what_the_source_had() {
+fn every_listed_point_matches_the_source() {
     match std::env::var("BELLWETHER_SEED") {
         Ok(seed) => run(seed.parse().unwrap()),
         Err(_) => (0..12).for_each(run),
