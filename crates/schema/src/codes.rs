@@ -19,7 +19,7 @@ macro_rules! codes {
                 match self { $(Self::$variant => $status),* }
             }
 
-            /// What to do, if the error itself does not say.
+            /// The default remedy, for an error that has none of its own.
             pub const fn remedy(self) -> &'static str {
                 match self { $(Self::$variant => $remedy),* }
             }

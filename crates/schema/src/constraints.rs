@@ -1,4 +1,4 @@
-//! What the field options `values` and `required` say. `api.proto` explains them.
+//! Reads the field options `values` and `required`. `api.proto` explains them.
 
 use prost_reflect::{FieldDescriptor, Value};
 
@@ -7,7 +7,7 @@ use crate::pool;
 /// How `values` spells the empty string.
 const EMPTY: &str = "''";
 
-/// The words that a field can have, with the empty string if a reply can have that. None if the set is open.
+/// The allowed values of a field, including the empty string if a reply can have it. Empty if any value is allowed.
 pub fn values(field: &FieldDescriptor) -> Vec<String> {
     let listed = option(field, "bellwether.v1.values");
     let mut words = Vec::new();

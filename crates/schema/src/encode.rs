@@ -11,7 +11,7 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::pool;
 
-/// What stands for a secret.
+/// The placeholder for a secret.
 const HIDDEN: &str = "[hidden]";
 
 static SECRET: LazyLock<HashSet<String>> = LazyLock::new(|| fields_with("bellwether.v1.secret"));

@@ -143,7 +143,7 @@ fn json_has_every_field_and_reads_back() {
 }
 
 #[test]
-fn wrong_json_names_the_field_and_not_the_value() {
+fn invalid_json_errors_name_the_field_and_not_the_value() {
     for (json, expected) in [
         (json!([]), "the body must be an object"),
         (json!({"spec": {"vcpus": -1}}), "`spec.vcpus` must be a whole number"),

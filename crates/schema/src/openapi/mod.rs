@@ -129,7 +129,7 @@ fn raw_upload(op: &Operation, schemas: &mut Schemas) -> Value {
     })
 }
 
-/// Tools take a dot in the name of a path parameter for the access of a field.
+/// Replaces dots, because tools read a dot in the name of a path parameter as a field access.
 fn undotted(text: &str) -> String {
     text.replace('.', "_")
 }

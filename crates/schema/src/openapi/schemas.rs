@@ -9,7 +9,7 @@ use super::{comment, described};
 use crate::constraints::is_required;
 use crate::{ErrorCode, field_at, operations, values};
 
-/// A reply has all its fields. A request may leave out most, so its schema is another one.
+/// A reply has all its fields. A request may leave out most, so it has a separate schema.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Use {
     Reply,
@@ -26,7 +26,7 @@ impl Schemas {
         let name =
             format!("{}{}", message.name(), if usage == Use::Request { "Input" } else { "" });
         if !self.0.contains_key(&name) {
-            // The name is taken first, in case the message contains itself.
+            // Reserve the name first, in case the message contains itself.
             self.0.insert(name.clone(), Value::Null);
             let schema = self.object(message, usage);
             self.0.insert(name.clone(), schema);
@@ -138,12 +138,12 @@ pub fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
-/// The words that a reply can have, or that a request accepts.
+/// The values that a reply can have, or that a request accepts.
 fn words(field: &FieldDescriptor, usage: Use) -> Vec<String> {
     let mut words = values(field);
     if usage == Use::Request && !words.is_empty() {
         words.retain(|word| !word.is_empty());
-        // In a plain string, the empty one is the same as none.
+        // For a plain string field, the empty string is the same as unset.
         if !(is_required(field) || field.supports_presence() || field.is_list() || field.is_map()) {
             words.push(String::new());
         }
