@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_png_has_red_first() {
+    fn the_png_is_in_rgb_order() {
         let mut screen = Framebuffer::new(2, 1).unwrap();
         screen.pixels_mut().copy_from_slice(&[1, 2, 3, 0, 4, 5, 6, 0]);
         assert_eq!((screen.color(1, 0), screen.color(2, 0)), (Some(0x06_0504), None));

@@ -1,4 +1,4 @@
-//! How a viewer wants its pixels (RFC 6143, section 7.4).
+//! A viewer's pixel format (RFC 6143, section 7.4).
 
 use std::ops::Range;
 

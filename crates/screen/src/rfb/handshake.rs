@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_response_gets_in() {
+    fn only_the_correct_response_authenticates() {
         let accepted = [&[0, 0, 0, 2][..], &[7; 16], &RESULT_OK].concat();
         assert_eq!(run(true, &[b"RFB 003.003\n", &[9; 16]]), (accepted, Ok(true)));
         assert_eq!(run(true, &[VERSION, &[2]]).1, Ok(false));

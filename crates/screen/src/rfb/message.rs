@@ -18,7 +18,7 @@ const CUT_TEXT: u8 = 6;
 const QEMU: u8 = 255;
 const QEMU_KEY: u8 = 0;
 
-/// What matters of a viewer's list of encodings.
+/// The relevant parts of a viewer's list of encodings.
 #[derive(Clone, Copy, Default)]
 pub struct Encodings {
     pub prefers_zrle: bool,

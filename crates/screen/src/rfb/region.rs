@@ -1,9 +1,9 @@
 //! Rectangles, and the set of those that a viewer has not seen yet.
 
-/// A region with more rectangles becomes the one around them all.
+/// A region with more rectangles than this collapses into its bounding box.
 const RECTS_MAX: usize = 256;
 
-/// `right` and `bottom` are outside it.
+/// A rectangle. `right` and `bottom` are exclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rect {
     pub left: u32,

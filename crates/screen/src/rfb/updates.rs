@@ -19,7 +19,7 @@ const PIECE_HEIGHT: u32 = TILE_SIDE;
 #[derive(Default)]
 pub struct Updates {
     screen: Framebuffer,
-    /// The screen as large as the viewer knows it. One without DesktopSize sees later screens cropped or padded.
+    /// The screen size that the viewer knows. A viewer without DesktopSize sees later screens cropped or padded.
     viewport: Rect,
     format: PixelFormat,
     encodings: Encodings,

@@ -28,7 +28,7 @@ impl Stream {
     /// Writes the tiles of one rectangle, compressed and after their length.
     pub fn write(&mut self, tiles: &[u8], output: &mut Vec<u8>) {
         let mut compressed = Vec::new();
-        // It takes all input, because the callback refuses no output.
+        // This consumes all input, because the callback never refuses output.
         compress_to_output(&mut self.0, tiles, TDEFLFlush::Sync, |bytes| {
             compressed.extend_from_slice(bytes);
             true

@@ -41,7 +41,7 @@ impl Session {
         session
     }
 
-    /// Sends bytes from the viewer, and lets all three go on until they wait for each other.
+    /// Sends bytes from the viewer, and runs the viewer, the server and the VMM until all three are idle.
     pub fn send(&mut self, bytes: &[u8]) -> Result<Vec<Input>, RfbError> {
         let inputs = self.server.receive(bytes)?;
         self.settle();
