@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::record::{Bits, Doubt, Marks};
 
-/// Its last byte is the format's version. Any other version is a doubt, which is always safe.
+/// Its last byte is the format's version. Any other version makes the tracking untrusted, which is always safe.
 const MAGIC: &[u8; 8] = b"BWTRACK1";
 
 /// The tracking files of one disk.
@@ -28,7 +28,7 @@ impl Files {
         Self { marks: named("marks"), bits: named("bits") }
     }
 
-    /// The files in a directory that are about this disk.
+    /// The files in a directory that belong to this disk.
     pub fn of_disk(directory: &Path, disk: &Path) -> impl Iterator<Item = Self> {
         let paths = fs::read_dir(directory)
             .unwrap_or_default()
@@ -69,7 +69,7 @@ impl Files {
     }
 }
 
-/// A missing file is no error.
+/// Removes a file. A missing file is not an error.
 pub fn remove_file(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })

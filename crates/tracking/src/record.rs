@@ -1,4 +1,4 @@
-//! What the tracking files hold, and when they can be trusted.
+//! The contents of the tracking files, and the conditions under which they can be trusted.
 
 use std::fs::File;
 use std::io;
@@ -44,7 +44,7 @@ pub struct Since {
 }
 
 impl Since {
-    /// Includes what the disk has grown by.
+    /// The changed blocks, including those by which the disk has grown.
     pub fn changes(&self, disk_bytes: u64) -> Result<Bitmap, Doubt> {
         if disk_bytes < self.disk_bytes {
             return Err(Doubt::Modified);
@@ -75,7 +75,7 @@ pub struct Marks {
     pub disk: PathBuf,
     /// The disk's file; `None` for a block device. It is exact only if no region is marked.
     pub version: Option<Version>,
-    /// The writer saves again before this time, in Unix seconds, so a later modification is somebody else's.
+    /// The writer saves again before this time, in Unix seconds, so a later modification must come from another writer.
     pub written_until_s: i64,
     pub regions: Bitmap,
 }

@@ -58,8 +58,8 @@ pub fn create(
 /// Moves the map, if there is one, to a new file, and returns that for [`record_filled`]. The disk's lock does not
 /// cover the map, so an earlier runner's late write could otherwise set bits again.
 ///
-/// The caller holds that lock, and `confirm` fails if it has a successor. One that comes later removes the staged
-/// file, so that the rename fails.
+/// The caller holds that lock, and `confirm` fails if it has a successor. A successor that comes later removes the
+/// staged file, so that the rename fails.
 pub fn take_over(
     disk: &Path,
     confirm: impl FnOnce() -> io::Result<()>,
@@ -83,7 +83,7 @@ pub fn take_over(
     Ok(Some(file))
 }
 
-/// No longer than the map's name, which is known to fit.
+/// This name is no longer than the map's name, which is known to fit.
 pub fn staged_path(disk: &Path) -> PathBuf {
     disk.with_added_extension("new-map")
 }

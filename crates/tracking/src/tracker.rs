@@ -27,12 +27,12 @@ pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
 /// Two periods, and some difference between the clocks of the host and the storage.
 const WRITTEN_WITHIN_S: i64 = 15;
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
-/// Marks widen while they take more than one part in this many of the time.
+/// Marks cover larger ranges while writing them takes more than 1/N of the time.
 const MARK_TIME_SHARE: u32 = 50;
-/// So many marks between two saves never widen, however slow the storage is. A few scattered writes then cost a few
-/// regions after a crash, and not the whole disk.
+/// Up to this many marks between two saves are never widened, however slow the storage is. A few scattered writes then
+/// cost a few regions after a crash, and not the whole disk.
 const MARKS_BEFORE_WIDENING: u32 = 4;
-/// Two points each for four consumers. The oldest goes first.
+/// Two points each for four consumers. The oldest is evicted first.
 const POINTS_MAX: usize = 8;
 
 /// The runner that holds the VM's claim.
@@ -57,14 +57,14 @@ pub struct Tracker {
     path: PathBuf,
     slot: usize,
     inner: Mutex<Inner>,
-    /// Held during a save, which leaves `inner` to the disk's worker while it writes the bits.
+    /// Held during a save. The save releases `inner` while it writes the bits, so that the disk's worker can continue.
     saving: Mutex<()>,
 }
 
 struct Inner {
     owner: Option<(Owner, Files)>,
     state: State,
-    /// Files that could be trusted wrongly are still to be removed.
+    /// Stale files that could wrongly be trusted still have to be removed.
     has_stale_files: bool,
 }
 
@@ -75,7 +75,7 @@ enum State {
 }
 
 struct Tracking {
-    /// As they are in their file.
+    /// The marks as they are stored in their file.
     marks: Marks,
     bits: Bits,
     has_unsaved_bits: bool,
@@ -200,7 +200,7 @@ impl Tracker {
 
         let mut inner = self.lock();
         let State::On(tracking) = &mut inner.state else { return Ok(()) };
-        // Asked after the version was read, so that it cannot include the writes of a successor.
+        // Check the ownership after reading the version, so that the version cannot include a successor's writes.
         if tracking.bits.lineage != lineage || !is_owner() {
             return Ok(());
         }
@@ -246,7 +246,7 @@ impl Inner {
         self.remove_stale_files();
     }
 
-    /// New tracking overwrites them.
+    /// Removes stale files while tracking is off. New tracking overwrites them anyway.
     fn remove_stale_files(&mut self) {
         if let (true, State::Off(_), Some((_, files))) =
             (self.has_stale_files, &self.state, &self.owner)
@@ -284,7 +284,7 @@ impl Tracking {
         })
     }
 
-    /// Makes sure that the file marks this range. The guest waits for that, so marks that come often cover more.
+    /// Ensures that the marks file covers this range. The guest waits for that write, so frequent marks are widened.
     fn mark(
         &mut self,
         files: &Files,

@@ -173,7 +173,7 @@ fn a_few_quick_writes_cost_only_their_own_regions_after_a_crash() {
 }
 
 #[test]
-fn whatever_may_hide_a_change_is_a_doubt() {
+fn anything_that_may_hide_a_change_invalidates_the_tracking() {
     const MINUTE: Duration = Duration::from_secs(60);
     type Case = (bool, fn(&mut Rig), Doubt);
     let cases: [Case; 9] = [
@@ -272,7 +272,7 @@ fn a_late_write_of_an_earlier_runner_does_not_reach_the_restore_map() {
 }
 
 #[test]
-fn a_stopped_disk_shows_its_changes_also_after_it_has_grown() {
+fn a_stopped_disk_reports_its_changes_even_after_growing() {
     let rig = Rig::new();
     let token = rig.cut("a", None).token;
     rig.write(9..10, 1);
