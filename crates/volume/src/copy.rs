@@ -25,7 +25,8 @@ pub struct CreateOptions {
     pub bytes: u64,
     /// The most that is copied per second; 0 for no limit.
     pub bytes_per_s: u64,
-    /// The path is used for these contents only. A file that exists is complete, and an interrupted copy is continued.
+    /// The path is only ever used for these contents, so an existing file is complete, and an interrupted copy is
+    /// continued.
     pub resumable: bool,
 }
 
@@ -55,7 +56,7 @@ pub fn create_with(
     }
     let reached = |bytes| report(Progress { bytes, total_bytes });
     writing_to(target.storage(), || {
-        // More than the source has must have come from another one.
+        // If more is stored than the source has, it came from another source, so start again.
         let choose = |stored| Ok(if stored <= total_bytes { stored } else { 0 });
         let mut part = match resumable {
             false => reached(0).and_then(|()| Part::create(target))?,
@@ -76,7 +77,7 @@ pub fn create_with(
     })
 }
 
-/// A new file that the caller writes before it gets its name. It is removed if it is dropped before that.
+/// A new file that the caller writes before it is renamed into place. It is removed if it is dropped before that.
 pub struct Draft(Part);
 
 impl Draft {
@@ -99,7 +100,7 @@ impl Draft {
         self.0.file()
     }
 
-    /// Flushes the file and gives it its name.
+    /// Flushes the file and renames it into place.
     pub fn commit(self) -> Result<()> {
         self.0.commit(|| Ok(()))
     }

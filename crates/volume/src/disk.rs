@@ -111,17 +111,17 @@ pub(crate) fn require_not_smaller(path: &Path, present: u64, bytes: u64) -> Resu
     )))
 }
 
-/// Removes a file, its `.part` with the sidecar, and its `.restoring`. A missing file is no error.
+/// Removes a file, its `.part` with the sidecar, and its `.restoring`. A missing file is not an error.
 pub fn remove(target: &Target) -> Result<()> {
     let path = target.path();
     let unlink = |path: &Path| if_found(fs::remove_file(path).context("remove", path));
     let _locked = if_found(open_locked(path))?;
-    // The `.part` goes first, so that a copy that is still running cannot bring the file or the sidecar back.
+    // Remove the `.part` first, so that a copy that is still running cannot recreate the file or the sidecar.
     let removed_part = unlink(&part_path(path))?.or(remove_sidecar(path)?);
     if unlink(path)?.or(removed_part).is_some() {
         sync_parent(path)?;
     }
-    // The map goes last: without it, the disk would pass for complete.
+    // Remove the map last, because without it the disk would appear complete.
     remove_map(path)
 }
 

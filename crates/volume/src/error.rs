@@ -10,10 +10,10 @@ pub type Result<T> = std::result::Result<T, VolumeError>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// The request is wrong, whatever the storage holds.
+    /// The request is invalid, regardless of the storage's contents.
     #[error("{0}")]
     Invalid(String),
-    /// What the storage holds does not allow the request.
+    /// The storage's contents do not allow the request.
     #[error("{0}")]
     Refused(String),
     #[error(

@@ -37,7 +37,7 @@ pub use target::{Target, checked_path, sync_parent};
 pub use transfer::{FRAME_BYTES_MAX, Frame, download, upload, upload_from};
 pub use tree::copy_storage;
 
-/// How far long work has come. Holes count as copied.
+/// The progress of long work. Holes count as copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     pub bytes: u64,

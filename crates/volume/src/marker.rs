@@ -1,4 +1,4 @@
-//! The file that identifies a named storage, so that an unmounted directory is never taken for it.
+//! The file that identifies a named storage, so that an unmounted directory is never mistaken for it.
 //!
 //! It has one line: the cluster's ID, a space, and the marker, which is random text.
 
@@ -39,7 +39,8 @@ pub fn require(storage: &Path, cluster: ClusterId, marker: &str) -> Result<()> {
     compare(storage, read(storage, cluster)?, marker)
 }
 
-/// The same for a caller that does not know the cluster. A marker is random, so it identifies the storage by itself.
+/// Like `require`, for a caller that does not know the cluster. A marker is random, so it identifies the storage by
+/// itself.
 pub fn require_any_cluster(storage: &Path, marker: &str) -> Result<()> {
     compare(storage, read_file(storage)?.map(|(_, found)| found), marker)
 }

@@ -28,7 +28,7 @@ use crate::target::{Target, sync_parent};
 use crate::writer::Writer;
 
 pub(crate) const FILE_MODE: u32 = 0o600;
-/// About the most work that a crash undoes.
+/// Roughly the most work that a crash can lose.
 const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
 /// The call of a previous leader holds the lock until its agent notices that the leader is gone.
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -41,12 +41,12 @@ pub fn part_path(path: &Path) -> PathBuf {
 
 /// How many bytes of a resumable file are stored: all of them if it exists.
 pub fn resume_offset(target: &Target) -> Result<u64> {
-    // In this order, because a writer may commit meanwhile.
+    // Read the sidecar before checking for the complete file, because a writer may commit in between.
     let stored = stored_bytes(target.path());
     Ok(complete_bytes(target.path())?.unwrap_or(stored))
 }
 
-/// The size of a resumable file that has its name.
+/// The size of a resumable file that has been renamed into place.
 pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     let Some(found) = if_found(fs::fresh_stat(path).context("look up", path))? else {
         return Ok(None);
@@ -81,7 +81,7 @@ fn sidecar_path(destination: &Path) -> PathBuf {
     part_path(destination).with_added_extension("pos")
 }
 
-/// The length is fixed, for overwriting in place. The repetition shows a torn write.
+/// The length is fixed, so that it can be overwritten in place. The offset is repeated to detect a torn write.
 fn sidecar_text(offset: u64) -> String {
     format!("{offset:020} {offset:020}\n")
 }
@@ -119,10 +119,10 @@ pub(crate) enum Resumed {
     Complete(u64),
 }
 
-/// The file `PATH.part`. It becomes `PATH` with [`Part::commit`], and is removed if it is dropped before, unless it
-/// is resumable and was interrupted.
+/// The file `PATH.part`. It becomes `PATH` with [`Part::commit`], and is removed if it is dropped before, unless it is
+/// resumable and was interrupted.
 ///
-/// Its lock keeps a second writer out, and tells a live `.part` from one that a crash has left.
+/// Its lock keeps a second writer out, and distinguishes a live `.part` from one that a crash has left.
 pub(crate) struct Part {
     file: File,
     path: PathBuf,
@@ -139,7 +139,7 @@ pub(crate) struct Part {
 
 impl Part {
     pub(crate) fn create(target: &Target) -> Result<Self> {
-        // The commit checks this again, but a long copy should not start in vain.
+        // The commit checks this again, but failing now avoids a long, useless copy.
         if_found(open_locked(target.path()))?;
         let file = open_part(target)?;
         let lock = lock(&file, &part_path(target.path()), false)?;
@@ -175,7 +175,7 @@ impl Part {
                 Err(error) => return Err(error),
             }
         };
-        // After a commit just before the opening, this part is a new, empty one.
+        // If another writer committed just before this part was opened, this part is a new, empty file.
         if let Some(bytes) = complete_bytes(destination)? {
             return Ok(Resumed::Complete(bytes));
         }
@@ -257,12 +257,12 @@ impl Part {
         Ok(())
     }
 
-    /// Leaves a resumable part to the next writer, unless it has nothing in it or cannot be flushed.
+    /// Keeps a resumable part for the next writer, unless it is empty or cannot be flushed.
     pub(crate) fn interrupt(&mut self) {
         self.is_kept = self.sidecar.is_some() && self.offset() > 0 && self.save().is_ok();
     }
 
-    /// Passes on the result of a step of the work.
+    /// Returns the result of a step, and keeps the part for resuming if the step was cancelled.
     pub(crate) fn interrupt_if_cancelled(&mut self, result: Result<()>) -> Result<()> {
         if matches!(result, Err(VolumeError::Cancelled)) {
             self.interrupt();
@@ -270,21 +270,21 @@ impl Part {
         result
     }
 
-    /// Flushes the file and gives it its name, unless a VM uses a file of that name. `proceed` is the last
-    /// chance to cancel.
+    /// Flushes the file and renames it into place, unless a VM uses a file of that name. `proceed` is the last chance
+    /// to cancel.
     pub(crate) fn commit(self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
         let destination = self.destination.clone();
         self.rename(proceed)?;
         remove_map(&destination)
     }
 
-    /// The same for a file that keeps the map of an instant restore.
+    /// Like `commit`, but keeps the map of an instant restore.
     pub(crate) fn rename(mut self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
         self.file.sync_all().context("flush", &self.path)?;
         let _replaced = if_found(open_locked(&self.destination))?;
         self.interrupt_if_cancelled(proceed())?;
         self.require_names()?;
-        // First, so that no crash leaves a sidecar beside a complete file.
+        // Remove the sidecar first, so that no crash leaves it next to a complete file.
         if self.sidecar.take().is_some() {
             remove_sidecar(&self.destination)?;
         }
@@ -311,7 +311,8 @@ impl Drop for Part {
         if sidecar == Some(Naming::OtherFile) || (has_its_name && self.is_kept) {
             return;
         }
-        // The error that led here is the one to report. The part goes last, because it keeps other writers out.
+        // Ignore errors, because the original error is the one to report. Remove the part last, because its lock keeps
+        // other writers out.
         if has_its_name || sidecar == Some(Naming::SameFile) {
             let _ = remove_sidecar(&self.destination);
         }

@@ -12,7 +12,7 @@ use crate::space::writing_to;
 use crate::target::Target;
 use crate::writer::UNFLUSHED_BYTES_MAX;
 
-/// A new sparse file. It gets its name with [`Restored::commit`], and is removed if it is dropped before.
+/// A new sparse file. It is renamed into place by [`Restored::commit`], and is removed if it is dropped before.
 pub struct Restored {
     target: Target,
     part: Part,
@@ -43,7 +43,7 @@ impl Restored {
         })
     }
 
-    /// Flushes the file and gives it its name. If ranges are `missing`, their map is durable before that.
+    /// Flushes the file and renames it into place. If ranges are `missing`, their map is durable before that.
     pub fn commit(self, missing: &[Range<u64>]) -> Result<()> {
         let Self { target, part, .. } = self;
         let path = target.path();

@@ -23,8 +23,8 @@ use crate::{Progress, Report};
 
 /// Copies the contents of `from` with their holes, modes and modification times, and returns their size.
 ///
-/// The file named `mark` appears last, so an incomplete copy is never taken for the storage. A failure removes
-/// all that was copied.
+/// The file named `mark` appears last, so an incomplete copy is never mistaken for the storage. A failure removes all
+/// that was copied.
 pub fn copy_storage(from: &Path, to: &Path, mark: &str, report: Report) -> Result<u64> {
     let from = &fs::canonicalize(from).context("open", from)?;
     require_empty(to, from)?;
@@ -43,7 +43,7 @@ pub fn copy_storage(from: &Path, to: &Path, mark: &str, report: Report) -> Resul
         let mut tree = NewTree { from, to, created: Vec::new() };
         tree.fill(&plan.entries, &reached)?;
         sync_parent(&to.join(mark))?;
-        // Registered first: the commit can fail after its rename.
+        // Register the mark first, because the commit can fail after its rename.
         tree.created.push(to.join(mark));
         new_mark.commit(|| reached(total_bytes))?;
         tree.created.clear();
@@ -94,7 +94,7 @@ impl NewTree<'_> {
                 }
             }
         }
-        // Afterwards, and from the inside out, because a directory may be read-only.
+        // Set the directories' attributes last, innermost first, because a directory may be read-only.
         for Entry { name, kind } in entries.iter().rev() {
             if let Kind::Directory(metadata) = kind {
                 let path = self.to.join(name);
@@ -126,7 +126,7 @@ impl NewTree<'_> {
 impl Drop for NewTree<'_> {
     fn drop(&mut self) {
         for path in self.created.iter().rev() {
-            // The error that led here is the one to report.
+            // Ignore errors, because the original error is the one to report.
             let _ = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path));
         }
     }

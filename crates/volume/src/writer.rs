@@ -10,7 +10,7 @@ use bellwether_broker::fs;
 use crate::error::{Context, Result};
 use crate::source::{Source, allocated_bytes};
 
-/// The most data that waits in the page cache. It keeps the final flush short, and progress honest.
+/// The most data that waits in the page cache. It keeps the final flush short, and the reported progress accurate.
 pub(crate) const UNFLUSHED_BYTES_MAX: u64 = 64 << 20;
 /// The smallest hole that common file systems have.
 const BLOCK_BYTES: usize = 4096;
@@ -71,7 +71,8 @@ impl<'a> Writer<'a> {
 
     /// Has the kernel or the NFS server copy a range, and returns the offset that it reached.
     ///
-    /// File systems decline this with many different errors. Reading and writing the rest reports a real one.
+    /// File systems decline this with many different errors. They are ignored, because the fallback to reading and
+    /// writing reports any real error.
     pub(crate) fn offload(&mut self, source: &Source, range: Range<u64>) -> Result<u64> {
         let mut offset = range.start;
         while offset < range.end {

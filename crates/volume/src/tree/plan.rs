@@ -20,7 +20,7 @@ pub(super) struct Plan {
     pub(super) entries: Vec<Entry>,
     /// The sum of the file sizes.
     pub(super) total_bytes: u64,
-    /// The same without holes.
+    /// The sum of the file sizes without their holes.
     pub(super) needed_bytes: u64,
 }
 
@@ -94,7 +94,7 @@ fn link_target(link: &Path, from: &Path, to: &Path) -> Result<PathBuf> {
     }
     let target = fs::read_link(link).context("read the link", link)?;
     let named = parent(link).join(&target);
-    // The last name stays: it may be another link, such as the stable name of a device.
+    // Do not resolve the last component: it may be another link, such as the stable name of a device.
     let resolved = match named.file_name() {
         Some(name) => fs::canonicalize(parent(&named)).map(|directory| directory.join(name)),
         None => fs::canonicalize(&named),

@@ -94,7 +94,7 @@ fn a_file_that_is_removed_during_its_copy_stays_removed() {
 }
 
 #[test]
-fn a_source_that_is_no_disk_is_refused() {
+fn a_source_that_is_not_a_disk_is_refused() {
     let dir = tempdir().unwrap();
     let (disk, fifo) = (target(dir.path(), "disk"), dir.path().join("fifo"));
     assert!(create(&disk, Some(&fifo), 0, &proceed).unwrap_err().is_not_found());

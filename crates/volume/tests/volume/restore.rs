@@ -4,7 +4,7 @@ use tempfile::tempdir;
 
 use super::*;
 
-/// A disk of 4 MiB that lacks its second and its fourth.
+/// A disk of 4 MiB that lacks its second and fourth MiB.
 fn restoring(storage: &Path) -> Target {
     let disk = Restored::create(target(storage, "disk"), 4 * MIB).unwrap();
     disk.write(0, &vec![1; MIB as usize]).unwrap();
@@ -27,7 +27,7 @@ fn a_disk_that_lacks_blocks_is_not_read_or_changed() {
 }
 
 #[test]
-fn the_map_goes_with_its_disk() {
+fn the_map_is_removed_with_its_disk() {
     let [dir, copy] = [(); 2].map(|()| tempdir().unwrap());
     let disk = restoring(dir.path());
     fs::write(dir.path().join("mark"), "x").unwrap();

@@ -135,7 +135,7 @@ fn a_failed_upload_keeps_nothing() {
 }
 
 #[test]
-fn a_stale_or_damaged_sidecar_counts_for_nothing() {
+fn a_stale_or_damaged_sidecar_is_ignored() {
     let damages: [fn(&Path, &Path); 4] = [
         |part, _| fs::remove_file(part).unwrap(),
         |part, _| fs::write(part, "short").unwrap(),
