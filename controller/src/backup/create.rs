@@ -197,7 +197,8 @@ async fn upload(
     Ok(parts)
 }
 
-/// Tells the movers to write the manifests. If any of them fails, all backups of the group are deleted.
+/// Tells the movers to write the manifests. If that fails for any member of a group, all backups of the group are
+/// deleted.
 async fn commit(
     controller: &Controller,
     access: &Access,

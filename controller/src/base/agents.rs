@@ -234,7 +234,7 @@ pub fn kind(code: Code) -> Kind {
     }
 }
 
-/// Runs `work` on the online nodes until one answers. `work` must be idempotent.
+/// Runs `work` on one online node after another until it succeeds. `work` must be idempotent.
 pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
     controller: &Controller,
     work: impl Fn(HostRecoveryClient<Channel>) -> F,

@@ -6,8 +6,8 @@ use tonic::Status;
 
 use super::controller::Controller;
 
-/// Transfers the leadership to the controller with the most complete log, so that no election is needed when the leader
-/// stops or leaves. The leader stops or leaves even if the transfer fails.
+/// Transfers the leadership to the voter with the most complete log, so that the cluster need not wait for an election
+/// timeout when the leader stops or leaves. The leader stops or leaves even if the transfer fails.
 pub async fn hand_over(raft: &RaftHandle) {
     hand_over_to(raft, |_| true).await;
 }

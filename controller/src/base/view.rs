@@ -240,7 +240,7 @@ fn state_and_reason(report: &VmReport) -> (VmState, &str) {
     (report.state, &report.reason)
 }
 
-/// The VM's last reported state. If no runner can report, the state is derived from the VM's task.
+/// The VM's last reported state. If no runner can report, the state is derived from the VM's place and task.
 pub fn seen_state(state: &State, observed: &Observed, vm: &Vm) -> (VmState, String) {
     state_by_report(state, vm, report(observed, vm).map(state_and_reason))
 }

@@ -46,8 +46,8 @@ impl AdminApi {
             .map_err(|error| Status::internal(format!("compute the forecast: {error}")))
     }
 
-    /// The time until all lost nodes with VMs under the `lease` arbiter would have a fence proof; `None` if one never
-    /// would.
+    /// The time until all lost nodes with VMs under the `lease` arbiter would have a fence proof. `None` if one never
+    /// would, or if none needs a proof.
     fn fence_proof_ms(&self, scenario: &Scenario) -> Option<u64> {
         let Scenario::NodesDown(lost) = scenario else { return None };
         let (hosts, state) = (readiness::hosts(&self.controller), self.controller.state());

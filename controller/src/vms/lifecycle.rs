@@ -111,7 +111,7 @@ impl AdminApi {
 
     async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
         let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
-        // If the node is unreachable, assume that there are no problems.
+        // If the inspection itself fails, that says nothing about the VM, so report no problems.
         agents::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
             tracing::warn!(node_id = node.id.0, %error, "cannot inspect the VM's files");
             Vec::new()

@@ -88,8 +88,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         if let Action::Activate { attempt, file: Some(file), release } = &mut action
             && self.loaded != Some(*attempt)
         {
-            // Load first, because the leader that claimed the file may have died before loading it. An attempt that
-            // cannot load is not activated.
+            // Load first, because the leader that claimed the file may have died before loading it. `Activate` is sent
+            // even if the load fails: the agent refuses it unless the VMM has loaded this file.
             let loaded = unless_overtaken(leader, task, orders.agents.load(*attempt, file)).await;
             if loaded.is_err() && file.is_direct() {
                 // Do not release the source, which may have the only copy of the memory.

@@ -15,7 +15,7 @@ use crate::failure::Result;
 use crate::link::{Inputs, Link, on_thread};
 
 const READ_BYTES_MAX: u32 = 2 << 20;
-/// Serves a caller that pipelines its requests.
+/// How many reads run concurrently, for a caller that pipelines its requests.
 const READS_AT_ONCE: usize = 4;
 
 pub fn run(

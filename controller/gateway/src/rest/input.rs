@@ -23,7 +23,7 @@ pub fn fields(
         ));
     }
     query.extend(op.path_fields().map(str::to_owned).zip(path_values));
-    // Refuse repeated parameters. Otherwise a reverse proxy and the leader might each use a different value.
+    // Only a list may be given twice. Otherwise a reverse proxy and the leader might each use a different value.
     let mut single = Vec::new();
     for (name, _) in &query {
         if field_at(&op.method.input(), name).is_some_and(|field| !field.is_list()) {

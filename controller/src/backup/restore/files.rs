@@ -137,7 +137,7 @@ impl AdminApi {
             return;
         };
         let Some(node) = possible_node(&self.controller, spec) else { return };
-        // If the node is unreachable, assume that the CD is still there.
+        // If the inspection itself fails, assume that the CD is still there.
         let problems = agents::inspect_in_detail(&self.controller, &node, spec).await;
         if problems.unwrap_or_default().iter().any(|problem| Path::new(&problem.path) == cd.path) {
             take_cd(spec);

@@ -16,7 +16,7 @@ use crate::backup::record;
 use crate::base::controller::Controller;
 use crate::dr::{Problems, incoming, jobs};
 
-/// After a stream has made progress for this long, the error that ended the previous stream is cleared.
+/// Once a stream has been open for this long, any progress clears the error that ended the previous stream.
 const RECOVERED_AFTER_MS: u64 = 5_000;
 
 /// A VM as it was when a point was requested.

@@ -60,7 +60,8 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
 /// Closes the reports, and clears the arrival plans, of plans that are not running. Returns whether it succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
     let _beginning = controller.part::<Runs>().beginning.lock().await;
-    // Read these before checking the tasks, because a run closes its report before its task ends.
+    // Check the tasks before reading the state for `remains`. A run closes its report before its task ends, so a report
+    // that is still open after that was interrupted.
     let plans = Vec::from_iter(
         controller.state().dr.reports.iter().filter(|it| !it.has_ended).map(|it| it.plan.clone()),
     );

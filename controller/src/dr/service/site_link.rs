@@ -200,7 +200,8 @@ impl SiteLink for SiteLinkApi {
         let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
         let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
-        // The durable task is at the other site. This one ends when that site cancels its request.
+        // The task that outlives its client is at the other site. This one ends when that site cancels its request or
+        // disconnects.
         let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
         api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }

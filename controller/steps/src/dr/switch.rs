@@ -16,8 +16,8 @@ use bellwether_types::{StateFileRef, VmId};
 
 use crate::watch::{Watch, lock};
 
-/// The VMs are stopped only after a point this quick. A slower one lets many new changes accumulate, which would be
-/// sent during the downtime.
+/// The VMs are stopped after a point this quick, or after any point once `READY_MS_MAX` has passed. A slower point lets
+/// many new changes accumulate, which would be sent during the downtime.
 const POINT_MS_MAX: u64 = 500;
 /// How long VMs that are ready wait for such a point.
 pub const READY_MS_MAX: u64 = 30_000;

@@ -171,8 +171,8 @@ fn resolve(grants: &Grants, path: &Path, writes: bool) -> io::Result<Resolved> {
     Ok(Resolved { directory: Some(directory), path })
 }
 
-/// Resolves a name that is to be removed, replaced or linked. A device such as /dev/kvm is writable, but must not be
-/// moved.
+/// Resolves a name that is to be removed, replaced or linked. A device such as /dev/kvm is writable, but none of these
+/// is allowed for it.
 fn movable(grants: &Grants, path: &Path) -> io::Result<Resolved> {
     let resolved = resolve(grants, path, true)?;
     match std::fs::symlink_metadata(&resolved.path) {

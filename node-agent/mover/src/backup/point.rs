@@ -35,7 +35,7 @@ pub fn plan(
         return Err(Status::aborted("the VM's disks were changed while its backup began").into());
     }
     let plan = |((slot, mut file), disk): ((u32, File), v1::PointDisk)| {
-        // The VMM preserves every disk in full until it is read, so no disk is skipped.
+        // With `everything`, the VMM preserves all data of every disk until it is read, so read every disk in full.
         file.distrust = file.distrust.or(everything.then_some("another disk had to be compared"));
         let changed = Bitmap::from_bytes(CHUNK, &disk.changed);
         let survey = Survey {
