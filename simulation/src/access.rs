@@ -151,7 +151,7 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
     })
 }
 
-/// What must hold across one committed command.
+/// Checks the invariants across one committed command.
 pub fn check(before: &State, after: &State) -> Result<(), String> {
     check_references(after)?;
     let mut head = before.audit.log.head();

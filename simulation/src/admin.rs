@@ -17,24 +17,24 @@ use crate::scenario::{Request, VmSetup};
 use crate::wire::{Api, ApiCall, ApiReply, CallError, Code, Response, disk_path};
 use crate::world::Shared;
 
-/// The administrator's own machine, which nothing happens to.
+/// The administrator's own machine, which no fault affects.
 pub const HOST: HostId = HostId(0);
 const ANSWER_MAX: Nanos = 40 * SECOND;
-/// How often a request that was not begun is tried at another controller.
+/// How many times a request that was not started is tried at another controller.
 const TRIES: u32 = 8;
-/// How long it takes to find that nobody listens.
+/// The time until a connection attempt fails.
 const CONNECT_MAX: Nanos = SECOND;
 
-/// What an administrator was told.
+/// The reply that the administrator received.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Told {
     Done(Outcome),
     Refused(String),
-    /// It may have been carried out.
+    /// The request may have been carried out.
     Unknown,
 }
 
-/// Asks until some controller has begun it. Each try is an operation of its own.
+/// Retries the call until a controller has started it. The oracle counts each attempt as a separate operation.
 pub async fn ask(world: &Shared, call: ApiCall) -> Told {
     if let ApiCall::Change(change) = &call
         && world.committed(|state| state.version < change.min_version())
@@ -48,7 +48,7 @@ pub async fn ask(world: &Shared, call: ApiCall) -> Told {
         let request = crate::wire::Request::Api(Box::new(api));
         let to = Address::Controller(controller);
         if !world.net.hears(HOST, to) {
-            // No connection is made, so nothing is asked.
+            // The connection fails, so the request is never sent.
             let checked = world.oracle.borrow_mut().order.undone(operation);
             world.oracle.borrow_mut().in_order(checked);
             world.sleep(HOST, CONNECT_MAX).await;
@@ -84,7 +84,7 @@ pub async fn ask(world: &Shared, call: ApiCall) -> Told {
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
     world.told(index, outcome);
-    // A pause is an intent and an order; only the intent stands in the log, under no operation.
+    // A pause consists of an intent and a command. Only the intent is in the log, and it belongs to no operation.
     if !matches!(call, ApiCall::SetPaused { .. }) {
         let mut oracle = world.oracle.borrow_mut();
         let checked = oracle.order.acknowledged(operation, index);
@@ -100,8 +100,8 @@ fn shown(world: &Shared, call: &ApiCall, operation: u64, index: u64, vm: Option<
     oracle.in_order(checked);
 }
 
-/// Makes the cluster: its first member, its nodes, its VMs. With `wait` one VM is started after the
-/// other, and all is quiet at the end.
+/// Creates the cluster, its nodes and its VMs. With `wait`, starts the VMs one by one and returns when the cluster is
+/// idle.
 pub async fn found(world: &Shared, wait: bool) {
     let id = ClusterId::from_uuid(world.chance.borrow_mut().uuid());
     let first =
@@ -141,7 +141,7 @@ pub async fn found(world: &Shared, wait: bool) {
             }
         }
     }
-    // The agents' reports follow.
+    // Wait for the agents' reports.
     world.sleep(HOST, 2 * SECOND).await;
     world.founded.set(true);
 }
@@ -320,7 +320,7 @@ fn call(world: &Shared, request: &Request) -> Option<ApiCall> {
     }
 }
 
-/// Starts VMs anew, one after the other: stopped and started, or restored.
+/// Restarts VMs one by one: each is stopped and started, or restored.
 pub async fn start_anew(world: Shared, vms: Vec<VmId>) {
     for vm in vms {
         let place = world.committed(|state| state.vms.get(&vm).map(|vm| vm.place.clone()));
@@ -336,7 +336,7 @@ pub async fn start_anew(world: Shared, vms: Vec<VmId>) {
     }
 }
 
-/// Asks for a task until it has begun, and waits for its end.
+/// Requests a task until it has started, then waits for it to end.
 async fn until_done(world: &Shared, vm: VmId, kind: TaskKind) {
     while !matches!(ask(world, ApiCall::Begin { vm, kind, node: None }).await, Told::Done(_)) {
         world.sleep(HOST, 500 * MS).await;

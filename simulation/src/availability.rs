@@ -73,8 +73,8 @@ fn plan(state: &State, mut busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
     balance::plan(state, &loads, Mode::Requested, now)
 }
 
-/// What must hold across one committed command: while a VM's failover is suspended, no unreachable runner is revoked
-/// and no takeover begins.
+/// Checks one committed command: while a VM's failover is suspended, no unreachable runner is revoked and no takeover
+/// begins.
 pub fn check(before: &State, after: &State) -> Result<(), String> {
     let liveness = |runner: &Runner| {
         let node = before.nodes.get(&runner.node)?;
@@ -85,7 +85,7 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
     };
-    // A guest that this command has sealed in no file runs no more. Its takeover still has to wait.
+    // A guest that this command has sealed without a state file no longer runs. Its takeover still has to wait.
     let was_sealed = |old: &Vm| {
         let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
         matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))

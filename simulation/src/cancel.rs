@@ -11,7 +11,7 @@ pub const GROUP: &str = "cancel";
 pub const CASES: &[&str] =
     &["migration", "save", "too late", "stop after the seal", "paused start"];
 
-/// A migration or save takes about this long, so a request within it can meet any step.
+/// A migration or save takes about this long, so a request within this time can hit any step.
 const TASK_MS: u64 = 3_500;
 
 /// Adds requests that interrupt a task, often with a crash beside them. They need the latest cluster version.
@@ -58,7 +58,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     }
 }
 
-/// Counts what a committed command has come to.
+/// Counts the outcome of a committed command for the coverage table.
 pub fn count(world: &World, after: &State, change: &Change) {
     let (Change::CancelTask { task, .. } | Change::Advance { task, .. }) = change else { return };
     let Some(task) = after.tasks.get(task).filter(|task| task.outcome.is_none()) else { return };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Coverage(BTreeMap<(&'static str, String), u64>);
 
-/// What the standard set of seeds has to meet: anything here at zero is a failure.
+/// The cases that the standard set of seeds must cover. A count of zero is a failure.
 pub const EXPECTED: &[(&str, &[&str])] = &[
     (
         "step",
@@ -258,7 +258,7 @@ impl Coverage {
         self.0.get(&(group, name.to_owned())).copied().unwrap_or(0)
     }
 
-    /// All rows, the expected ones that were never met included.
+    /// All rows, including expected cases that were never reached.
     pub fn rows(&self) -> Vec<(&'static str, String, u64)> {
         let mut all = self.0.clone();
         for (group, names) in EXPECTED {
@@ -269,7 +269,7 @@ impl Coverage {
         all.into_iter().map(|((group, name), count)| (group, name, count)).collect()
     }
 
-    /// What was expected and never met.
+    /// The expected cases that were never reached.
     pub fn holes(&self) -> Vec<String> {
         let rows = self.rows().into_iter();
         rows.filter(|(.., count)| *count == 0)
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_never_met_is_shown_with_a_zero() {
+    fn uncovered_case_is_listed_with_count_zero() {
         let mut coverage = Coverage::default();
         assert!(coverage.holes().contains(&"step: seal".to_owned()));
         coverage.hit("step", "seal");

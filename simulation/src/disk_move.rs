@@ -94,7 +94,7 @@ fn begin(vm: &Vm, to: String, keep_source: bool) -> Option<Change> {
     Some(Change::DiskMove(DiskMoveChange::Begin { vm, disks, keep_source, bytes_per_s: 0, by }))
 }
 
-/// Counts how each step of a move has ended.
+/// Counts the outcome of each step of a disk move.
 pub fn count(world: &World, after: &State, change: &Change) {
     let Change::Advance { task, event, .. } = change else { return };
     let Some(task) = after.tasks.get(task).filter(|it| it.kind == TaskKind::MoveDisk) else {
@@ -110,7 +110,7 @@ pub fn count(world: &World, after: &State, change: &Change) {
     world.hit(GROUP, format!("{how} {}", task.step.name()));
 }
 
-/// Why a move is not at rest, if one is not.
+/// Describes an unfinished disk move, if there is one.
 pub fn unrest(state: &State) -> Option<String> {
     let vm = state.vms.values().find(|vm| vm.profile.disk_move.is_some())?;
     Some(format!("the disk move of {} is undecided", vm.spec.name))

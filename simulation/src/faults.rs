@@ -10,14 +10,14 @@ use crate::scenario::Fault;
 use crate::world::Shared;
 use crate::{agent, controller, fencer, vmm};
 
-/// Lets a fault happen now, and end after its time.
+/// Injects a fault now, and schedules its end.
 pub fn inject(world: &Shared, fault: &Fault) {
     world.hit("fault", fault.kind());
     world.say("fault", fault.to_string());
     cause(world, fault);
 }
 
-/// The same for what is the intended effect of an operation, and so is not logged as a fault.
+/// Applies a fault without logging it, for cases in which it is the intended effect of an operation.
 pub fn cause(world: &Shared, fault: &Fault) {
     match fault.clone() {
         Fault::Power { node, for_ms } => {
@@ -133,7 +133,7 @@ fn later(world: &Shared, for_ms: u64, undo: impl FnOnce(&Shared) + 'static) {
     kernel.after(for_ms * MS, move |_| undo(&world));
 }
 
-/// Everything is well again.
+/// Ends all faults.
 pub fn heal(world: &Shared) {
     world.say("heal", "all faults end");
     world.healed.set(true);
@@ -188,7 +188,7 @@ pub fn power_on(world: &Shared, node: u64) {
     world.kernel.change_host(host, |host| {
         (host.up, host.boot_id, host.booted_at, host.suspended_ns) = (true, boot_id, now, 0);
     });
-    // The runtime directory lives as long as a boot.
+    // The runtime directory does not survive a reboot.
     world.runtimes.borrow_mut().remove(&NodeId(node));
     world.storage.mount(host, boot_id);
     start_controller(world, node);

@@ -18,21 +18,21 @@ use crate::kernel::{HostId, Kernel, MS, Nanos, ProcId, SECOND};
 use crate::scenario::Watchdog;
 use crate::world::{Facts, Shared, World};
 
-/// Between two looks of a fencer.
+/// The fencer's polling interval.
 const TICK: Nanos = 250 * MS;
-/// From the end of a watchdog's period to the end of its host, at the latest.
+/// The maximum time from a watchdog's expiry to the reset of its host.
 const RESET_MAX: Nanos = SECOND;
 /// How long a host takes to boot after it was reset.
 const BOOT: (Nanos, Nanos) = (20 * SECOND, 40 * SECOND);
 
-/// A watchdog that counts.
+/// An armed watchdog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Armed {
     petted: Nanos,
-    /// As it is, not as it says.
+    /// The actual period, which may differ from the reported one.
     period: Nanos,
     hardware: bool,
-    /// Tells one arming from the next.
+    /// Distinguishes one arming from the next.
     serial: u64,
 }
 
@@ -72,7 +72,7 @@ pub fn kill(world: &World, node: NodeId) {
     }
 }
 
-/// Asks the fencer to disarm its watchdog and to end, which it refuses while a VM depends on it.
+/// Asks the fencer to disarm its watchdog and exit. It refuses while a VM depends on the watchdog.
 pub fn disarm(world: &Shared, node: NodeId) {
     let process = world.fencers.borrow().get(&node).copied();
     let Some(process) = process.filter(|process| !world.kernel.is_standing(*process)) else {
@@ -86,7 +86,7 @@ pub fn disarm(world: &Shared, node: NodeId) {
     }
     world.hit("fencer", "disarmed");
     world.say("fencer", format!("the fencer of n{node} disarmed the watchdog"));
-    // Nobody may believe in it any more when it is disarmed.
+    // Withdraw the promise first: nothing may rely on a disarmed watchdog.
     world.runtime(node, |runtime| runtime.facts = None);
     world.watchdogs.borrow_mut().remove(&node);
     world.fencers.borrow_mut().remove(&node);
@@ -94,7 +94,7 @@ pub fn disarm(world: &Shared, node: NodeId) {
 }
 
 impl Fencer {
-    /// One look at everything, in the order of `bellwether-fencer`.
+    /// One iteration of the fencer's loop, in the same order as `bellwether-fencer`.
     fn step(&self) {
         let (world, node) = (&self.world, self.node);
         let now = world.kernel.boottime(HostId(node.0));
@@ -126,7 +126,7 @@ impl Fencer {
     }
 }
 
-/// Looks at the VMMs of a node under the lease arbiter, and ends those that are overdue.
+/// Checks the node's VMMs that use the lease arbiter, and kills those that are overdue.
 fn look(world: &Shared, node: NodeId, stop_ns: Nanos) -> Dependents {
     let now = world.kernel.boottime(HostId(node.0));
     let found: Vec<(Option<ProcId>, Vmm)> = world.runtime(node, |runtime| {
@@ -167,7 +167,7 @@ fn look(world: &Shared, node: NodeId, stop_ns: Nanos) -> Dependents {
 
 // --- the device ---
 
-/// Opens the device: it counts from now on, if it has not before.
+/// Opens the watchdog device, which arms it unless it is armed already.
 fn arm(world: &Shared, node: NodeId, watchdog: Watchdog) {
     if world.watchdogs.borrow().contains_key(&node) {
         return pet(world, node);
@@ -187,14 +187,14 @@ fn pet(world: &World, node: NodeId) {
     }
 }
 
-/// Looks at its time, and ends the host when it has passed.
+/// Checks the watchdog at time `at`, and resets the host if it has expired.
 fn count(world: &Shared, node: NodeId, serial: u64, at: Nanos) {
     let there = Rc::clone(world);
     world.kernel.at(at, move |kernel| {
         let armed = there.watchdogs.borrow().get(&node).copied();
         let Some(armed) = armed.filter(|armed| armed.serial == serial) else { return };
         let (now, due) = (kernel.now(), armed.petted + armed.period);
-        // What stands still does not count.
+        // A software watchdog does not fire while its host is frozen.
         let stands = !armed.hardware && kernel.is_frozen(HostId(node.0));
         match now >= due && !stands {
             true => fire(&there, node, kernel),
@@ -214,7 +214,7 @@ fn fire(world: &Shared, node: NodeId, kernel: &Kernel) {
     };
     let there = Rc::clone(world);
     kernel.after(last, move |kernel| {
-        // It may have lost power meanwhile, and have booted again.
+        // The host may have lost power and rebooted in the meantime.
         if there.boot(node) != boot || !kernel.is_up(HostId(node.0)) {
             return;
         }

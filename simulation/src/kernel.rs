@@ -38,7 +38,7 @@ pub struct TaskNo(u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ProcId(pub u64);
 
-/// A machine of the world; by convention the number of the node or controller on it.
+/// A simulated machine. By convention, the ID is the number of the node or controller on it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct HostId(pub u64);
 
@@ -61,7 +61,7 @@ struct Process {
     host: HostId,
     name: String,
     paused: bool,
-    /// Tasks whose wake-up waits for the process to go on.
+    /// Tasks whose wake-up is deferred until the process resumes.
     deferred: BTreeSet<TaskNo>,
     tasks: BTreeSet<TaskNo>,
 }
@@ -75,11 +75,11 @@ pub struct Host {
     pub booted_at: Nanos,
     /// How much faster than true time its oscillator runs, parts per million.
     pub drift_ppm: i64,
-    /// What its wall clock is ahead of true time, milliseconds.
+    /// How far its wall clock is ahead of true time, in milliseconds.
     pub wall_ahead_ms: i64,
     /// Time that CLOCK_MONOTONIC_RAW has not counted, because the host was suspended.
     pub suspended_ns: u64,
-    /// Since when it is suspended now.
+    /// The start of the current suspension.
     pub suspended_since: Option<Nanos>,
 }
 
@@ -93,7 +93,7 @@ struct Core {
     next_process: u64,
 }
 
-/// The world's scheduler; clones are the same one.
+/// The world's scheduler. Clones share the same state.
 #[derive(Clone)]
 pub struct Kernel {
     core: Rc<RefCell<Core>>,
@@ -132,13 +132,13 @@ impl Kernel {
         self.trace.get()
     }
 
-    /// Takes a number into the trace.
+    /// Mixes a number into the trace hash.
     pub fn note(&self, what: u64) {
         let mixed = (self.trace.get() ^ what).wrapping_mul(0x0000_0100_0000_01B3);
         self.trace.set(mixed.rotate_left(23).wrapping_add(what));
     }
 
-    /// Takes a text into the trace.
+    /// Mixes a text into the trace hash.
     pub fn note_text(&self, text: &str) {
         for bytes in text.as_bytes().chunks(8) {
             let mut word = [0; 8];
@@ -159,7 +159,7 @@ impl Kernel {
         drop(event);
     }
 
-    /// Runs a closure at a time to come.
+    /// Schedules a closure for a future time.
     pub fn at(&self, at: Nanos, job: impl FnOnce(&Kernel) + 'static) {
         self.push(at, Event::Run(Box::new(job)));
     }
@@ -168,7 +168,7 @@ impl Kernel {
         self.at(self.now().saturating_add(delay), job);
     }
 
-    /// Lets everything happen up to a time.
+    /// Runs all events up to `end`.
     pub fn run_until(&self, end: Nanos) {
         loop {
             let next = self.core.borrow().queue.first_key_value().map(|(key, _)| *key);
@@ -185,7 +185,7 @@ impl Kernel {
         self.now.set(end);
     }
 
-    /// Forgets everything, so that nothing holds on to itself.
+    /// Drops all state, to break reference cycles.
     pub fn clear(&self) {
         let mut core = self.core.borrow_mut();
         let gone = (std::mem::take(&mut core.queue), std::mem::take(&mut core.tasks));
@@ -203,7 +203,7 @@ impl Kernel {
         self.current.get()
     }
 
-    /// Starts a task in a process, if that lives.
+    /// Starts a task in a process, if the process is alive.
     pub fn spawn(&self, process: ProcId, future: impl Future<Output = ()> + 'static) -> TaskNo {
         let mut core = self.core.borrow_mut();
         core.next_task += 1;
@@ -217,7 +217,7 @@ impl Kernel {
         no
     }
 
-    /// Drops a task where it stands.
+    /// Drops a task at its current await point.
     pub fn abort(&self, no: TaskNo) {
         let mut core = self.core.borrow_mut();
         let task = core.tasks.remove(&no);
@@ -228,11 +228,11 @@ impl Kernel {
             process.deferred.remove(&no);
         }
         drop(core);
-        // Its destructors may schedule.
+        // The task's destructors may schedule events.
         drop(task);
     }
 
-    /// Lets a task be polled soon.
+    /// Schedules a task to be polled.
     pub fn wake(&self, no: TaskNo) {
         let mut core = self.core.borrow_mut();
         let Some(task) = core.tasks.get_mut(&no) else { return };
@@ -262,7 +262,7 @@ impl Kernel {
         let polled = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         self.current.set(before);
         let mut core = self.core.borrow_mut();
-        // It may have been killed by its own doing.
+        // The task may have killed itself while it was polled.
         if let (Poll::Pending, Some(task)) = (polled, core.tasks.get_mut(&no)) {
             task.future = Some(future);
             return;
@@ -284,7 +284,7 @@ impl Kernel {
         id
     }
 
-    /// Ends a process where it stands. What follows from its end is its owner's business.
+    /// Ends a process and drops its tasks. The caller handles any consequences of the exit.
     pub fn end_process(&self, id: ProcId) -> bool {
         let mut core = self.core.borrow_mut();
         let Some(process) = core.processes.remove(&id) else { return false };
@@ -313,7 +313,7 @@ impl Kernel {
         here.map(|(id, _)| *id).collect()
     }
 
-    /// Stops a process as SIGSTOP does, or lets it go on.
+    /// Stops or resumes a process, like SIGSTOP and SIGCONT.
     pub fn pause_process(&self, id: ProcId, paused: bool) {
         if let Some(process) = self.core.borrow_mut().processes.get_mut(&id) {
             process.paused = paused;
@@ -323,7 +323,7 @@ impl Kernel {
         }
     }
 
-    /// The process exists and does not run: it is stopped, or its host stands.
+    /// Whether the process exists but cannot run, because it is stopped or its host is frozen.
     pub fn is_standing(&self, id: ProcId) -> bool {
         self.core.borrow().is_standing(id)
     }
@@ -357,7 +357,7 @@ impl Kernel {
         }
     }
 
-    /// Lets the processes of a host that was frozen go on.
+    /// Resumes the processes of a frozen host.
     pub fn thaw(&self, id: HostId) {
         let now = self.now();
         self.change_host(id, |host| {
@@ -377,18 +377,18 @@ impl Kernel {
         self.core.borrow().hosts.get(&id).is_some_and(|host| host.frozen)
     }
 
-    /// CLOCK_BOOTTIME of a host: it counts suspension.
+    /// A host's CLOCK_BOOTTIME, which includes time spent suspended.
     pub fn boottime(&self, id: HostId) -> Nanos {
         let core = self.core.borrow();
         let Some(host) = core.hosts.get(&id) else { return 0 };
         scaled(self.now().saturating_sub(host.booted_at), host.drift_ppm) + SECOND
     }
 
-    /// CLOCK_MONOTONIC_RAW of a host: it does not.
+    /// A host's CLOCK_MONOTONIC_RAW, which excludes time spent suspended.
     pub fn monotonic(&self, id: HostId) -> Nanos {
         let core = self.core.borrow();
         let Some(host) = core.hosts.get(&id) else { return 0 };
-        // What is counted stands still together with the host.
+        // The clock stops while the host is suspended.
         let until = host.suspended_since.unwrap_or(self.now());
         let counted = until.saturating_sub(host.booted_at).saturating_sub(host.suspended_ns);
         scaled(counted, host.drift_ppm) + SECOND
@@ -400,7 +400,7 @@ impl Kernel {
         (1_700_000_000_000 + self.now() / MS).saturating_add_signed(ahead)
     }
 
-    /// Waits for a time by the clock of a host.
+    /// Sleeps for a duration measured by the host's clock.
     pub fn sleep(&self, host: HostId, duration: Nanos) -> Sleep {
         let drift = self.core.borrow().hosts.get(&host).map_or(0, |host| host.drift_ppm);
         let until = self.now().saturating_add(scaled(duration, -drift));
@@ -415,7 +415,7 @@ impl Core {
     }
 }
 
-/// A duration as a clock that drifts shows it.
+/// Scales a duration by a clock's drift.
 pub fn scaled(duration: Nanos, ppm: i64) -> Nanos {
     let more = i128::from(duration) * i128::from(ppm) / 1_000_000;
     u64::try_from(i128::from(duration) + more).unwrap_or(duration)

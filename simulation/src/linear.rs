@@ -23,22 +23,22 @@ use std::collections::BTreeMap;
 use bellwether_core::Vm;
 use bellwether_types::VmId;
 
-/// One operation, from the call on.
+/// One client operation, tracked from its call.
 struct Operation {
-    /// The last entry that had been told to anybody when it was called.
+    /// The last entry that was visible when the operation was called.
     floor: u64,
     entry: Option<u64>,
     /// The caller was told that nothing was done.
     undone: bool,
 }
 
-/// See the module. Each check says what is wrong.
+/// The linearizability checker; see the module documentation. A failed check describes the violation.
 #[derive(Default)]
 pub struct Order {
     operations: BTreeMap<u64, Operation>,
     told: u64,
     last: u64,
-    /// Each VM as it was from an entry on.
+    /// The versions of each VM, with the log index at which each took effect.
     history: BTreeMap<VmId, Vec<(u64, Option<Vm>)>>,
     pub reads: u64,
 }
@@ -46,7 +46,7 @@ pub struct Order {
 pub type Checked = Result<(), String>;
 
 impl Order {
-    /// An operation begins.
+    /// Records the start of an operation, and returns its number.
     pub fn called(&mut self) -> u64 {
         let number = self.operations.len() as u64 + 1;
         let operation = Operation { floor: self.told, entry: None, undone: false };
@@ -54,7 +54,7 @@ impl Order {
         number
     }
 
-    /// An entry was committed, on behalf of this operation.
+    /// Records that an entry was committed on behalf of operation `by`.
     pub fn entered(&mut self, index: u64, by: Option<u64>) -> Checked {
         self.last = index;
         let Some(operation) = by.and_then(|by| self.operations.get_mut(&by)) else { return Ok(()) };
@@ -70,12 +70,12 @@ impl Order {
         check_order(index, floor)
     }
 
-    /// The VMs that were ever there.
+    /// All VMs that have ever existed.
     pub fn known(&self) -> impl Iterator<Item = VmId> {
         self.history.keys().copied()
     }
 
-    /// A VM is so from this entry on.
+    /// Records a VM's state from this entry on.
     pub fn changed(&mut self, index: u64, vm: VmId, now: Option<&Vm>) {
         let known = self.history.entry(vm).or_default();
         if known.last().and_then(|(_, vm)| vm.as_ref()) != now {
@@ -83,7 +83,7 @@ impl Order {
         }
     }
 
-    /// The caller was told the outcome of this entry.
+    /// Records that the caller received the outcome of this entry.
     pub fn acknowledged(&mut self, operation: u64, index: u64) -> Checked {
         self.told = self.told.max(index);
         let Some(operation) = self.operations.get(&operation) else { return Ok(()) };
@@ -98,7 +98,7 @@ impl Order {
         }
     }
 
-    /// The caller was told that nothing was done.
+    /// Records that the caller was told that nothing was done.
     pub fn undone(&mut self, operation: u64) -> Checked {
         let Some(operation) = self.operations.get_mut(&operation) else { return Ok(()) };
         operation.undone = true;
@@ -110,7 +110,7 @@ impl Order {
         }
     }
 
-    /// The caller was told how a VM is, by a state that had applied this entry.
+    /// Checks a read of a VM from a state that had applied the log up to `index`.
     pub fn read(&mut self, operation: u64, index: u64, id: VmId, vm: Option<&Vm>) -> Checked {
         self.reads += 1;
         self.told = self.told.max(index);
@@ -146,14 +146,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_binds_whoever_asks_later() {
+    fn later_calls_must_see_acknowledged_writes() {
         let mut order = Order::default();
         let write = order.called();
         order.entered(1, Some(write)).unwrap();
         let beside = order.called();
         order.acknowledged(write, 1).unwrap();
         let id = VmId::MIN;
-        // It was asked before the write was told, so either answer will do.
+        // The read started before the write was acknowledged, so either result is valid.
         order.read(beside, 0, id, None).unwrap();
         let later = order.called();
         assert!(order.read(later, 0, id, None).unwrap_err().contains("stale read"));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_done_means_never() {
+    fn refused_operation_must_never_be_committed() {
         let mut order = Order::default();
         let (refused, unknown, lost) = (order.called(), order.called(), order.called());
         order.undone(refused).unwrap();

@@ -115,7 +115,7 @@ pub fn controllers(world: &World, leader: u64) -> Controllers {
     Controllers { leader, voters, by_node: ids().map(|id| (NodeId(id), id)).collect() }
 }
 
-/// What the agent does with `RunCommand`, after `node-agent/src/host_commands.rs`.
+/// Models the agent's handling of `RunCommand` in `node-agent/src/host_commands.rs`.
 pub fn run_command(
     world: &Shared,
     term: u64,
@@ -208,7 +208,7 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
         resume: state.maintenance.is_some() && rng.below(4) > 0,
         step_timeout_ms: Some(20_000),
     };
-    // Without a known leader, its host can come at any place.
+    // The leader is unknown, so its host can be anywhere in the order.
     let unknown = Controllers { leader: 0, voters: Voters::default(), by_node: BTreeMap::new() };
     let name = if request.resume { "resume" } else { "begin" };
     (rng.below(8) == 0).then(|| (name, request.change_of(state, &unknown)))
@@ -230,7 +230,7 @@ fn wind_up(state: &State, _: &mut Rng) -> Option<(&'static str, Change)> {
     }
 }
 
-/// Why the cluster is not at rest, if a maintenance is the reason.
+/// Describes the maintenance that keeps the cluster from converging, if any.
 pub fn unrest(state: &State) -> Option<String> {
     let it = state.running_maintenance()?;
     Some(format!("the maintenance is stuck at {}", it.step.as_str()))

@@ -7,7 +7,7 @@ use bellwether_core::{Place, State, Step, StepEvent, Task};
 use crate::raft::Applied;
 use crate::world::World;
 
-/// An entry was applied for the first time: tells what the cluster decided.
+/// Logs the cluster's decisions when an entry is first applied.
 pub fn applied(world: &World, it: &Applied<'_>) {
     let Some(command) = &it.entry.command else {
         world.hit("raft", "elected");
@@ -44,7 +44,7 @@ pub fn applied(world: &World, it: &Applied<'_>) {
     }
 }
 
-/// Tells why a VM goes where it goes.
+/// Logs the reason for a VM's placement.
 fn placed(world: &World, after: &State, task: &Task, event: &StepEvent) {
     let StepEvent::Placed { node, why } = event else { return };
     if matches!(task.step, Step::Prepare(_)) {
@@ -53,7 +53,7 @@ fn placed(world: &World, after: &State, task: &Task, event: &StepEvent) {
     }
 }
 
-/// The word for what happened in a step.
+/// The name of a step event.
 pub fn name(event: &StepEvent) -> &'static str {
     match event {
         StepEvent::Chosen { .. } => "chosen",
@@ -97,7 +97,7 @@ fn count(world: &World, after: &State, change: &Change) {
     match change {
         Change::Advance { event, task, step_no } => {
             world.hit("event", name(event));
-            // One that moved its task on has raised the number.
+            // An event that advanced its task has incremented the step number.
             if after.tasks.get(task).is_some_and(|task| task.step_no != step_no + 1) {
                 world.hit("event", "late");
             }
@@ -136,7 +136,7 @@ fn count_places(world: &World, after: &State) {
     }
 }
 
-/// How the cluster stands when the scenario's times begin.
+/// Logs the state of the cluster at the scenario's time zero.
 pub fn opening(world: &World) {
     let lines: Vec<String> = world.committed(|state| {
         let names = |vms: Vec<&str>| if vms.is_empty() { "nothing".into() } else { vms.join(", ") };

@@ -18,14 +18,14 @@ use crate::rng::Rng;
 use crate::sync::{Promise, within};
 use crate::wire::{CallError, Request, Response, Status};
 
-/// A silent connection is given up after this.
+/// The time after which a silent connection is closed.
 const KEEP_ALIVE: Nanos = 5 * SECOND;
-/// A message that was held up by a cut comes through within this after the cut has healed.
+/// The maximum delay, after a partition heals, of a message that it held up.
 const HELD_UP_MAX: Nanos = 2 * SECOND;
-/// A repeated message comes this much later at most.
+/// The maximum delay of a duplicated message.
 const REPEAT_MAX: Nanos = 8 * SECOND;
 
-/// Where somebody listens.
+/// The address of a listener.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Address {
     Controller(u64),
@@ -34,33 +34,33 @@ pub enum Address {
     Vmm(ProcId),
 }
 
-/// Takes a request in. It is called while the process may stand still, so it only spawns.
+/// Receives a request. It may be called while the process is paused, so it must only spawn a task.
 pub type Handler = Rc<dyn Fn(Request, Responder)>;
 
-/// What is wrong with the whole network.
+/// Faults that affect the whole network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Weather {
     pub loss_permille: u32,
     pub repeat_permille: u32,
-    /// The longest extra delay, of one message in eight.
+    /// The maximum extra delay, which applies to one message in eight.
     pub extra_ns: Nanos,
 }
 
 struct State {
     rng: Rng,
     listening: BTreeMap<Address, (ProcId, Handler)>,
-    /// From whom to whom nothing goes.
+    /// The links that are cut, as (sender, receiver).
     cut: BTreeSet<(HostId, HostId)>,
-    /// Somebody on the way has them, so that they outlive their senders.
+    /// Messages held up inside the network. They outlive their senders.
     held_up: Vec<(HostId, HostId, Delivery)>,
     weather: Weather,
-    /// Hosts whose answers to orders are lost.
+    /// Hosts whose replies to commands are lost.
     broken: BTreeSet<HostId>,
 }
 
 type Delivery = Rc<dyn Fn(bool)>;
 
-/// The network; clones are the same one.
+/// The network. Clones share the same state.
 #[derive(Clone)]
 pub struct Net {
     kernel: Kernel,
@@ -96,8 +96,7 @@ impl Net {
         self.state.borrow_mut().weather = weather;
     }
 
-    /// The connections on which orders were given to this host break before they are answered; those on
-    /// which it reports do not.
+    /// Makes the connections that carry commands to this host break before the reply. Its reports are not affected.
     pub fn lose_answers(&self, from: HostId, lost: bool) {
         let broken = &mut self.state.borrow_mut().broken;
         if lost {
@@ -107,12 +106,12 @@ impl Net {
         };
     }
 
-    /// From now on nothing goes that way.
+    /// Cuts the link in one direction.
     pub fn cut(&self, from: HostId, to: HostId) {
         self.state.borrow_mut().cut.insert((from, to));
     }
 
-    /// The way is open again; some of what was held up comes through now.
+    /// Restores the link, and delivers some of the messages that were held up.
     pub fn mend(&self, from: HostId, to: HostId) {
         let mut state = self.state.borrow_mut();
         state.cut.remove(&(from, to));
@@ -137,8 +136,8 @@ impl Net {
         from != to && self.state.borrow().cut.contains(&(from, to))
     }
 
-    /// Sends something on its way. It is delivered never (then this is false), once, or twice (then
-    /// with `true`).
+    /// Sends a message, which is delivered once, twice or never. A duplicate is delivered with `true`. Returns false if
+    /// the message is lost.
     fn transmit(&self, from: HostId, to: HostId, delivery: Delivery) -> bool {
         let mut state = self.state.borrow_mut();
         if from == to {
@@ -169,7 +168,7 @@ impl Net {
         true
     }
 
-    /// A connection on which something was lost for good breaks.
+    /// Breaks a connection that has permanently lost a message, after the keep-alive timeout.
     fn break_off(&self, promise: Promise<Result<Response, CallError>>) {
         self.kernel.after(KEEP_ALIVE, move |_| promise.keep(Err(CallError::Lost)));
     }
@@ -192,7 +191,7 @@ impl Net {
         self.transmit(from, target, Rc::new(delivery));
     }
 
-    /// Asks and waits for the answer.
+    /// Sends a request and waits for the reply.
     pub async fn call(
         &self,
         from: HostId,
@@ -241,7 +240,7 @@ impl Net {
             return;
         }
         let listener = self.state.borrow().listening.get(&to).cloned();
-        // Without a process the host refuses the connection: the responder says so as it goes.
+        // If no process listens, the host refuses the connection: dropping the responder reports that.
         if let Some((process, handler)) = listener
             && self.kernel.lives(process)
         {
@@ -251,8 +250,7 @@ impl Net {
     }
 }
 
-/// The way back to a caller. Dropped without an answer, it tells the caller that the connection is
-/// gone.
+/// The reply channel to a caller. Dropping it without a reply tells the caller that the connection is lost.
 pub struct Responder {
     net: Net,
     /// The host that answers.
@@ -262,7 +260,7 @@ pub struct Responder {
 }
 
 impl Responder {
-    /// For a message that nobody waits for.
+    /// A responder for a message that expects no reply.
     fn nobody(net: &Net, from: HostId) -> Self {
         Self { net: net.clone(), from, to: from, promise: None }
     }
@@ -271,7 +269,7 @@ impl Responder {
         self.reply(answer.map_err(CallError::Status));
     }
 
-    /// The server passes on what another one said, or that it did not.
+    /// Forwards another server's reply, or its failure to reply.
     pub fn relay(mut self, answer: Result<Response, CallError>) {
         self.reply(answer);
     }
@@ -294,7 +292,7 @@ impl Drop for Responder {
     fn drop(&mut self) {
         match self.net.kernel.is_up(self.from) {
             true => self.reply(Err(CallError::Lost)),
-            // Nobody is there to say so.
+            // The host cannot reset the connection, so the caller waits for the keep-alive timeout.
             false => self.promise.take().into_iter().for_each(|lost| self.net.break_off(lost)),
         }
     }

@@ -19,14 +19,14 @@ use crate::raft::Applied;
 use crate::storage::{DiskRecord, Storage};
 use crate::wire::{claim_path, disk_of, disk_path};
 
-/// A pulse counts for 15 s by the clock of the node that sees it, which looks every second and gives
-/// the storage five.
+/// A pulse is valid for 15 s by the clock of the node that sees it. That node polls every second, and allows the
+/// storage 5 s.
 const SIGN_MAX: Nanos = 22 * SECOND;
 
-/// How long a write may be under way that a host has sent: `net_ms` of the proofs by waiting.
+/// The maximum time that a write can be in flight: `net_ms` in the time-based fence proofs.
 pub const NET_MAX: Nanos = 500 * MS;
 
-/// What is true of one VMM.
+/// The true state of one VMM.
 #[derive(Clone, Debug)]
 pub struct Fact {
     pub vm: VmId,
@@ -37,15 +37,15 @@ pub struct Fact {
     pub home: Epoch,
     /// Its arbiter is the lease.
     pub leased: bool,
-    /// The guest runs, as soon as the process does.
+    /// Whether the gate is open, so that the guest runs whenever the process does.
     pub open: bool,
-    /// It has sent a write that has not been answered.
+    /// Whether a write is in flight.
     pub busy: bool,
-    /// Only the administrator holds it.
+    /// Whether the administrator's pause is the only hold on the guest.
     pub paused: bool,
 }
 
-/// What was committed at one index.
+/// The entry committed at one index.
 struct Committed {
     term: u64,
     change: Option<Change>,
@@ -58,25 +58,25 @@ pub struct Oracle {
     storage: Storage,
     violation: Option<String>,
     committed: BTreeMap<u64, Committed>,
-    /// The state after the last entry that anybody applied.
+    /// The state after the last entry that any controller has applied.
     reference: State,
     pub vmms: BTreeMap<ProcId, Fact>,
-    /// Who was ever allowed to run: VM, node, epoch.
+    /// Every runner that was ever allowed to run.
     allowed: BTreeSet<(VmId, NodeId, Epoch)>,
     began: BTreeMap<VmId, Epoch>,
     acknowledged: BTreeMap<VmId, u64>,
     resumed: BTreeMap<[u8; 32], Epoch>,
     released: BTreeMap<(NodeId, BootId, VmId), Epoch>,
-    /// The epochs of which nothing runs any more, since a proof or a seal said so.
+    /// The epochs that a fence proof or a seal has declared ended.
     gone: BTreeMap<(VmId, Epoch), Nanos>,
     terms: BTreeMap<(NodeId, BootId), u64>,
-    /// Whose sealed memory was handed over, durably.
+    /// The epochs whose sealed memory was durably handed over.
     handed_over: BTreeSet<(VmId, Epoch)>,
-    /// Guests that began to execute: when, which, where, and whether with their memory.
+    /// Each start of a guest: the time, the VM, the node, and whether it kept its memory.
     pub begun: Vec<(u64, VmId, NodeId, bool)>,
     /// When each term had its first entry.
     leaders: BTreeMap<u64, Nanos>,
-    /// What callers of the API were told.
+    /// The linearizability checker for the API's replies.
     pub order: Order,
     /// A recovery has lost a part of the log, and with it the order of the API.
     is_recovered: bool,
@@ -106,7 +106,7 @@ impl Oracle {
         }
     }
 
-    /// What was found first.
+    /// The first violation found.
     pub fn violation(&self) -> Option<&str> {
         self.violation.as_deref()
     }
@@ -153,12 +153,12 @@ impl Oracle {
         self.committed.clear();
     }
 
-    /// The lost controllers have chosen a runner, which an agent obeys until it knows of the recovery.
+    /// Allows a runner that the lost controllers chose. An agent obeys them until it learns of the recovery.
     pub fn allow(&mut self, vm: VmId, runner: &bellwether_core::Runner) {
         self.allowed.insert((vm, runner.node, runner.epoch));
     }
 
-    /// A recovery keeps every guest that runs, and never takes a place that could start a second one.
+    /// Checks that a recovery keeps every running guest, and never records a place that could start a second copy.
     fn check_verdict(&mut self, verdict: &bellwether_core::recovery::Verdict) {
         let runs = |(process, fact): (&ProcId, &Fact)| {
             let is_it = fact.vm == verdict.vm && fact.open && self.kernel.lives(*process);
@@ -171,7 +171,7 @@ impl Oracle {
         self.check(is_kept, || format!("4: {name} runs under epoch {epoch}, but {verdict:?}"));
     }
 
-    /// Some controller has applied an entry. Answers whether it is the first to.
+    /// Checks an entry that a controller has applied. Returns whether no controller had applied it before.
     pub fn applied(&mut self, it: &Applied<'_>) -> bool {
         let change = it.entry.command.as_ref().map(|command| &command.change);
         if let Some(known) = self.committed.get(&it.index) {
@@ -225,7 +225,7 @@ impl Oracle {
         true
     }
 
-    /// Keeps how each VM is from this entry on, for those who read it.
+    /// Records each VM's state as of this entry, to check later reads.
     fn remember(&mut self, it: &Applied<'_>) {
         let known: Vec<VmId> = self.order.known().chain(it.after.vms.keys().copied()).collect();
         for id in known {
@@ -233,7 +233,7 @@ impl Oracle {
         }
     }
 
-    /// Takes note of what the order of the API says is wrong.
+    /// Records a linearizability violation.
     pub fn in_order(&mut self, checked: Checked) {
         if let (Err(what), false) = (checked, self.is_recovered) {
             self.fail(format!("2: {what}"));
@@ -300,8 +300,8 @@ impl Oracle {
         self.gone.extend(gone);
     }
 
-    /// A task goes on by what came of the step at which it stands, and is told that a start failed
-    /// only where the agent has said that the guest never ran.
+    /// Checks that a task advances only on the outcome of its current step, and that a start counts as failed only if
+    /// the agent reported that the guest never ran.
     fn check_step(&mut self, it: &Applied<'_>) {
         let command = it.entry.command.as_ref().map(|command| &command.change);
         let Some(Change::Advance { task: id, step_no, event }) = command else { return };
@@ -327,7 +327,7 @@ impl Oracle {
         });
     }
 
-    /// A switch proves that a boot of a host is over.
+    /// Checks a fence device's proof that a boot of a host has ended.
     fn check_power(&mut self, it: &Applied<'_>) {
         let command = it.entry.command.as_ref().map(|command| &command.change);
         let Some(Change::SwitchedOff { node, boot_id, device }) = command else { return };
@@ -338,8 +338,8 @@ impl Oracle {
         });
     }
 
-    /// A VMM that can run the guest under this epoch and write its disks, now or when it goes on. Of one
-    /// under the lease arbiter no lock says that it cannot.
+    /// A VMM that can run the guest under this epoch and write its disks, now or when it resumes. Under the lease
+    /// arbiter, no lock rules a VMM out.
     fn runner_of(&self, vm: VmId, epoch: Epoch) -> Option<ProcId> {
         let runs = |(process, fact): (&ProcId, &Fact)| {
             let is_it = fact.vm == vm && fact.epoch == epoch && fact.open;
@@ -353,7 +353,8 @@ impl Oracle {
         self.storage.server(|server| server.holds(process, &self.disk(vm)))
     }
 
-    /// Whoever takes the claim finds what was handed over in it: a VM that is to run keeps its memory.
+    /// Detects a VM that should run and is booted although its memory was handed over. The node that takes the claim
+    /// must find the handover in it.
     fn forgotten(&self, before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Option<String> {
         let (Place::Revoked(old), Place::Runner(_)) = (&before.place, &after.place) else {
             return None;
@@ -368,7 +369,7 @@ impl Oracle {
 
     // --- VMMs ---
 
-    /// A VMM is created on behalf of an order.
+    /// Checks the creation of a VMM by a command.
     pub fn prepared(&mut self, fact: &Fact) {
         let released = self.released.get(&(fact.node, fact.boot, fact.vm)).copied();
         let fresh = released.is_none_or(|released| fact.epoch > released);
@@ -381,7 +382,7 @@ impl Oracle {
         self.check(fresh, || text);
     }
 
-    /// The guest begins under an epoch, with this much memory of its own; `file` if it is resumed.
+    /// Checks the start of a guest under an epoch. `counter` is its memory, and `file` is set if it is resumed.
     pub fn started(&mut self, process: ProcId, file: Option<[u8; 32]>, counter: u64) {
         let Some(fact) = self.vmms.get(&process).cloned() else { return };
         let (vm, epoch) = (fact.vm, fact.epoch);
@@ -428,12 +429,12 @@ impl Oracle {
         }
     }
 
-    /// A runner has recorded durably in the claim that it sealed the VM and lets go of it.
+    /// Notes that a runner has durably recorded in the claim that it sealed the VM and is releasing it.
     pub fn handed_over(&mut self, vm: VmId, epoch: Epoch) {
         self.handed_over.insert((vm, epoch));
     }
 
-    /// From now on the disks move on, so nothing may say that the VM is in a file.
+    /// The disks change from now on, so the claim must no longer refer to a state file.
     fn check_claim(&mut self, vm: VmId, epoch: Epoch) {
         let path = claim_path(vm);
         let claim = self.storage.server(|server| server.claims.get(&path).cloned());
@@ -446,7 +447,7 @@ impl Oracle {
         }
     }
 
-    /// The guest executes.
+    /// Checks that the guest is allowed to execute now.
     pub fn instruction(&mut self, process: ProcId) {
         let Some(fact) = self.vmms.get(&process) else { return };
         let vm = fact.vm;
@@ -479,7 +480,7 @@ impl Oracle {
         self.check(writes || expelled, || format!("1: {name} runs without its claim: {us}"));
     }
 
-    /// The storage took a write.
+    /// Checks a write that the storage accepted.
     pub fn written(&mut self, vm: VmId, record: DiskRecord, top: u64) {
         let name = self.name(vm);
         let began = self.began.get(&vm).copied().unwrap_or(Epoch(0));
@@ -508,8 +509,8 @@ impl Oracle {
 
     // --- agents ---
 
-    /// A node begins to hand its VMs over: it heard a controller last at `contact`, and the highest
-    /// pulse in the heartbeats of the others rose last at `rose`.
+    /// Checks a node's decision to hand over its VMs. `contact` is its last contact with a controller, and `rose` is
+    /// when the highest pulse in the other nodes' heartbeats last increased.
     pub fn verdict(&mut self, node: NodeId, contact: Nanos, rose: Option<Nanos>) {
         let now = self.kernel.now();
         let is_sign = rose.is_some_and(|rose| rose > contact && now - rose <= SIGN_MAX);
@@ -518,8 +519,8 @@ impl Oracle {
         });
     }
 
-    /// A leader has granted something to a node whose agent said this of its watchdog: no later leader
-    /// may count on one that was disarmed. (That an armed one is not known yet only takes longer.)
+    /// Checks a grant to a node whose agent made this promise about its watchdog: no later leader may rely on a
+    /// disarmed watchdog. An armed watchdog that is not yet known only delays failover.
     pub fn granted(&mut self, node: NodeId, boot: BootId, told: &Promise) {
         let known = self.reference.nodes.get(&node).and_then(|node| node.watchdog.as_ref());
         let counted =
@@ -529,7 +530,7 @@ impl Oracle {
         });
     }
 
-    /// A fencer pets its watchdog without a fresh grant: nothing may depend on the lease there.
+    /// Checks that no VM depends on the lease when a fencer pets its watchdog without a fresh grant.
     pub fn petted_without_grant(&mut self, node: NodeId, boot: BootId) {
         let runs = self.vmms.iter().find(|(process, fact)| {
             (fact.node, fact.boot) == (node, boot)
@@ -546,7 +547,7 @@ impl Oracle {
         }
     }
 
-    /// An agent has told that nothing at or below an epoch runs there, or ever will in this boot.
+    /// Records an agent's guarantee that nothing at or below `epoch` runs on its node, or ever will in this boot.
     pub fn promised(&mut self, node: NodeId, boot: BootId, vm: VmId, epoch: Epoch) {
         let floor = self.released.entry((node, boot, vm)).or_default();
         *floor = (*floor).max(epoch);
@@ -566,13 +567,13 @@ impl Oracle {
         }
     }
 
-    /// An agent has heard of a leader of this term, and goes by it.
+    /// Records that an agent has accepted a leader of this term.
     pub fn heard(&mut self, node: NodeId, boot: BootId, term: u64) {
         let highest = self.terms.entry((node, boot)).or_default();
         *highest = term.max(*highest);
     }
 
-    /// An agent carries out an order of this term; `kept` is the term that its next agent would know.
+    /// Checks a command of this term that an agent executes. `kept` is the term that a restarted agent would know.
     pub fn obeyed(&mut self, node: NodeId, boot: BootId, (term, kept): (u64, u64), what: &str) {
         let heard = self.terms.get(&(node, boot)).copied().unwrap_or(0);
         self.heard(node, boot, term);
@@ -584,7 +585,7 @@ impl Oracle {
         });
     }
 
-    /// A leader of this term has answered an agent's message that was sent at a time.
+    /// Checks a reply from the leader of `term` to a message that an agent sent at time `sent`.
     pub fn counted(&mut self, node: NodeId, term: u64, sent: Nanos) {
         let newer = self.leaders.range(term + 1..).find(|(_, since)| **since < sent);
         if let Some((newer, _)) = newer {
@@ -596,7 +597,7 @@ impl Oracle {
     }
 }
 
-/// Whether a place may follow another, as drawn at [`Place`].
+/// Checks a transition between two places against the diagram at [`Place`].
 fn step(
     before: &Vm,
     after: &Vm,
@@ -616,7 +617,7 @@ fn step(
             Some(StepEvent::Failed { .. }) if file.epoch < old.epoch => Ok(()),
             _ => fail("sealed without a seal"),
         },
-        // The seal comes with a claim, or such a claim is taken back.
+        // The seal and the destination's claim are committed together, or such a claim is reverted.
         (Runner(old), Runner(new)) if new.epoch > old.epoch => match event {
             Some(StepEvent::SealedFor { .. } | StepEvent::Failed { .. }) => Ok(()),
             _ => fail("migrated without a seal"),
@@ -638,9 +639,10 @@ fn step(
             _ => fail("stopped without a proof"),
         },
         (Sealed { file, .. }, Runner(new)) if new.epoch > file.epoch => Ok(()),
-        // A person has given the memory up: no step of a task does that.
+        // An operator has discarded the saved memory. No step of a task does that.
         (Sealed { .. }, Stopped) if event.is_none() => Ok(()),
-        // But for a failover that has the locks, and cannot load the file that its lost runner did not resume.
+        // The exception is a failover that holds the locks and cannot load the file that its lost runner did not
+        // resume.
         (Sealed { .. }, Stopped) => match (task.and_then(|task| task.proof.as_ref()), event) {
             (Some(FenceProof::Storage { .. }), Some(StepEvent::Failed { .. })) => Ok(()),
             _ => fail("its memory is discarded"),
@@ -650,7 +652,7 @@ fn step(
     }
 }
 
-/// The same for a VM whose runner is lost.
+/// Checks a transition of a VM whose runner is lost.
 fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result<(), String> {
     use Place::{Revoked, Runner, Sealed, Stopped};
     let fail = |text: &str| Err(format!("{text} on {event:?}"));
@@ -670,14 +672,14 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
             Some(StepEvent::Reinstated) => Ok(()),
             _ => fail("reinstated"),
         },
-        // A lost runner turns out to have sealed its VM, which is whose file that is, or goes on there.
+        // A lost runner turns out to have sealed its VM, so the state file must have that runner's epoch.
         (Revoked(old), Sealed { file, .. }) => match event {
             Some(StepEvent::Sealed { .. } | StepEvent::HeldWithState { .. })
                 if file.epoch == old.epoch =>
             {
                 Ok(())
             }
-            // That no guest has run since is checked when one goes on from it.
+            // When a guest resumes from the file, the oracle checks that no other guest has run since.
             Some(StepEvent::HeldUnresumed { .. }) if file.epoch < old.epoch => Ok(()),
             _ => fail("sealed without its runner's seal"),
         },
@@ -700,7 +702,7 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
     }
 }
 
-/// The epoch of which nothing may run when the VM has left its place.
+/// The epoch that must no longer run once the VM has left its place.
 fn must_be_gone(before: &Vm, after: &Vm) -> Option<Epoch> {
     let by_word = matches!(after.last_proof, Some(FenceProof::Operator { .. }));
     match (&before.place, &after.place) {

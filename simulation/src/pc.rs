@@ -23,7 +23,7 @@ pub fn capabilities(cluster: &Cluster, host: u64) -> &'static [&'static str] {
     }
 }
 
-/// Gives a new VM its TPM if it is to have one, and waits until the cluster knows a node for it.
+/// Adds a TPM to a new VM that should have one, and waits until the cluster knows a suitable node.
 pub async fn equip(world: &Shared, spec: &mut VmSpec) {
     let position = world.cluster.vms.iter().position(|setup| setup.name == spec.name);
     if world.cluster.tpm_nodes == 0 || position.is_none_or(|it| !it.is_multiple_of(2)) {

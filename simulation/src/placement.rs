@@ -76,7 +76,8 @@ pub fn count(world: &World, change: &Change) {
     }
 }
 
-/// What the cluster still owes: a return, a move after a group, or the correction of a hard affinity group.
+/// Describes outstanding placement work: a return, a migration that follows a group, or the correction of a hard
+/// affinity group.
 pub fn unrest(state: &State) -> Option<String> {
     let placement = &state.placement;
     let returning = placement.origins.keys().filter(|vm| state.return_due(**vm).is_some());

@@ -21,7 +21,7 @@ use crate::rng::Rng;
 use crate::wire::ApiCall;
 use crate::world::Shared;
 
-/// How the names of this administrator's VMs begin. They are never started.
+/// The name prefix of this administrator's VMs, which are never started.
 const PREFIX: &str = "provisioned-";
 const NETWORKS: [&str; 2] = ["front", "back"];
 pub const VOLUME_BYTES: u64 = 1 << 20;
@@ -59,7 +59,7 @@ pub async fn send(
     }
 }
 
-/// Why the networks or the disks are not at rest, if they are not.
+/// Describes a network or disk that has not converged, if any.
 pub fn unrest(state: &State) -> Option<String> {
     let is_served = |overlay: &Overlay| {
         overlay.gateway.and_then(|node| state.nodes.get(&node)).is_some_and(|node| node.is_online())
@@ -115,7 +115,7 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     }
 }
 
-/// So small that its addresses run out.
+/// The subnet is small, so that its addresses run out.
 fn network(index: usize) -> Option<Network> {
     let overlay = Overlay::new(true, format!("10.88.{index}.0/29").parse().ok()?, None, 1_450).ok();
     Some(Network { bridge: String::new(), vlan: 0, overlay, firewall: Vec::new() })

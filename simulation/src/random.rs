@@ -30,7 +30,7 @@ impl Scenario {
             let at_ms = rng.within(calm_ms - 2_000, heal_at_ms);
             events.push(Timed { at_ms, event: Event::Request(request(&mut rng, &cluster)) });
         }
-        // Somebody looks all the time, right after changes above all.
+        // Add frequent reads, mostly right after changes.
         for _ in 0..rng.within(8, 24) {
             let near = rng.pick(&events).map_or(calm_ms, |timed| timed.at_ms);
             let at_ms = (near + rng.below(3_000)).min(heal_at_ms);
@@ -39,7 +39,8 @@ impl Scenario {
                 events.push(Timed { at_ms, event: Event::Request(request) });
             }
         }
-        // A person asserts that a node is down while it is: the one proof that rests on a word.
+        // An operator confirms that a node is down while it really is. This is the only proof that relies on an
+        // assertion.
         let downs: Vec<Timed> = events.iter().filter_map(|it| assertion(&mut rng, it)).collect();
         events.extend(downs);
         let mut cluster = cluster;
@@ -62,8 +63,8 @@ impl Scenario {
     }
 }
 
-/// Where VMs are under the lease arbiter, hosts have watchdogs and power switches of all kinds, and are
-/// lost for longer. A generator of its own, so that all else is as without.
+/// If VMs use the lease arbiter, gives the hosts all kinds of watchdogs and fence devices, and longer outages. A
+/// separate RNG leaves the rest of the scenario unchanged.
 fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "fencing");
     let leased: Vec<String> =
@@ -76,7 +77,7 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
         cluster.other_equipment.insert(node, equipment);
     }
     if rng.below(4) == 0 {
-        // Up to what the formulas allow.
+        // Up to the maximum drift that the formulas allow.
         cluster.drift_ppm = i64::try_from(rng.below(80_000)).unwrap_or(0);
     }
     for _ in 0..rng.within(1, 4) {
@@ -95,7 +96,7 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
                 Fault::StopVmm { vm, for_ms }
             }
         };
-        // A host that does not reach the storage is most interesting when nobody hears it.
+        // A host that is cut off from the storage is most interesting when the controllers cannot reach it either.
         if let Fault::CutStorage { .. } = fault {
             let at_ms = at_ms + rng.below(3_000);
             let event = Event::Fault(Fault::Split { side: vec![node], for_ms });
@@ -115,7 +116,7 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
     cluster.ownership_nodes = cluster.nodes - u64::from(rng.below(4) == 0);
     cluster.is_ceph =
         cluster.ownership_nodes == cluster.nodes && Rng::of(seed, "ceph").below(3) == 0;
-    // The leader's wait allows a tenth between two clocks.
+    // The leader's wait allows a drift of 10 % between two clocks.
     cluster.drift_ppm = cluster.drift_ppm.min(45_000);
     for _ in 0..rng.within(1, 4) {
         let (node, for_ms) = (rng.within(1, cluster.nodes), rng.within(3_000, 10_000));
@@ -127,7 +128,7 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
     }
 }
 
-/// Starts whose answers are lost, of guests that end before anybody asks again.
+/// Adds starts whose replies are lost, and whose guests exit before the command is retried.
 fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "doubtful starts");
     for _ in 0..rng.below(4) {
@@ -153,7 +154,7 @@ fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times:
     }
 }
 
-/// Moves that go wrong behind the seal while answers are lost, of guests that end soon.
+/// Adds migrations that fail after the seal while replies are lost, and whose guests exit soon afterwards.
 fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "doubtful moves");
     for _ in 0..rng.below(3) {
@@ -169,7 +170,7 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
             _ => Fault::KillAgent { node, for_ms },
         };
         events.push(Timed { at_ms: lost_ms, event: Event::Fault(loss) });
-        // The node is called unknown then, and the source is to take its VM back.
+        // By then the node is marked unknown, and the source has to take its VM back.
         let begin_ms = lost_ms + rng.within(1_300, 1_700);
         for node in (1..=cluster.nodes).filter(|other| *other != node) {
             let fault = Fault::LoseAnswers { node, for_ms: 1_000 };
@@ -183,7 +184,7 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
     }
 }
 
-/// VMs that are saved, and whose memory is given up; some are started while their files still go.
+/// Saves VMs and discards their memory. Some are started while their files are still being deleted.
 fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "discarded states");
     for _ in 0..rng.below(3) {
@@ -200,13 +201,12 @@ fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times
     }
 }
 
-/// A leader that leads on and gets nothing committed for a while: it has to propose again what may
-/// have been committed before.
+/// Keeps a leader in office but unable to commit for a while, so that it proposes again what may already be committed.
 fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "slow quorum");
     for _ in 0..rng.below(2) {
         let at_ms = rng.within(times.0, times.1 - 12_000);
-        // As long as a proposal is waited for, and longer.
+        // Longer than the timeout of a proposal.
         let (quick, for_ms) = (rng.within(1, cluster.controllers), rng.within(10_200, 14_000));
         for id in (1..=cluster.controllers).filter(|id| *id != quick) {
             let for_ms = for_ms + rng.below(300);
@@ -231,7 +231,7 @@ fn busy_guests(seed: u64, cluster: &mut Cluster) {
     }
 }
 
-/// Disks of controllers that are full or have errors.
+/// Adds controller disks that are full or return errors.
 fn failing_disks(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "controllers' disks");
     for _ in 0..rng.below(3) {
@@ -243,8 +243,7 @@ fn failing_disks(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (
     }
 }
 
-/// VMs that are to be smaller, or as they were: whatever happens to them, a guest goes on with the memory
-/// that it knows.
+/// Shrinks VMs or restores their size. Whatever happens to a VM, a resumed guest must keep its memory size.
 fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "resizes");
     for _ in 0..rng.below(4) {
@@ -260,7 +259,7 @@ fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u
 fn watchdog(rng: &mut Rng) -> Option<Watchdog> {
     match rng.below(8) {
         0..=4 => Some(Watchdog::Hardware { period_ms: 5_000 }),
-        // The waiting time does not cover it.
+        // This period is longer than the leader's wait covers.
         5 => Some(Watchdog::Hardware { period_ms: 30_000 }),
         6 => Some(Watchdog::Software { period_ms: 5_000 }),
         _ => None,
@@ -331,7 +330,7 @@ fn vm(rng: &mut Rng, nodes: u64, name: &str) -> VmSetup {
     vm
 }
 
-/// Rules between VMs, such that all of them can run when all is well.
+/// Adds placement rules that let all VMs run in a healthy cluster.
 fn rules(rng: &mut Rng, nodes: u64, vms: &mut [VmSetup]) {
     if rng.below(3) == 0 {
         let strength = if rng.below(2) == 0 { Strength::Hard } else { Strength::Soft };

@@ -33,7 +33,7 @@ pub(crate) struct Readiness {
     statuses: BTreeMap<String, (Option<NodeId>, Status)>,
 }
 
-/// A run, and what the leader had said when the host was lost.
+/// A run, and the readiness that the leader reported when the host was lost.
 pub struct Trial {
     pub run: Run,
     pub statuses: BTreeMap<String, Status>,
@@ -131,7 +131,7 @@ pub(crate) fn start(world: &Shared, leader: &Leadership, process: ProcId) {
     }
 }
 
-/// The leader's calls and their order, after `controller/src/vms/readiness.rs`.
+/// Makes the same calls in the same order as the leader in `controller/src/vms/readiness.rs`.
 async fn survey(world: Shared, leader: Leadership) {
     let mut survey = Survey::default();
     while leader.still_leads() {

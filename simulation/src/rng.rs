@@ -5,7 +5,7 @@
 pub struct Rng(u64);
 
 impl Rng {
-    /// The generator of one purpose. What is drawn for one purpose never moves another.
+    /// The generator for one purpose. Drawing from it never affects another purpose's sequence.
     pub fn of(seed: u64, purpose: &str) -> Self {
         let mut rng = Self(seed ^ 0x9E37_79B9_7F4A_7C15);
         for byte in purpose.bytes() {
@@ -23,7 +23,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `n`; 0 when there is none.
+    /// A number below `n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         let wide = u128::from(self.next()) * u128::from(n);
         u64::try_from(wide >> 64).unwrap_or(0)
@@ -34,7 +34,7 @@ impl Rng {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True in so many of a thousand cases.
+    /// True with a probability of `chance` in 1,000.
     pub fn permille(&mut self, chance: u32) -> bool {
         self.below(1_000) < u64::from(chance)
     }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_sequence_and_purposes_are_apart() {
+    fn seed_determines_sequence_and_purposes_are_independent() {
         let draw = |purpose| {
             let mut rng = Rng::of(7, purpose);
             [rng.next(), rng.next(), rng.below(10)]

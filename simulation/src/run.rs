@@ -17,16 +17,16 @@ use crate::{access, admin, agent, backups, controller, faults, fencer, provision
 
 /// How often a run checks for a violation or for convergence.
 const CHECK_INTERVAL: Nanos = 100 * MS;
-/// So long it must stay at rest.
+/// How long the cluster must stay converged.
 const REST_MS: u64 = 5_000;
-/// So long a cluster may take to stand.
+/// The timeout for the cluster's startup.
 const OPENING_MS_MAX: u64 = 120_000;
 
 /// One line of the decision log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Line {
     pub at_ms: u64,
-    /// Who speaks: `cluster`, `task`, a controller, `admin`, `fault`.
+    /// The origin of the line: `cluster`, `task`, a controller, `admin` or `fault`.
     pub source: String,
     pub text: String,
 }
@@ -41,7 +41,7 @@ impl std::fmt::Display for Line {
 /// How a run ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Everything held, and the cluster came to rest.
+    /// All invariants held, and the cluster converged.
     Held,
     Broken {
         at_ms: u64,
@@ -49,17 +49,17 @@ pub enum Verdict {
     },
 }
 
-/// What a run gave.
+/// The result of a run.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Run {
     pub verdict: Verdict,
     pub log: Vec<Line>,
-    /// Of every event in its order: the same for the same scenario.
+    /// A hash of all events in order. The same scenario always gives the same hash.
     pub trace_hash: u64,
     pub coverage: Coverage,
     pub events: u64,
     pub virtual_ms: u64,
-    /// What was true when, of a scenario that begins with a cluster that stands.
+    /// The history of VM and node states, if the scenario starts with a running cluster.
     pub timeline: Timeline,
 }
 
@@ -68,7 +68,7 @@ pub fn run(scenario: &Scenario) -> Run {
     run_in(World::new(scenario.seed, &scenario.cluster), scenario, |_| ())
 }
 
-/// `plan` adds events when the scenario's times begin.
+/// `plan` adds events at the scenario's time zero.
 pub(crate) fn run_in(world: Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Run {
     let mut timeline = Timeline::default();
     begin(&world, scenario);
@@ -123,7 +123,7 @@ pub(crate) fn begin(world: &Shared, scenario: &Scenario) {
     spawn_admin(world, async move { admin::found(&founder, wait).await });
 }
 
-/// Waits for the moment at which the scenario's times begin, and plans its events.
+/// Waits for the scenario's time zero, and schedules its events.
 fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Result<(), String> {
     if scenario.opening == Opening::WhenReady {
         while !world.founded.get() {
@@ -163,12 +163,12 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
             faults::heal(&there);
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
-        // Again, because that request can be lost, or be overtaken by a drain that was under way.
+        // Repeat the request: it can be lost, or overtaken by a drain that was in progress.
         let there = Rc::clone(world);
         world.kernel.at(heal_at + 60_000 * MS, move |_| {
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
-        // Nodes that were lost too often, with the last of what was under way.
+        // Release nodes that were quarantined for being lost too often. Repeat it once the pending work has finished.
         for after_ms in [1_000, 60_000] {
             let there = Rc::clone(world);
             world.kernel.at(heal_at + after_ms * MS, move |_| {
@@ -184,7 +184,7 @@ pub(crate) fn ask_for_each_node(world: &Shared, request: impl Fn(u64) -> Request
     (1..=world.cluster.nodes).for_each(|node| happen(world, Event::Request(request(node))));
 }
 
-/// The guests that began since the times began.
+/// The guests that have started since the scenario's time zero.
 fn begun(world: &Shared) -> Vec<Begun> {
     let oracle = world.oracle.borrow();
     let since = oracle.begun.iter().filter(|(at, ..)| *at >= world.opened_at.get());
@@ -209,7 +209,7 @@ pub(crate) fn happen(world: &Shared, event: Event) {
     }
 }
 
-/// Lets time pass, until something is broken or all is at rest.
+/// Advances time until an invariant is violated or the cluster has converged.
 fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result<(), String> {
     let watched = scenario.opening == Opening::WhenReady;
     while world.kernel.now() < world.opened_at.get() + scenario.heal_at_ms * MS {
@@ -223,8 +223,8 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
     }
     let Some(settle_ms_max) = scenario.settle_ms_max else { return Ok(()) };
     come_to_rest(world, settle_ms_max)?;
-    // What an earlier fault left goes with the next start. That start can end another VM's wait for this one, and so
-    // bring that VM's files into view.
+    // Files left by an earlier fault are deleted at the VM's next start. That start can unblock a VM that depends on
+    // this one, whose stale files then count too.
     let mut restarted = BTreeSet::new();
     loop {
         let stale = stale_files(world);
@@ -240,7 +240,7 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
     }
 }
 
-/// Restarts VMs that have old state files, and lets the cluster come to rest.
+/// Restarts VMs that have stale state files, and waits for the cluster to converge.
 fn restart(world: &Shared, vms: &BTreeSet<VmId>, settle_ms_max: u64) -> Result<(), String> {
     world.say("heal", "VMs with old state files are restarted");
     let anew = admin::start_anew(Rc::clone(world), vms.iter().copied().collect());
@@ -257,7 +257,7 @@ fn restart(world: &Shared, vms: &BTreeSet<VmId>, settle_ms_max: u64) -> Result<(
     come_to_rest(world, settle_ms_max)
 }
 
-/// Lets time pass until everything has been at rest for a while.
+/// Advances time until the cluster has stayed converged for a while.
 fn come_to_rest(world: &Shared, ms_max: u64) -> Result<(), String> {
     let end = world.kernel.now() + ms_max * MS;
     let mut rests_since = None;
@@ -276,7 +276,7 @@ fn come_to_rest(world: &Shared, ms_max: u64) -> Result<(), String> {
     }
 }
 
-/// State files that no place names.
+/// State files that no VM's place refers to.
 fn stale_files(world: &Shared) -> Vec<(VmId, String)> {
     let files: Vec<(VmId, String)> = world.storage.server(|server| {
         server.states.iter().map(|(path, file)| (file.vm, path.clone())).collect()
@@ -286,7 +286,7 @@ fn stale_files(world: &Shared) -> Vec<(VmId, String)> {
             Some(Place::Sealed { file, .. }) => file.path.display().to_string() == path,
             _ => false,
         };
-        // What waits for another VM is not started now.
+        // A VM that waits for another VM is not started now.
         let idle = |vm: &VmId| state.vms.get(vm).is_some_and(|vm| waits(state, vm));
         files.into_iter().filter(|(vm, path)| !named(vm, path) && !idle(vm)).collect()
     })
@@ -301,7 +301,7 @@ fn step(world: &Shared) -> Result<(), String> {
     }
 }
 
-/// Why the cluster is not where it is to be.
+/// The reason why the cluster has not converged, if any.
 pub(crate) fn unrest(world: &Shared) -> Option<String> {
     let oracle = world.oracle.borrow();
     let state = oracle.reference();
@@ -336,14 +336,14 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
         .or_else(|| leftovers(world, &oracle))
 }
 
-/// Whether a VM does not run because one that has to run before it does not, as a person wants it.
+/// Whether a VM is down because it depends on a VM that the operator does not want to run.
 fn waits(state: &State, vm: &Vm) -> bool {
     let is_down = |other: &Vm| other.desired != Desired::Running || waits(state, other);
     let others = vm.rules.start_after.iter().filter_map(|other| state.vms.get(other));
     vm.place.runner().is_none() && others.into_iter().any(is_down)
 }
 
-/// VMs that are strictly kept apart, and run on one node.
+/// Finds VMs that run on the same node despite a hard anti-affinity rule.
 fn together(state: &State) -> Option<String> {
     let hard = |vm: &Vm| vm.rules.anti_affinity.values().any(|how| *how == Strength::Hard);
     let homes = state.vms.values().filter(|vm| hard(vm));

@@ -17,26 +17,26 @@ use crate::upgrade::Install;
 /// One run: the same scenario gives the same run, bit for bit.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Scenario {
-    /// Seeds everything that the cluster and the world leave to chance.
+    /// Seeds all random choices of the cluster and the world.
     pub seed: u64,
     pub cluster: Cluster,
     pub events: Vec<Timed>,
     pub opening: Opening,
-    /// All faults end here; the cluster must then come to rest.
+    /// All faults end at this time. The cluster must then converge.
     pub heal_at_ms: u64,
-    /// How long it may take to; none ends the run where the faults would.
+    /// The timeout for convergence. With `None`, the run ends at `heal_at_ms`.
     pub settle_ms_max: Option<u64>,
 }
 
-/// `handover_after_ms` of an agent that says nothing else.
+/// An agent's default `handover_after_ms`.
 pub const HANDOVER_AFTER_MS: u64 = 30_000;
 
-/// When the times of a scenario begin.
+/// The moment that counts as a scenario's time zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opening {
-    /// With the first process: events may come before there is a cluster.
+    /// When the first process starts, so events may happen before the cluster exists.
     AtOnce,
-    /// When the cluster stands and its VMs run. What happens before is not told.
+    /// When the cluster is up and its VMs run. Earlier events are not logged.
     WhenReady,
 }
 
@@ -52,7 +52,7 @@ pub struct Cluster {
     pub is_ceph: bool,
     pub vms: Vec<VmSetup>,
     pub size: NodeSize,
-    /// Nodes that are not of that size.
+    /// Nodes whose size differs from `size`.
     pub other_sizes: BTreeMap<u64, NodeSize>,
     pub settings: ClusterPatch,
     pub policy: PolicyPatch,
@@ -62,19 +62,19 @@ pub struct Cluster {
     pub tries_home: bool,
     /// Nodes 1 to this number can emulate a TPM, and every second VM has one. It needs `is_latest`.
     pub tpm_nodes: u64,
-    /// So long a node may be cut off before it hands its VMs over; 0 for never.
+    /// How long a node may be cut off before it hands over its VMs. 0 disables handover.
     pub handover_after_ms: u64,
-    /// How far the hosts' clocks are wrong, parts per million, either way.
+    /// The maximum drift of the hosts' clocks in either direction, in parts per million.
     pub drift_ppm: i64,
-    /// With what hosts can be ended.
+    /// The hosts' fencing equipment.
     pub equipment: Equipment,
-    /// Nodes that have something else.
+    /// Nodes whose equipment differs from `equipment`.
     pub other_equipment: BTreeMap<u64, Equipment>,
     /// Upgrades and rollbacks. All hosts begin with the first release.
     pub installs: Vec<Install>,
 }
 
-/// With what a host can be ended.
+/// A host's fencing equipment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Equipment {
     /// The watchdog that its fencer arms; without one no fencer runs.
@@ -83,13 +83,13 @@ pub struct Equipment {
     pub switch: Option<PowerSwitch>,
 }
 
-/// What resets a host that is not petted for so long.
+/// A device that resets its host unless it is petted within its period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Watchdog {
     Hardware {
         period_ms: u64,
     },
-    /// The kernel's own: it stands still with the kernel, and nothing is promised of it.
+    /// The kernel's software watchdog. It freezes with the kernel, so it guarantees nothing.
     Software {
         period_ms: u64,
     },
@@ -103,20 +103,20 @@ impl Watchdog {
     }
 }
 
-/// What becomes of an `off`.
+/// How a fence device responds to `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PowerSwitch {
     Works,
-    /// It says so, and does nothing.
+    /// It reports a failure, and does nothing.
     Fails,
     /// It does not answer in time. The host may be off.
     Hangs,
-    /// It says that it has switched the host off, which runs on; its `status` says how it is.
+    /// It reports success, but the host keeps running. Its `status` is truthful.
     Lies,
 }
 
 impl Cluster {
-    /// Three controllers, so many nodes on one kernel, and these VMs, running.
+    /// A cluster of `nodes` nodes on one kernel, with up to three controllers and these running VMs.
     pub fn of(nodes: u64, vms: &[&str]) -> Self {
         Self {
             nodes,
@@ -153,7 +153,7 @@ impl Cluster {
     }
 }
 
-/// What a node has for its VMs.
+/// A node's capacity for VMs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeSize {
     pub memory_mib: u64,
@@ -191,8 +191,8 @@ impl VmSetup {
     }
 }
 
-/// The rules of a VM as the options of `bell vm set` give them: VMs by their names, nodes by their
-/// numbers. What is not named stays, or is as for a new VM.
+/// A VM's rules in the form of `bell vm set` options, with VMs by name and nodes by number. Unset fields keep their
+/// current or default value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rules {
     pub priority: Option<u32>,
@@ -203,12 +203,12 @@ pub struct Rules {
     pub apart: Option<BTreeMap<String, Strength>>,
     pub affinity: Option<BTreeMap<String, Strength>>,
     pub after: Option<Vec<String>>,
-    /// `Some(None)` takes the limit away.
+    /// `Some(None)` removes the limit.
     pub restarts: Option<Option<RestartLimit>>,
     pub pre_copy: Option<PreCopy>,
 }
 
-/// Another size for a VM; what is not named stays.
+/// A new size for a VM. Unset fields keep their value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Resize {
     pub memory_mib: Option<u64>,
@@ -216,7 +216,7 @@ pub struct Resize {
 }
 
 impl Resize {
-    /// The same as the cluster takes it.
+    /// Converts this to the cluster's hardware changes.
     pub fn changes(self) -> Vec<HardwareChange> {
         let memory = self.memory_mib.map(HardwareChange::MemoryMib);
         memory.into_iter().chain(self.vcpus.map(HardwareChange::Vcpus)).collect()
@@ -224,7 +224,7 @@ impl Resize {
 }
 
 impl Rules {
-    /// The same as the cluster takes it; VMs that do not exist are left out.
+    /// Converts the rules to a patch, omitting VMs that do not exist.
     pub fn patch(&self, find: impl Fn(&str) -> Option<VmId>) -> VmPatch {
         let nodes = |numbers: &Vec<u64>| numbers.iter().map(|it| NodeId(*it)).collect::<Vec<_>>();
         let after = |names: &Vec<String>| names.iter().filter_map(|name| find(name)).collect();
@@ -289,7 +289,7 @@ pub enum Request {
     StartCluster,
 }
 
-/// What goes wrong, and for how long.
+/// A fault and its duration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// The host loses power, with everything on it.
@@ -302,12 +302,12 @@ pub enum Fault {
         node: u64,
         for_ms: u64,
     },
-    /// The host stands still; its clocks go on.
+    /// The host freezes, but its clocks keep running.
     Freeze {
         node: u64,
         for_ms: u64,
     },
-    /// The host is suspended: CLOCK_MONOTONIC_RAW stands still as well.
+    /// The host is suspended, which also stops CLOCK_MONOTONIC_RAW.
     Suspend {
         node: u64,
         for_ms: u64,
@@ -320,7 +320,7 @@ pub enum Fault {
         id: u64,
         for_ms: u64,
     },
-    /// Whichever leads at that moment.
+    /// Kills the controller that is the leader at that moment.
     KillLeader {
         for_ms: u64,
     },
@@ -382,7 +382,7 @@ pub enum Fault {
         fault: DiskFault,
         for_ms: u64,
     },
-    /// Orders to the node are carried out, and the answers are lost.
+    /// The node executes commands, but its replies are lost.
     LoseAnswers {
         node: u64,
         for_ms: u64,
@@ -392,7 +392,7 @@ pub enum Fault {
         node: u64,
         for_ms: u64,
     },
-    /// Somebody asks the fencer to disarm the watchdog, and starts it again later.
+    /// The fencer is asked to disarm the watchdog, and is restarted later.
     Disarm {
         node: u64,
         for_ms: u64,
@@ -445,7 +445,7 @@ impl Fault {
 }
 
 impl Scenario {
-    /// A scenario in which nothing happens yet, and a minute for what is to happen.
+    /// A scenario of one minute, without events yet.
     pub fn calm(cluster: Cluster) -> Self {
         Self {
             seed: 1,

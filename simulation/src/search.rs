@@ -11,10 +11,10 @@ use crate::{rotation, sites, work};
 
 /// How many runs a minimisation may take.
 const MINIMISE_RUNS_MAX: u32 = 400;
-/// So many seeds of a set are run a second time, to compare.
+/// This many seeds of a set are run twice, to check determinism.
 const DETERMINISM_SEEDS: u64 = 16;
 
-/// A run; what panics is broken.
+/// Runs a scenario, and reports a panic as a violation.
 pub fn run_caught(scenario: &Scenario) -> Run {
     caught("panic", || run(scenario))
 }
@@ -56,8 +56,8 @@ fn class(verdict: &Verdict) -> Option<&str> {
     }
 }
 
-/// Takes events out of a failing scenario for as long as it goes on failing in the same way (Zeller
-/// and Hildebrandt's ddmin). Everything that is left is needed.
+/// Removes events from a failing scenario for as long as it still fails in the same way (Zeller and Hildebrandt's
+/// ddmin). Every remaining event is needed.
 pub fn minimise(scenario: &Scenario) -> Scenario {
     let failing = run_caught(scenario);
     let Some(wanted) = class(&failing.verdict).map(str::to_owned) else { return scenario.clone() };
@@ -105,7 +105,7 @@ pub struct Set {
     pub stop: bool,
 }
 
-/// What a set of seeds gave.
+/// The results of a set of seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub seeds: u64,
@@ -113,7 +113,7 @@ pub struct Report {
     pub events: u64,
     pub seconds: f64,
     pub coverage: Coverage,
-    /// Seeds that failed, in their order, each with what was broken.
+    /// The failed seeds in order, each with its violation.
     pub failures: Vec<(u64, String)>,
     /// Mixed from the hashes of all runs, whichever thread ran them.
     pub trace_hash: u64,
@@ -147,7 +147,7 @@ impl Report {
     }
 }
 
-/// Runs a set: each seed is a run of its own on one thread, so threads change nothing but the time.
+/// Runs a set of seeds. Each seed runs on a single thread, so the number of threads affects only the speed.
 #[allow(clippy::disallowed_methods)]
 pub fn run_set(set: &Set) -> Report {
     let begun = Instant::now();

@@ -28,7 +28,7 @@ use crate::kernel::{HostId, Kernel, MS, Nanos, ProcId, SECOND};
 use crate::rng::Rng;
 use crate::sync::Promise;
 
-/// What kind of storage a cluster has.
+/// The kind of a cluster's storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StorageKind {
     /// All nodes are on one kernel, as in the demonstration.
@@ -47,7 +47,7 @@ pub enum IoError {
     Denied,
 }
 
-/// A write that the guest's disk takes: the record, and by whom.
+/// A record written to the guest's disk, and its writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskRecord {
     pub number: u64,
@@ -55,14 +55,14 @@ pub struct DiskRecord {
     pub by: ProcId,
 }
 
-/// A state file. The guest's memory is how far it has counted.
+/// A state file. The guest's memory is represented by its counter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StateFile {
     pub vm: VmId,
     pub epoch: Epoch,
     pub hash: [u8; 32],
     pub counter: u64,
-    /// How much memory the VM was made with.
+    /// The memory size that the VM was created with.
     pub memory_mib: u64,
 }
 
@@ -80,11 +80,11 @@ type Job = Box<dyn FnOnce(&mut Server)>;
 
 struct Waiting {
     job: Job,
-    /// What a power cut leaves of it: the first part of a write.
+    /// The partial write that a power cut leaves behind.
     torn: Option<Job>,
 }
 
-/// What the server has.
+/// The storage server's state.
 pub struct Server {
     kind: StorageKind,
     locks: BTreeMap<String, Lock>,
@@ -94,18 +94,18 @@ pub struct Server {
     pub claims: BTreeMap<String, Vec<u8>>,
     pub disks: BTreeMap<String, Vec<DiskRecord>>,
     pub states: BTreeMap<String, StateFile>,
-    /// State files that were written and not flushed yet, and by whom.
+    /// State files that are not flushed yet, with the host that wrote each.
     unsynced: BTreeMap<String, HostId>,
     heartbeats: BTreeMap<NodeId, Option<Pulse>>,
     /// How many heartbeats each node has written.
     beats: BTreeMap<NodeId, u64>,
-    /// When the highest pulse in the heartbeats of all but this node has risen last.
+    /// For each node, when the highest pulse in the other nodes' heartbeats last increased.
     pub pulse_rose: BTreeMap<NodeId, Nanos>,
     pub full: bool,
     pub failing: bool,
     /// Since when a host has not been able to renew its lease.
     silent_since: BTreeMap<HostId, Nanos>,
-    /// The boot that last spoke, per host: a new one ends what the old one held.
+    /// The latest boot seen from each host. A new boot releases the old one's locks.
     boots: BTreeMap<HostId, BootId>,
     expelled: BTreeSet<ProcId>,
     /// Writes that were applied, and the highest record before each, until the oracle takes them.
@@ -123,7 +123,7 @@ struct State {
     busy_until: BTreeMap<HostId, Nanos>,
 }
 
-/// The storage; clones are the same one.
+/// The storage. Clones share the same state.
 #[derive(Clone)]
 pub struct Storage {
     kernel: Kernel,
@@ -169,7 +169,7 @@ impl Storage {
         drop(queues);
     }
 
-    /// Looks at or changes the server from outside the world.
+    /// Accesses the server directly, bypassing the simulated network.
     pub fn server<T>(&self, look: impl FnOnce(&mut Server) -> T) -> T {
         look(&mut self.state.borrow_mut().server)
     }
@@ -196,19 +196,19 @@ impl Storage {
         self.speak(host);
     }
 
-    /// The host cannot renew from now on.
+    /// Stops the host from renewing its storage lease.
     pub fn silence(&self, host: HostId) {
         let now = self.kernel.now();
         self.state.borrow_mut().server.silent_since.entry(host).or_insert(now);
     }
 
-    /// It can again, if nothing else keeps it from that; what waits goes on its way.
+    /// Lets the host renew again and sends its queued operations, unless another fault prevents that.
     pub fn speak(&self, host: HostId) {
         if self.is_mute(host) {
             return;
         }
         let mut state = self.state.borrow_mut();
-        // Some servers wait until somebody asks, and others do not.
+        // Some servers revoke expired locks only when another client requests them; others revoke them at once.
         if state.server.has_expired(self.kernel.now(), host) && state.rng.permille(500) {
             state.server.expel(host);
         }
@@ -217,7 +217,7 @@ impl Storage {
         self.pump(host);
     }
 
-    /// A host that has booted mounts the storage: an NFS server hears of its new boot.
+    /// Mounts the storage on a host that has booted, which tells an NFS server of the new boot.
     pub fn mount(&self, host: HostId, boot: BootId) {
         self.speak(host);
         self.submit(host, Box::new(move |server| server.greet(host, boot)), None);
@@ -228,7 +228,7 @@ impl Storage {
         self.is_network() && (cut || self.kernel.is_frozen(host) || !self.kernel.is_up(host))
     }
 
-    /// A host has lost power, its processes are gone.
+    /// Handles a host's loss of power, which has ended these processes.
     pub fn power_lost(&self, host: HostId, processes: &[ProcId]) {
         if !self.is_network() {
             for process in processes {
@@ -239,7 +239,7 @@ impl Storage {
         self.silence(host);
         let mut state = self.state.borrow_mut();
         let mut queue = state.queues.remove(&host).unwrap_or_default();
-        // What was on its way arrives whole, in part, or not at all; the rest never left.
+        // The operation in flight arrives whole, in part, or not at all. The others were never sent.
         let first = queue.pop_front();
         let fate = state.rng.below(3);
         let server = &mut state.server;
@@ -259,7 +259,7 @@ impl Storage {
 
     // --- operations ---
 
-    /// Sends an operation. It is applied in the order of its host, at some later time or never.
+    /// Queues an operation. A host's operations are applied in order, later or never.
     fn submit(&self, host: HostId, job: Job, torn: Option<Job>) {
         let mut state = self.state.borrow_mut();
         state.queues.entry(host).or_default().push_back(Waiting { job, torn });
@@ -270,7 +270,7 @@ impl Storage {
         }
     }
 
-    /// Lets the next operation of a host arrive after its time.
+    /// Delivers a host's next operation after its latency.
     fn pump(&self, host: HostId) {
         let mut state = self.state.borrow_mut();
         if state.queues.get(&host).is_none_or(VecDeque::is_empty) {
@@ -315,7 +315,7 @@ impl Storage {
         promise.wait().await
     }
 
-    /// Tries to lock a file, once. The stamp of the lock, or none if somebody holds it.
+    /// Tries once to lock a file. Returns the lock's stamp, or `None` if another process holds the lock.
     pub async fn lock(
         &self,
         process: ProcId,
@@ -352,7 +352,7 @@ impl Storage {
         .await
     }
 
-    /// Makes a claim file, whole, unless there is one.
+    /// Creates a claim file atomically, unless it exists.
     pub async fn create_claim(
         &self,
         host: HostId,
@@ -429,8 +429,7 @@ impl Storage {
         .await
     }
 
-    /// Writes a record; once in a while the network brings it a second time, much later, but no later
-    /// than `under_way`.
+    /// Writes a record. Occasionally the network delivers a duplicate much later, but within `under_way`.
     pub async fn write_disk(
         &self,
         host: HostId,
@@ -514,7 +513,7 @@ impl Storage {
         .await
     }
 
-    /// Lets all locks of a process go, after everything that its host has sent before.
+    /// Releases all locks of a process, after the operations that its host has already sent.
     pub fn unlock_all(&self, host: HostId, process: ProcId, then: impl FnOnce(&Kernel) + 'static) {
         let kernel = self.kernel.clone();
         let job = move |server: &mut Server| {
@@ -530,7 +529,7 @@ impl Server {
         if self.failing { Err(IoError::Eio) } else { Ok(()) }
     }
 
-    /// Of what a host had not flushed a power cut leaves a name and nothing that can be loaded.
+    /// After a power cut, a host's unflushed state files still exist but cannot be loaded.
     fn lose_unsynced(&mut self, host: HostId) {
         let lost = self.unsynced.iter().filter(|(_, by)| **by == host);
         for path in lost.map(|(path, _)| path) {
@@ -585,7 +584,7 @@ impl Server {
         Ok(Some(stamp))
     }
 
-    /// A host that comes back in another boot has given up what it held.
+    /// Releases a host's locks if it returns with a new boot ID.
     fn greet(&mut self, host: HostId, boot: BootId) {
         let before = self.boots.insert(host, boot);
         if self.kind != StorageKind::OneKernel && before.is_some_and(|before| before != boot) {
@@ -598,7 +597,7 @@ impl Server {
         self.silent_since.get(&host).is_some_and(|since| now - since > lease_ms * MS)
     }
 
-    /// The server gives up everything that a silent client held.
+    /// Revokes all locks of a silent client.
     fn expel(&mut self, host: HostId) {
         let all = self.locks.values().chain(self.shut_out.iter().map(|(_, lock)| lock));
         let lost = all.filter(|lock| lock.host == host);
@@ -617,7 +616,7 @@ impl Server {
         self.top(path)
     }
 
-    /// Whether the server took a process' locks away from it.
+    /// Whether the server has revoked a process's locks.
     pub fn was_expelled(&self, process: ProcId) -> bool {
         self.expelled.contains(&process)
     }
@@ -638,7 +637,7 @@ impl Server {
         self.check_lock(&path, stamp).inspect_err(|_| self.late_refused += 1)?;
         let top = self.top(&path);
         let disk = self.disks.entry(path.clone()).or_default();
-        // The same block again.
+        // A duplicate of an earlier write.
         if disk.iter().rev().take(128).any(|known| *known == record) {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use futures::future::{Either, select};
 
 use crate::kernel::{HostId, Kernel, Nanos, TaskNo};
 
-/// Counts changes; whoever waits is woken by each.
+/// A change counter. Each change wakes all waiters.
 #[derive(Clone)]
 pub struct Signal {
     kernel: Kernel,
@@ -68,7 +68,7 @@ impl Signal {
     }
 }
 
-/// A value that comes once.
+/// A one-shot value.
 pub struct Promise<T> {
     value: Rc<RefCell<Option<T>>>,
     signal: Signal,
@@ -121,7 +121,7 @@ impl<T> Queue<T> {
         self.signal.notify();
     }
 
-    /// How many wait.
+    /// The number of queued items.
     pub fn waiting(&self) -> usize {
         self.items.borrow().len()
     }
@@ -136,7 +136,7 @@ impl<T> Queue<T> {
     }
 }
 
-/// The kernel gives its tasks no wakers. This does, for the product's code that waits with them.
+/// Provides wakers for product code that needs them, because the kernel gives its tasks none.
 pub struct Wakers {
     kernel: Kernel,
     woken: Arc<Mutex<Vec<TaskNo>>>,
@@ -169,7 +169,7 @@ impl Wakers {
     }
 }
 
-/// Waits for the first of two; of two that are ready, the left one counts.
+/// Waits for the first of two futures. If both are ready, the left one wins.
 pub async fn first<A, B>(
     left: impl Future<Output = A>,
     right: impl Future<Output = B>,
@@ -181,7 +181,7 @@ pub async fn first<A, B>(
     }
 }
 
-/// Waits for something, but not longer than this by the host's clock.
+/// Waits for a future, with a timeout measured by the host's clock.
 pub async fn within<T>(
     kernel: &Kernel,
     host: HostId,
@@ -194,7 +194,7 @@ pub async fn within<T>(
     }
 }
 
-/// Waits for all of them, which go on at the same time.
+/// Runs the futures concurrently, and waits for all of them.
 pub async fn all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut waiting: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|context| {

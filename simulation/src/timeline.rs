@@ -9,30 +9,30 @@ use bellwether_types::VmId;
 use crate::kernel::MS;
 use crate::world::World;
 
-/// How one VM was at a moment.
+/// A VM's state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VmSeen {
-    /// The node on which a VMM has the guest, running or held by the administrator.
+    /// The node whose VMM has the guest, running or paused by the administrator.
     pub on: Option<u64>,
-    /// Its guest runs: its host does not stand, and nobody has paused it.
+    /// Whether the guest runs: it is not paused, and its host is not frozen.
     pub up: bool,
     pub stopped: bool,
     pub saved: bool,
     pub paused: bool,
-    /// The cluster says why it does not run yet.
+    /// Whether the cluster reports a reason why the VM does not run yet.
     pub pending: bool,
-    /// The cluster has given it up.
+    /// Whether the cluster has given up restarting the VM.
     pub halted: bool,
 }
 
-/// How a node was.
+/// A node's state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeSeen {
     pub phase: &'static str,
     pub quarantined: bool,
 }
 
-/// Everything from here on, up to the next moment.
+/// The state from this time until the next moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Moment {
     pub at_ms: u64,
@@ -40,13 +40,13 @@ pub struct Moment {
     pub nodes: BTreeMap<u64, NodeSeen>,
 }
 
-/// A guest began to execute somewhere.
+/// The start of a guest on a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Begun {
     pub at_ms: u64,
     pub vm: String,
     pub node: u64,
-    /// With its memory, and not from its disks.
+    /// Whether the guest resumed with its memory, rather than booting from its disks.
     pub resumed: bool,
 }
 
@@ -58,7 +58,7 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Takes a look at the world.
+    /// Samples the world's state.
     pub fn look(&mut self, world: &World) {
         let at_ms = world.since_opening(world.kernel.now());
         let moment = world.committed(|state| moment(world, state, at_ms));
@@ -68,12 +68,12 @@ impl Timeline {
         }
     }
 
-    /// What was true at a time.
+    /// The state at a given time.
     pub fn at(&self, at_ms: u64) -> Option<&Moment> {
         self.moments.iter().rev().find(|moment| moment.at_ms <= at_ms)
     }
 
-    /// Moments that a span of time saw, each with how long it lasted within.
+    /// The moments in a time range, each with its duration inside the range.
     pub fn within(&self, from_ms: u64, to_ms: u64) -> impl Iterator<Item = (&Moment, u64)> {
         let ends = self.moments.iter().skip(1).map(|moment| moment.at_ms).chain([u64::MAX]);
         self.moments.iter().zip(ends).filter_map(move |(moment, end)| {
@@ -117,12 +117,12 @@ fn guest_of(world: &World, vm: VmId) -> Option<(u64, bool, bool)> {
         let up = fact.open && !world.kernel.is_standing(*process);
         (fact.node.0, up, fact.paused)
     });
-    // Of several the one that runs counts.
+    // If there are several guests, prefer the running one.
     guests.max_by_key(|(_, up, _)| *up)
 }
 
 impl World {
-    /// Milliseconds since the scenario's times began.
+    /// Milliseconds since the scenario's time zero.
     pub fn since_opening(&self, at: u64) -> u64 {
         at.saturating_sub(self.opened_at.get()) / MS
     }

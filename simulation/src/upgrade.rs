@@ -45,7 +45,7 @@ impl World {
         self.installed.borrow().get(&host).copied().unwrap_or(initial)
     }
 
-    /// What the controllers that a leader reaches now would tell it.
+    /// The supported versions that the leader would learn from the controllers it can reach now.
     pub fn support(&self, leader: u64) -> Support {
         let answers = |id: &u64| self.net.hears(HostId(leader), Address::Controller(*id));
         (1..=self.cluster.controllers)

@@ -16,18 +16,18 @@ use crate::raft;
 
 pub use bellwether_agent_steps::{Code, Status};
 
-/// Why a call has no answer of the other side's making.
+/// The ways in which a call can fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CallError {
     /// The other side answered with an error.
     Status(Status),
-    /// The connection broke, or was never there.
+    /// The connection broke, or was never established.
     Lost,
     Timeout,
 }
 
 impl CallError {
-    /// As gRPC shows it to the caller.
+    /// The gRPC status that the caller would see.
     pub fn status(self) -> Status {
         match self {
             Self::Status(status) => status,
@@ -48,7 +48,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The same as the network delivers it a second time.
+    /// The duplicate of this request that the network may deliver.
     pub fn repeated(&self) -> Self {
         match self {
             Self::Api(api) => Self::Api(Box::new(Api { operation: None, ..Api::clone(api) })),
@@ -69,9 +69,9 @@ pub enum Response {
 /// A request at a controller's API port.
 #[derive(Clone, Debug)]
 pub struct Api {
-    /// A controller passed it on.
+    /// Whether a controller forwarded the request.
     pub forwarded: bool,
-    /// Which of the callers' operations it is, for the oracle; a repetition is nobody's.
+    /// The client operation, for the oracle. A duplicate belongs to no operation.
     pub operation: Option<u64>,
     pub call: ApiCall,
 }
@@ -107,7 +107,7 @@ pub enum ApiCall {
     RotateCa {
         old: String,
     },
-    /// How a VM is.
+    /// Reads a VM's state.
     Show {
         vm: VmId,
     },
@@ -118,7 +118,7 @@ pub enum ApiReply {
     Registered {
         lease_ms: u64,
     },
-    /// Not registered: the cluster knows this boot, which has to be named.
+    /// The registration was refused: the cluster knows this boot, and the agent must name it.
     Known {
         boot_id: BootId,
     },
@@ -132,7 +132,7 @@ pub enum ApiReply {
         grants: Vec<(VmId, Epoch)>,
         register: bool,
     },
-    /// The outcome, and the place in the log that it came from.
+    /// The outcome, and its log index.
     Done {
         outcome: Outcome,
         index: u64,
@@ -144,7 +144,7 @@ pub enum ApiReply {
     },
 }
 
-/// An order at an agent's port.
+/// A command to an agent.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Order {
     pub vm: VmId,
@@ -169,10 +169,10 @@ impl bellwether_agent_steps::Command for Order {
     }
 }
 
-/// What an order needs besides its stamp.
+/// A command's arguments, apart from its stamp.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Details {
-    /// With so much memory.
+    /// Prepares a VM with this memory size.
     Prepare {
         memory_mib: u64,
         terms: Terms,
@@ -209,7 +209,7 @@ pub enum Details {
 }
 
 impl Details {
-    /// How long the order may wait for the locks.
+    /// How long the command may wait for the locks.
     pub const fn wait_ms(&self) -> u64 {
         match self {
             Self::TakeOver { wait_ms } | Self::Activate { wait_ms, .. } => *wait_ms,
@@ -221,7 +221,7 @@ impl Details {
 #[derive(Clone, Debug)]
 pub enum OrderReply {
     Answer(Answer),
-    /// An answer of a release, with the boot that gives it.
+    /// The reply to a release, with the agent's boot ID.
     Released {
         reason: String,
         boot_id: BootId,
@@ -235,7 +235,7 @@ pub enum OrderReply {
     DiskReady,
 }
 
-/// How a pre-copy has ended, and what it has measured, bytes a second.
+/// The result of a pre-copy, and the rates that it measured in bytes per second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Copied {
     pub dirty: u64,
@@ -281,7 +281,7 @@ pub enum VmmCall {
         to: String,
         verb: MoveVerb,
     },
-    /// Record in the claim that what was sealed is let go.
+    /// Records in the claim that the sealed VM is being released.
     HandOver,
     Shutdown,
     Stop,

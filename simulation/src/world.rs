@@ -21,7 +21,7 @@ use crate::scenario::Cluster;
 use crate::storage::Storage;
 use crate::sync::{Signal, Wakers};
 
-/// What an agent keeps in its runtime directory, whose life is the boot's.
+/// The contents of an agent's runtime directory, which last until the next reboot.
 #[derive(Clone, Debug, Default)]
 pub struct Runtime {
     pub term: u64,
@@ -30,9 +30,9 @@ pub struct Runtime {
     pub incarnations: BTreeMap<(VmId, Epoch), Record>,
     pub pages: BTreeMap<(VmId, Epoch), LeaseView>,
     pub exits: BTreeMap<(VmId, Epoch), String>,
-    /// Whose VMM says on its page that its guest is held and its I/O drained.
+    /// The VMMs whose lease page says that the guest is held and its I/O is drained.
     pub held: BTreeSet<(VmId, Epoch)>,
-    /// The fencer's grant page, and what it has written down.
+    /// The fencer's grant page, and the facts that it has recorded.
     pub grant: LeaseView,
     pub facts: Option<Facts>,
     /// Its disk refuses writes.
@@ -51,15 +51,15 @@ pub struct Record {
     pub may_have_run: bool,
     pub claiming: Option<Epoch>,
     pub claimed_from: Option<Epoch>,
-    /// What it has sealed, as long as its guest has not gone on after it.
+    /// The sealed state file, until the guest resumes.
     pub sealed: Option<StateFileRef>,
 }
 
-/// What a fencer tells its agent of the watchdog that it has armed.
+/// The fencer's report to its agent about the armed watchdog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Facts {
     pub bound: WatchdogBound,
-    /// It resets a host whose kernel stands still.
+    /// Whether the watchdog resets a host whose kernel is frozen.
     pub hardware: bool,
 }
 
@@ -72,7 +72,7 @@ pub struct World {
     pub oracle: RefCell<Oracle>,
     pub coverage: RefCell<Coverage>,
     pub log: RefCell<Vec<Line>>,
-    /// Up to which event of the cluster the log has told.
+    /// The last cluster event written to the decision log.
     pub log_seen: std::cell::Cell<u64>,
     pub places: RefCell<BTreeMap<VmId, Place>>,
     pub cluster: Cluster,
@@ -82,27 +82,27 @@ pub struct World {
     pub disks: RefCell<BTreeMap<u64, Rc<RefCell<Disk>>>>,
     pub controllers: RefCell<BTreeMap<u64, ProcId>>,
     pub agents: RefCell<BTreeMap<NodeId, ProcId>>,
-    /// VMMs that have ended and let go of everything.
+    /// VMMs that have exited and released all their locks.
     ended: RefCell<BTreeSet<ProcId>>,
     pub vmm_ended: Signal,
     /// The state that has reached a VMM over the network.
     pub(crate) received: RefCell<BTreeMap<ProcId, crate::storage::StateFile>>,
-    /// All faults have ended: whoever finds a host switched off switches it on.
+    /// Whether all faults have ended. Hosts that are found powered off are then powered on.
     pub healed: std::cell::Cell<bool>,
-    /// Hosts that were switched off; they stay so until somebody switches them on.
+    /// Hosts that were powered off. They stay off until something powers them on.
     pub switched_off: RefCell<BTreeSet<NodeId>>,
     pub fencers: RefCell<BTreeMap<NodeId, ProcId>>,
     /// The watchdogs that are armed.
     pub watchdogs: RefCell<BTreeMap<NodeId, Armed>>,
     /// When each request for a lease was sent, in true time.
     pub leases_sent: RefCell<BTreeMap<(BootId, u64), Nanos>>,
-    /// When the newest request of a boot was sent that a leader granted, in true time.
+    /// For each boot, when its newest granted request was sent, in true time.
     pub granted: RefCell<BTreeMap<BootId, Nanos>>,
-    /// When the scenario's times begin.
+    /// The scenario's time zero.
     pub opened_at: std::cell::Cell<Nanos>,
-    /// The cluster is made, and what is to run at the beginning runs.
+    /// Whether the cluster has been created and its initial VMs run.
     pub founded: std::cell::Cell<bool>,
-    /// Who leads, as far as the log says.
+    /// The leader according to the log.
     pub leader: std::cell::Cell<Option<u64>>,
     /// The highest cluster version that each host supports, if it was ever changed.
     pub installed: RefCell<BTreeMap<u64, u32>>,
@@ -192,7 +192,7 @@ impl World {
         }
     }
 
-    /// Lets go of everything that holds on to itself.
+    /// Breaks all reference cycles.
     pub fn dispose(&self) {
         self.kernel.clear();
         self.net.clear();
@@ -225,7 +225,7 @@ impl World {
         Rc::clone(self.disks.borrow_mut().entry(controller).or_default())
     }
 
-    /// Looks at or changes what an agent's runtime directory holds.
+    /// Accesses an agent's runtime directory.
     pub fn runtime<T>(&self, node: NodeId, change: impl FnOnce(&mut Runtime) -> T) -> T {
         change(self.runtimes.borrow_mut().entry(node).or_default())
     }
@@ -248,8 +248,8 @@ impl World {
 
     // --- VMMs ---
 
-    /// Ends a VMM's process. Its locks are free, and its end is seen, when what it had sent to the
-    /// storage has gone through.
+    /// Ends a VMM's process. Its locks are released, and its exit becomes visible, once its pending storage operations
+    /// have completed.
     pub fn end_vmm(
         self: &Rc<Self>,
         process: ProcId,
@@ -303,7 +303,7 @@ impl World {
         self.cluster.vms.iter().find(|setup| setup.name == name).map_or(0, |it| it.dirty_mib_s)
     }
 
-    /// Looks at the state as it was committed last.
+    /// Reads the last committed state.
     pub fn committed<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(self.oracle.borrow().reference())
     }
@@ -312,7 +312,7 @@ impl World {
         self.kernel.sleep(host, duration)
     }
 
-    /// The oracle takes the writes that the storage has applied since it last looked.
+    /// Passes to the oracle the writes that the storage has applied since the last call.
     pub fn take_writes(&self) {
         let writes = self.storage.server(|server| std::mem::take(&mut server.applied));
         let mut oracle = self.oracle.borrow_mut();

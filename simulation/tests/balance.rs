@@ -25,7 +25,7 @@ const NODES: u64 = 5;
 const VMS: u64 = 30;
 const CPUS: u32 = 12;
 const DAY_MINUTES: u64 = 1_440;
-/// Shorter than the cool-down, which must outlast a leader.
+/// A leader's term. It is shorter than the cool-down, to test that the cool-down survives a change of leader.
 const TERM_MINUTES: u64 = 47;
 
 /// How busy a VM's two vCPUs are at a minute, in percent.

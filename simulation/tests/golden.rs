@@ -14,7 +14,8 @@ fn files() -> Vec<PathBuf> {
     paths
 }
 
-/// `cargo xtask sim --golden` plays all of them, optimised; here it is some, and all are read.
+/// How many scenarios this test runs; it parses all of them. `cargo xtask sim --golden` runs them all in an optimised
+/// build.
 const PLAYED: usize = 10;
 
 #[test]
@@ -38,7 +39,7 @@ fn golden_scenarios_are_as_their_files_say() {
 }
 
 #[test]
-fn one_file_is_one_run_bit_for_bit() {
+fn scenario_file_runs_deterministically() {
     let text = "vm web on n1\nat 5s power off n1\nexpect web runs on n2,n3 by 50s\n";
     let script = Script::parse(text).unwrap();
     let (one, other) = (script.play(), script.play());
@@ -78,7 +79,7 @@ fn an_expectation_and_a_log_can_fail() {
 }
 
 #[test]
-fn what_is_wrong_with_a_file_is_told_with_its_line_and_the_remedy() {
+fn parse_errors_give_the_line_and_a_fix() {
     for (text, line, remedy) in [
         ("vm web\nvmm db", 2, "a line begins with title, nodes"),
         ("at 10s power off n4", 1, "the nodes are n1 to n3"),
@@ -105,9 +106,9 @@ fn what_is_wrong_with_a_file_is_told_with_its_line_and_the_remedy() {
     }
 }
 
-/// What a seed was minimised to can be pasted into a file.
+/// A minimised seed can be pasted into a scenario file.
 #[test]
-fn the_events_of_a_seed_are_lines_of_a_scenario() {
+fn events_of_a_seed_parse_as_scenario_lines() {
     for seed in 1..=200 {
         let random = Scenario::random(seed);
         let mut text = format!("nodes {}\n", random.cluster.nodes);

@@ -83,7 +83,7 @@ fn a_silent_host_is_evicted_from_ceph_within_five_seconds() {
 }
 
 #[test]
-fn nobody_is_evicted_who_writes_or_while_ceph_stalls() {
+fn no_ceph_eviction_of_a_writing_host_or_during_a_stall() {
     let dead_agent = vec![Fault::KillAgent { node: 4, for_ms: 30_000 }];
     let stall = (1..=4).map(cut_storage).chain([Fault::Split { side: vec![4], for_ms: 30_000 }]);
     for (faults, why) in

@@ -20,7 +20,7 @@ fn under_any_faults_a_recovery_keeps_the_invariants() {
 }
 
 #[test]
-fn what_the_survivor_missed_is_found_and_no_guest_restarts() {
+fn recovery_finds_changes_the_survivor_missed_and_restarts_no_guest() {
     let cluster = Cluster { is_latest: true, ..Cluster::of(4, &["moved", "saved", "stopped"]) };
     let mut scenario = Scenario { opening: Opening::WhenReady, ..Scenario::calm(cluster) };
     let requests = [

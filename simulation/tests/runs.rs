@@ -33,7 +33,7 @@ fn one_seed_is_one_run_bit_for_bit() {
 }
 
 #[test]
-fn seeds_that_once_failed_hold() {
+fn regression_seeds_pass() {
     for seed in [2854, 4593, 4806, 6044, 7740, 9832, 10309, 10482, 16081] {
         assert_eq!(run(&Scenario::random(seed)).verdict, Verdict::Held, "seed {seed}");
     }
@@ -79,9 +79,10 @@ fn a_migration_seals_loads_and_leaves_no_file() {
     assert_eq!(result.coverage.count("place", "runner -> runner"), 1);
 }
 
-/// Without time to come to rest no run can hold: what fails is told, and only what matters is left.
+/// Every run fails if it has no time to converge. The failure must be reported, and minimised to the events that
+/// matter.
 #[test]
-fn a_failure_is_told_and_made_smaller() {
+fn failure_is_reported_and_minimised() {
     let mut scenario = Scenario::calm(Cluster::of(3, &["web"]));
     scenario.settle_ms_max = Some(1_000);
     scenario.heal_at_ms = 20_000;

@@ -3,7 +3,7 @@
 use bellwether_simulation::{Coverage, Verdict, sites};
 
 #[test]
-fn two_sites_never_run_a_vm_twice_and_come_to_rest() {
+fn two_sites_never_run_a_vm_twice_and_converge() {
     let mut coverage = Coverage::default();
     for seed in (1..).filter(|seed| sites::takes_part(*seed)).take(6) {
         let run = sites::run(seed);
@@ -17,6 +17,6 @@ fn two_sites_never_run_a_vm_twice_and_come_to_rest() {
 }
 
 #[test]
-fn one_seed_is_one_run_of_two_sites() {
+fn two_site_runs_are_deterministic() {
     assert_eq!(sites::run(16), sites::run(16));
 }

@@ -14,13 +14,13 @@ use crate::net::Address;
 use crate::sync::within;
 use crate::wire::{CallError, Details, Order, Request};
 
-/// Between two heartbeats.
+/// The interval between heartbeats.
 const PERIOD: Nanos = SECOND;
-/// Storage that takes longer for a heartbeat counts as silent.
+/// If a heartbeat takes longer than this, the storage counts as unreachable.
 const STORAGE_MAX: Nanos = 5 * SECOND;
 /// The pause before a hand-over that failed is tried again.
 const HANDOVER_RETRY_DELAY: Nanos = 10 * SECOND;
-/// In the product an order of the node's own has no deadline.
+/// In the product, a command that the node issues itself has no deadline.
 const ANSWER_MAX: Nanos = 3_600 * SECOND;
 
 /// Writes heartbeats for as long as the agent runs, and hands VMs over when it has to.
@@ -30,7 +30,7 @@ pub async fn run(agent: This) {
     let shift = Rc::new(Shift::default());
     loop {
         watch.agent.world.sleep(watch.agent.host(), PERIOD).await;
-        // Before the first registration there is nothing to be cut off from.
+        // A node that has never registered cannot be cut off.
         if !watch.agent.session.borrow().knows_storage {
             continue;
         }
@@ -43,7 +43,7 @@ pub async fn run(agent: This) {
     }
 }
 
-/// What was handed over since this agent began, and whether somebody is at it.
+/// The VMs handed over since this agent started, and whether a handover is in progress.
 #[derive(Default)]
 struct Shift {
     is_busy: Cell<bool>,
@@ -99,13 +99,13 @@ const fn word(verdict: Verdict) -> &'static str {
     }
 }
 
-/// Hands over every VM that runs here or stands sealed; false if one is left.
+/// Hands over every running or sealed VM of this node. Returns false if one is left.
 async fn hand_over_all(agent: &This, done: &RefCell<BTreeSet<(VmId, Epoch)>>) -> bool {
     let mut is_done = true;
     let seen: Vec<_> =
         agent.board.borrow().iter().map(|(vm, it)| (*vm, it.epoch, it.state)).collect();
     for (vm, epoch, state) in seen {
-        // Whoever is in touch again needs no hand-over.
+        // No handover is needed once the node reaches the controllers again.
         if agent.is_in_touch() {
             return true;
         }
@@ -152,7 +152,7 @@ impl Agent {
         Ok(())
     }
 
-    /// A hand-over needs a sign of a quorum that is younger than the node's own silence.
+    /// A handover requires evidence of a quorum that is newer than the node's last contact with the controllers.
     fn check_verdict(&self) {
         let contact = self.session.borrow().heard_at;
         let rose = self.world.storage.server(|server| server.pulse_rose.get(&self.node).copied());

@@ -31,7 +31,7 @@ const PRE_COPY_MAX: Nanos = 60 * SECOND;
 const REAP_MAX: Nanos = 10 * SECOND;
 const STORAGE_MAX: Nanos = 15 * SECOND;
 
-/// What an incarnation consists of on this host.
+/// The record, process and files of an incarnation on this host.
 pub struct Body {
     pub record: Record,
     pub process: Option<ProcId>,
@@ -64,13 +64,13 @@ impl VmHost {
         known.unwrap_or_else(|| "killed".to_owned())
     }
 
-    /// The socket is there as long as the process is.
+    /// The socket exists for as long as the process does.
     fn connection(&self) -> Result<ProcId, VmmError> {
         self.process()
             .ok_or_else(|| VmmError::Unreachable("cannot reach the VMM; try again".into()))
     }
 
-    /// Asks the VMM, but not for ever, and not against a release of the order's epoch.
+    /// Calls the VMM. Gives up on a timeout, or when the command's epoch is released.
     async fn call(
         &self,
         call: VmmCall,
@@ -109,7 +109,7 @@ impl VmHost {
                 storage.remove_state(host, path).await?;
             }
         }
-        // A claim that somebody holds is left alone.
+        // Leave a locked claim alone.
         let claim = claim_path(self.vm);
         let held = storage.server(|server| server.is_locked(&claim));
         match purge && !held {
@@ -147,7 +147,7 @@ impl Host for VmHost {
                 let terms = (order.term, world.runtime(node, |runtime| runtime.term));
                 world.oracle.borrow_mut().obeyed(node, self.agent.boot, terms, order.order.word());
             }
-            // Only a release ends a guest.
+            // Only a release may end a guest, so replacing a running VMM is a violation.
             Witnessed::Replacing => {
                 if let Some(Body { record, process: Some(process), .. }) = &self.body
                     && record.may_have_run
@@ -271,7 +271,7 @@ impl Host for VmHost {
         let pause_ms =
             if agent.world.cluster.has_ownership(agent.node) { terms.pause_ms } else { 0 };
         if pause_ms != 0 && terms.may_shut_out {
-            // After a timeout, a change of owner that is under way still arrives.
+            // After a timeout, a change of owner that is in flight still takes effect.
             let _takeover_tells =
                 self.within(STORAGE_MAX, agent.shut_out((vm, &disk), epoch, pause_ms)).await;
         }
@@ -433,8 +433,8 @@ impl Host for VmHost {
         self.call(call, nanos(at_most), Some(order)).await.map(drop)
     }
 
-    /// A real owner hands out the connection for a pre-copy and goes on; this one waits for it. Nothing depends
-    /// on what is loaded ahead, so that is only admitted.
+    /// In the product, the owner hands out the connection for a pre-copy and continues; this one waits for the
+    /// pre-copy. Nothing depends on a prefetch, so that command is only admitted.
     async fn pass_on(&self, order: &Order) -> Result<Done<OrderReply>, Failure> {
         if let Details::MoveDisk { to, verb } = order.details.clone() {
             let call = self.call(VmmCall::MoveDisk { to, verb }, CHANGE_MAX, Some(&order.stamped));

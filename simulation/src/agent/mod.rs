@@ -28,9 +28,9 @@ use crate::sync::{Queue, Signal};
 use crate::wire::{Code, Order, Request, Status};
 use crate::world::{Facts, Record, Shared};
 
-/// Between two looks at the status of a VMM.
+/// The interval at which a VMM's status is polled.
 pub const STATUS_INTERVAL: Nanos = 250 * MS;
-/// Orders that may wait for one VM.
+/// The maximum number of queued commands per VM.
 const INBOX_MAX: usize = 32;
 
 /// One agent's process.
@@ -42,7 +42,7 @@ pub struct Agent {
     terms: RefCell<Terms>,
     session: RefCell<NodeSession>,
     pub board: RefCell<BTreeMap<VmId, Observation>>,
-    /// An observation has changed, or a renewal is wanted.
+    /// Signalled when an observation changes or a renewal is needed.
     hurry: Signal,
     answers: Signal,
     owners: RefCell<BTreeMap<VmId, Handle>>,
@@ -54,38 +54,38 @@ pub type This = Rc<Agent>;
 struct NodeSession {
     lease: Lease,
     last_contact: Option<Stamp>,
-    /// The same in true time, for the oracle.
+    /// The time of the last contact in true time, for the oracle.
     heard_at: Nanos,
     lease_ms: u64,
-    /// The last that was heard of a quorum.
+    /// The latest pulse received from a quorum.
     pulse: Option<Pulse>,
     handover_hold: bellwether_agent_core::HandoverHold,
-    /// A registration has told the storage.
+    /// Whether a registration has told the agent where the storage is.
     knows_storage: bool,
     grants: BTreeMap<VmId, Epoch>,
-    /// The newest request, and the newest that was answered.
+    /// The newest request sent, and the newest one answered.
     asked: u64,
     answered: u64,
     /// The page of each VM: the epoch that names its incarnation's directory.
     pages: BTreeMap<VmId, Epoch>,
 }
 
-/// How the owner of a VM is reached.
+/// The channel to a VM's owner task.
 #[derive(Clone)]
 pub struct Handle {
     inbox: Queue<Message>,
-    /// The release that was accepted last: its term and epoch.
+    /// The term and epoch of the last accepted release.
     pub released: Rc<RefCell<(u64, Epoch)>>,
     pub releases: Signal,
 }
 
-/// An order for an owner, and who waits for the answer.
+/// A command for an owner, with the channel for its reply.
 pub struct Message {
     pub order: Order,
     pub responder: Responder,
 }
 
-/// Starts an agent on what an earlier one left.
+/// Starts an agent from the state that its predecessor left.
 pub fn start(world: &Shared, node: NodeId) {
     let process = world.kernel.start_process(HostId(node.0), format!("a{node}"));
     world.agents.borrow_mut().insert(node, process);
@@ -117,7 +117,7 @@ pub fn start(world: &Shared, node: NodeId) {
         owners: RefCell::default(),
     });
     world.kernel.spawn(process, async move {
-        // Before anything is served or told: what is answered must include what was left here.
+        // Adopt before serving or reporting, so that replies include the previous agent's VMs.
         agent.hear_recovery(agent.recovery_term()).await;
         adopt(&agent).await;
         listen(&agent);
@@ -131,7 +131,7 @@ pub fn start(world: &Shared, node: NodeId) {
     });
 }
 
-/// Ends an agent as SIGKILL does; its VMMs go on.
+/// Kills an agent as SIGKILL does. Its VMMs keep running.
 pub fn kill(world: &Shared, node: NodeId) {
     if let Some(process) = world.agents.borrow_mut().remove(&node) {
         world.kernel.end_process(process);
@@ -155,7 +155,7 @@ fn listen(agent: &This) {
     agent.world.net.listen(Address::Agent(agent.node), agent.process, Rc::new(handler));
 }
 
-/// Gives an order to the owner of its VM.
+/// Passes a command to the owner of its VM.
 async fn take(this: This, order: Order, responder: Responder) {
     if let Err(refusal) = order.stamped.check_boot(order.vm, this.boot) {
         return responder.answer(Err(this.refuse(refusal)));
@@ -174,7 +174,7 @@ async fn take(this: This, order: Order, responder: Responder) {
     let release =
         (order.stamped.order == What::Release).then_some((order.stamped.term, order.stamped.epoch));
     handle.inbox.push(Message { order, responder });
-    // Only now: a release that was refused calls nothing off.
+    // Record the release only after the checks, so that a refused release cancels nothing.
     if let Some(release) = release
         && release > *handle.released.borrow()
     {
@@ -220,7 +220,7 @@ impl Agent {
         HostId(self.node.0)
     }
 
-    /// One reading of both clocks.
+    /// Reads both clocks.
     pub fn stamp(&self) -> Stamp {
         let (kernel, host) = (&self.world.kernel, self.host());
         Stamp { boot_ns: kernel.boottime(host), raw_ns: kernel.monotonic(host) }
@@ -273,7 +273,7 @@ impl Agent {
         handle
     }
 
-    /// A deposed leader is refused before its order has any effect.
+    /// Rejects a deposed leader's command before it has any effect.
     async fn check_term(&self, order: &Order) -> Result<(), Status> {
         let (term, word) = (order.stamped.term, order.stamped.order.word());
         let seen = self.hear(term).await.map_err(|()| {
@@ -285,7 +285,7 @@ impl Agent {
         }
     }
 
-    /// Takes in a term, and gives the highest, which is durable then.
+    /// Records a term, and returns the highest known term once that is durable.
     pub async fn hear(&self, term: u64) -> Result<u64, ()> {
         let due = self.terms.borrow_mut().hear(term);
         if let Some(highest) = due {
@@ -298,7 +298,7 @@ impl Agent {
         Ok(highest)
     }
 
-    /// The time that a durable write takes; an error if the disk refuses it.
+    /// Simulates the latency of a durable write. Fails if the disk refuses it.
     pub async fn sync(&self) -> Result<(), ()> {
         let takes = self.world.chance.borrow_mut().within(MS, 6 * MS);
         self.world.sleep(self.host(), takes).await;
@@ -308,7 +308,7 @@ impl Agent {
         }
     }
 
-    /// A refusal under the code that tells the controller what to make of it.
+    /// Converts a refusal to the status code that tells the controller how to react.
     fn refuse(&self, refusal: Refusal) -> Status {
         self.count_refusal(&refusal);
         refusal.into()
@@ -360,7 +360,7 @@ impl Agent {
         }
     }
 
-    /// Creates the page of a VMM, or takes up the one that an earlier agent left.
+    /// Creates a VMM's lease page, or adopts the one that an earlier agent left.
     pub fn add_page(&self, vm: VmId, home: Epoch) {
         self.world.runtime(self.node, |runtime| {
             runtime.pages.entry((vm, home)).or_default();
@@ -394,7 +394,7 @@ impl Agent {
         });
     }
 
-    /// An answer has come: extends the lease and writes the pages of the VMs that are granted.
+    /// Handles a renewal reply: extends the lease and writes the pages of the granted VMs.
     fn answered(&self, nonce: u64, lease_ms: u64, grants: BTreeMap<VmId, Epoch>) -> LeaseAnswer {
         let mut session = self.session.borrow_mut();
         let answer = session.lease.answer(nonce, lease_ms);
@@ -418,7 +418,7 @@ impl Agent {
         answer
     }
 
-    /// A new request, stamped before it is sent.
+    /// Creates a lease request, with a timestamp taken before it is sent.
     pub fn request(&self) -> LeaseRequest {
         let now = self.stamp();
         let mut session = self.session.borrow_mut();
@@ -427,8 +427,7 @@ impl Agent {
         request
     }
 
-    /// Waits until a lease that names this VM and epoch is live, by the answer to a request that is
-    /// made from now on.
+    /// Waits for a live lease on this VM and epoch. Only replies to requests sent after this call count.
     pub async fn granted(self: &Rc<Self>, vm: VmId, epoch: Epoch, at_most: Nanos) -> bool {
         let (this, after) = (Rc::clone(self), self.session.borrow().asked);
         let granted = self.answers.until(move || {
@@ -442,7 +441,7 @@ impl Agent {
 
 /// The fencer of this node.
 impl Agent {
-    /// What it has written down, as it is promised to the controllers.
+    /// The promise to the controllers, derived from the facts that the fencer has recorded.
     pub fn promise(&self) -> Promise {
         match self.world.runtime(self.node, |runtime| runtime.facts) {
             None => Err("the fencer is not running".to_owned()),
@@ -451,7 +450,7 @@ impl Agent {
         }
     }
 
-    /// A quorum has confirmed, after this stamp, that the leader of a term leads.
+    /// Tells the fencer that a quorum confirmed the leader of `term` after `stamp`.
     pub fn grant_fencer(&self, term: u64, stamp: Stamp) {
         self.world.runtime(self.node, |runtime| {
             let Some(facts) = runtime.facts else { return };

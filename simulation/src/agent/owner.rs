@@ -17,7 +17,7 @@ use crate::world::Record;
 
 pub type Owner = bellwether_agent_steps::Owner<VmHost>;
 
-/// Serves as long as the agent.
+/// Serves commands for as long as the agent runs.
 pub async fn run(mut owner: Owner) {
     loop {
         owner.publish();
@@ -51,7 +51,7 @@ async fn serve(owner: &mut Owner, Message { order, responder }: Message) {
     responder.answer(result.map(Response::Order));
 }
 
-/// Takes up an incarnation that an earlier agent left, before any order is served.
+/// Adopts an incarnation that an earlier agent left, before any command is served.
 pub async fn adopt(owner: &mut Owner, record: Record) {
     let host = &mut owner.host;
     let process = record.process.filter(|process| !host.agent.world.has_ended(*process));
@@ -73,12 +73,12 @@ pub async fn adopt(owner: &mut Owner, record: Record) {
 }
 
 impl VmHost {
-    /// What the oracle may hold this agent to, once the answer is out.
+    /// Reports to the oracle the guarantees that this reply gives.
     fn promise(&self, order: &Order, result: &Result<OrderReply, Status>) {
         let starts = matches!(order.stamped.order, What::Activate { .. } | What::ClaimBack { .. });
         let gone = match result {
             Ok(OrderReply::Released { .. }) => true,
-            // To any other order ABORTED is an ordinary refusal (`agent.proto`).
+            // For any other command, ABORTED is an ordinary refusal (`agent.proto`).
             Err(status) => status.code == Code::Aborted && starts,
             _ => false,
         };
@@ -96,7 +96,7 @@ impl VmHost {
         }
     }
 
-    /// Whether an agent that began now, from what is on the disk, would not prepare this epoch again.
+    /// Whether an agent that started now from the state on disk would refuse to prepare this epoch again.
     fn next_agent_refuses(&self, epoch: Epoch) -> bool {
         let durable =
             self.agent.world.runtime(self.agent.node, |it| it.floors.get(&self.vm).cloned());

@@ -13,10 +13,10 @@ use crate::net::Address;
 use crate::sync::first;
 use crate::wire::{Api, ApiCall, ApiReply, Request, Response};
 
-/// How long one controller may take before the next is asked.
+/// The timeout for one controller, after which the next is tried.
 const ANSWER_MIN: Nanos = 500 * MS;
 const ANSWER_MAX: Nanos = 2 * SECOND;
-/// Before registering again when told to.
+/// The delay before registering again at a controller's request.
 const REGISTER_PAUSE: Nanos = 50 * MS;
 
 /// Runs for as long as the agent.
@@ -135,12 +135,12 @@ impl Renewal {
         }
     }
 
-    /// Renews the lease; true when the controller wants a registration.
+    /// Renews the lease. Returns true if the controller asks for a new registration.
     async fn renew(&mut self) -> Option<bool> {
         self.renew_through(*self.rotation.current()?, self.answer_max()).await
     }
 
-    /// Renews through the home controller if a trial is due, and stays with it.
+    /// If a probe is due, renews through the home controller and stays with it.
     async fn try_home(&mut self) {
         let Some(&home) = self.rotation.begin_trial() else { return };
         let at_most = self.answer_max() / Nanos::from(TRIAL_TIMEOUT_DIVISOR);
@@ -170,7 +170,7 @@ impl Renewal {
             self.agent.world.hit("recovery", "lost leader refused");
             return None;
         }
-        // A term that cannot be written counts nevertheless.
+        // The term takes effect even if it cannot be persisted.
         let _logged = self.agent.hear(term).await;
         if register {
             return Some(true);
@@ -196,7 +196,7 @@ impl Renewal {
         Some(false)
     }
 
-    /// The lease ends no later than its length after the request that was answered was sent.
+    /// Checks that the lease expires at most `lease_ms` after the answered request was sent.
     fn check_deadline(&self, nonce: u64, lease_ms: u64, deadline_ns: u64) {
         let world = &self.agent.world;
         let sent = world.leases_sent.borrow().get(&(self.agent.boot, nonce)).copied();

@@ -34,7 +34,7 @@ impl super::Controller {
     }
 }
 
-/// Begins the evictions that are due, and waits for nothing.
+/// Starts the evictions that are due, without waiting for them.
 pub fn look(this: &This) {
     let (state, now) = (this.state(), this.now_ms());
     let due = this.observed.borrow_mut().evictions.begin(&state, &this.world.timing, now);

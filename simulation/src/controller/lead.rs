@@ -21,7 +21,7 @@ use crate::kernel::{TaskNo, nanos};
 use crate::sync::{Queue, all, first};
 use crate::wire::{Details, Order};
 
-/// One leadership. The term names it.
+/// One period of leadership, identified by its term.
 #[derive(Clone)]
 pub struct Leadership {
     pub this: This,
@@ -35,7 +35,7 @@ pub async fn run(this: This) {
         this.raft.changed.until(move || raft.is_leader().then_some(())).await;
         match this.raft.confirm().await {
             Some(term) => {
-                // What was heard in an earlier leadership is old news.
+                // Observations from an earlier leadership are stale.
                 let leader_timing = LeaderTiming {
                     timing: Some(WatchdogTiming::default()),
                     lease_ms: this.world.timing.lease_ms,
@@ -125,7 +125,7 @@ impl Leader {
         }
     }
 
-    /// What the executors were doing is done again by the next leader.
+    /// Aborts the executors. The next leader repeats their unfinished steps.
     fn end(&mut self) {
         for task in std::mem::take(&mut self.carried).into_values() {
             self.this.world.kernel.abort(task);

@@ -1,4 +1,4 @@
-//! A leadership as the steps of disaster recovery and of long work see it.
+//! Adapts a leadership to the interface that disaster recovery and long-running work need.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::sync::first;
 use crate::wire::{Code, Status};
 use crate::world::Shared;
 
-/// `part` is what the feature keeps in the leader's memory.
+/// `part` is the feature's state in the leader's memory.
 pub struct Leading<T> {
     pub leadership: Leadership,
     pub part: T,

@@ -32,10 +32,10 @@ pub use leading::Leading;
 
 /// How long a request waits for an election to end.
 const ELECTION_WAIT_MAX: Nanos = 5 * SECOND;
-/// How long a request that was passed on may take.
+/// The timeout of a forwarded request.
 const PASSED_ON_MAX: Nanos = 30 * SECOND;
 
-/// So long after its end systemd starts a controller again (`deploy/systemd`).
+/// The delay before systemd restarts a controller (`deploy/systemd`).
 const RESTART: Nanos = SECOND;
 
 /// One controller's process.
@@ -52,14 +52,14 @@ pub struct Controller {
 
 type This = Rc<Controller>;
 
-/// Starts a controller from what its disk has.
+/// Starts a controller from the state on its disk.
 pub fn start(world: &Shared, id: u64) {
     if world.recovery.borrow().is_down(id) {
         return;
     }
     let kernel = &world.kernel;
     if world.disk(id).borrow().fault == Some(DiskFault::Failing) {
-        // It cannot read what it has written.
+        // The controller cannot read its own log.
         return restart_later(world, id);
     }
     let process = kernel.start_process(HostId(id), format!("c{id}"));
@@ -118,7 +118,7 @@ pub fn kill(world: &Shared, id: u64) {
     }
 }
 
-/// A commit has failed: the process ends itself, and systemd starts it again.
+/// Exits the process after a failed commit. systemd then restarts it.
 fn abort(world: &Shared, id: u64, fault: DiskFault) {
     world.hit(
         "controller's disk",
@@ -189,13 +189,13 @@ impl Controller {
         self.raft.state()
     }
 
-    /// The boot of a node that this controller knows of; no agent is in the nil one.
+    /// The node's boot ID as this controller knows it. The nil ID matches no agent.
     fn boot_of(&self, node: NodeId) -> BootId {
         let known = self.state().nodes.get(&node).and_then(|node| node.boot_id);
         known.unwrap_or(BootId::from_uuid(uuid::Uuid::nil()))
     }
 
-    /// Milliseconds since 1970 as they were at the start, carried on by the monotonic clock.
+    /// Unix time in milliseconds: the wall clock at startup plus the monotonic time since.
     fn now_ms(&self) -> u64 {
         self.base_ms + (self.world.kernel.monotonic(self.host()) - self.started) / MS
     }
@@ -205,7 +205,7 @@ impl Controller {
         self.reports.notify();
     }
 
-    /// Takes note of a report; who waits is woken when it says something new.
+    /// Records a report, and wakes the waiters if it changed anything.
     fn take_report(&self, node: NodeId, report: NodeReport) {
         if self.observed.borrow_mut().take(node, report, &self.state()) {
             self.reports.notify();
@@ -216,7 +216,7 @@ impl Controller {
         self.propose_for(change, None).await
     }
 
-    /// Commits a change on behalf of somebody's operation.
+    /// Commits a change on behalf of a client's operation.
     async fn propose_for(
         &self,
         change: Change,
@@ -303,14 +303,14 @@ impl Controller {
         Ok(ApiReply::Done { outcome, index })
     }
 
-    /// A quorum says, after the question came in, that the state here is as new as anything told.
+    /// A linearizable read: after the request arrives, a quorum confirms that the local state is up to date.
     async fn show(&self, vm: VmId) -> Result<ApiReply, Status> {
         self.raft.confirm().await.ok_or_else(|| not_started("no quorum"))?;
         let vm = self.state().vms.get(&vm).cloned().map(Box::new);
         Ok(ApiReply::Shown { vm, index: self.raft.applied() })
     }
 
-    /// Takes a message of an agent in, as the core says, until there is an answer.
+    /// Handles an agent's message by following the core's instructions until there is a reply.
     async fn take(&self, mut contact: Contact) -> Result<Next, Status> {
         loop {
             let now = self.now_ms();
@@ -331,7 +331,7 @@ impl Controller {
         }
     }
 
-    /// Intent first: should this leader die in between, asking again does the rest.
+    /// Commits the intent first. If this leader dies before it sends the command, a retry completes the request.
     async fn set_paused(&self, vm: VmId, paused: bool) -> Result<ApiReply, Status> {
         let (outcome, index) = self.commit(Change::SetPaused { vm, paused }).await?;
         if matches!(outcome, Outcome::Rejected(_)) {

@@ -25,7 +25,7 @@ use crate::wire::{Code, Details, Order, OrderReply, Request, Response, Status, d
 pub const SHORT: Nanos = 15 * SECOND;
 const SEAL: Nanos = 600 * SECOND;
 
-/// Orders on behalf of one task.
+/// Sends commands on behalf of one task.
 pub struct Orders {
     controller: This,
     term: u64,
@@ -219,7 +219,7 @@ impl Orders {
         send(&self.controller, to.node, Order { vm: self.vm_id, stamped, details }, at_most).await
     }
 
-    /// Gives an order that lets no guest run.
+    /// Sends a command that cannot start a guest.
     async fn ask(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply> {
         self.give(to, what, details).await.map_err(|status| self.failure(status))
     }
@@ -247,7 +247,7 @@ impl Orders {
     }
 }
 
-/// Gives an order and waits for the answer.
+/// Sends a command and waits for the reply.
 pub async fn send(
     controller: &Controller,
     node: NodeId,
@@ -263,7 +263,7 @@ pub async fn send(
     }
 }
 
-/// What the code of a status says (`agent.proto`), as the product's shell reads it.
+/// Classifies a status code (`agent.proto`) as the product's shell does.
 fn kind(code: Code) -> Kind {
     match code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Unknown => Kind::Silent,

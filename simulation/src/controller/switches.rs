@@ -16,17 +16,17 @@ use crate::kernel::{HostId, MS, Nanos, SECOND};
 use crate::scenario::PowerSwitch;
 use crate::world::Shared;
 
-/// The name of the fence agent in here.
+/// The name of the simulated fence agent.
 const DEVICE: &str = "fence_sim";
-/// How long an `off` may take, one `status`, and how long a host may be said to be on behind an `off`.
+/// The timeouts for an `off`, for one `status`, and for a host that is still reported as on after an `off`.
 const OFF_MAX: Nanos = 40 * SECOND;
 const STATUS_MAX: Nanos = 10 * SECOND;
 const CONFIRM_MS: u64 = 5_000;
 const STATUS_PAUSE: Nanos = 500 * MS;
-/// Until somebody finds a host off that is to be on.
+/// The time until an operator notices that a host is off and powers it on.
 const POWER_ON_DELAY: Nanos = 10 * SECOND;
 
-/// A leader finds the settings of the switches, and tests each of them.
+/// Loads the settings of the fence devices for a leader, and tests each device.
 pub fn learn(this: &This) {
     for node in 1..=this.world.cluster.nodes {
         let node = NodeId(node);
@@ -47,20 +47,20 @@ pub fn learn(this: &This) {
     }
 }
 
-/// Begins to switch off what is to be, and waits for nothing.
+/// Starts the power-offs that are due, without waiting for them.
 pub fn look(this: &This) {
     let timing = &this.world.timing;
     let due = to_switch_off(&this.state(), &this.observed.borrow(), timing, this.now_ms());
     for (node, boot_id) in due {
         this.note_switch(node, |switch| switch.is_switching = true);
         let there = Rc::clone(this);
-        // It outlives the leadership that asked for it; its result does not.
+        // The power-off outlives the leadership that requested it, but its result is then discarded.
         this.world.kernel.spawn(this.process, switch_off(there, node, boot_id));
     }
 }
 
 async fn switch_off(this: This, node: NodeId, boot_id: BootId) {
-    // A leader that was cut off takes a host that has long come back for silent.
+    // A partitioned leader may consider a host silent that has long since returned.
     let leads = this.raft.confirm().await.is_some();
     let awaited = is_awaited(&this.state(), &this.observed.borrow(), this.now_ms(), node, boot_id);
     if !leads || !awaited {
@@ -96,7 +96,7 @@ impl super::Controller {
     }
 }
 
-/// One host's switch, and who asks it.
+/// One host's fence device, and the host that calls it.
 struct Switch {
     world: Shared,
     asker: HostId,
@@ -115,7 +115,7 @@ impl Switch {
         self.world.sleep(self.asker, duration).await;
     }
 
-    /// Whether the host has power: one that boots has.
+    /// Whether the host is powered on. A booting host counts as on.
     async fn status(&self) -> Result<bool, String> {
         if self.kind == Some(PowerSwitch::Hangs) {
             self.world.sleep(self.asker, STATUS_MAX).await;
@@ -125,7 +125,7 @@ impl Switch {
         Ok(self.world.kernel.is_up(HostId(self.node.0)))
     }
 
-    /// `off`, then `status`, as the core says.
+    /// Runs `off`, then polls `status` as the core directs.
     async fn off(&self) -> Result<(), String> {
         self.order_off().await?;
         let done = self.world.kernel.monotonic(self.asker);
@@ -159,7 +159,7 @@ impl Switch {
                 Ok(())
             }
             Some(PowerSwitch::Hangs) => {
-                // What it has done nobody knows.
+                // The outcome is unknown: the host may or may not be off.
                 self.takes(OFF_MAX / 2, OFF_MAX).await;
                 if self.world.chance.borrow_mut().below(2) == 0 {
                     self.cut_power();
@@ -178,7 +178,7 @@ impl Switch {
         self.world.say("switch", format!("n{} is powered off", self.node));
         self.world.switched_off.borrow_mut().insert(self.node);
         faults::power_off(&self.world, self.node.0);
-        // An `off` that is under way cannot be taken back.
+        // An `off` in progress cannot be cancelled, so it may take effect after the faults have ended.
         if self.world.healed.get() {
             let (there, node) = (Rc::clone(&self.world), self.node.0);
             self.world.kernel.after(POWER_ON_DELAY, move |_| faults::power_on(&there, node));

@@ -37,7 +37,7 @@ macro_rules! in_file {
     };
 }
 
-/// How a kind gets its crashes.
+/// The source of the crash runs for a kind of task.
 #[derive(Clone, Copy)]
 enum How {
     /// The file is swept with the others, so its case only checks that it has a task of the kind.
@@ -142,7 +142,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// A cluster that runs these VMs. Its operation begins just before the faults end, and it then has to come to rest.
+/// A cluster that runs these VMs. The operation starts just before the faults end, and the cluster must then converge.
 fn calm(cluster: Cluster) -> Script {
     let (opening, heal_at_ms) = (Opening::WhenReady, PREPARATION_MS + 1_000);
     let scenario = Scenario { opening, heal_at_ms, ..Scenario::calm(cluster) };
@@ -158,7 +158,7 @@ impl How {
     ) -> Option<Case> {
         let latest = |vms: &[&str]| calm(Cluster { is_latest: true, ..Cluster::of(3, vms) });
         let (script, crashes) = match self {
-            // The sweep of the file reports what is wrong with it.
+            // The file's own sweep reports parse errors.
             Self::File(text) => (Script::parse(text).ok()?, &[][..]),
             Self::Requests(_) => (latest(&["web"]), ALL),
             Self::Rotation => (latest(&[]), LEADER),

@@ -24,7 +24,7 @@ use crate::script::Script;
 use crate::search::caught;
 use crate::world::{Shared, World};
 
-/// What a scenario does before this time only prepares its operation.
+/// Events before this time only prepare the scenario's operation.
 pub(crate) const PREPARATION_MS: u64 = 5_000;
 /// By then the reply to a request has arrived, and an agent has begun its next order.
 const SOON: Nanos = 3 * MS;
@@ -32,12 +32,12 @@ const SETTLE_MS_MAX: u64 = 240_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crash {
-    /// The step's work is done, and the next leader does not know it.
+    /// The step's work is done, but the next leader does not know that.
     LeaderBeforeCommit,
     LeaderAfterCommit,
     Agents,
     Power(u64),
-    /// The long work is cancelled just before the commit. The leader may be killed instead of making that.
+    /// The work is cancelled just before the commit. With `kills_leader`, the leader is killed instead of committing.
     Cancel {
         kills_leader: bool,
     },
@@ -92,11 +92,11 @@ impl fmt::Display for Crash {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub name: String,
-    /// A client has asked for it.
+    /// Whether a client requested this commit.
     is_request: bool,
 }
 
-/// What the runs of one scenario gave.
+/// The results of all runs of one scenario.
 #[derive(Clone, Debug, Default)]
 pub struct Sweep {
     pub steps: Vec<Step>,
@@ -113,7 +113,7 @@ pub struct Failure {
 
 /// The number of the step that gets a crash.
 pub(crate) type At = Option<(usize, Crash)>;
-/// The steps that a run has met, and what went wrong.
+/// The steps that a run reached, and its failure if any.
 pub(crate) type Played = (Vec<Step>, Option<Failure>);
 
 #[derive(Default)]
@@ -132,8 +132,8 @@ impl Trigger {
     }
 }
 
-/// The script's expectations must survive a leader's crash. Another crash may fail the operation, so there the
-/// invariants must hold and the cluster must come to rest.
+/// The script's expectations must survive a leader's crash. Other crashes may fail the operation; then the invariants
+/// must still hold and the cluster must converge.
 pub fn sweep(script: &Script) -> Sweep {
     let world = || World::new(script.scenario.seed, &script.scenario.cluster);
     sweep_with(ALL, &|at| play_in(world(), script, at, |_| (), |_| true))
@@ -147,7 +147,7 @@ fn sweep_with(crashes: &[Crash], play: &dyn Fn(At) -> Played) -> Sweep {
         sweep.failures.push(Failure { what, log: Vec::new() });
     }
     for (number, step) in sweep.steps.iter().enumerate() {
-        // A request that is lost begins nothing.
+        // A lost request starts no operation.
         let applies = |crash: &Crash| !step.is_request || !crash.is_before_commit();
         for crash in crashes.iter().copied().filter(applies) {
             sweep.runs += 1;
@@ -210,7 +210,7 @@ pub(crate) fn due(
     Some((crash, if is_at_once { 0 } else { SOON }))
 }
 
-/// `None` for a change that is no step of an operation.
+/// `None` if the change is not a step of an operation.
 fn step_name(state: &State, change: &Change) -> Option<String> {
     Some(match change {
         Change::BeginTask(request)

@@ -35,7 +35,7 @@ impl Raft {
         self.send(peer, message);
     }
 
-    /// What a quorum has synced, in this term, is committed.
+    /// Commits the entries of this term that a quorum has synced.
     pub(super) fn advance_commit(&self) {
         let core = self.core.borrow();
         if core.role != Role::Leader {
@@ -91,7 +91,7 @@ impl Raft {
         self.changed.notify();
     }
 
-    /// Commits a command. If nobody says what became of it, it may still be committed.
+    /// Proposes a command. If the outcome is unknown, the command may still be committed.
     pub async fn propose(
         &self,
         command: Command,
@@ -115,8 +115,8 @@ impl Raft {
         answer.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Asks a quorum, after this call began, whether this controller still leads, and waits until the
-    /// state here is as new as the answer. The term names the leadership.
+    /// Confirms the leadership with a quorum after this call began, and waits until the local state has caught up (read
+    /// index). Returns the term.
     pub async fn confirm(&self) -> Option<u64> {
         let (term, read, round) = {
             let core = self.core.borrow();

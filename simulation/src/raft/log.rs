@@ -7,7 +7,7 @@ use bellwether_encoding::{Encoding, decode_state, encode_state};
 
 use super::{Core, Entry, Role, SNAPSHOT_ENTRIES, Snapshot};
 
-/// Entries for a follower, and what they are to follow.
+/// Entries for a follower, with the position of the preceding entry.
 pub(super) struct Batch {
     pub previous: (u64, u64),
     pub entries: Vec<Entry>,
@@ -52,12 +52,12 @@ impl Core {
         self.image.log[from..].to_vec()
     }
 
-    /// Takes entries in. Answers up to where the log now agrees, and whether it changed; nothing if
-    /// it does not fit to what is here.
+    /// Appends a batch. Returns the index up to which the log now matches, and whether it changed. Returns `None` if
+    /// the preceding entry does not match.
     pub(super) fn take(&mut self, batch: &Batch) -> Option<(u64, bool)> {
         let (previous, term) = batch.previous;
         let base = self.base().0;
-        // What a snapshot covers is committed, so it agrees.
+        // Entries covered by a snapshot are committed, so they match.
         if previous >= base && self.term_at(previous) != Some(term) {
             return None;
         }
@@ -81,7 +81,7 @@ impl Core {
         Some(((previous + batch.entries.len() as u64).max(base), changed))
     }
 
-    /// Replaces a long log by the state that it led to.
+    /// Replaces a long log with a snapshot.
     pub(super) fn compact(&mut self) -> bool {
         let base = self.base().0;
         let covered = usize::try_from(self.applied - base).unwrap_or(0);
@@ -95,7 +95,7 @@ impl Core {
     }
 }
 
-/// The last byte says in which encoding the others are.
+/// The last byte identifies the encoding of the rest.
 fn encode(state: &State) -> Vec<u8> {
     let (encoding, mut bytes) = encode_state(state);
     assert_eq!(encoding, Encoding::of_version(state.version), "the state is ahead of its version");
@@ -129,7 +129,7 @@ impl super::Disk {
         self.synced.clone()
     }
 
-    /// What `bellwether-controller recover` writes.
+    /// Replaces the log as `bellwether-controller recover` does.
     pub fn replace(&mut self, state: &State, term: u64, index: u64) {
         let snapshot = Some(Snapshot { index, term, image: encode(state).into() });
         self.synced = super::Image { term, voted: None, snapshot, log: Vec::new() };

@@ -37,7 +37,7 @@ const ELECTION_MIN: Nanos = 1_000 * MS;
 const ELECTION_MAX: Nanos = 2_000 * MS;
 const PROPOSE_MAX: Nanos = 10_000 * MS;
 const CONFIRM_MAX: Nanos = 2_000 * MS;
-/// A snapshot is taken when the log has so many entries.
+/// A snapshot is taken when the log reaches this many entries.
 const SNAPSHOT_ENTRIES: usize = 96;
 
 /// One entry; the first of each leadership is empty.
@@ -45,7 +45,7 @@ const SNAPSHOT_ENTRIES: usize = 96;
 pub struct Entry {
     pub term: u64,
     pub command: Option<Rc<Command>>,
-    /// Whose operation it is; the product has no such field, it is for the oracle.
+    /// The client operation that proposed it. This field is for the oracle; the product does not have it.
     pub by: Option<u64>,
 }
 
@@ -92,7 +92,7 @@ pub enum Message {
     },
 }
 
-/// What is on a controller's disk; it outlives the process.
+/// The contents of a controller's disk, which outlive the process.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
     term: u64,
@@ -113,17 +113,17 @@ pub enum DiskFault {
 #[derive(Debug, Default)]
 pub struct Disk {
     pub fault: Option<DiskFault>,
-    /// A commit was written in part. Its checksum tells, and the one before it counts.
+    /// Whether a commit was partly written. Its checksum reveals that, so the previous commit is used.
     torn: bool,
     synced: Image,
-    /// Commits that are under way, the oldest first.
+    /// Commits in progress, oldest first.
     under_way: BTreeMap<u64, Image>,
     next: u64,
     busy_until: Nanos,
 }
 
 impl Disk {
-    /// The process has ended: a commit under way may have come through, or a part of it.
+    /// Handles the death of the process: a commit in progress may be written completely, partly or not at all.
     pub fn crash(&mut self, rng: &mut Rng) {
         for (_, image) in std::mem::take(&mut self.under_way) {
             let came_through = rng.below(4);
@@ -141,7 +141,7 @@ impl Disk {
     }
 }
 
-/// What became of a proposal, and where in the log it stands.
+/// The outcome of a proposal, and its log index.
 type Proposed = Result<(Outcome, u64), ProposeError>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -163,17 +163,17 @@ struct Core {
     role: Role,
     leader: Option<u64>,
     image: Image,
-    /// The last index that the own disk has.
+    /// The last index synced to the local disk.
     synced: u64,
     commit: u64,
     applied: u64,
     state: Rc<State>,
-    /// By index: the term of the proposal, and who waits for its outcome.
+    /// Pending proposals by index: the term, and the promise for the outcome.
     waiting: BTreeMap<u64, (u64, Promise<Proposed>)>,
     votes: BTreeSet<u64>,
     next: BTreeMap<u64, u64>,
     matched: BTreeMap<u64, u64>,
-    /// Heartbeat rounds, and the last that each peer has answered.
+    /// The current heartbeat round, and the last round that each peer has answered.
     round: u64,
     answered: BTreeMap<u64, u64>,
     first_of_term: u64,
@@ -182,7 +182,7 @@ struct Core {
     beat_at: Nanos,
 }
 
-/// What is told of each entry that is applied somewhere.
+/// A callback for each entry that any controller applies.
 pub type Witness = Rc<dyn Fn(&Applied<'_>)>;
 
 /// An entry that one controller has applied.
@@ -194,7 +194,7 @@ pub struct Applied<'a> {
     pub outcome: &'a Outcome,
 }
 
-/// One controller's Raft; clones are the same one.
+/// One controller's Raft. Clones share the same state.
 #[derive(Clone)]
 pub struct Raft {
     kernel: Kernel,
@@ -205,18 +205,18 @@ pub struct Raft {
     disk: Rc<RefCell<Disk>>,
     core: Rc<RefCell<Core>>,
     rng: Rc<RefCell<Rng>>,
-    /// Changes with every change of the state, the role, the term, and every answer.
+    /// Signalled on every change of state, role or term, and on every reply.
     pub changed: Signal,
     witness: Witness,
     on_fatal: OnFatal,
-    /// How often it has taken a snapshot, and installed one.
+    /// The numbers of snapshots taken and installed.
     pub snapshots: Rc<Cell<(u64, u64)>>,
 }
 
 /// Ends the process whose commit has failed.
 pub type OnFatal = Rc<dyn Fn(DiskFault)>;
 
-/// What one controller's Raft is made of.
+/// The inputs for starting one controller's Raft.
 pub struct Parts {
     pub process: ProcId,
     pub me: u64,
@@ -228,7 +228,7 @@ pub struct Parts {
 }
 
 impl Raft {
-    /// Starts from what the disk has.
+    /// Starts from the state on disk.
     pub fn start(kernel: &Kernel, net: &Net, parts: Parts) -> Self {
         let image = parts.disk.borrow().synced.clone();
         let base = image.snapshot.clone();
@@ -282,7 +282,7 @@ impl Raft {
         self.core.borrow().image.term
     }
 
-    /// The last entry that the state here has applied.
+    /// The index of the last entry applied locally.
     pub fn applied(&self) -> u64 {
         self.core.borrow().applied
     }
@@ -336,7 +336,7 @@ impl Raft {
 
     // --- disk ---
 
-    /// Syncs what is in memory, and then does what rests upon it.
+    /// Syncs the in-memory state to disk, then runs `then`.
     fn persist(&self, then: impl FnOnce(&Raft) + 'static) {
         let (at, number) = {
             let image = self.core.borrow().image.clone();
@@ -350,7 +350,7 @@ impl Raft {
         };
         let raft = self.clone();
         self.kernel.at(at, move |kernel| {
-            // Whatever the dead process had under way has been decided at its death.
+            // If the process died, the outcome of its pending commits was decided at that time.
             if !kernel.lives(raft.process) {
                 return;
             }
@@ -364,7 +364,7 @@ impl Raft {
             disk.synced = image;
             drop(disk);
             raft.core.borrow_mut().synced = end;
-            // The disk works on while the process stands still; the program does not.
+            // The disk keeps working while the process is paused, but the continuation must wait.
             let process = raft.process;
             kernel.spawn(process, async move { then(&raft) });
         });
@@ -422,7 +422,7 @@ impl Raft {
         self.replicate();
     }
 
-    /// Somebody has a higher term: whoever we were, we follow.
+    /// Becomes a follower after seeing a higher term.
     fn step_down(&self, term: u64) {
         let mut core = self.core.borrow_mut();
         core.image.term = term;
@@ -434,7 +434,7 @@ impl Raft {
         self.changed.notify();
     }
 
-    /// A leader that is deposed cannot say what becomes of its proposals.
+    /// Fails the pending proposals, whose outcome a deposed leader cannot know.
     fn lose_waiting(&self) {
         let waiting = std::mem::take(&mut self.core.borrow_mut().waiting);
         waiting.into_values().for_each(|(_, promise)| promise.keep(Err(ProposeError::Unknown)));
@@ -518,7 +518,7 @@ impl Raft {
                 raft.commit_to(commit);
             }
         };
-        // What was taken in before may still be on its way to the disk.
+        // Entries accepted earlier may not be synced yet.
         let rests_on_disk = changed || !self.disk.borrow().under_way.is_empty();
         match rests_on_disk {
             true => self.persist(acknowledge),

@@ -1,4 +1,4 @@
-//! What an agent does for a recovery.
+//! The agent's part in a recovery.
 
 use bellwether_claim::record;
 use bellwether_core::Runner;
@@ -33,12 +33,12 @@ impl Agent {
     pub async fn hear_recovery(&self, term: u64) {
         if term > 0 {
             self.world.recovery.borrow_mut().known.insert(self.node, term);
-            // It counts even if it cannot be written.
+            // The term takes effect even if it cannot be persisted.
             let _logged = self.hear(term).await;
         }
     }
 
-    /// Reads the storage's notice. Runs that have none are not disturbed by that.
+    /// Reads the recovery notice on the storage, without affecting runs that have none.
     pub async fn read_notice(&self) {
         let term = self.world.recovery.borrow().on_storage;
         if term > self.recovery_term() && self.on_storage(|_| ()).await.is_ok() {

@@ -33,19 +33,19 @@ pub struct QuorumLoss {
     pub others_return_at_ms: u64,
 }
 
-/// What a world knows of its recovery.
+/// The state of a world's recovery.
 #[derive(Default)]
 pub struct Recovery {
-    /// Only then do agents watch the storage, so that other runs keep their course.
+    /// Agents watch the storage only if this is set, so that other runs are unaffected.
     pub is_planned: bool,
-    /// Once it has been recovered.
+    /// Set once the survivor has been recovered.
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
     down: Vec<u64>,
     /// The term in the storage's notice, and in that of each agent's data directory.
     on_storage: u64,
     known: BTreeMap<NodeId, u64>,
-    /// What each VMM was built from.
+    /// The specification that each VMM was built from.
     specs: BTreeMap<(VmId, Epoch), VmSpec>,
 }
 
@@ -72,7 +72,7 @@ impl Recovery {
 pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
     let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "quorum loss"));
     (scenario.cluster.controllers, scenario.cluster.is_latest) = (3, true);
-    // The oracles of these need the whole log.
+    // The checks of these requests need the whole log.
     scenario.events.retain(|it| {
         !matches!(it.event, Event::Request(Request::MoveDisk { .. } | Request::Maintain(_)))
     });
@@ -86,7 +86,7 @@ pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
         recovered_at_ms,
     };
     if rng.below(5) == 0 {
-        // A node that the survivor reaches only after the recovery has gone on without it.
+        // A node that the survivor reaches only after the recovery has proceeded without it.
         let (from, to, for_ms) = (loss.survivor, loss.survivor % 3 + 1, 30_000);
         let event = Event::Fault(Fault::Cut { from, to, both: true, for_ms });
         let index = scenario.events.partition_point(|it| it.at_ms <= lost_at_ms);
@@ -155,7 +155,7 @@ fn recover(world: &Shared, id: u64, image: &Image) {
 }
 
 impl World {
-    /// Notes what any controller has applied. True if it is a lost one, whose log does not count.
+    /// Records an entry that a controller has applied. Returns true for a lost controller, whose log does not count.
     pub(crate) fn is_lost_entry(&self, applied: &Applied<'_>) -> bool {
         let mut recovery = self.recovery.borrow_mut();
         if !recovery.is_planned {

@@ -13,7 +13,7 @@ use crate::scenario::Fault;
 use crate::wire::{Code, Response, Status};
 use crate::world::{Shared, World};
 
-/// What a member has on its disk.
+/// The identity files on a member's disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub trusted: Vec<Authority>,

@@ -60,7 +60,7 @@ const STATE_KEY: &str = "state key";
 /// A phase takes at least as long as the leader's pause between two rounds.
 const PHASE_MS: u64 = 250;
 
-/// What a world knows of its CAs and its members' files.
+/// The state of a world's CAs and of its members' files.
 pub struct Identities {
     members: BTreeMap<MemberId, Member>,
     /// How many CAs were created after the first.
@@ -89,7 +89,7 @@ impl Identities {
         }
     }
 
-    /// What must hold after every write. It includes members that are down, because they have to be able to return.
+    /// Checks the invariants after every write. They cover members that are down, because those must be able to rejoin.
     fn check(&self) -> Result<(), String> {
         let all = || self.members.iter().map(|(id, it)| (id, &it.identity));
         for ((role, id), own) in all() {
@@ -136,7 +136,7 @@ pub fn run(seed: u64) -> Run {
     // A phase waits for every member, so few would end under all the faults.
     scenario.events.retain(|it| match it.event {
         Event::Fault(_) => rng.below(3) == 0,
-        // It may be false without its fault.
+        // Without its fault, the confirmation could be false.
         Event::Request(Request::ConfirmDown { .. }) => false,
         Event::Request(_) => true,
     });
@@ -265,7 +265,7 @@ fn plan_fault(world: &Shared, aimed_at: Stage) {
     });
 }
 
-/// Why the cluster is not at rest, if its CA is the reason.
+/// Describes the CA problem that keeps the cluster from converging, if any.
 pub(crate) fn unrest(world: &World, state: &State) -> Option<String> {
     if let Some((task, phase)) = stage(state) {
         let (phase, missing) = (phase.as_str(), state.rotation_waits_for());

@@ -16,7 +16,7 @@ use crate::scenario::{Event, Fault, Request, Resize, Rules, VmSetup};
 pub const DEEDS: &str = "bell …, power off, shut down, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
                          fill, break, jump clock, bad network, lose answers, disarm";
 
-/// Reads what happens, up to the end of the line.
+/// Parses an event, up to the end of the line.
 pub fn deed(words: &mut Words<'_>, known: &mut Known) -> Result<Event> {
     let event = match words.take("an event")? {
         "bell" => Event::Request(request(words, known)?),
@@ -151,7 +151,7 @@ fn hang(words: &mut Words<'_>, known: &Known) -> Result<Fault> {
 }
 
 fn whom(verb: &str, other: &str) -> String {
-    // A fencer that hangs is one whose node does.
+    // There is no `hang fencer`: a fencer hangs only together with its node.
     let fencer = if verb == "kill" { "`kill fencer n1`, " } else { "" };
     format!(
         "`{verb} {other}`: write `{verb} agent n1`, {fencer}`{verb} controller n1`, `{verb} leader` \

@@ -29,7 +29,7 @@ enum What {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum How {
-    /// On one of these; on any if there are none.
+    /// The VM runs on one of these nodes, or on any node if the list is empty.
     Runs(Vec<u64>),
     Down,
     Stopped,
@@ -159,7 +159,7 @@ fn when(words: &mut Words<'_>) -> Result<When> {
     Ok(When::AtTheEnd)
 }
 
-/// What an expectation is held against.
+/// The data that an expectation is checked against.
 pub struct Evidence<'a> {
     pub timeline: &'a Timeline,
     pub log: &'a [String],
@@ -179,7 +179,7 @@ impl Expectation {
         }
     }
 
-    /// Why it is not met, if it is not.
+    /// The reason why the expectation is not met, if any.
     pub fn unmet(&self, evidence: &Evidence<'_>) -> Option<String> {
         let Evidence { timeline, log, until_ms } = *evidence;
         match &self.what {
@@ -305,7 +305,7 @@ fn together(timeline: &Timeline, vm: &str, other: &str) -> Option<String> {
     met.map(|moment| format!("both were on one node at {}", duration(moment.at_ms)))
 }
 
-/// By the first start of each within the scenario.
+/// Compares the first starts of the two VMs within the scenario.
 fn before(timeline: &Timeline, vm: &str, other: &str) -> Option<String> {
     let first = |name: &str| timeline.begun.iter().find(|it| it.vm == name).map(|it| it.at_ms);
     match (first(vm), first(other)) {

@@ -15,13 +15,13 @@ use crate::scenario::{
 };
 use crate::storage::StorageKind;
 
-/// The most nodes of a scenario, and the most VMs.
+/// The maximum numbers of nodes and VMs in a scenario.
 const NODES_MAX: u64 = 64;
 const VMS_MAX: usize = 1_000;
-/// How long a scenario goes on after its last event, if it does not say.
+/// The default time for which a scenario continues after its last event.
 const AFTERWARDS_MS: u64 = 60_000;
 
-/// The most characters of an error message.
+/// The maximum length of an error message.
 const ERROR_CHARS_MAX: usize = 600;
 
 /// What is wrong with a file, and how to fix it.
@@ -119,7 +119,7 @@ pub fn parse(text: &str) -> std::result::Result<Script, ParseError> {
     reader.finish(recorded).map_err(|text| ParseError { line: lines.len().max(1), text })
 }
 
-/// Empty lines at the end of the log mean nothing.
+/// Removes empty lines from the end of the log.
 fn trimmed(mut lines: Vec<String>) -> Vec<String> {
     while lines.last().is_some_and(|line| line.trim().is_empty()) {
         lines.pop();
@@ -127,7 +127,7 @@ fn trimmed(mut lines: Vec<String>) -> Vec<String> {
     lines
 }
 
-/// A comment begins at a `#` that stands first or behind a space or a tab.
+/// A comment begins with a `#` at the start of the line or after a space or tab.
 fn without_comment(line: &str) -> &str {
     if line.trim_start().starts_with('#') {
         return "";
@@ -322,7 +322,7 @@ fn lasts(fault: &Fault) -> u64 {
     }
 }
 
-/// What a host has, and with what it can be ended.
+/// Parses a host's size and fencing equipment.
 fn host(words: &mut Words<'_>, known: (NodeSize, Equipment)) -> Result<(NodeSize, Equipment)> {
     let (mut size, mut equipment) = known;
     while let Some(word) = words.next() {
@@ -384,7 +384,7 @@ fn storage(words: &mut Words<'_>) -> Result<StorageKind> {
     }
 }
 
-/// One name, or all from `web-1..web-4`.
+/// Expands a single name, or a range such as `web-1..web-4`.
 fn range(text: &str) -> Result<Vec<String>> {
     let Some((first, last)) = text.split_once("..") else { return Ok(vec![text.to_owned()]) };
     let bad = || format!("`{text}` is not a range; write it like web-1..web-4");

@@ -31,17 +31,17 @@ use crate::scenario::Scenario;
 use crate::search::run_caught;
 use expect::Evidence;
 
-/// A file that was read.
+/// A parsed scenario file.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Script {
     pub title: String,
     pub scenario: Scenario,
     pub expectations: Vec<Expectation>,
-    /// The log that the file says it has, if it does.
+    /// The log recorded in the file, if any.
     pub recorded: Option<Recorded>,
 }
 
-/// The part of a file behind `log`.
+/// The part of a file after the `log` line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recorded {
     /// The number of the line `log`.
@@ -49,14 +49,14 @@ pub struct Recorded {
     pub lines: Vec<String>,
 }
 
-/// What came of a file.
+/// The result of running a scenario file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Played {
-    /// The decision log as it stands in files.
+    /// The decision log in the format of scenario files.
     pub log: Vec<String>,
-    /// The same in parts.
+    /// The same log as structured lines.
     pub entries: Vec<Line>,
-    /// An invariant that did not hold: never the file's fault.
+    /// A violated invariant. This is never the file's fault.
     pub broken: Option<String>,
     pub unmet: Vec<Unmet>,
     /// The first line in which the recorded log differs.
@@ -73,17 +73,17 @@ pub struct Unmet {
     pub seen: String,
 }
 
-/// Where a recorded log and the log of the run part.
+/// The first difference between the recorded log and the run's log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Difference {
-    /// Of the file.
+    /// The line number in the file.
     pub line: usize,
     pub recorded: Option<String>,
     pub now: Option<String>,
 }
 
 impl Played {
-    /// Whether everything is as the file says.
+    /// Whether the run matched the file and violated no invariant.
     pub fn held(&self) -> bool {
         self.broken.is_none() && self.unmet.is_empty() && self.differs.is_none()
     }
@@ -94,10 +94,10 @@ impl Script {
         lines::parse(text)
     }
 
-    /// Runs it and holds the file against what came of it.
+    /// Runs the scenario, and compares the result with the file.
     pub fn play(&self) -> Played {
         let mut scenario = self.scenario.clone();
-        // Trials of the home controller shift the messages' timing, and with it the placements that 0.1 recorded.
+        // Probes of the home controller shift the timing of messages, and so change the placements that 0.1 recorded.
         scenario.cluster.tries_home &=
             !self.recorded.as_ref().is_some_and(|it| released::is_released_log(&it.lines));
         self.judge(&run_caught(&scenario))
@@ -144,7 +144,7 @@ impl Recorded {
     }
 }
 
-/// The text of a file with this log in the place of what it has recorded.
+/// Returns the file's text with its recorded log replaced by `log`.
 pub fn with_log(text: &str, log: &[String]) -> String {
     let head = text.lines().take_while(|line| line.trim() != "log");
     let mut written = head.collect::<Vec<_>>().join("\n").trim_end().to_owned();
@@ -155,7 +155,7 @@ pub fn with_log(text: &str, log: &[String]) -> String {
     written
 }
 
-/// A line of the decision log; what only explains the simulator is left out.
+/// Converts a line for the decision log. Lines about the simulator's internals are omitted.
 fn told(line: &Line) -> Option<Line> {
     let Line { at_ms, source, text } = line;
     let controller = source.strip_prefix('c').and_then(|id| id.parse::<u64>().ok());
@@ -167,7 +167,7 @@ fn told(line: &Line) -> Option<Line> {
     Some(Line { at_ms: *at_ms, source: source.to_owned(), text })
 }
 
-/// An attempt that is made again and again for the same reason is told once.
+/// Logs an attempt only once if it is repeated for the same reason.
 fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
     let mut told: BTreeMap<String, String> = BTreeMap::new();
     let mut is_news = |line: &Line| {
@@ -186,7 +186,7 @@ fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
     lines.filter(|line| is_news(line)).collect()
 }
 
-/// Tenths of a second are enough for people, and spare files that say the same a change.
+/// Times are given in tenths of a second. That is enough for readers, and small timing changes leave the files alone.
 fn written(line: &Line) -> String {
     let Line { at_ms, source, text } = line;
     let tenths = at_ms / 100;

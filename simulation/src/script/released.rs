@@ -65,7 +65,7 @@ fn replace_all(text: &str, pattern: &str, replacement: &str) -> String {
     result
 }
 
-/// What stands for each `{}` if `text` begins with the pattern, and the text after it.
+/// If `text` begins with the pattern, returns the value of each `{}` and the remaining text.
 fn match_start<'a>(text: &'a str, pattern: &str) -> Option<(Vec<&'a str>, &'a str)> {
     let mut parts = pattern.split("{}");
     let mut rest = text.strip_prefix(parts.next()?)?;

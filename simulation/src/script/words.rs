@@ -26,7 +26,7 @@ impl<'a> Words<'a> {
         word
     }
 
-    /// The next word, or that it is missing.
+    /// Takes the next word, or fails with a message that `what` is missing.
     pub fn take(&mut self, what: &str) -> Result<&'a str> {
         self.next().ok_or_else(|| format!("expected {what}, found the end of the line"))
     }
@@ -38,7 +38,7 @@ impl<'a> Words<'a> {
         is_it
     }
 
-    /// Takes a word that has to stand here.
+    /// Takes the next word, which must be `word`.
     pub fn must(&mut self, word: &str) -> Result<()> {
         match self.eat(word) {
             true => Ok(()),
@@ -56,7 +56,7 @@ impl<'a> Words<'a> {
         rest
     }
 
-    /// Nothing may be left.
+    /// Fails if any word is left.
     pub fn end(&self) -> Result<()> {
         match self.peek() {
             None => Ok(()),
@@ -64,7 +64,7 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// The value behind an optional `for`; without it there is no end.
+    /// Parses an optional `for DURATION`. Without it, the duration is unlimited.
     pub fn lasting(&mut self) -> Result<u64> {
         match self.eat("for") {
             true => duration_ms(self.take("a duration")?),
@@ -100,7 +100,7 @@ pub fn duration_ms(text: &str) -> Result<u64> {
     }
 }
 
-/// A number with up to three digits behind its point, times a factor.
+/// Parses a number with up to three decimal places, and multiplies it by `factor`.
 fn decimal(text: &str, factor: u64) -> Option<u64> {
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
     if part.len() > 3 || (part.is_empty() && text.contains('.')) {
@@ -114,7 +114,7 @@ fn decimal(text: &str, factor: u64) -> Option<u64> {
     whole.checked_mul(factor)?.checked_add(thousandths.checked_mul(factor)? / 1_000)
 }
 
-/// How [`duration_ms`] reads it: `850ms`, `20s`, `10.5s`, `1m30s`.
+/// Formats a duration so that [`duration_ms`] can parse it: `850ms`, `20s`, `10.5s`, `1m30s`.
 pub fn duration(ms: u64) -> String {
     let (minutes, seconds, rest) = (ms / 60_000, ms % 60_000 / 1_000, ms % 1_000);
     let fraction = format!("{rest:03}");
@@ -138,7 +138,7 @@ pub fn memory_mib(text: &str) -> Result<u64> {
     }
 }
 
-/// How [`memory_mib`] reads it.
+/// Formats a size so that [`memory_mib`] can parse it.
 pub fn memory(mib: u64) -> String {
     match mib % 1_024 {
         0 => format!("{}G", mib / 1_024),
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_they_are_written() {
+    fn durations_round_trip() {
         for ms in [0, 1, 850, 1_000, 10_500, 20_000, 59_999, 60_000, 90_000, 61_250] {
             assert_eq!(duration_ms(&duration(ms)), Ok(ms), "{}", duration(ms));
         }

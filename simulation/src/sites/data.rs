@@ -1,4 +1,4 @@
-//! The I/O of the product's steps: a modelled stream of points, the replica's files, and the way to the witness.
+//! The I/O of the product's steps: a modelled stream of points, the replica's files, and the link to the witness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::pair::{PointVm, decode, encode};
 use crate::kernel::MS;
 use crate::wire::Code;
 
-/// Between two points, and during a switchover.
+/// The interval between points: normally, and during a switchover.
 const POINT_INTERVAL: Duration = Duration::from_millis(500);
 const SWITCHING_INTERVAL: Duration = Duration::from_millis(100);
 

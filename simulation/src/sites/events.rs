@@ -17,7 +17,7 @@ pub const FAULTS_MS: u64 = 90_000;
 pub const VM: &str = "web";
 pub const ADDED_VM: &str = "db";
 
-/// What happens at one site.
+/// An event at one site.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a run has few events")]
 pub enum Event {
@@ -26,7 +26,7 @@ pub enum Event {
         is_cold: bool,
         keeps_running: bool,
     },
-    /// Of the newest task.
+    /// Cancels the newest task.
     Cancel,
     AddVm,
     Failover,
@@ -60,7 +60,7 @@ pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
     let mut events = Vec::new();
     for _ in 0..rng.within(3, 8) {
         let (at_ms, is_cold) = (rng.below(FAULTS_MS - 5_000), rng.below(4) == 0);
-        // Only the owner begins it.
+        // The request goes to both sites, but only the one that owns the VMs starts the switchover.
         let keeps_running = rng.below(3) > 0;
         events
             .extend([0, 1].map(|site| (at_ms, site, Event::Switchover { is_cold, keeps_running })));
@@ -101,7 +101,7 @@ pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
             _ => {}
         }
     }
-    // Some come just before a failover, which then meets the first copy.
+    // Some come just before a failover, which then happens during the first copy.
     let failovers = events.iter().filter(|(.., event)| matches!(event, Event::Failover));
     let mut times =
         Vec::from_iter(failovers.map(|(at_ms, ..)| at_ms.saturating_sub(rng.below(1_000))));

@@ -37,7 +37,7 @@ use crate::world::World;
 
 /// Its group in the coverage table.
 pub const GROUP: &str = "sites";
-/// What the standard set of seeds has to reach.
+/// The cases that the standard set of seeds must cover.
 pub const CASES: &[&str] = &[
     "switched over",
     "arrived with memory",
@@ -201,7 +201,7 @@ fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
     Ok(vm)
 }
 
-/// Injects the faults, ends them, and requires the sites to come to rest.
+/// Injects the faults, ends them, and requires the sites to converge.
 fn drive(pair: &Rc<Pair>, oracle: &mut Oracle, rng: &mut Rng) -> Result<(), String> {
     let begun = now(pair);
     pair.has_refusals.set(true);

@@ -1,4 +1,4 @@
-//! What must hold between two sites. Each world's own oracle checks the rest.
+//! The invariants between two sites. Each world's own oracle checks the rest.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ impl Oracle {
         Self { vm, seen: <_>::default(), taken_in_outage: BTreeSet::new() }
     }
 
-    /// Lets time pass, with a check at every step.
+    /// Advances time, and checks the invariants at every step.
     pub fn advance(&mut self, pair: &Pair, time: Nanos) -> Result<(), String> {
         (0..time / STEP).try_for_each(|_| step(pair).and_then(|()| self.check(pair)))
     }
@@ -148,7 +148,7 @@ impl Oracle {
     }
 }
 
-/// Why the sites are not an owner and its replica, both at rest.
+/// The reason why the sites have not converged to an owner and its replica, if any.
 pub fn unrest(pair: &Pair) -> Option<String> {
     let [one, other] = pair.sites.each_ref().map(|site| replication(site).ok());
     let (one, other) = (one?, other?);

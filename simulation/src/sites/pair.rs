@@ -1,4 +1,4 @@
-//! What lies between two worlds: the links, the witness, and the replica's files.
+//! The state shared between two worlds: the links, the witness, and the replica's files.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +54,7 @@ pub type Sent = (u64, u64, usize);
 #[derive(Clone, Copy, Default)]
 pub struct Files {
     pub generation: u64,
-    /// They are a VM's disks, and take no points.
+    /// Whether the files are in use as a VM's disks, and so accept no points.
     pub are_live: bool,
     pub point: Option<usize>,
 }
@@ -62,7 +62,7 @@ pub struct Files {
 /// A recovery point.
 pub type Point = BTreeMap<VmId, PointVm>;
 
-/// The disk is its highest record.
+/// A VM in a recovery point. Its disk is represented by its highest record.
 #[derive(Clone)]
 pub struct PointVm {
     pub vm: Vm,
@@ -163,7 +163,7 @@ impl Site {
         for PointVm { vm, top, .. } in own.vms.keys().filter_map(|id| point.get(id)) {
             let record = DiskRecord { number: *top, epoch: vm.epoch, by: ProcId::default() };
             self.world.storage.server(|server| server.disks.insert(disk_path(vm.id), vec![record]));
-            // What the last owner here wrote beyond it was given up by a failover.
+            // A failover discarded anything that the previous owner at this site wrote after this point.
             self.world.oracle.borrow_mut().acknowledged(vm.id, *top);
         }
     }

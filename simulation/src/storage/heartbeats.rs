@@ -47,7 +47,7 @@ impl Server {
         }
     }
 
-    /// The highest pulse in the heartbeats of all others.
+    /// The highest pulse in the heartbeats of all other nodes.
     fn pulse_beside(&self, node: NodeId) -> Option<Pulse> {
         let others = self.heartbeats.iter().filter(|(other, _)| **other != node);
         others.filter_map(|(_, pulse)| *pulse).max()

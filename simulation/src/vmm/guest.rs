@@ -45,7 +45,7 @@ impl Vmm {
     }
 }
 
-/// The lease's thread.
+/// Models the VMM's lease thread.
 pub(super) async fn watch_page(this: This) {
     loop {
         let verdict = this.enforce();
@@ -78,7 +78,7 @@ pub(super) async fn guest(this: This) {
         let state = &this.state;
         this.gate.until(|| state.borrow().holds.is_empty().then_some(())).await;
         this.takes(GUEST_PACE / 2, GUEST_PACE * 3 / 2).await;
-        // What stood still may find its deadline passed: a moment that is not counted.
+        // A guest that was frozen may wake up after its deadline. That instant does not count as execution.
         this.enforce();
         if !this.state.borrow().holds.is_empty() {
             continue;
@@ -89,7 +89,7 @@ pub(super) async fn guest(this: This) {
             let name = this.world.kernel.name_of(this.process);
             this.world.oracle.borrow_mut().fail(format!("the guest of {name} runs, but is paused"));
         }
-        // Each submission asks for leave.
+        // Check the lease before each submission.
         let permitted = matches!(this.enforce(), Verdict::Valid { .. });
         if permitted && !this.state.borrow().broken && !this.holds_disk() {
             this.check_deadline();
@@ -124,7 +124,7 @@ async fn write(this: &This) {
         let record = DiskRecord { number, epoch: locks.epoch, by: this.process };
         let stamp = locks.disk;
         state.writing = true;
-        // No lock guards the proofs of the lease arbiter against what the network holds back.
+        // Under the lease arbiter no lock rejects a delayed write, so its proofs need a bound on the delay.
         let leased = state.arbiter == Arbiter::Lease;
         (record, stamp, if leased { NET_MAX } else { Nanos::MAX })
     };
@@ -137,7 +137,7 @@ async fn write(this: &This) {
             this.state.borrow_mut().counter = record.number;
             this.world.oracle.borrow_mut().acknowledged(this.vm, record.number);
         }
-        // There was no room for the write, and nothing of it is anywhere: the guest tries again.
+        // The storage is full, and nothing was written. The guest retries.
         Err(IoError::Full) => {}
         Err(IoError::Denied) => this.note_shut_out(),
         // Each write was on the server before it was acknowledged, and this one is repeated.
@@ -145,7 +145,7 @@ async fn write(this: &This) {
             this.state.borrow_mut().is_revoked = true;
             this.set_hold(Hold::Unlocked, true);
         }
-        // The kernel has forgotten what it could not write: no later flush is believed.
+        // The kernel has dropped the data that it could not write, so no later flush can be trusted.
         Err(_) => this.state.borrow_mut().broken = true,
     }
     this.state.borrow_mut().writing = false;

@@ -11,7 +11,7 @@ use crate::storage::IoError;
 use crate::wire::{Code, Status, claim_path};
 
 impl Vmm {
-    /// The epoch of the locks, held or let go; 0 before.
+    /// The epoch of the locks, whether held or released. It is 0 before they are first taken.
     pub(super) fn epoch(&self) -> Epoch {
         let state = self.state.borrow();
         let held = state.locks.as_ref().map(|locks| locks.epoch);
@@ -32,7 +32,7 @@ impl Vmm {
         }
     }
 
-    /// The lease has run out, or the locks are revoked, with the guest at rest.
+    /// Releases the locks once the guest is idle, if the lease has expired or the locks were revoked.
     pub(super) fn let_go(&self) {
         let is_due = {
             let state = self.state.borrow();
@@ -49,7 +49,7 @@ impl Vmm {
         }
     }
 
-    /// Takes the locks back under the same epoch, and lets the guest go on as far as they are concerned.
+    /// Reacquires the locks under the same epoch, and removes their hold on the guest.
     pub(super) async fn take_back(&self) -> Result<(), Status> {
         let Some(epoch) = self.state.borrow().unlocked else { return Ok(()) };
         match self.retake(epoch).await {
@@ -75,7 +75,7 @@ impl Vmm {
         }
     }
 
-    /// At once or not at all: only if nobody has claimed the VM in between.
+    /// Reacquires the locks without waiting, and only if no other runner has claimed the VM in between.
     async fn retake(&self, epoch: Epoch) -> Result<Locks, Status> {
         let claim = self.take(claim_path(self.vm), 0).await?;
         let (storage, host, ours) = (&self.world.storage, self.host(), self.ours(epoch));
@@ -95,7 +95,7 @@ impl Vmm {
     }
 }
 
-/// The lease came back to a guest without locks: the driver is to take them back.
+/// Makes the driver reacquire the locks when the lease is valid again.
 pub(super) fn resume(this: &This) {
     if this.state.borrow().unlocked.is_some() && !this.driver_busy.replace(true) {
         let driver = Rc::clone(this);

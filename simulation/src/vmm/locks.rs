@@ -39,7 +39,7 @@ impl Vmm {
         ClaimRecord { vm_id: self.vm, epoch, node: self.node, boot_id, nonce }
     }
 
-    /// Takes the claim, then the disk; waits at most so long in all.
+    /// Locks the claim, then the disk. Waits at most `wait_ms` in total.
     async fn acquire(&self, epoch: Epoch, wait_ms: u64) -> Result<(), Status> {
         let deadline = self.world.kernel.boottime(self.host()) + wait_ms * MS;
         let claim = self.take(claim_path(self.vm), deadline).await?;
@@ -65,7 +65,7 @@ impl Vmm {
         self.world.storage.unlock_all(self.host(), self.process, |_| {});
     }
 
-    /// One lock, tried again while somebody else has it.
+    /// Takes one lock, and retries while another process holds it.
     pub(super) async fn take(&self, path: String, deadline: Nanos) -> Result<u64, Status> {
         let is_by_owner = self.state.borrow().pause_ms != 0;
         loop {
@@ -87,7 +87,7 @@ impl Vmm {
         }
     }
 
-    /// Reads the claim under its lock, and writes ours if the record lets us in.
+    /// Reads the claim under its lock, and writes our record if the current one permits that.
     async fn write_claim(&self, stamp: u64, epoch: Epoch) -> Result<(Slot, usize), Status> {
         let (storage, host, path) = (&self.world.storage, self.host(), claim_path(self.vm));
         let ours = self.ours(epoch);
@@ -121,8 +121,8 @@ impl Vmm {
         Ok((next, at))
     }
 
-    /// What was handed over ends with the next guest, durably before its first instruction. The same write records
-    /// this runner's own promise. Without a handover, it stands in for the VMM's check of the claim's owner.
+    /// Durably clears the handover from the claim before the guest's first instruction. The same write records this
+    /// runner's own promise. Without a handover, the write stands in for the VMM's check of the claim's owner.
     pub(super) async fn consume_handover(&self) -> Result<(), Status> {
         let known = self.state.borrow().locks.as_ref().and_then(|locks| locks.slot.handover);
         let promises = self.state.borrow().pause_ms != 0;
@@ -137,7 +137,7 @@ impl Vmm {
         self.in_turn(self.rewrite(|slot| Slot { handover, ..slot })).await
     }
 
-    /// Writes our record, with this change, into the slot that does not count.
+    /// Writes our changed record into the inactive slot.
     pub(super) async fn rewrite(&self, change: impl FnOnce(Slot) -> Slot) -> Result<(), Status> {
         let (next, at, claim) = {
             let state = self.state.borrow();
@@ -169,7 +169,7 @@ impl Vmm {
         written.map_err(io)
     }
 
-    /// Takes the claim on to a higher epoch, without letting go.
+    /// Raises the claim's epoch without releasing the lock.
     async fn raise(&self, epoch: Epoch) -> Result<(), Status> {
         let (slot, index, claim) = {
             let state = self.state.borrow();

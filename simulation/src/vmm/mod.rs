@@ -30,16 +30,16 @@ use crate::sync::{Queue, Signal};
 use crate::wire::{Code, Copied, Request, Response, Status, VmmCall, VmmReply, state_path};
 use crate::world::Shared;
 
-/// How often the page is looked at while nothing is near.
+/// The polling interval of the lease page while no deadline is near.
 const PAGE_POLL: Nanos = 400 * MS;
 const PAGE_POLL_EXPIRED: Nanos = 50 * MS;
-/// Between two tries to get a lock.
+/// The delay between attempts to take a lock.
 const LOCK_SLICE: Nanos = 50 * MS;
-/// What the storage takes from one host.
+/// The storage bandwidth of one host.
 const BANDWIDTH_MIB_S: u64 = 1_000;
-/// A pre-copy that has not converged by then does not.
+/// A pre-copy counts as not converging after this many rounds.
 const ROUNDS_MAX: u32 = 5;
-/// The guest writes this often, about.
+/// The approximate interval between the guest's writes.
 const GUEST_PACE: Nanos = 300 * MS;
 
 /// Why the guest does not run.
@@ -52,7 +52,7 @@ enum Hold {
     Promise,
     /// Its files have a new owner.
     ShutOut,
-    /// The locks were let go, or are to be because the server has taken them away.
+    /// The locks were released, or are about to be because the server has revoked them.
     Unlocked,
     Administrator,
     Save,
@@ -72,20 +72,20 @@ struct State {
     memory_mib: u64,
     holds: BTreeSet<Hold>,
     locks: Option<Locks>,
-    /// The epoch of those that were let go.
+    /// The epoch of the released locks.
     unlocked: Option<Epoch>,
     /// Why the guest is paused, if the agent needs to know.
     reason: &'static str,
     nonce: u64,
-    /// What it promises; 0 if it does not use ownership.
+    /// The promised pause time, or 0 if the VMM does not use ownership.
     pause_ms: u32,
     /// Its claim records its own promise, and no longer its predecessor's.
     has_promised: bool,
     /// When its last successful write to the claim began.
     written_ns: Nanos,
-    /// The server has refused a write under them.
+    /// Whether the server has refused a write under these locks.
     is_revoked: bool,
-    /// What the guest's memory holds: the last number that was acknowledged.
+    /// The guest's memory: the last acknowledged number.
     counter: u64,
     /// A flush has failed: nothing is acknowledged any more.
     broken: bool,
@@ -177,11 +177,11 @@ fn listen(vmm: &This) {
         let (kernel, process) = (this.world.kernel.clone(), this.process);
         kernel.spawn(process, async move {
             match call {
-                // Nothing that the VMM does holds a status up.
+                // Status calls are answered at once, whatever the VMM is doing.
                 VmmCall::Status => {
                     responder.answer(Ok(Response::Vmm(VmmReply::Status(this.sight()))))
                 }
-                // A thread of its own writes, while the guest runs and the driver serves.
+                // A separate thread does the pre-copy, while the guest runs and the driver serves commands.
                 VmmCall::PreCopy { may_give_up, to, generation } => {
                     let copied = this.pre_copy(may_give_up, to, generation).await;
                     responder.answer(copied.map(Response::Vmm));
@@ -206,7 +206,7 @@ async fn drive(this: This) {
             this.leave_word().await;
             this.settle().await;
             responder.answer(Ok(Response::Vmm(VmmReply::Done)));
-            // The answer is on its way before the process is gone.
+            // Let the reply leave before the process exits.
             this.sleep(MS).await;
             return this.exit("stopped");
         }
@@ -249,7 +249,7 @@ impl Vmm {
         self.sleep(duration).await;
     }
 
-    /// Records why, and ends the process.
+    /// Records the reason, and ends the process.
     fn exit(self: &Rc<Self>, reason: &str) {
         let why = (self.node, self.vm, self.home, reason.to_owned());
         self.world.end_vmm(self.process, Some(why));
@@ -314,7 +314,7 @@ impl Vmm {
         }
     }
 
-    /// Tells the fencer whether there is nothing to kill.
+    /// Tells the fencer whether the guest is held, so that the VMM need not be killed.
     fn tell_held(&self, held: bool) {
         self.world.runtime(self.node, |runtime| match held {
             true => runtime.held.insert((self.vm, self.home)),
@@ -358,7 +358,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Removes the file that memory came from, once nobody needs it.
+    /// Deletes the state file that the memory was loaded from, once it is no longer needed.
     async fn consume(&self) {
         let path = {
             let mut state = self.state.borrow_mut();
@@ -388,7 +388,7 @@ impl Vmm {
             let state = self.state.borrow();
             (state.phase, state.locks.as_ref().map_or(Epoch(0), |locks| locks.epoch))
         };
-        // A sealed VM needs a higher epoch: its file may have been promised to somebody else.
+        // A sealed VM needs a higher epoch, because its file may have been promised to another node.
         if phase == Phase::Sealed && epoch <= held {
             return Err(status(Code::Aborted, format!("the VM is sealed at epoch {held}")));
         }
@@ -420,7 +420,7 @@ impl Vmm {
             state.consume = consume;
             state.sealed.take()
         };
-        // The VM runs, so the file from which it could have been resumed is worth nothing.
+        // The VM runs again, so its state file is obsolete.
         if let Some((file, _)) = sealed.filter(|(file, _)| !file.is_direct()) {
             let path = file.path.display().to_string();
             let _stays_behind = self.world.storage.remove_state(self.host(), path).await;
@@ -429,7 +429,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// For the oracle, which does not take the start command's word for it.
+    /// Reads this from the committed state for the oracle, which does not trust the start command.
     fn migrates_paused(&self) -> bool {
         self.world.committed(|state| {
             let vm = state.vms.get(&self.vm).filter(|vm| vm.paused);
@@ -453,7 +453,7 @@ impl Vmm {
         }
     }
 
-    /// Gives back locks that a failed start took.
+    /// Releases the locks that a failed start took.
     fn give_back(&self, had_locks: bool) {
         if !had_locks {
             self.state.borrow_mut().locks = None;
@@ -462,7 +462,7 @@ impl Vmm {
         }
     }
 
-    /// Opens the gate: the first instruction.
+    /// Opens the gate, so that the guest executes its first instruction.
     fn run(&self, file: Option<[u8; 32]>) {
         let counter = self.state.borrow().counter;
         self.enforce();
@@ -473,7 +473,7 @@ impl Vmm {
         self.enforce();
     }
 
-    /// Whoever adopts this VMM has to know that its guest may have run.
+    /// Checks that the record tells an adopting agent that the guest may have run.
     fn check_record(&self) {
         let record = self.world.runtime(self.node, |runtime| {
             runtime.incarnations.get(&(self.vm, self.home)).map(|record| record.may_have_run)
@@ -497,7 +497,7 @@ impl Vmm {
         self.next(Verb::Shutdown)?;
         let (this, process) = (Rc::clone(self), self.process);
         self.world.kernel.spawn(process, async move {
-            // A guest takes its time, and one in eight does not listen.
+            // A guest takes time to shut down, and one in eight ignores the request.
             if this.world.chance.borrow_mut().below(8) == 0 {
                 return;
             }
@@ -511,7 +511,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Closes the gate, waits for what the guest has under way, and lets the locks go.
+    /// Closes the gate, waits for the guest's pending I/O, and releases the locks.
     async fn settle(&self) {
         self.set_hold(Hold::NotStarted, true);
         self.drain().await;
@@ -522,8 +522,8 @@ impl Vmm {
         self.gate.until(|| (!state.borrow().writing).then_some(())).await;
     }
 
-    /// Rounds that take their time and change nothing of who may run the VM: what they write counts
-    /// only with the seal.
+    /// Simulates the pre-copy rounds. They take time but do not affect who may run the VM, because their data becomes
+    /// valid only with the seal.
     async fn pre_copy(
         self: &Rc<Self>,
         may_give_up: bool,
@@ -572,7 +572,7 @@ impl Vmm {
         if self.state.borrow().holds.contains(&Hold::Superseded) {
             return Err(status(Code::Aborted, "the page shows a higher epoch"));
         }
-        // A VM that was restored a moment ago is saved when its memory is here.
+        // A VM that was just restored can be saved only once all its memory is loaded.
         let state = &self.state;
         let stopping = &self.stopping;
         let whole = self.gate.until(|| match stopping.get() {
@@ -597,7 +597,7 @@ impl Vmm {
         saved
     }
 
-    /// Records in the claim that this runner has sealed the VM and lets go of it.
+    /// Records in the claim that this runner has sealed the VM and is releasing it.
     async fn hand_over(&self) -> Result<VmmReply, Status> {
         self.next(Verb::HandOver)?;
         self.store_sealed().await?;
@@ -611,7 +611,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// A sealed VM that is stopped is left as one that is handed over, if the storage takes that.
+    /// Records a handover in the claim when a sealed VM is stopped, if the storage accepts the write.
     async fn leave_word(&self) {
         let is_due = {
             let state = self.state.borrow();
@@ -701,7 +701,7 @@ impl Vmm {
     }
 }
 
-/// What a guest does to itself, by the fault that makes it.
+/// Ends a guest from the inside, as an injected fault requests.
 pub fn end_guest(world: &Shared, process: ProcId, fact: &Fact, reason: &str) {
     world.end_vmm(process, Some((fact.node, fact.vm, fact.home, reason.to_owned())));
 }

@@ -12,7 +12,7 @@ impl Vmm {
         lease_deadline_ns(self.epoch().0, Some(self.page()))
     }
 
-    /// What a write to the claim records. None while it carries its predecessor's promise forward.
+    /// The promise that a write to the claim records. `None` while the claim still carries the predecessor's promise.
     pub(super) fn own_promise(&self, begun_ns: Nanos) -> Option<PausePromise> {
         let state = self.state.borrow();
         let own = || promise(state.pause_ms, self.lease_deadline_ns(), begun_ns);
@@ -56,7 +56,7 @@ impl Vmm {
     }
 }
 
-/// The claim's thread.
+/// Models the VMM's claim renewal thread.
 pub(super) async fn renew(this: This, pause_ms: u32) {
     loop {
         let now_ns = this.world.kernel.boottime(this.host());

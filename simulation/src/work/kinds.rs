@@ -4,7 +4,7 @@ use bellwether_core::tasks::work::Operation;
 
 use crate::crashes::each_kind;
 
-/// What work is about.
+/// The resource that the work uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Uses {
     Nothing,

@@ -111,7 +111,7 @@ impl Lead {
         task
     }
 
-    /// The message has the ID of a VM, and the name for a new one.
+    /// The message contains the ID of a VM, and the name for a new one.
     async fn run_job(&self, task: &Task, message: &str) -> Result<()> {
         let operation = task.read(|work| work.operation);
         let request = message.split_once(' ').and_then(|(vm, name)| Some((vm.parse().ok()?, name)));

@@ -38,10 +38,10 @@ pub const CASES: &[&str] = &[
     "done at version 2",
 ];
 
-/// The stopped VMs that the work is about.
+/// The stopped VMs that the work operates on.
 const VMS: [&str; 2] = ["left", "right"];
 
-/// What a world knows of its long work.
+/// The state of a world's long-running work.
 pub(crate) struct Works {
     /// The newest leader, which may be dead or deposed.
     pub lead: Option<Rc<Lead>>,
@@ -52,7 +52,7 @@ pub(crate) struct Works {
 }
 
 impl World {
-    /// Has the leaders run long work. It is called before the first process starts.
+    /// Makes the leaders run long-running work. Call it before the first process starts.
     pub(crate) fn enable_work(&self, failure_permille: u32) {
         let (oracle, rng) = (oracle::Oracle::default(), self.rng(GROUP));
         self.works.replace(Some(Works { lead: None, failure_permille, oracle, rng }));
@@ -152,7 +152,7 @@ mod tests {
     use crate::coverage::Coverage;
 
     #[test]
-    fn work_ends_and_leaves_nothing_half_made() {
+    fn work_finishes_and_leaves_no_partial_results() {
         let mut coverage = Coverage::default();
         for seed in (1..).filter(|seed| takes_part(*seed)).take(2) {
             let result = run(seed);

@@ -1,4 +1,4 @@
-//! What must hold for long work after each commit, and when the cluster is at rest.
+//! The invariants of long-running work, checked after each commit and when the cluster has converged.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use super::lead::VOLUMES;
 use crate::raft::Applied;
 use crate::world::World;
 
-/// It follows the log, and does not rely on what the state has recorded of it.
+/// Follows the log itself, rather than trusting the state's record of it.
 #[derive(Default)]
 pub struct Oracle {
     steps: BTreeSet<(TaskId, String)>,
@@ -109,7 +109,7 @@ impl Oracle {
     }
 }
 
-/// Checks new work against the table of exclusions, and against what that table is for.
+/// Checks new work against the table of exclusions, and against the conflicts that the table should prevent.
 fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String> {
     if let Some(obstacle) = state.obstacle((new, Rule::Refused), []) {
         return Err(format!("task {id} began although {}", obstacle.text));
@@ -130,7 +130,7 @@ fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String>
     require(!state.running_work().any(collides), id, "uses disks that other work replaces or reads")
 }
 
-/// Why the cluster is not at rest, if long work is the reason.
+/// Describes the long-running work that keeps the cluster from converging, if any.
 pub fn unrest(world: &World, state: &State) -> Option<String> {
     world.works.borrow().as_ref()?;
     if let Some(task) = state.active_cluster_tasks().find(|task| task.work.is_some()) {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use bellwether_simulation::crashes::{Sweep, cases, sweep};
 use bellwether_simulation::script::Script;
 
-/// Returns whether all runs held. An argument is the beginning of the names of cases, or else a file.
+/// Returns whether all runs passed. Each argument is a prefix of case names, or else a file.
 pub fn run(arguments: &[String]) -> Result<bool> {
     let mut cases = cases();
     let is_file = |it: &&String| !cases.iter().any(|case| case.name.starts_with(it.as_str()));

@@ -8,7 +8,7 @@ use bellwether_input::{has_extension, read_text};
 use bellwether_simulation::script::{Played, Script, with_log};
 use serde_json::json;
 
-/// Runs files, or all of the crate's own; true when each of them held.
+/// Runs the named files, or all of the crate's own. Returns true if all passed.
 pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     let paths = chosen(names, "golden")?;
     let mut results = Vec::new();
@@ -59,7 +59,7 @@ pub fn chosen(names: &[String], directory: &str) -> Result<Vec<PathBuf>> {
     }
 }
 
-/// Writes the log of a run into its file; an expectation that is not met is never written over.
+/// Writes a run's log into its scenario file, unless an expectation failed.
 fn write_log(path: &Path, text: &str, played: &Played) -> Result<bool> {
     if played.broken.is_some() || !played.unmet.is_empty() {
         return Ok(false);

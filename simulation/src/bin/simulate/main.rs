@@ -1,6 +1,6 @@
 //! Runs seeds, prints the coverage table, and minimises the first seed that fails.
 #![forbid(unsafe_code)]
-// A person reads what this prints.
+// This program's output is meant for the terminal.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod crashes;
@@ -15,7 +15,7 @@ use bellwether_simulation::search::{
 use bellwether_simulation::{Run, Scenario, Verdict, recovery, rotation, sites, work};
 use serde_json::json;
 
-/// A set of at least so many seeds has to meet everything that is expected.
+/// A set of at least this many seeds must cover every expected case.
 const STANDARD_SET: u64 = 1_000;
 
 const HELP: &str = "\
@@ -73,7 +73,7 @@ enum Play {
 }
 
 fn main() -> ExitCode {
-    // What panics is a finding: it is told with its seed, and not in the middle of everything.
+    // A panic is reported as a failure with its seed, so suppress the default output.
     std::panic::set_hook(Box::new(|_| {}));
     match options().and_then(|options| options.map_or(Ok(true), |options| execute(&options))) {
         Ok(true) => ExitCode::SUCCESS,
@@ -149,7 +149,7 @@ fn lose_quorum(seed: u64) -> bool {
     result.verdict == Verdict::Held
 }
 
-/// One seed, twice.
+/// Runs one seed twice.
 fn one(seed: u64, json: bool) -> Result<bool> {
     let scenario = Scenario::random(seed);
     let (first, again) = (run_caught(&scenario), run_caught(&scenario));
@@ -182,7 +182,7 @@ fn one(seed: u64, json: bool) -> Result<bool> {
     Ok(second.map_or(held, |(name, result)| print_second(seed, name, &result)))
 }
 
-/// Prints the decision log of a seed's second run, and returns whether all held.
+/// Prints the decision log of a seed's second run, and returns whether the run passed.
 fn print_second(seed: u64, name: &str, result: &Run) -> bool {
     println!("\nseed {seed}, {name}:");
     result.log.iter().for_each(|line| println!("{line}"));
@@ -279,7 +279,7 @@ fn summary(report: &Report, holes: &[String]) -> serde_json::Value {
     })
 }
 
-/// The fewest events that the failure needs, and what the cluster did then.
+/// Prints the minimal events that reproduce the failure, and the cluster's reaction to them.
 fn explain(seed: u64) {
     let small = minimise(&Scenario::random(seed));
     let result = run_caught(&small);
