@@ -86,11 +86,11 @@ services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);
 services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Screens, Storages, Transfers);
 
-/// How long an answer is awaited unless `--timeout` says otherwise: several election times.
+/// The default timeout for a reply: long enough for several elections.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The minimum time that a controller gets to answer a query before the next one is tried.
 const QUERY_TIMEOUT_MIN: Duration = ELECTION_PATIENCE.saturating_add(Duration::from_millis(500));
-/// Between two rounds through the endpoints while the cluster elects a leader.
+/// The delay between two rounds through the endpoints while the cluster elects a leader.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a request may be repeated when its outcome is unknown.
@@ -114,15 +114,15 @@ pub struct Cluster {
 
 /// What to do after one attempt.
 enum Next {
-    /// Ask the next controller; it has not begun, for this reason.
+    /// Try the next controller. This one did not start the request, for the given reason.
     Elsewhere(String),
-    /// Like `Elsewhere`, and the controller itself says that it will be able to soon.
+    /// Like `Elsewhere`, but the controller says that it will soon be able to serve.
     Later(String),
     GiveUp(Failure),
 }
 
 impl Cluster {
-    /// Reads the identity of the context; connects to nobody yet.
+    /// Loads the context's identity, without connecting yet.
     pub fn open(name: &str, context: &Context, timeout: Option<Duration>) -> Result<Self, Failure> {
         if let Some(login) = Login::load(&context.identity)? {
             let bearer = login.bearer(name)?;
@@ -163,7 +163,7 @@ impl Cluster {
         Self { endpoints, tls: tls.into(), renewal: None, bearer, deadline, days_to_renewal: None }
     }
 
-    /// In how many days the administrator's certificate ends, if that is soon.
+    /// The days until the administrator's certificate expires, if that is soon.
     pub const fn days_to_renewal(&self) -> Option<u64> {
         self.days_to_renewal
     }
@@ -177,7 +177,7 @@ impl Cluster {
         &self.endpoints
     }
 
-    /// The same controllers, for cleaning up when `--timeout` may have run out.
+    /// A copy without the deadline, for cleaning up when `--timeout` may have run out.
     pub fn without_deadline(&self) -> Self {
         let (endpoints, tls, bearer) =
             (self.endpoints.clone(), self.tls.clone(), self.bearer.clone());
@@ -241,7 +241,7 @@ impl Cluster {
         self.call(Kind::Mutation, what, subject, call).await
     }
 
-    /// This is compiled once for each call in the program, so all that can be is in [`Attempts`].
+    /// This function is instantiated for each call in the program, so as much code as possible is in [`Attempts`].
     async fn call<S: Service, T>(
         &self,
         kind: Kind,
@@ -296,7 +296,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The controller to ask, and until when it may take.
+    /// Returns the next controller to try, and the deadline for that attempt.
     async fn next(&mut self) -> Result<(SocketAddr, Instant), Failure> {
         let (what, all) = (self.what, self.endpoints.len());
         if self.reasons.len() == all || (self.answering > 0 && !self.has_time()) {
@@ -307,7 +307,7 @@ impl<'a> Attempts<'a> {
                     ..describe(what, &self.reasons)
                 });
             }
-            // An election ends that.
+            // Wait for the election to finish.
             sleep(RETRY_INTERVAL).await;
             if !self.has_time() {
                 return Err(leaderless(what, (self.answering, all), &self.reasons));
@@ -341,13 +341,14 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// A controller without a leader answers late. Cut off, it would give no reason, and leave it open whether a
-    /// mutation was carried out.
+    /// A controller without a leader replies late. Timing it out earlier would hide the reason, and leave the outcome
+    /// of a mutation unknown.
     fn has_time(&self) -> bool {
         Instant::now() + QUERY_TIMEOUT_MIN < self.until
     }
 
-    /// Until when one controller may take. A mutation gets all the time, as nobody else will be asked.
+    /// The deadline for one controller. A mutation gets all the remaining time, because no other controller will be
+    /// tried.
     fn share(&self) -> Instant {
         let left = self.until.saturating_duration_since(Instant::now());
         let others = u32::try_from(self.endpoints.len() - self.reasons.len()).unwrap_or(1);
@@ -394,7 +395,7 @@ fn list(reasons: &[(SocketAddr, String)]) -> Vec<String> {
     reasons.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect()
 }
 
-/// Some controllers answer and have no leader, and nothing was done.
+/// The failure when controllers reply but have no leader. Nothing was done.
 fn leaderless(
     what: &str,
     (answering, all): (usize, usize),
@@ -410,14 +411,14 @@ fn leaderless(
     )
 }
 
-/// Some controllers may answer yet, but not within the time that the command has.
+/// The failure when the command's time runs out while some controllers may still reply.
 fn out_of_time(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
     Failure::new(Exit::Unknown, format!("cannot {what}: timed out:"))
         .details(list(reasons))
         .remedy("increase --timeout, or check whether these controllers are hung")
 }
 
-/// Nobody could serve, and nothing was done.
+/// The failure when no controller could serve the request. Nothing was done.
 pub fn unreachable(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
     let message = match reasons.is_empty() {
         true => format!("cannot {what}: the context has no endpoints"),

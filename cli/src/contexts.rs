@@ -87,7 +87,7 @@ impl ContextFile {
         self.path.parent().unwrap_or(Path::new("/"))
     }
 
-    /// Reads the contexts; a file that is not there has none.
+    /// Reads the contexts. A missing file counts as empty.
     pub fn load(&self) -> Result<Contexts, Failure> {
         let text = match read_text(&self.path) {
             Ok(text) => text,
@@ -99,7 +99,7 @@ impl ContextFile {
         from_toml(&text).map_err(|error| self.unusable(&error.to_string()))
     }
 
-    /// Changes the file under a lock, so that two commands at once both have their effect.
+    /// Changes the file under a lock, so that concurrent commands do not lose each other's changes.
     pub fn change<T>(
         &self,
         change: impl FnOnce(&mut Contexts) -> Result<T, Failure>,
@@ -125,7 +125,7 @@ impl ContextFile {
             .map_err(|error| self.unusable(&error.to_string()))
     }
 
-    /// A file beside the contexts, because those are replaced and a lock on them would go with them.
+    /// The lock is a separate file, because replacing the contexts file would lose a lock on it.
     fn lock_path(&self) -> PathBuf {
         let mut name = OsString::from(".");
         name.push(self.path.file_name().unwrap_or_default());
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_keeps_what_was_there_and_is_private() {
+    fn change_keeps_existing_contexts_and_file_is_private() {
         let dir = tempfile::tempdir().unwrap();
         let file = ContextFile::locate(Some(&dir.path().join("new/bell.toml"))).unwrap();
         assert_eq!(file.load().unwrap(), Contexts::default());

@@ -94,8 +94,8 @@ impl Failure {
         self
     }
 
-    /// The reader of our output has closed it, as `head` does. That is no error and says nothing: a command whose
-    /// task failed, or whose checks did, returns that failure instead.
+    /// The reader has closed our output, as `head` does. This is not an error and prints nothing. A command whose task
+    /// or checks failed returns that failure instead.
     pub fn output_closed() -> Self {
         Self::new(Exit::Done, "")
     }
@@ -114,7 +114,7 @@ impl Failure {
         .remedy("outcome unknown; check `bell task list` before you retry")
     }
 
-    /// A refusal in the cluster's own words.
+    /// A failure with the cluster's own message.
     pub fn from_status(what: &str, subject: &Subject, status: &Status) -> Self {
         let exit = exit_of(status.code());
         let reason = reason_of(status);
@@ -145,7 +145,7 @@ impl Failure {
     }
 }
 
-/// Removes what `cannot {what}: ` already says: itself, and the `VM NAME: ` before each problem.
+/// Removes text that `cannot {what}: ` already covers: that prefix itself, and the `VM NAME: ` before each problem.
 fn without_repeats(what: &str, said: &str) -> String {
     let said = said.strip_prefix(&format!("cannot {what}: ")).unwrap_or(said);
     let Some((_, name)) = what.rsplit_once(" VM ") else { return said.to_owned() };
@@ -153,7 +153,7 @@ fn without_repeats(what: &str, said: &str) -> String {
     said.strip_prefix(&label).unwrap_or(said).replace(&format!("; {label}"), "; ")
 }
 
-/// What a command is about, so that a remedy can name the next command.
+/// The subject of a command, so that a remedy can name the next command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Subject {
     Cluster,
@@ -176,7 +176,7 @@ pub const fn exit_of(code: Code) -> Exit {
         Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted => Exit::Conflict,
         Code::PermissionDenied | Code::Unauthenticated => Exit::Forbidden,
         Code::Unavailable => Exit::Unreachable,
-        // None of these says whether the thing was done.
+        // None of these codes says whether the request was carried out.
         Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => Exit::Unknown,
         Code::InvalidArgument
         | Code::OutOfRange
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_of_the_wire_has_its_exit_code() {
+    fn every_grpc_code_maps_to_an_exit_code() {
         for (code, exit) in [
             (Code::Ok, 0),
             (Code::InvalidArgument, 1),

@@ -26,7 +26,7 @@ pub fn has_ended(task: &v1::Task) -> bool {
     task.outcome != "running"
 }
 
-/// Shows the tasks' steps until all have ended; the ended tasks in the order of their numbers.
+/// Shows the tasks' steps until all have ended. Returns the ended tasks in order of their IDs.
 pub async fn wait_for_tasks(
     cluster: &Cluster,
     ids: &[u64],
@@ -96,7 +96,7 @@ async fn watch(
     }
 }
 
-/// The result, or none when the deadline has passed first.
+/// Returns the result, or `None` if the deadline passes first.
 pub async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
     match deadline {
         Some(deadline) => timeout_at(deadline, work).await.ok(),
@@ -106,9 +106,9 @@ pub async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>)
 
 #[derive(Clone, Copy)]
 pub enum Rpc {
-    /// Every release has it, but it gives only the task.
+    /// Every release has this RPC, but it returns only the task.
     WatchTask,
-    /// It also gives the progress and the result of the task's request.
+    /// This RPC also returns the progress and the result of the task's request.
     AwaitTask,
 }
 
@@ -121,7 +121,7 @@ pub struct Watcher {
     failed: usize,
     /// The refusal of a controller that lacks the RPC. During an upgrade another one may have it.
     too_old: Option<Failure>,
-    /// Only a stream that has brought a message.
+    /// Set only once the stream has delivered a message.
     stream: Option<BoxStream<v1::TaskProgress>>,
     last_contact: Instant,
 }
@@ -198,7 +198,7 @@ impl Watcher {
         Ok(Some(first))
     }
 
-    /// Why to try again, or the failure if trying again cannot help.
+    /// Returns the reason to retry, or the failure if a retry cannot help.
     fn retry_reason(&mut self, status: &Status) -> Result<String, Failure> {
         let id = self.id;
         let refusal =

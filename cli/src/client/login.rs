@@ -17,7 +17,7 @@ use super::trust::Trust;
 use crate::contexts::ContextFile;
 use crate::exit::{Exit, Failure};
 
-/// Replaces the stored secret of a login.
+/// The environment variable that overrides the stored secret of a login.
 pub const TOKEN_VARIABLE: &str = "BELLWETHER_TOKEN";
 const FILE: &str = "login.toml";
 const DEFAULT_PORT: u16 = 7443;
@@ -29,7 +29,7 @@ pub struct Login {
     pub url: String,
     /// Empty for a token.
     pub user: String,
-    /// Of a session or a token; empty after `bell logout`.
+    /// The secret of a session or a token. Empty after `bell logout`.
     pub secret: String,
     pub trust: Trust,
 }
@@ -41,7 +41,7 @@ impl Login {
         file.path().with_extension("logins").join(context)
     }
 
-    /// `None` if the directory has no login, as that of a certificate.
+    /// Returns `None` if the directory has no login, for example because it holds a certificate identity.
     pub fn load(dir: &Path) -> Result<Option<Self>, Failure> {
         let path = dir.join(FILE);
         if !path.exists() {
@@ -87,7 +87,7 @@ impl Login {
         let (host, mut endpoints) = resolve(&self.url).await?;
         self.trust.hosts = [host].into();
         for url in web_urls {
-            // A name that only the cluster's own network knows is of no use here.
+            // Skip names that resolve only inside the cluster's own network.
             let Ok((host, mut addresses)) = resolve(url).await else { continue };
             addresses.retain(|address| !endpoints.contains(address));
             endpoints.extend(addresses);
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_browsers_show_them() {
+    fn addresses_parse_in_browser_form() {
         for (url, host, port) in [
             ("https://Lab.example:443/vms?x=1", "lab.example", 443),
             ("192.0.2.1", "192.0.2.1", 7443),

@@ -1,4 +1,4 @@
-//! Renews an administrator's certificate in passing: when it expires soon, or the cluster has a new CA.
+//! Renews an administrator's certificate during other commands, when it expires soon or the cluster has a new CA.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -56,8 +56,8 @@ impl Renewal {
 }
 
 impl Cluster {
-    /// Asks a controller that has just answered. A failure does not concern the command: the next one tries again,
-    /// and `bell` warns before the certificate expires.
+    /// Renews through a controller that has just replied. A failure does not affect the command: the next command tries
+    /// again, and `bell` warns before the certificate expires.
     pub(super) async fn renew_if_due(&self, endpoint: SocketAddr) {
         if let Some(renewal) = self.renewal.as_ref().filter(|it| it.should_try()) {
             let _ = timeout(RENEWAL_TIMEOUT, Box::pin(self.renew(renewal, endpoint))).await;

@@ -83,7 +83,7 @@ fn table(entries: &[v1::AuditEntry]) -> Table {
     table
 }
 
-/// Gives the entries after that number to `take`, the oldest first.
+/// Passes the entries after number `after` to `take`, oldest first.
 async fn read(
     cluster: &Cluster,
     after: u64,

@@ -57,7 +57,7 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
     let cluster = session.cluster()?;
     let vms = vm::names(&cluster, "back up", args.vms, args.tags).await?;
     let what = format!("back up {}", vms.join(", "));
-    // The released `--no-wait` gets no task ID.
+    // As in earlier releases, `--no-wait` gets no task ID.
     let keep_running = session.global.detach || !session.global.no_wait;
     let request = v1::CreateBackupRequest {
         repository: args.repo.repo.unwrap_or_default(),
@@ -83,7 +83,7 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
         })
         .await?
     };
-    // Older controllers take `--detach` for `--no-wait`.
+    // Older controllers treat `--detach` as `--no-wait`.
     if !keep_running || (request.detach && result.backups.is_empty()) {
         let text = "the backup has begun; `bell backup status` shows its progress";
         return report(session, &result, || text.to_owned());
@@ -318,7 +318,7 @@ fn count(backups: u64) -> String {
     format!("{backups} backup{}", if backups == 1 { "" } else { "s" })
 }
 
-/// Does work that is no task until a signal or `--timeout` drops it, which cancels it.
+/// Runs work that has no task. A signal or `--timeout` cancels the work by dropping it.
 async fn cancellable<T>(
     session: &Session<'_>,
     what: &str,

@@ -32,7 +32,7 @@ fn about(vm: &str, name: &str) -> v1::CheckpointRequest {
     v1::CheckpointRequest { vm: vm.to_owned(), name: name.to_owned(), ..Default::default() }
 }
 
-/// The same for work that copies disks.
+/// Like `about`, for work that copies disks.
 fn about_disks(session: &Session<'_>, vm: &str, name: &str) -> v1::CheckpointRequest {
     v1::CheckpointRequest { keep_running: true, detach: session.global.detach, ..about(vm, name) }
 }
@@ -51,7 +51,7 @@ async fn create(
         let call = async |mut c: Machines| {
             if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
         };
-        // Controllers without that call refuse below, with the exit code that scripts know.
+        // Controllers that lack this call refuse the request below, with the exit code that scripts expect.
         if let Some(stream) = cluster.change(&what, &subject, call).await? {
             work::follow(session, cluster, &what, &subject, stream).await?;
             let text = format!("checkpoint {name} of the disks of VM {vm} was created");
@@ -64,13 +64,14 @@ async fn create(
     finish(session, cluster, reply).await
 }
 
-/// The cluster names a checkpoint after its task, and that of a stopped VM has none.
+/// Chooses a name here, because the cluster names a checkpoint after its task and a stopped VM's checkpoint has no
+/// task.
 fn unused_name(vm: &v1::Vm) -> String {
     let mut names = (vm.checkpoints.len() + 1..).map(|number| format!("checkpoint-{number}"));
     names.find(|name| vm.checkpoints.iter().all(|it| it.name != *name)).unwrap_or_default()
 }
 
-/// Reports work that was no task of the VM, in the same JSON as work that was.
+/// Reports work that did not run as a task of the VM, in the same JSON form as work that did.
 async fn report(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -109,7 +110,7 @@ async fn delete(
     finish(session, cluster, reply).await
 }
 
-/// The stop is a task of its own: should the restore be refused then, the VM is off.
+/// The stop is a separate task, so the VM stays off if the restore is then refused.
 async fn restore(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -122,12 +123,12 @@ async fn restore(
         ))
         .remedy(format!("run `bell vm stop {}` first", args.vm.vm)));
     }
-    // A slip in its name would be told when the VM is off already.
+    // Check the node's name first. Otherwise a typo would be reported only after the VM has stopped.
     if let Some(node) = args.on.as_ref().filter(|_| args.stop) {
         look(cluster, node).await?;
     }
     let known = get(cluster, &args.vm.vm).await?;
-    // Of one that is not there the cluster says so, and nothing is lost.
+    // If the checkpoint does not exist, the cluster reports that, and nothing is lost.
     let named = known.checkpoints.iter().find(|it| it.name == args.name && it.state != "taking");
     if let Some(taken) = named {
         if taken.disks_only && args.on.is_some() {
@@ -136,9 +137,9 @@ async fn restore(
             )
             .remedy("leave out --on, and choose the node when you start the VM"));
         }
-        // The cluster would refuse it too, after the question.
+        // The cluster would refuse this too, but only after the prompt.
         if !args.stop && (!known.node.is_empty() || known.state == "running") {
-            // The users of a pool are not told the node.
+            // The users of a pool cannot see the node.
             let place = if known.node.is_empty() {
                 String::new()
             } else {
@@ -159,7 +160,7 @@ async fn restore(
         }
     }
     let RestoreCheckpoint { vm: ConfirmArgs { vm, .. }, name, on, .. } = args;
-    // By its ID, because another VM may have taken the name during the question.
+    // Use the ID, because another VM may have taken the name during the prompt.
     let request = v1::CheckpointRequest { node: on.unwrap_or_default(), ..about(&known.id, &name) };
     let call = async |mut c: Client, r| c.restore_checkpoint(r).await;
     let reply = act(cluster, "restore a checkpoint of", &vm, request, call).await?;
@@ -203,7 +204,7 @@ fn confirm_restore(
     let place = on.as_ref().map(|node| format!(" --on {node}")).unwrap_or_default();
     let command = format!("vm checkpoint restore {vm} {name}{option}{place}");
     let instead = format!("`bell vm checkpoint list {vm}` lists the checkpoints");
-    // Also with --yes, so that a script's log shows it.
+    // Print this even with --yes, so that a script's log shows it.
     if !checkpoint.restore_changes.is_empty() {
         session.output.note("Restoring this checkpoint also changes the VM:");
     }

@@ -56,7 +56,7 @@ fn init(session: &Session<'_>, args: InitArgs) -> Result<(), Failure> {
     check_path("--storage", &args.storage)?;
     check_path("the configuration file", file.path())?;
     let context = session.global.context.clone().unwrap_or_else(|| args.cluster_name.clone());
-    // Before anything is made: a cluster without a context would be a nuisance to clean up.
+    // Check before creating anything: a cluster without a context would be a nuisance to clean up.
     if file.load()?.contexts.contains_key(&context) {
         return Err(Failure::new(
             Exit::Conflict,
@@ -166,7 +166,7 @@ fn show_init(
     })
 }
 
-/// The first label of the host's name, as far as it can be a name here.
+/// The first label of the hostname. Fails if that is not a valid member name.
 pub fn host_name() -> Result<String, Failure> {
     let system = rustix::system::uname();
     let full = system.nodename().to_string_lossy().into_owned();
@@ -178,13 +178,13 @@ pub fn host_name() -> Result<String, Failure> {
     }
 }
 
-/// Has the cluster make a token for a role of the API.
+/// Asks the cluster to create a join token for a role.
 pub async fn create_token(
     cluster: &Cluster,
     role: &str,
     ttl: Duration,
 ) -> Result<v1::CreateJoinTokenReply, Failure> {
-    // Seconds on the wire, and half a second of validity would be none.
+    // The API takes whole seconds, so a shorter lifetime must not round down to 0.
     let ttl_s = ttl.as_secs().max(1);
     let request = v1::CreateJoinTokenRequest { role: role.to_owned(), ttl_s };
     cluster
@@ -213,7 +213,7 @@ async fn join_token(session: &Session<'_>, role: JoinRole, ttl: Duration) -> Res
     Ok(())
 }
 
-/// Takes a member out of the cluster, and says how its host forgets it.
+/// Removes a member from the cluster, and prints how to clean up its host.
 pub async fn remove_member(
     session: &Session<'_>,
     role: &str,
@@ -242,7 +242,6 @@ pub async fn remove_member(
     Ok(())
 }
 
-/// What the cluster says of itself.
 pub async fn cluster_status(cluster: &Cluster) -> Result<v1::ClusterStatus, Failure> {
     cluster
         .ask("get the cluster status", &Subject::Cluster, async |mut client| {
@@ -284,7 +283,7 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
     session.output.result(&status_json(&status), || status_sheet(&status))
 }
 
-/// A line as soon as something has been tried; the whole as one JSON object.
+/// Prints a line as each check finishes, or all results as one JSON object.
 async fn validate(session: &Session<'_>) -> Result<(), Failure> {
     let cluster = session.cluster()?;
     let (mut findings, mut shown) = (Vec::new(), Ok(()));
@@ -305,7 +304,7 @@ async fn validate(session: &Session<'_>) -> Result<(), Failure> {
     }
 }
 
-/// Shows findings as they come, and keeps them. When nobody reads them any more there is still a verdict.
+/// Prints findings as they arrive, and collects them, so that there is a verdict even if the output is closed.
 async fn find(
     session: &Session<'_>,
     cluster: &Cluster,

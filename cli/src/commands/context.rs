@@ -68,7 +68,7 @@ fn add(session: &Session<'_>, args: ContextAdd) -> Result<(), Failure> {
         Failure::usage(format!("--identity {}: {error}", args.identity.display()))
     })?;
     let context = Context { endpoints: args.endpoints, identity, auto_refresh: false };
-    // Read it now: a wrong identity is better noticed here than at the next outage.
+    // Load the identity now, so that a wrong one is noticed here rather than during the next outage.
     Cluster::open(&args.name, &context, None)?;
     session.contexts()?.change(|all| {
         all.contexts.insert(args.name.clone(), context);

@@ -76,7 +76,8 @@ async fn failover(session: &Session<'_>, args: &FailoverArgs) -> Result<(), Fail
     fail_over(session, &command, args.dry_run, args.yes, attempt).await
 }
 
-/// Shows the loss and asks, before the real failover. `attempt` is told whether it is a dry run.
+/// Shows the expected data loss and asks for confirmation before the real failover. `attempt` receives whether it is a
+/// dry run.
 async fn fail_over(
     session: &Session<'_>,
     command: &str,

@@ -18,9 +18,9 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, event_line};
 use crate::watch::before;
 
-/// How long a follower tries to find a controller before it says that there is none.
+/// How long `--follow` tries to reach a controller before it fails.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same when only what has happened is wanted.
+/// The reconnect timeout without `--follow`.
 const LIST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(session: &Session<'_>, command: EventCommand) -> Result<(), Failure> {
@@ -29,18 +29,18 @@ pub async fn run(session: &Session<'_>, command: EventCommand) -> Result<(), Fai
     let mut reader = Reader { session, seen: args.after, listed: Vec::new(), follow: args.follow };
     match before(cluster.deadline(), read(&cluster, &args, &mut reader)).await {
         Some(done) => done?,
-        // A follower that was given a time has done what was asked when it has passed.
+        // With `--follow`, reaching the timeout is the expected end.
         None if args.follow => {}
         None => return Err(Failure::new(Exit::Unknown, "cannot list the events: timed out")),
     }
     reader.end()
 }
 
-/// Takes events in order.
+/// Receives events in order.
 struct Reader<'a> {
     session: &'a Session<'a>,
     seen: u64,
-    /// A list in JSON is one array, so that it is kept until its end.
+    /// A JSON list is one array, so its events are buffered until the end.
     listed: Vec<v1::Event>,
     follow: bool,
 }
@@ -86,7 +86,7 @@ async fn read(cluster: &Cluster, args: &EventList, reader: &mut Reader<'_>) -> R
     }
 }
 
-/// Reads one stream to its end. The outer error is ours, the inner one the stream's.
+/// Reads one stream to its end. The outer error is a local failure; the inner one comes from the stream.
 async fn stream(
     mut client: Client,
     follow: bool,

@@ -57,8 +57,8 @@ pub async fn run(session: &Session<'_>, args: MaintainArgs) -> Result<(), Failur
     session.output.result(&json, || format!("maintenance is done (task {id})"))
 }
 
-/// Prints the lines of the log after `shown`. A cluster of one or two controllers is silent during a reboot, so this
-/// outlasts an outage that would end any other wait.
+/// Prints the lines of the log after `shown`. A cluster of one or two controllers is unreachable during a reboot, so
+/// this tolerates an outage that would end any other wait.
 async fn follow(
     session: &Session<'_>,
     cluster: &Cluster,

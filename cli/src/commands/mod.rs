@@ -47,7 +47,7 @@ use crate::exit::{Exit, Failure};
 use crate::output::{Output, Progress};
 use crate::watch::wait_for_tasks;
 
-/// What every command works with.
+/// The options and output that every command uses.
 pub struct Session<'a> {
     pub global: &'a Global,
     pub output: &'a Output,
@@ -74,7 +74,7 @@ impl Session<'_> {
         Ok(cluster)
     }
 
-    /// Asks before something is lost by `bell COMMAND`. Without a terminal only `--yes` will do.
+    /// Asks for confirmation before `bell COMMAND` destroys something. Without a terminal, `--yes` is required.
     fn confirm(
         &self,
         yes: bool,
@@ -112,13 +112,13 @@ impl Session<'_> {
         Err(Failure::usage(format!("cannot use --detach, because {why}")).remedy(remedy))
     }
 
-    /// The same for an import that this machine converts.
+    /// Refuses `--detach` for an import that this machine converts.
     fn refuse_detached_transfer(&self) -> Result<(), Failure> {
         let remedy = "omit --detach, or give --on-cluster to import a URL";
         self.refuse_detach("the data passes through this machine", remedy)
     }
 
-    /// Waits for tasks unless told not to; none if it did not wait.
+    /// Waits for tasks. Returns `None` if the options say not to wait.
     async fn wait(&self, cluster: &Cluster, ids: &[u64]) -> Result<Option<Vec<v1::Task>>, Failure> {
         if self.global.no_wait {
             return Ok(None);
@@ -131,7 +131,7 @@ impl Session<'_> {
     }
 }
 
-/// Refuses a path that is no text, before any work: results, settings and the cluster's messages hold nothing else.
+/// Refuses a non-UTF-8 path before any work starts, because results, settings and API messages hold only text.
 fn check_path(what: &str, path: &Path) -> Result<(), Failure> {
     match std::path::absolute(path) {
         Ok(full) if full.to_str().is_none() => {
@@ -154,7 +154,7 @@ fn check_tasks(tasks: &[v1::Task]) -> Result<(), Failure> {
 
 pub async fn run(Cli { mut global, command }: Cli, output: &Output) -> Result<(), Failure> {
     global.no_wait |= global.detach;
-    // clap sees this only when both stand on the same side of the verb.
+    // clap detects the conflict only when both options are on the same side of the subcommand.
     if global.wait && global.no_wait {
         let flag = global.no_wait_flag();
         return Err(Failure::usage(format!("--wait and {flag} cannot be used together")));

@@ -141,7 +141,7 @@ fn forward_request(
     (request, format!("{protocol} port {}", from.port))
 }
 
-/// Prints the result of a change, and warns of what nodes could not set up.
+/// Prints the result of a change, and warns about anything that the nodes could not set up.
 fn report(session: &Session<'_>, network: &v1::Network, text: &str) -> Result<(), Failure> {
     network.problems.iter().for_each(|problem| session.output.warning(problem));
     session.output.result(&network.to_json(), || escape(text))

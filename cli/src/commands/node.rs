@@ -15,7 +15,7 @@ use crate::exit::{Failure, Subject};
 use crate::output::{ToJson, escape, node as node_sheet, nodes as nodes_table};
 
 pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Failure> {
-    // It needs no context.
+    // This command needs no context.
     if let NodeCommand::SetAddress(args) = &command {
         return super::setup::set_address(session, args).await;
     }
@@ -135,7 +135,7 @@ async fn act(
         .await
 }
 
-/// Waits for what the verb has started, and shows the node as it is then.
+/// Waits for the tasks that the command started, and shows the node afterwards.
 async fn finish(
     session: &Session<'_>,
     cluster: &Cluster,

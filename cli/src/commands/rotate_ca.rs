@@ -13,7 +13,7 @@ use crate::output::{Sheet, ToJson, escape};
 use crate::watch::{before, has_ended};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A phase that takes longer has its missing members named.
+/// After this many polls in one phase, the members that it waits for are named.
 const QUIET_POLLS: u32 = 8;
 /// The phases that end by themselves before `--finish`.
 const PREPARING: [&str; 2] = ["trust", "issue"];
@@ -32,7 +32,7 @@ async fn get(cluster: &Cluster) -> Result<v1::CaStatus, Failure> {
     cluster.query("show the CA", &Subject::Cluster, call).await
 }
 
-/// The first request may renew this identity, which the answer to it does not show yet.
+/// The first request may renew this identity, which its own reply does not reflect yet.
 async fn current(session: &Session<'_>) -> Result<v1::CaStatus, Failure> {
     let cluster = session.cluster()?;
     get(&cluster).await?;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::Session;
 use crate::exit::{Exit, Failure};
 
-/// The most characters of a line of the file that an error quotes.
+/// The maximum number of characters that an error quotes from a line of the file.
 const QUOTE_CHARS_MAX: usize = 300;
 
 pub fn run(session: &Session<'_>, path: &Path) -> Result<(), Failure> {
@@ -50,7 +50,7 @@ fn text(script: &Script, played: &Played) -> String {
     lines.join("\n")
 }
 
-/// What is not as the file says, if anything is.
+/// The failure if the run does not match the file.
 fn verdict(script: &Script, played: &Played) -> Option<Failure> {
     if let Some(broken) = &played.broken {
         let message = format!("an invariant was violated, which is a bug in Bellwether: {broken}");

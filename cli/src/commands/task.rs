@@ -43,7 +43,7 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
         let left = OnInterrupt::Leave(unfinished(id, "stopped waiting", "continues"));
         Follower::of_task(session, cluster, id).last(left).await?
     };
-    // Such work has ended once it has begun the task of its VM.
+    // Such work ends as soon as it has started its VM's task, so wait for that task too.
     let begun = last.work.iter().flat_map(|it| [it.start_task, it.move_task]).filter(|id| *id != 0);
     let begun =
         wait_for_tasks(cluster, &Vec::from_iter(begun), &mut Progress::new(session.output)).await?;
@@ -117,7 +117,7 @@ async fn cancel(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(),
     })
 }
 
-/// Fails if a task has ended in another way than by its cancellation.
+/// Fails if the task ended for any reason other than its cancellation.
 fn check_in_time(task: &v1::Task) -> Result<(), Failure> {
     let v1::Task { id, error, .. } = task;
     let message = match task.outcome.as_str() {

@@ -55,7 +55,7 @@ pub fn cancelled(what: &str, exit: Exit) -> Failure {
     Failure::new(exit, format!("cannot {what}: {reason}"))
 }
 
-/// The task list may not show what became of such work.
+/// The failure for work whose outcome the task list may not show.
 pub fn outcome_unknown(what: &str, reason: &str) -> Failure {
     Failure::outcome_unknown(what, reason)
         .remedy("outcome unknown; check with the matching `list` command before you retry")
@@ -66,7 +66,7 @@ pub struct Meter {
     progress: Progress,
     is_terminal: bool,
     pace: Pace,
-    /// The last line, without the pace.
+    /// The last line, without the rate and the time left.
     shown: String,
 }
 

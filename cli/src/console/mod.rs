@@ -31,9 +31,9 @@ use search::Search;
 use terminal::RawTerminal;
 pub use terminal::Signals;
 
-/// Ctrl-], as telnet and virsh have it.
+/// Ctrl-], as in telnet and virsh.
 const DETACH_KEY: u8 = 0x1d;
-/// Chunks of typed or piped input that wait for the network.
+/// The maximum number of input chunks queued for the network.
 const INPUT_MAX: usize = 16;
 
 /// How long one controller may take to find the VM's console.
@@ -44,7 +44,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 enum End {
     /// The text of `--until` has appeared.
     Found,
-    /// The time of `--for` has passed.
+    /// The time given with `--for` has passed.
     Passed,
     /// The operator typed Ctrl-].
     Left,
@@ -52,7 +52,7 @@ enum End {
     Closed,
 }
 
-/// What the reader of standard input saw.
+/// An event from the reader of standard input.
 enum Input {
     Bytes(Vec<u8>),
     Leave,
@@ -72,7 +72,7 @@ pub async fn run(
     }
     let raw = if at_terminal { Some(RawTerminal::enter()?) } else { None };
     let ended = copy(session, cluster, args, frames, output, at_terminal).await;
-    // Before anything is printed, so that lines are lines again.
+    // Leave raw mode before printing anything, so that line feeds work normally.
     drop(raw);
     session.output.end_line()?;
     verdict(args, ended?)
@@ -103,7 +103,7 @@ async fn open(
     for &endpoint in cluster.endpoints() {
         let (frames, requests) = mpsc::channel(INPUT_MAX);
         let first = v1::ConsoleInputFrame { vm: vm.clone(), hvc0: args.hvc0, data: Vec::new() };
-        // The channel is empty and its receiver is here, so that this cannot fail.
+        // This cannot fail: the channel is empty and its receiver is alive.
         let _ = frames.try_send(first);
         let mut client = cluster.client(endpoint);
         let answer = client.console(ReceiverStream::new(requests));
@@ -158,7 +158,7 @@ async fn copy(
             },
             typed = input.recv(), if typing => match typed {
                 Some(Input::Bytes(data)) => {
-                    // The stream's own end says why it ended; this only stops the typing.
+                    // A failed send only stops the input. The response stream reports why the console ended.
                     let frame = v1::ConsoleInputFrame { data, ..Default::default() };
                     typing = frames.send(frame).await.is_ok();
                 }
@@ -171,7 +171,7 @@ async fn copy(
     }
 }
 
-/// Writes what the guest printed; whether the text of `--until` is complete with it.
+/// Writes the guest's output, and returns whether the `--until` text has now appeared.
 fn show(
     session: &Session<'_>,
     frame: &v1::ConsoleOutputFrame,
@@ -217,8 +217,8 @@ pub async fn sleep_until(until: Option<Instant>) {
     }
 }
 
-/// Reads standard input on a thread of its own. A read of a terminal cannot be cancelled, and a
-/// thread that is not the runtime's does not keep the process from ending.
+/// Reads standard input on a separate thread. A terminal read cannot be cancelled, and a thread outside the runtime
+/// does not keep the process from exiting.
 fn read_stdin(at_terminal: bool) -> mpsc::Receiver<Input> {
     let (sender, receiver) = mpsc::channel(INPUT_MAX);
     std::thread::spawn(move || {
@@ -226,7 +226,7 @@ fn read_stdin(at_terminal: bool) -> mpsc::Receiver<Input> {
         let mut buffer = [0; 4096];
         while let Ok(length @ 1..) = stdin.read(&mut buffer) {
             let mut typed = &buffer[..length];
-            // Only a person leaves by a key; a pipe may carry any byte.
+            // The detach key works only at a terminal, because a pipe may carry any byte.
             let leave = typed.iter().position(|byte| at_terminal && *byte == DETACH_KEY);
             if let Some(end) = leave {
                 typed = &typed[..end];

@@ -1,6 +1,6 @@
 //! Searches for a string in a stream that arrives in chunks.
 
-/// Remembers only as much of what came before as the text could begin in.
+/// Keeps only the tail of earlier chunks in which a match could begin.
 pub struct Search {
     text: Vec<u8>,
     tail: Vec<u8>,
@@ -11,7 +11,7 @@ impl Search {
         Self { text: text.to_vec(), tail: Vec::new() }
     }
 
-    /// Takes the next piece; whether the text has now appeared.
+    /// Takes the next chunk, and returns whether the text has now appeared.
     pub fn feed(&mut self, piece: &[u8]) -> bool {
         if self.text.is_empty() {
             return true;
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_found_wherever_the_pieces_break() {
+    fn text_is_found_across_chunk_boundaries() {
         let stream = b"tick 4\nlologin: ";
         for cut in 0..=stream.len() {
             let mut search = Search::new(b"login:");

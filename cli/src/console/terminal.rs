@@ -11,10 +11,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{Exit, Failure};
 
-/// What to restore; none when the terminal is as it was found.
+/// The settings to restore, or `None` if the terminal is unchanged.
 static SAVED: Mutex<Option<Termios>> = Mutex::new(None);
 
-/// The terminal is raw as long as this lives.
+/// A guard that keeps the terminal in raw mode until it is dropped.
 pub struct RawTerminal;
 
 impl RawTerminal {
@@ -27,7 +27,7 @@ impl RawTerminal {
         raw.make_raw();
         restore_on_panic();
         *SAVED.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
-        // From here on dropping the guard restores, also if this fails half-way.
+        // Create the guard first, so that the terminal is restored even if the next call fails halfway.
         let guard = Self;
         tcsetattr(stdin(), OptionalActions::Flush, &raw).map_err(failed)?;
         Ok(guard)
@@ -80,7 +80,7 @@ impl Signals {
         })
     }
 
-    /// Waits for one; the command ends with it, through the restoring of the terminal.
+    /// Waits for a signal and returns it as a failure, so that the command restores the terminal as it exits.
     pub async fn next(&mut self) -> Failure {
         let name = tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",

@@ -32,7 +32,7 @@ pub fn backups(backups: &[v1::Backup]) -> Table {
     table
 }
 
-/// The present name of a backup's VM. Without a cluster, only the name that it had is known.
+/// The current name of a backup's VM. Without a cluster, only its name at backup time is known.
 fn vm_name(backup: &v1::Backup) -> &String {
     if backup.vm_name.is_empty() { &backup.vm } else { &backup.vm_name }
 }

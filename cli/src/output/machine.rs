@@ -59,7 +59,7 @@ fn tags(vm: &v1::Vm) -> Vec<String> {
     vm.tags.iter().map(tag).collect()
 }
 
-/// The one thing to know about a VM: what keeps it, what works on it, why it is as it is.
+/// The most important note about a VM: why it is pending, its running task, or the reason for its state.
 fn note(vm: &v1::Vm) -> String {
     match (vm.pending.as_str(), vm.task, vm.reason.as_str()) {
         ("", 0, "") if vm.quarantined => "quarantined".to_owned(),
@@ -74,8 +74,7 @@ fn note(vm: &v1::Vm) -> String {
     }
 }
 
-/// Of `nodes` only the names are taken, for nodes that the VM names by their numbers. Of `tasks` it shows
-/// the long work on this VM.
+/// `nodes` supplies the names for node IDs. The long-running work on this VM is taken from `tasks`.
 pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
     let spec = vm.spec.clone().unwrap_or_default();
     let owners = names(&spec.possible_owners, nodes);
@@ -274,7 +273,7 @@ fn ballooned(balloon: &v1::BalloonStatus) -> String {
     }
 }
 
-/// By the guest's own word, if it says anything.
+/// The free memory that the guest itself reports, if it does.
 fn free_in_guest(balloon: &v1::BalloonStatus) -> String {
     match (balloon.total_bytes, balloon.available_bytes.max(balloon.free_bytes)) {
         (0, _) => String::new(),
@@ -310,7 +309,7 @@ fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
     if notes.is_empty() { place } else { format!("{place} ({notes})") }
 }
 
-/// The format of a disk, and what else is not as usual.
+/// A disk's format and its non-default options.
 fn disk_notes(disk: &v1::Disk) -> String {
     let note = |is_news: bool, text: String| is_news.then_some(text);
     let limit = |most: u32, unit| note(most > 0, format!("{most} {unit}"));
@@ -328,7 +327,7 @@ fn disk_notes(disk: &v1::Disk) -> String {
     notes.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-/// The names of these nodes; of one that is not known, the number.
+/// The names of these nodes, or the ID for an unknown node.
 fn names(numbers: &[u64], nodes: &[v1::Node]) -> String {
     let name = |number: &u64| {
         let node = nodes.iter().find(|node| node.id == *number);
@@ -345,7 +344,7 @@ pub fn violation(v1::RuleViolation { text, cause, remedy, .. }: &v1::RuleViolati
     }
 }
 
-/// The rules that say something.
+/// Adds the rules that are set.
 fn rules(sheet: &mut Sheet, rules: &v1::VmRules, nodes: &[v1::Node]) {
     let preferred = names(&rules.preferred_owners, nodes);
     let groups = |groups: &BTreeMap<String, String>| {

@@ -8,7 +8,7 @@ use super::time::duration_us;
 const DOWNTIME_PHASES: [&str; 8] =
     ["stop", "save", "seal", "keep", "commit", "load", "lock", "resume"];
 
-/// The measured parts in order, then whatever else was measured; the total downtime left out.
+/// The measured phases in order, then all other measurements, without the total downtime.
 pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -> Vec<String> {
     let rank = |name: &str| {
         DOWNTIME_PHASES.iter().position(|part| *part == name).unwrap_or(DOWNTIME_PHASES.len())
@@ -19,7 +19,7 @@ pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -
         .filter(|(key, _)| *key != "outage_us")
         .map(|(key, value)| show(key, *value))
         .collect();
-    // The sort is stable, so that what has no rank stays in the order of its keys.
+    // The sort is stable, so unranked measurements stay in key order.
     parts.sort_by_key(|(name, _)| rank(name));
     parts.into_iter().map(|(name, value)| format!("{} {value}", label(name))).collect()
 }
@@ -38,11 +38,11 @@ fn label(name: &str) -> String {
     }
 }
 
-/// The downtime and all other measures, with each microsecond that was measured.
+/// The downtime and all other measurements, to the microsecond.
 pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
     let outage = task.measures.get("outage_us").map(|us| format!("downtime {us} us"));
     let overlap = |part: String| match part.starts_with("load ") {
-        // Who adds the parts up must not count it twice.
+        // Mark it, so that a reader who adds up the phases does not count it twice.
         true if task.measures.contains_key("commit_us") => format!("{part} (within commit)"),
         _ => part,
     };
@@ -77,7 +77,7 @@ pub fn disk_progress(task: &v1::Task) -> (u64, u64) {
     (part("disk_bytes"), part("disk_total_bytes"))
 }
 
-/// What running work is doing, and how far it is; `None` for any other task.
+/// The current activity and progress of running work, or `None` for any other task.
 pub(super) fn activity(task: &v1::Task) -> Option<String> {
     let (bytes, total_bytes) = disk_progress(task);
     let percent = (u128::from(bytes.min(total_bytes)) * 100).checked_div(total_bytes.into());
@@ -85,8 +85,7 @@ pub(super) fn activity(task: &v1::Task) -> Option<String> {
     (!task.activity.is_empty()).then(|| format!("{}{percent}", task.activity))
 }
 
-/// How far a copy of memory or of disks is, to be put behind the name of its step; empty when nothing is
-/// known.
+/// The progress of a memory or disk copy, to append to its step's name. Empty if nothing is known.
 pub fn copied(task: &v1::Task) -> String {
     let part = |name: &str| task.measures.get(name).copied();
     let disks = (part("disk_bytes"), part("disk_total_bytes"));
@@ -113,7 +112,7 @@ pub fn copied(task: &v1::Task) -> String {
     )
 }
 
-/// A size in MiB, with a decimal where it tells something.
+/// A size in MiB, with a decimal place for small sizes.
 pub(super) fn mebibytes(bytes: u64) -> String {
     match bytes >> 20 {
         mib @ 100.. => format!("{mib} MiB"),

@@ -48,19 +48,19 @@ pub use why::{forecast, task_explanation, vm_explanation};
 use crate::args::Format;
 use crate::exit::Failure;
 
-/// The most characters in a line of an error, whatever a server or a library has put into it.
+/// The maximum length of a line of an error, whatever a server or a library has put into it.
 const ERROR_CHARS_MAX: usize = 4000;
 
 /// Moves the cursor to the top left, and erases the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 
-/// Where results go and how they look.
+/// The destination and format of results.
 pub struct Output {
     format: Format,
-    /// The width to fold tables to; none when a program reads them.
+    /// The width to wrap tables to, or `None` if a program reads them.
     width: Option<u16>,
     stderr_is_terminal: bool,
-    /// Whether standard output stands within a line.
+    /// Whether standard output is in the middle of a line.
     in_line: AtomicBool,
 }
 
@@ -103,7 +103,7 @@ impl Output {
         self.result(json, || table.render(self.width))
     }
 
-    /// A table that takes the place of an earlier one: at a terminal on a cleared screen, otherwise below it.
+    /// Prints a table that replaces an earlier one: on a cleared screen at a terminal, otherwise below it.
     pub fn table_again(&self, json: &Value, table: &Table, empty: &str) -> Result<(), Failure> {
         if self.is_json() {
             return self.table(json, table, empty);
@@ -137,8 +137,7 @@ impl Output {
         })
     }
 
-    /// Ends a line of result that is not ended, so that the shell prompt gets one of its own. What a program
-    /// reads stays as it was.
+    /// Ends an unfinished line at a terminal, so that the shell prompt starts on a new one. Piped output is unchanged.
     pub fn end_line(&self) -> Result<(), Failure> {
         match self.in_line.load(Ordering::Relaxed) && stdout().is_terminal() {
             true => self.bytes(b"\n"),
@@ -158,7 +157,7 @@ impl Output {
         say(&self.bold(&escape(text)));
     }
 
-    /// What is wrong and what to do.
+    /// Prints an error and its remedy.
     pub fn failure(&self, failure: &Failure) {
         if failure.message.is_empty() {
             return;
@@ -203,13 +202,13 @@ fn escape_lines(text: &str) -> String {
     text.split('\n').map(escape).collect::<Vec<_>>().join("\n")
 }
 
-/// A line for people.
+/// Prints a line on standard error.
 fn say(text: &str) {
     write_stderr(format!("{text}\n").as_bytes());
 }
 
 fn write_stderr(bytes: &[u8]) {
-    // When standard error is gone there is nobody left to tell.
+    // If standard error is closed, the failure cannot be reported anywhere.
     let _ = stderr().lock().write_all(bytes);
 }
 
@@ -218,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_is_shown_moves_the_cursor() {
+    fn output_never_moves_the_cursor() {
         assert_eq!(escape_lines("a\x1b[2Jb\nc\r"), "a\\u001b[2Jb\nc\\r");
     }
 

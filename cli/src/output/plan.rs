@@ -41,7 +41,7 @@ fn copied(effort: &v1::MigrationEffort) -> String {
     }
 }
 
-/// The dirty rate that the numbers rest on, and where it is from.
+/// The dirty rate behind the estimates, and its source.
 fn guest(effort: &v1::MigrationEffort) -> String {
     match (&effort.sampled, &effort.dirtying) {
         (Some(now), _) => format!("dirty rate {} MiB/s, measured just now", now.bytes_per_s >> 20),
@@ -54,7 +54,7 @@ fn guest(effort: &v1::MigrationEffort) -> String {
     }
 }
 
-/// The same of the bandwidth.
+/// The bandwidth behind the estimates, and its source.
 fn storage(effort: &v1::MigrationEffort) -> String {
     let mib = effort.bandwidth_bytes_per_s >> 20;
     match &effort.dirtying {
@@ -77,7 +77,7 @@ mod tests {
     use crate::output::ToJson;
 
     #[test]
-    fn a_plan_says_where_how_long_and_what_speaks_against_it() {
+    fn plan_shows_destination_duration_and_objections() {
         let effort = v1::MigrationEffort {
             converges: true,
             rounds: 3,

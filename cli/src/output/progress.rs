@@ -11,7 +11,7 @@ use super::{Output, escape};
 /// No task has this number.
 const NO_TASK: u64 = 0;
 
-/// What was last shown of a task.
+/// The last displayed state of a task.
 struct Shown {
     step: String,
     bar: Option<ProgressBar>,
@@ -29,8 +29,7 @@ impl Progress {
         Self { bars, tasks: BTreeMap::new() }
     }
 
-    /// Takes the newest state of a task, and shows it if its step is a new one. A moving line also
-    /// shows how far a step is.
+    /// Shows a task's latest state if its step has changed. A spinner also shows the progress within a step.
     pub fn show(&mut self, task: &v1::Task) {
         let step = match (task.outcome.as_str(), &self.bars) {
             ("running", Some(_)) => format!("{}{}", task.step, super::copied(task)),
@@ -53,7 +52,7 @@ impl Progress {
         shown.step = step;
     }
 
-    /// The same for something that is no task; there is one such line.
+    /// Shows progress that does not belong to a task. There is one such line.
     pub fn show_text(&mut self, text: &str) {
         let text = escape(text);
         let shown = self.tasks.entry(NO_TASK).or_insert_with(|| Shown {
@@ -70,7 +69,7 @@ impl Progress {
         shown.step = text;
     }
 
-    /// Takes the moving lines off the terminal; the result follows.
+    /// Removes the spinners from the terminal before the result is printed.
     pub fn finish(&mut self) {
         for shown in self.tasks.values().filter_map(|shown| shown.bar.as_ref()) {
             shown.finish_and_clear();

@@ -76,7 +76,7 @@ fn achieved_rpo(replication: &v1::Replication) -> String {
     or_dash(&replication.achieved_rpo_ms.map(measured_ms).unwrap_or_default())
 }
 
-/// Only the owner knows it.
+/// Only the owning site knows the backlog.
 fn backlog(it: &v1::Replication) -> String {
     if it.role == "owner" { describe(it.backlog_bytes) } else { String::new() }
 }

@@ -8,7 +8,7 @@ use super::measures::{activity, exact_measures, measure, measures};
 use super::time::{ago, coarse, duration_us, local};
 use crate::contexts::Contexts;
 
-/// Rows under a header, without lines, as wide as they need to be.
+/// A borderless table whose columns fit their contents.
 pub struct Table {
     inner: comfy_table::Table,
 }
@@ -32,7 +32,7 @@ impl Table {
         self.inner.is_empty()
     }
 
-    /// The text, folded to the width of a terminal; programs get whole lines.
+    /// Renders the table, wrapped to the terminal's width. Programs get unwrapped lines.
     pub fn render(&self, width: Option<u16>) -> String {
         let mut table = self.inner.clone();
         if let Some(columns) = width {
@@ -43,7 +43,7 @@ impl Table {
     }
 }
 
-/// Named values, one in a line, empty ones left out.
+/// Labelled values, one per line. Empty values are omitted.
 pub struct Sheet {
     lines: Vec<(&'static str, String)>,
 }
@@ -71,7 +71,7 @@ pub(super) fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
-/// Memory as people say it: whole GiB where it is whole.
+/// Formats a memory size, in GiB if that is a whole number.
 pub(super) fn memory(mib: u64) -> String {
     match mib {
         mib if mib >= 1024 && mib.is_multiple_of(1024) => format!("{}G", mib / 1024),
@@ -125,7 +125,7 @@ pub fn nodes(nodes: &[v1::Node]) -> Table {
     table
 }
 
-/// The phase, and what an administrator must not overlook beside it.
+/// The node's phase, and its quarantine if it has one.
 fn phase(node: &v1::Node) -> String {
     match node.quarantine_left_s {
         0 => node.phase.clone(),
@@ -133,7 +133,7 @@ fn phase(node: &v1::Node) -> String {
     }
 }
 
-/// A leader only knows what it has heard since its own election.
+/// A leader knows only the contacts since its own election.
 fn heard(ms_ago: Option<u64>) -> String {
     match ms_ago {
         None => "not by this leader".to_owned(),
@@ -178,7 +178,7 @@ pub fn node(node: &v1::Node) -> String {
     sheet.render()
 }
 
-/// What the node can show to guests.
+/// The CPU level and properties that the node can offer to guests.
 fn cpu(node: &v1::Node) -> String {
     let Some(known) = &node.processor else { return String::new() };
     let (vendor, bits, mhz) = (&known.vendor, known.address_bits, known.tsc_khz / 1_000);
@@ -186,7 +186,7 @@ fn cpu(node: &v1::Node) -> String {
     format!("{} ({vendor}, {bits}-bit addresses, {mhz} MHz{scales})", node.cpu_level)
 }
 
-/// One fence proof of a node: after how long, or why never.
+/// One fence proof of a node: how long it takes, or why it is unavailable.
 fn fence_proof(proof: &v1::ProofOutlook) -> String {
     let v1::ProofOutlook { proof, arbiter, after_ms, text } = proof;
     match after_ms {
@@ -284,7 +284,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
     }
 }
 
-/// What became of a checkpoint, and what it cost the guest.
+/// The outcome of a checkpoint, and its cost to the guest.
 pub fn checkpoint_summary(task: &v1::Task) -> String {
     let said = task.log.last().map(|line| escape(&line.text)).unwrap_or_default();
     match task.measures.get("outage_us") {
@@ -293,7 +293,7 @@ pub fn checkpoint_summary(task: &v1::Task) -> String {
     }
 }
 
-/// What a migration cost the guest.
+/// A migration's route and its cost to the guest.
 pub fn migration(task: &v1::Task) -> String {
     let path = format!("{} -> {}", or_dash(&task.source), or_dash(&task.destination));
     let downtime = match task.measures.get("outage_us") {

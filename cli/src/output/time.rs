@@ -30,7 +30,7 @@ pub fn coarse(ms: u64) -> String {
     }
 }
 
-/// A measured duration, with the digits that tell something: `18.2 ms`, `1.30 s`.
+/// A measured duration, with its significant digits: `18.2 ms`, `1.30 s`.
 pub fn duration_us(us: u64) -> String {
     match us {
         0..1000 => format!("{us} us"),

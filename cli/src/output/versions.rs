@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_in_an_upgrade_shows_who_is_left() {
+    fn upgrade_status_shows_members_not_yet_upgraded() {
         let controller = |name: &str, release: &str, max_cluster_version| v1::ControllerStatus {
             member: Some(v1::Member { name: name.into(), ..Default::default() }),
             release: release.into(),

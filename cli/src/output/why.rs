@@ -74,7 +74,7 @@ fn vms(count: usize) -> String {
     if count == 1 { "1 VM".to_owned() } else { format!("{count} VMs") }
 }
 
-/// Tenths of seconds tell enough about what has not happened yet.
+/// Tenths of a second are precise enough for a forecast.
 fn seconds(ms: u64) -> String {
     match ms {
         0..60_000 => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forecast_says_what_comes_up_what_does_not_and_what_is_left() {
+    fn forecast_shows_restarted_vms_stuck_vms_and_remaining_capacity() {
         let told = v1::Forecast {
             moves: vec![v1::ForecastMove {
                 vm: "web-1".into(),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn events_and_steps_of_a_task_come_in_one_order() {
+    fn events_and_task_steps_are_merged_in_order() {
         let line = |at_ms, text: &str| v1::TaskLine { at_ms, text: text.into() };
         let task = v1::Task {
             id: 7,

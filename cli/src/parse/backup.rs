@@ -53,13 +53,13 @@ pub fn instant_ms(text: &str) -> Result<u64, String> {
     positive_ms(text, last_ms(text, &Zoned::now()))
 }
 
-/// The first millisecond of the same.
+/// The first millisecond of the day, minute or second that the text names, in Unix time.
 pub fn first_instant_ms(text: &str) -> Result<u64, String> {
     positive_ms(text, edge_ms(text, &Zoned::now(), false))
 }
 
 fn positive_ms(text: &str, at_ms: Result<i64, &'static str>) -> Result<u64, String> {
-    // To the API, 0 means the newest backup.
+    // The API interprets 0 as the newest backup.
     let positive = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms > 0).ok_or("is before 1970");
     at_ms.and_then(positive).map_err(|reason| format!("`{}` {reason}", excerpt(text)))
 }

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_disk_says_what_is_wrong() {
+    fn invalid_disk_option_is_explained() {
         for (text, word) in [
             ("path=d,format=raw", "not absolute"),
             ("path=/d,format=raw,size=1G", "cannot have"),

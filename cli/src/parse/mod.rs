@@ -68,7 +68,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     };
     match number.checked_mul(millis) {
         Some(0) => Err(format!("`{}`: the duration must be greater than 0", excerpt(text))),
-        // Clocks cannot count for ever, and nobody waits for more than ten years.
+        // Limit it to ten years, so that clock arithmetic cannot overflow.
         Some(total) if total <= 3650 * 86_400_000 => Ok(Duration::from_millis(total)),
         _ => Err(format!("`{}` is too long; the maximum is 3650d", excerpt(text))),
     }
@@ -85,8 +85,8 @@ pub fn disk_bytes(text: &str) -> Result<u64, String> {
     disk_mib(text)?.checked_mul(1 << 20).ok_or_else(|| format!("`{}` is too large", excerpt(text)))
 }
 
-/// The name of something in the cluster or the guest, which the cluster checks. To the API, an empty one would
-/// mean the default.
+/// The name of something in the cluster or the guest, which the cluster validates. It must not be empty, because the
+/// API would interpret that as the default.
 pub fn name(text: &str) -> Result<String, String> {
     match (1..=NAME_BYTES_MAX).contains(&text.len()) {
         true => Ok(text.to_owned()),
@@ -197,7 +197,7 @@ pub fn link(word: &str) -> Result<LinkState, String> {
         .ok_or_else(|| format!("`{}` is not a link state; use up or down", excerpt(word)))
 }
 
-/// When a VM goes back to a node that it prefers.
+/// Parses when a VM fails back to a preferred node.
 pub fn failback(word: &str) -> Result<Failback, String> {
     Failback::from_word(word).ok_or_else(|| {
         format!(
@@ -207,7 +207,7 @@ pub fn failback(word: &str) -> Result<Failback, String> {
     })
 }
 
-/// What follows when memory changes faster than it is written.
+/// Parses the policy for a guest that dirties memory faster than it can be copied.
 pub fn pre_copy(word: &str) -> Result<PreCopy, String> {
     PreCopy::from_word(word).ok_or_else(|| {
         format!(
@@ -217,7 +217,7 @@ pub fn pre_copy(word: &str) -> Result<PreCopy, String> {
     })
 }
 
-/// A group and how it is kept apart, from `web:hard`, or `none`.
+/// An anti-affinity group and its strength, from `web:hard` or `none`.
 pub fn apart(text: &str) -> Result<(String, String), String> {
     if text == "none" {
         return Ok((text.to_owned(), String::new()));
@@ -233,7 +233,7 @@ pub fn apart(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// A group and how it is kept together, from `shop`, which is hard, `shop:soft`, or `none`.
+/// An affinity group and its strength, from `shop` (which is hard), `shop:soft` or `none`.
 pub fn affinity(text: &str) -> Result<(String, String), String> {
     let whole = if text == "none" || text.contains(':') { text } else { &format!("{text}:hard") };
     apart(whole).map_err(|_| {
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_written_as_people_say_them() {
+    fn rules_parse_from_their_short_forms() {
         assert_eq!(restarts("3/10m"), Ok((3, Duration::from_secs(600))));
         assert_eq!(restarts("none"), Ok((0, Duration::ZERO)));
         assert_eq!(apart("web:hard"), Ok(("web".into(), "hard".into())));

@@ -74,7 +74,7 @@ fn user_data(path: &Path) -> Result<Vec<u8>, Failure> {
     }
 }
 
-/// What is allowed in these settings, but is probably a mistake.
+/// A warning about settings that are valid but probably a mistake.
 pub fn seed_warning(settings: &v1::CloudInit) -> Option<String> {
     if settings.user_data.is_empty() && settings.ssh_keys.is_empty() {
         return Some(

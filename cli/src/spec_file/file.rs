@@ -17,7 +17,7 @@ use crate::args::{CloudInitArgs, StaticAddressArgs};
 use crate::exit::Failure;
 use crate::parse::{self, DiskArg, ManagedDisk, NicArg};
 
-/// What a specification file may say.
+/// The contents of a specification file.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct SpecFile {
@@ -191,7 +191,7 @@ pub struct CloudInitEntry {
 }
 
 impl CloudInitEntry {
-    /// These settings under the options. Relative paths start at `directory`.
+    /// Merges these settings with the options, which take precedence. Relative paths start at `directory`.
     pub fn under(&self, args: &CloudInitArgs, directory: &Path) -> Result<CloudInitArgs, Failure> {
         let locate = |path: &PathBuf| match (path.strip_prefix("~"), std::env::home_dir()) {
             (Ok(rest), Some(home)) => home.join(rest),

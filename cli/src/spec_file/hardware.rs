@@ -23,7 +23,7 @@ pub struct HardwareEntry {
 }
 
 impl HardwareEntry {
-    /// These settings under the options, and the machine type if one of them names it.
+    /// Merges these settings with the options, which take precedence. Also returns the machine type if either names it.
     pub fn under(self, args: &PcArgs) -> Result<(Hardware, Option<MachineType>), Failure> {
         let Self { machine, firmware, display, tpm, hyperv, boot_order } = self;
         let named = args.machine.or(word(Some(machine.as_str()), parse::machine)?);

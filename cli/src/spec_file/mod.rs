@@ -26,7 +26,7 @@ use crate::parse::{self, DiskArg, DiskSource, NicArg};
 
 /// The longest path or name in a specification: `PATH_MAX` of Linux, less its NUL.
 const VALUE_BYTES_MAX: usize = 4095;
-/// The most characters of a refusal. The checks quote the offending value in full.
+/// The maximum length of a refusal. The checks quote the offending value in full.
 const REFUSAL_CHARS_MAX: usize = 300;
 /// The default memory size of a VM that is created from an image.
 const IMAGE_MEMORY_MIB: u64 = 1024;
@@ -75,7 +75,7 @@ impl Draft {
         check_lengths(self)
     }
 
-    /// The specification with all its devices.
+    /// The specification with all its devices, with placeholder paths for managed disks.
     fn with_stand_ins(&self) -> VmSpec {
         let stand_in = |(index, disk): (usize, &DiskArg)| match disk.source {
             DiskSource::Path => disk.spec.clone(),
@@ -98,7 +98,7 @@ pub fn stand_in_path(index: usize) -> String {
     format!("/managed-disk-{index}")
 }
 
-/// Builds and checks the specification; options go before the file.
+/// Builds and checks the specification. Options take precedence over the file.
 pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
     let file: SpecFile = args.file.as_deref().map(read_structured).transpose()?.unwrap_or_default();
     if file.state.is_some() {
@@ -108,7 +108,7 @@ pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
     draft_from(args, file, args.file.as_deref().and_then(Path::parent).unwrap_or(Path::new("")))
 }
 
-/// The same from a file that has been read, and whose relative paths start at `directory`.
+/// Builds the specification from a parsed file whose relative paths start at `directory`.
 pub fn draft_from(
     args: &CreateArgs,
     mut file: SpecFile,
@@ -286,7 +286,7 @@ fn check_lengths(Draft { spec, disks, owners, rules, .. }: &Draft) -> Result<(),
     }
 }
 
-/// A word of the file, read like one of the command line. An empty one says nothing, like none.
+/// Parses a value of the file like one on the command line. An empty value counts as absent.
 fn word<T>(
     word: Option<&str>,
     read: impl Fn(&str) -> Result<T, String>,
@@ -294,12 +294,12 @@ fn word<T>(
     word.filter(|word| !word.is_empty()).map(read).transpose().map_err(Failure::usage)
 }
 
-/// Empty is how `bell vm show -o json` prints none.
+/// `bell vm show -o json` prints an absent path as an empty one.
 fn given(path: Option<PathBuf>) -> Option<PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
 
-/// The rules of the file in the words of the command line, under the options.
+/// Merges the file's rules with the options, which take precedence. Both use the same syntax.
 fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
     let groups = |groups: &Option<BTreeMap<String, String>>,
                   read: fn(&str) -> Result<_, String>| {

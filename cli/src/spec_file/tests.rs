@@ -55,7 +55,7 @@ fn every_setting_of_a_pc_selects_that_machine_type() {
 }
 
 #[test]
-fn the_cd_keeps_off_a_slot_that_a_disk_names() {
+fn cd_avoids_a_slot_that_a_disk_names() {
     let line = "bell vm create web --memory 512M --disk size=1G,slot=1 --cdrom /a.iso";
     assert_eq!(draft(&create(line)).unwrap().cd_at("/a.iso".into()).options.slot, Some(0));
 }
@@ -69,7 +69,7 @@ fn a_disk_boots_without_a_kernel() {
 }
 
 #[test]
-fn a_file_in_either_form_and_an_option_over_it() {
+fn toml_and_json_files_are_read_and_options_override_them() {
     let dir = tempfile::tempdir().unwrap();
     let (toml, json) = (dir.path().join("w.toml"), dir.path().join("w.json"));
     std::fs::write(
@@ -103,7 +103,7 @@ fn a_file_in_either_form_and_an_option_over_it() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_name_the_invalid_setting() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("w.toml");
     for (text, word) in [

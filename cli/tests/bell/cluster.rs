@@ -52,7 +52,7 @@ fn a_validation_shows_each_check_and_fails_with_one_of_them() {
 }
 
 #[test]
-fn a_validation_that_a_host_holds_up_ends_in_time() {
+fn validation_times_out_when_a_host_stalls() {
     let (lab, _) = Lab::with(Behaviour::Stall);
     let told = lab.bell("cluster validate --timeout 1s");
     assert_eq!((told.code, told.stdout.lines().count()), (6, 3), "{told:?}");
@@ -60,7 +60,7 @@ fn a_validation_that_a_host_holds_up_ends_in_time() {
 }
 
 #[test]
-fn a_verb_waits_shows_the_steps_and_says_what_it_cost() {
+fn command_waits_and_shows_steps_and_downtime() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let moved = lab.bell("vm migrate web-1");
     assert_eq!(moved.code, 0, "{moved:?}");
@@ -80,7 +80,7 @@ fn a_verb_waits_shows_the_steps_and_says_what_it_cost() {
 }
 
 #[test]
-fn a_dry_run_moves_nothing() {
+fn dry_run_migrates_nothing() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let plan = lab.bell("vm migrate web-1 --to n2 --dry-run");
     assert_eq!((plan.code, plan.stdout.contains("To    n2")), (0, true), "{plan:?}");
@@ -89,7 +89,7 @@ fn a_dry_run_moves_nothing() {
 }
 
 #[test]
-fn a_verb_that_does_not_wait_prints_the_number_of_the_task() {
+fn no_wait_prints_the_task_id() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let ran = lab.bell("vm migrate web-1 --no-wait");
     assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (0, "12\n", ""));
@@ -112,7 +112,7 @@ fn members_are_removed_each_in_its_role() {
 }
 
 #[test]
-fn questions_about_what_would_happen_and_why() {
+fn what_if_and_explain_answer_queries() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let told = lab.bell("what-if node-down n1 --and n2");
     assert!(told.stdout.contains("Would start or migrate: 1 VM."), "{told:?}");
@@ -135,7 +135,7 @@ fn questions_about_what_would_happen_and_why() {
 }
 
 #[test]
-fn rules_and_settings_are_changed_by_what_is_named() {
+fn only_the_named_rules_and_settings_change() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let set = lab.bell("vm set web-1 --prefer n2,n1 --failback 22-6 --apart web:hard -o json");
     assert_eq!(set.json()["rules"]["anti_affinity"]["web"], "hard", "{set:?}");
@@ -199,7 +199,7 @@ fn hardware_is_changed_by_set_disk_and_nic() {
 }
 
 #[test]
-fn who_does_not_wait_for_new_hardware_gets_the_number_of_its_task() {
+fn hardware_change_without_waiting_prints_the_task_id() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     for line in [
         "vm set busy --memory 2G",
@@ -223,7 +223,7 @@ fn nodes_of_a_vm_are_shown_by_their_names() {
 }
 
 #[test]
-fn other_words_for_what_there_is_are_understood() {
+fn command_aliases_are_accepted() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let status = lab.bell("status");
     assert_eq!((status.code, &status.stdout), (0, &lab.bell("cluster status").stdout));
@@ -231,7 +231,7 @@ fn other_words_for_what_there_is_are_understood() {
 }
 
 #[test]
-fn a_vm_is_switched_off_for_a_checkpoint_only_if_that_is_said() {
+fn checkpoint_restore_stops_the_vm_only_on_request() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     for line in [
         "vm checkpoint create web-1 --name new",
@@ -259,7 +259,7 @@ fn a_vm_is_switched_off_for_a_checkpoint_only_if_that_is_said() {
     assert_eq!(asked, expected);
     assert_eq!(lab.bell("vm checkpoint list web-1 -o json").json()[0]["name"], "before");
     assert_eq!(lab.bell("vm checkpoint restore web-1 before --stop --no-wait").code, 2);
-    // Nobody is asked a question whose answer changes nothing.
+    // There is no prompt if the answer could not change the outcome.
     let runs = lab.bell("vm checkpoint restore web-1 before");
     assert_eq!(runs.code, 4, "{runs:?}");
     assert!(runs.stderr.contains("is running on node n1\nremedy: add --stop"), "{runs:?}");
@@ -302,7 +302,7 @@ fn a_reset_of_a_hung_guest_names_the_command_that_works() {
 }
 
 #[test]
-fn what_cannot_be_taken_back_is_not_done_without_a_word() {
+fn irreversible_commands_need_confirmation() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     for line in [
         "vm stop web-1",
@@ -346,7 +346,7 @@ fn a_drain_waits_until_the_node_is_empty() {
 }
 
 #[test]
-fn a_drain_that_cannot_end_says_why_and_goes_on_without_its_watcher() {
+fn stuck_drain_gives_its_reason_and_continues_without_the_client() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let late = lab.bell("node drain n2 --timeout 2s");
     assert_eq!((late.code, late.stdout.as_str()), (6, ""), "{late:?}");
@@ -363,7 +363,7 @@ fn a_drain_that_cannot_end_says_why_and_goes_on_without_its_watcher() {
 }
 
 #[test]
-fn who_stops_waiting_does_not_stop_the_task() {
+fn task_continues_when_the_client_stops_waiting() {
     // The one controller goes away while the task is watched, and none comes back.
     let (lab, _) = Lab::with(Behaviour::BreakWatching);
     let mut child = lab.command("vm migrate web-1").stderr(Stdio::piped()).spawn().unwrap();
@@ -401,7 +401,7 @@ fn a_failed_task_is_code_1_with_its_reason() {
 }
 
 #[test]
-fn each_refusal_has_its_exit_code_and_keeps_its_words() {
+fn each_refusal_has_its_exit_code_and_keeps_its_message() {
     for (status, code) in [
         ((|| Status::invalid_argument("the words")) as fn() -> Status, 1),
         (|| Status::resource_exhausted("the words"), 1),
@@ -468,7 +468,7 @@ fn a_query_survives_a_controller_that_breaks_or_hangs() {
 }
 
 #[test]
-fn watching_goes_on_at_another_controller() {
+fn watch_resumes_on_another_controller() {
     let mut lab = Lab::new();
     let first = lab.serve(Behaviour::BreakWatching);
     let second = lab.serve(Behaviour::Serve);
@@ -480,7 +480,7 @@ fn watching_goes_on_at_another_controller() {
 }
 
 #[test]
-fn without_a_leader_it_is_told_who_answers_and_what_to_do() {
+fn leaderless_error_lists_responding_controllers_and_a_remedy() {
     let mut lab = Lab::new();
     lab.nobody();
     lab.serve(Behaviour::Leaderless);
@@ -499,7 +499,7 @@ fn without_a_leader_it_is_told_who_answers_and_what_to_do() {
 }
 
 #[test]
-fn nobody_reachable_is_code_5_and_lists_the_addresses() {
+fn unreachable_cluster_exits_with_5_and_lists_the_addresses() {
     let mut lab = Lab::new();
     lab.nobody();
     for line in ["vm list", "vm start web-1", "event list", "vm console web-1"] {
@@ -524,7 +524,7 @@ fn only_an_administrator_of_this_cluster_gets_in() {
     assert!(stranger.stderr.contains("certificate was refused"), "{stranger:?}");
     assert!(calls.lock().unwrap().is_empty());
 
-    // The Raft port ends the handshake: nothing was read there, so nothing is unknown.
+    // The Raft port rejects the handshake, so no request was read and the outcome is not unknown.
     let mut wrong_port = Lab::new();
     wrong_port.serve_roles(Behaviour::Serve, bellwether_pki::RAFT_PORT_ROLES);
     let refused = wrong_port.bell("vm start web-1");
@@ -533,7 +533,7 @@ fn only_an_administrator_of_this_cluster_gets_in() {
 }
 
 #[test]
-fn an_administrator_hears_in_time_that_the_certificate_ends() {
+fn administrator_is_warned_before_the_certificate_expires() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     assert_eq!(lab.bell("vm list").stderr, "");
     let ca = Ca::load(&lab.report.data_dir).unwrap();
@@ -554,7 +554,7 @@ fn a_context_learns_of_the_controllers_that_joined_later() {
 }
 
 #[test]
-fn a_vm_is_created_from_words() {
+fn vm_is_created_from_options() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let line =
         "vm create web --memory 256M --kernel /k --disk path=/d,format=raw --owner n2 --start";
@@ -570,7 +570,7 @@ fn a_vm_is_created_from_words() {
 }
 
 #[test]
-fn dangerous_verbs_want_a_word_for_it() {
+fn dangerous_commands_need_explicit_confirmation() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let kept = lab.bell("vm discard web-1");
     assert_eq!(kept.code, 2, "{kept:?}");
@@ -590,7 +590,7 @@ fn dangerous_verbs_want_a_word_for_it() {
 }
 
 #[test]
-fn events_are_an_array_or_a_line_each() {
+fn events_print_as_a_json_array_or_one_per_line() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let all = lab.bell("event list --after 3 -o json").json();
     assert_eq!(all.as_array().unwrap().len(), 2);
@@ -614,7 +614,7 @@ fn events_are_an_array_or_a_line_each() {
 }
 
 #[test]
-fn the_console_ends_by_text_or_time() {
+fn console_ends_on_matching_text_or_timeout() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let tick = lab.bell("vm console web-1 --until tick --for 9s");
     assert_eq!((tick.code, tick.stdout.starts_with("tick 1\n")), (0, true), "{tick:?}");

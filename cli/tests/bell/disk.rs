@@ -99,7 +99,7 @@ fn only_what_the_built_in_reader_refuses_needs_qemu_img() {
     check(without(&line(&base)));
 }
 
-/// An image of 15 TiB, each of whose clusters is marked as zeroes. That takes long to find out.
+/// A 15 TiB image whose clusters are all marked as zero, which takes a long time to scan.
 fn endless(directory: &Path) -> String {
     const CLUSTER: usize = 2 << 20;
     let mut image = vec![0; 3 * CLUSTER];

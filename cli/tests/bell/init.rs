@@ -45,7 +45,7 @@ fn init_makes_a_cluster_and_its_context() {
 }
 
 #[test]
-fn paths_that_are_no_text_are_refused_before_anything_is_made() {
+fn non_utf8_paths_are_refused_before_anything_is_created() {
     let lab = Lab::new();
     let odd = lab.base.path().join(OsStr::from_bytes(b"\xff"));
     let refused = |line: &str| {
@@ -53,7 +53,7 @@ fn paths_that_are_no_text_are_refused_before_anything_is_made() {
         assert!(ran.code == 2 && ran.stderr.contains("is not UTF-8"), "{ran:?}");
         assert!(!odd.exists());
     };
-    // One that no cluster has yet: nothing else is wrong.
+    // Use a storage that no cluster has yet, so that nothing else is wrong.
     let storage = lab.base.path().join("second");
     std::fs::create_dir(&storage).unwrap();
     let storage = storage.display();
@@ -66,7 +66,7 @@ fn paths_that_are_no_text_are_refused_before_anything_is_made() {
 }
 
 #[test]
-fn init_never_makes_the_storage() {
+fn init_never_creates_the_storage() {
     let lab = Lab::new();
     let base = lab.base.path().display().to_string();
     let refused = lab.bell(&format!(
@@ -100,7 +100,7 @@ fn contexts_are_added_chosen_and_removed() {
 }
 
 #[test]
-fn help_and_completions_are_there() {
+fn help_and_completions_are_available() {
     let lab = Lab::new();
     let help = lab.bell("--help");
     assert_eq!(help.code, 0);
@@ -110,7 +110,7 @@ fn help_and_completions_are_there() {
 }
 
 #[test]
-fn setup_lists_every_problem_and_makes_nothing() {
+fn setup_lists_every_problem_and_creates_nothing() {
     let lab = Lab::new();
     let base = lab.base.path().display().to_string();
     let dir = format!("{base}/a-directory-whose-path-is-too-long-for-sockets");

@@ -25,7 +25,7 @@ fn a_filtered_list_is_paged_and_keeps_the_order_of_the_plain_one() {
 }
 
 #[test]
-fn a_list_from_old_controllers_is_filtered_here() {
+fn list_from_old_controllers_is_filtered_by_the_client() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     for (filter, count) in
         [("--state running --node n1", 1), ("--state stopped", 0), ("--tag a", 0)]

@@ -11,9 +11,9 @@ use rustix::termios::{LocalModes, Termios, Winsize, tcgetattr, tcsetwinsize};
 use crate::support::{Behaviour, Lab};
 
 struct Terminal {
-    /// The person's end.
+    /// The operator's side of the terminal.
     person: File,
-    /// The command's end, kept open so that the modes can be looked at.
+    /// The command's side, kept open so that its modes can be inspected.
     device: File,
     seen: String,
 }
@@ -35,7 +35,7 @@ impl Terminal {
         lab.command(line).stdin(end()).stdout(end()).stderr(end()).spawn().unwrap()
     }
 
-    /// Reads until the text has appeared; a test that waits in vain is ended by its runner.
+    /// Reads until the text has appeared. If it never does, the test runner's timeout ends the test.
     fn expect(&mut self, text: &str) {
         let mut buffer = [0; 1024];
         while !self.seen.contains(text) {
@@ -61,7 +61,7 @@ impl Terminal {
 }
 
 #[test]
-fn the_console_is_raw_and_the_terminal_is_as_before_when_it_is_left() {
+fn console_uses_raw_mode_and_restores_the_terminal_on_exit() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let mut terminal = Terminal::new();
     let before = terminal.modes();
@@ -130,7 +130,7 @@ fn a_vm_is_reverted_only_if_the_operator_confirms() {
 }
 
 #[test]
-fn a_task_moves_at_a_terminal_and_its_result_stays() {
+fn task_progress_is_redrawn_at_a_terminal_and_the_result_stays() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let mut terminal = Terminal::new();
     let mut bell = terminal.start(&lab, "vm migrate web-1");

@@ -16,7 +16,7 @@ pub async fn token(session: &Session<'_>, command: TokenCommand) -> Result<(), F
     let cluster = &session.cluster()?;
     match command {
         TokenCommand::Create { name, role, pool, expires } => {
-            // To the API, 0 would mean the default.
+            // The API would interpret 0 as the default.
             let valid_s = expires.map_or(0, |time| time.as_secs().max(1));
             let request =
                 v1::CreateTokenRequest { name, role, pool: pool.unwrap_or_default(), valid_s };

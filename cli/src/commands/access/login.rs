@@ -111,7 +111,7 @@ fn free_name(all: &Contexts, cluster: &str) -> String {
     names.find(|name| !all.contexts.contains_key(name)).unwrap_or_default()
 }
 
-/// The name becomes that of a directory, and must not replace the context of a certificate.
+/// The name is used for a directory, and must not replace a context that uses a certificate.
 fn check_context_name(all: &Contexts, name: &str) -> Result<(), Failure> {
     let is_plain = name.len() <= 100
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -184,7 +184,7 @@ pub async fn logout(session: &Session<'_>) -> Result<(), Failure> {
             Cluster::https(context.endpoints.clone(), tls, bearer, session.global.timeout);
         let call = async |mut api: Sessions| api.logout(v1::SessionRequest {}).await;
         match change(&cluster, "end the session", call).await {
-            // A refusal means that it has ended already.
+            // A refusal means that the session has already ended.
             Err(failure) if failure.exit != Exit::Forbidden => {
                 return Err(failure.remedy(
                     "the secret is deleted here, and expires within 12 hours; an administrator can end the session \

@@ -20,7 +20,7 @@ use crate::output::escape;
 
 type Certificates = Vec<CertificateDer<'static>>;
 
-/// An earlier pin is replaced only by `--ca` or `--fingerprint`, never by a question.
+/// Only `--ca` or `--fingerprint` replaces an earlier pin. A prompt never does.
 pub async fn establish_trust(
     session: &Session<'_>,
     args: &LoginArgs,

@@ -15,7 +15,7 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::parse::{DiskArg, DiskSource, NicArg};
 use crate::spec_file::Draft;
 
-/// What VMs can refer to.
+/// The networks and volumes that VMs can refer to.
 #[derive(Default)]
 pub struct Known<'a> {
     networks: &'a [v1::Network],
@@ -73,8 +73,8 @@ pub struct Devices {
 
 type Rule<'a, W, E> = &'a dyn Fn(&W, &E) -> bool;
 
-/// Gives each wanted item the first free existing one that a rule accepts, trying the rules in order. Also returns
-/// the existing ones that are left.
+/// Matches each wanted item with the first unmatched existing item that a rule accepts, trying the rules in order. Also
+/// returns the existing items that remain unmatched.
 fn pair_up<'a, W, E>(
     wanted: &[W],
     mut free: Vec<&'a E>,
@@ -299,7 +299,7 @@ fn check_unambiguous(
         };
         paired.len() < unnamed.len() && resized.any(is_displaced)
     } else {
-        // A disk with a name of the operator's choice was in the file under that name.
+        // A disk with an operator-chosen name must have been listed in the file under that name.
         let is_numbered = |disk: &v1::Volume| {
             disk.name.rsplit_once('-').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
         };

@@ -32,7 +32,7 @@ pub enum Presence {
 
 pub struct Wanted {
     pub networks: Vec<NetworkEntry>,
-    /// Each comes after those that it starts after.
+    /// In dependency order: each VM follows the VMs that it starts after.
     pub vms: Vec<(Draft, Option<VmState>)>,
     pub absent_vms: Vec<String>,
     pub policies: Vec<PolicyEntry>,
@@ -76,7 +76,7 @@ fn check(file: File, directory: &Path) -> Result<Wanted, Failure> {
     Ok(Wanted { networks, vms: in_start_order(vms)?, absent_vms, policies })
 }
 
-/// Says which entry a failure is about.
+/// Adds the entry's kind and name to a failure.
 pub fn about(kind: &str, name: &str, mut failure: Failure) -> Failure {
     let prefix = format!("{kind} {name}: ");
     if !failure.message.starts_with(&prefix) {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn vms_come_after_those_that_they_start_after() {
+    fn vms_are_sorted_by_start_dependencies() {
         let text = vm("web", "start_after = [\"db\", \"elsewhere\"]") + &vm("db", "");
         let wanted = from_text(&text).unwrap();
         let names: Vec<_> = wanted.vms.iter().map(|(vm, _)| vm.spec.name.as_str()).collect();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_entry() {
+    fn errors_name_the_faulty_entry() {
         let cycle = vm("a", "start_after = [\"b\"]") + &vm("b", "start_after = [\"a\"]");
         assert!(refusal(&cycle).contains("cycle among a, b"));
         assert!(refusal(&(vm("a", "") + &vm("a", ""))).contains("`a` is given twice"));

@@ -30,7 +30,7 @@ pub fn changes(
         Failure::new(Exit::Conflict, error.to_string()).remedy("upgrade `bell`")
     })?;
     let wanted = &draft.spec.options.hardware;
-    // A PC stays one when the file no longer has a setting that needs it.
+    // A PC keeps its machine type even if no setting in the file requires it any more.
     if wanted.machine != has.machine && (draft.machine.is_some() || wanted.is_pc()) {
         let (old, new) = (has.machine, wanted.machine);
         let message = format!("its machine type cannot change from {old} to {new}");

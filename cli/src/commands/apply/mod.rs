@@ -68,7 +68,7 @@ async fn plan(cluster: &Cluster, wanted: file::Wanted) -> Result<Vec<Step>, Fail
     }
     steps.extend(vms::plan(cluster, &wanted, &existing).await?);
     steps.extend(policies::plan(cluster, &wanted).await?);
-    // Stable, so that VMs stay in the order of their dependencies.
+    // The sort is stable, so VMs stay in dependency order.
     steps.sort_by_key(|step| step.work.phase());
     Ok(steps)
 }

@@ -112,7 +112,7 @@ fn request(entry: &NetworkEntry) -> Result<v1::CreateNetworkRequest, String> {
     })
 }
 
-/// The cluster chooses what the request leaves open, so only what it gives is compared.
+/// Compares only the fields that the request sets, because the cluster chooses the others.
 fn check_unchanged(is: &v1::Network, wanted: &v1::CreateNetworkRequest) -> Result<(), Failure> {
     let mut differences = Differences::default();
     let texts = [

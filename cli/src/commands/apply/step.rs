@@ -12,7 +12,7 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 use crate::spec_file::Draft;
 
-/// Makes one change. `$on` is the cluster, what the change is called, and its subject.
+/// Makes one change. `$on` is a tuple of the cluster, the change's description, and its subject.
 macro_rules! call {
     ($on:expr, $client:ty, $rpc:ident, $request:expr) => {{
         let ((cluster, what, subject), request) = ($on, $request);
@@ -28,7 +28,7 @@ pub struct Step {
     /// The ID of the VM that was compared with the file, since another may take its name before the step is made.
     vm_id: Option<String>,
     pub details: Vec<String>,
-    /// It needs a confirmation.
+    /// Whether the step needs confirmation.
     pub is_disruptive: bool,
     pub work: Work,
 }
@@ -57,7 +57,7 @@ pub struct VmChange {
 }
 
 impl Work {
-    /// What others need comes first, and deletions come last.
+    /// The sort key of the step: dependencies come first, and deletions last.
     pub const fn phase(&self) -> u8 {
         match self {
             Self::CreateNetwork(_) | Self::SetFirewall(_) | Self::RemoveForward(_) => 0,
@@ -211,7 +211,7 @@ impl VmChange {
     }
 }
 
-/// The differences between what is and what is wanted, in words.
+/// Descriptions of the differences between the current and the desired state.
 #[derive(Default)]
 pub struct Differences(pub Vec<String>);
 

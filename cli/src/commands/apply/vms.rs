@@ -1,4 +1,4 @@
-//! VMs: which are created, changed, started, shut down or deleted.
+//! Decides which VMs to create, change, start, shut down or delete.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +86,7 @@ fn plan_one(
     };
     let keeps_running = desired != "stopped" && state != Some(VmState::Stopped);
     let is_new = existing.is_none();
-    // For a new VM this only checks that what it names exists.
+    // For a new VM, this only checks that everything it refers to exists.
     let mut differences = Differences::default();
     let change = change(draft, existing.unwrap_or_default(), nodes, known, &mut differences)?;
     let own = if is_new {
@@ -155,7 +155,8 @@ fn change(
         ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
     };
     let edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
-    // Without `pool` it stays where it is: a delegated user's VMs are put into their pool unasked.
+    // Without `pool`, the VM stays in its current pool, because a delegated user's VMs are assigned to a pool
+    // automatically.
     let pool = draft.pool.clone().and_then(|pool| found.of("pool", vm.pool, pool));
     Ok(VmChange { edit, changes, hardware, devices, pool })
 }

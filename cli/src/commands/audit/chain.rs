@@ -90,13 +90,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_from_windows_and_a_part_of_the_chain_verify() {
+    fn windows_file_and_partial_chain_verify() {
         assert_eq!(verify(&format!("\u{feff}{}\r\n\r\n", lines().join("\r\n"))), Ok((1, 3)));
         assert_eq!(verify(&lines()[1..].join("\n")), Ok((2, 3)));
     }
 
     #[test]
-    fn a_break_is_named_with_its_line() {
+    fn broken_chain_is_reported_with_its_line() {
         let lines = lines();
         for (text, words) in [
             (lines.join("\n").replace("bob", "eve"), "line 2: entry 2 was altered"),

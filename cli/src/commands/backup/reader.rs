@@ -1,4 +1,4 @@
-//! Reads the files of one backup, with several requests under way.
+//! Reads the files of one backup, with several requests in flight.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,7 +18,7 @@ const READ_BYTES_MAX: u64 = 2 << 20;
 pub struct Reader<'a> {
     pub backup: v1::Backup,
     pub vm: v1::BackedUpVm,
-    /// Why it may not be the backup that was meant.
+    /// Warnings that this may not be the intended backup.
     pub notes: Vec<String>,
     source: &'a Source,
     what: &'a str,

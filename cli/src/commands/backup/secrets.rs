@@ -1,4 +1,4 @@
-//! Reads what opens a repository: its key, S3 credentials and certificates. No error quotes a file's contents.
+//! Reads a repository's key, S3 credentials and certificates. No error quotes a file's contents.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -121,7 +121,7 @@ fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
     }
 }
 
-/// A text key without what editors change: the encoding, line endings, and white space around lines.
+/// Normalizes a text key by removing what editors change: the encoding, line endings, and white space around lines.
 ///
 /// Repositories depend on the result, so it must stay the same in every release.
 fn as_text(bytes: &[u8]) -> Option<String> {

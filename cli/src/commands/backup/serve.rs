@@ -51,7 +51,7 @@ pub async fn run(session: &Session<'_>, args: BackupServeArgs) -> Result<(), Fai
     let mut interrupt = Interrupt::new(session)?;
     let socket = Socket::bind(&args.socket)?;
     announce(session, &reader.backup, &disks, &args.socket)?;
-    // By its ID: `--latest` must not turn into a newer backup when the reader is opened again.
+    // Pin the backup by its ID, so that `--latest` does not select a newer one when the reader is reopened.
     let pinned =
         v1::BackupChoice { id: reader.backup.id.clone(), ..choice(&args.choice, String::new()) };
     let reopen = async || Reader::open(&source, &what, pinned.clone()).await;
@@ -97,8 +97,8 @@ struct Request {
     reply: oneshot::Sender<Vec<u8>>,
 }
 
-/// Answers requests. One that fails is repeated once with a new reader, which outlasts a change of leader. Damage
-/// fails only the reads that touch it.
+/// Answers requests. A failed request is retried once with a new reader, to survive a change of leader. Damage fails
+/// only the reads that touch it.
 async fn answer<'a>(
     session: &Session<'_>,
     reader: Reader<'a>,
@@ -196,7 +196,7 @@ struct Socket {
 
 impl Socket {
     fn bind(path: &Path) -> Result<Self, Failure> {
-        // With a later `chmod`, others could connect first.
+        // Set the umask, because other users could connect before a later `chmod`.
         let mask = rustix::process::umask(Mode::from_raw_mode(0o177));
         let bound = UnixListener::bind(path);
         rustix::process::umask(mask);

@@ -17,7 +17,7 @@ use crate::commands::Session;
 use crate::commands::work::{Updates, updates};
 use crate::exit::{Exit, Failure, Subject, exit_of, reason_of};
 
-/// The most reads that wait for their replies.
+/// The maximum number of reads in flight.
 pub const READS_MAX: usize = 8;
 
 /// The replies of a call or a job. Dropping them cancels it.

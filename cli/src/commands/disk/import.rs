@@ -92,7 +92,7 @@ fn unusable(args: &ImportArgs, target: &Path, error: &ImageError) -> Failure {
     Failure { remedy: remedy::remedy(args, target, error), ..failure }
 }
 
-/// What to say when the nodes may not find the disk.
+/// A warning if the nodes may be unable to find the disk.
 fn elsewhere(session: &Session<'_>, target: &Path) -> Option<String> {
     let owner = target.ancestors().skip(1).find_map(|above| storage_owner(above).ok().flatten());
     let of_which = match (owner, cluster(session)) {
@@ -104,14 +104,14 @@ fn elsewhere(session: &Session<'_>, target: &Path) -> Option<String> {
     Some(format!("`{path}` is {of_which}; a VM's disk must be at the same path on every node"))
 }
 
-/// The cluster of the context in use; it is not asked.
+/// The cluster ID of the current context, found without contacting the cluster.
 fn cluster(session: &Session<'_>) -> Option<ClusterId> {
     let all = session.contexts().and_then(|file| file.load()).ok()?;
     let (_, context) = all.choose(session.global.context.as_deref()).ok()?;
     IdentityFiles::load(&context.identity).ok().map(|files| files.cluster())
 }
 
-/// Imports beside this thread, which shows how far it is and hears when it is to end.
+/// Runs the import on another thread, while this one shows progress and waits for an interrupt.
 async fn import(
     session: &Session<'_>,
     interrupt: &mut Interrupt,
@@ -123,7 +123,7 @@ async fn import(
     let (report, mut reports) = watch::channel((0, 0));
     let path = target.to_owned();
     let mut work = tokio::task::spawn_blocking(move || {
-        // Nobody listens any more when it is cancelled.
+        // Cancellation drops the receiver, so a failed send stops the import.
         Import { source: &source, target: &path, bytes }.run(|done, total| {
             report.send((done, total)).map_or(ControlFlow::Break(()), ControlFlow::Continue)
         })
@@ -149,7 +149,7 @@ async fn import(
     outcome.map_err(|error| failure(target, &error, exit))
 }
 
-/// At a terminal the line moves; elsewhere each text is a line.
+/// The progress text. A terminal updates it in place; elsewhere each new text is a line, so the steps are coarser.
 fn how_far(session: &Session<'_>, done: u64, total: u64) -> String {
     let step = if session.output.stderr_is_terminal() { 1 } else { 25 };
     match (u128::from(done) * 100).checked_div(total.into()) {

@@ -24,7 +24,7 @@ pub fn remedy(args: &ImportArgs, target: &Path, error: &ImageError) -> Option<St
 /// The words of the commands, quoted for a shell.
 struct Commands {
     source: String,
-    /// An unused name beside the target, where there must be room for a disk anyway.
+    /// An unused name beside the target, where there must be free space for a disk anyway.
     scratch: String,
     /// The options of the import, except for the format.
     options: String,
@@ -34,7 +34,7 @@ struct Commands {
 
 impl Commands {
     fn new(args: &ImportArgs, target: &Path) -> Option<Self> {
-        // No tool takes an absolute path for an option, a protocol or a remote host.
+        // No tool mistakes an absolute path for an option, a protocol or a remote host.
         let source = std::path::absolute(&args.source).ok()?;
         let size = args.size.map(|mib| format!(" --size {mib}M")).unwrap_or_default();
         let is_qcow2 = has_extension(&source.with_extension(""), "qcow2");

@@ -22,7 +22,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Its word in the API and on the command line.
+    /// The kind's name in the API and on the command line.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Disk => "disk",
@@ -100,7 +100,7 @@ pub fn summary(volume: &v1::Volume, done: &str) -> String {
     escape(&format!("{kind} {name} {done}: {} on storage {storage}", describe(*bytes)))
 }
 
-/// The same for a new volume, with the command that uses it.
+/// Prints a new volume, and the command that uses it.
 pub fn report_new(session: &Session<'_>, kind: Kind, volume: &v1::Volume) -> Result<(), Failure> {
     report(session, volume, "created")?;
     let hint = match kind {

@@ -28,7 +28,7 @@ pub async fn change<S: Service, T>(
     result.map_err(|it| if it.exit == Exit::Unknown { it.remedy(CHECK_RECOVERY) } else { it })
 }
 
-/// The element of a list that was asked for by its name.
+/// The single element of a list that was requested by name.
 pub fn only<T>(found: Vec<T>, kind: &str, name: &str) -> Result<T, Failure> {
     found.into_iter().next().ok_or_else(|| {
         let status = Status::not_found(format!("there is no {kind} `{}`", excerpt(name)));
@@ -57,7 +57,7 @@ pub async fn recover<S: Service>(
     })
 }
 
-/// Waits for `work` until a signal or `--timeout`. `consequence` says what then becomes of it.
+/// Waits for `work` until a signal or `--timeout`. `consequence` tells the operator what then happens to the work.
 pub async fn until_interrupted<T>(
     session: &Session<'_>,
     consequence: &str,

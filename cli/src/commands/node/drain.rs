@@ -20,7 +20,7 @@ use crate::watch::{RECONNECT_TIMEOUT, before};
 /// The interval between polls of the node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Shows how far the drain is until the node is empty.
+/// Shows the drain's progress until the node is empty.
 pub async fn wait(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -42,7 +42,7 @@ pub async fn wait(
     session.output.result(&json, || format!("node {} is in maintenance", node.name))
 }
 
-/// The node when it is in maintenance; `tasks` are those that were seen on the way.
+/// Returns the node once it is in maintenance. `tasks` collects the tasks seen in the meantime.
 async fn watch(
     cluster: &Cluster,
     mut reply: v1::NodeReply,
@@ -66,7 +66,7 @@ async fn watch(
     }
 }
 
-/// The node, from whichever controller is heard first; without one for a while, a failure.
+/// Gets the node from the first controller that replies. Fails if none replies for a while.
 pub(super) async fn poll_node(
     cluster: &Cluster,
     name: &str,
@@ -88,8 +88,8 @@ pub(super) async fn poll_node(
     }
 }
 
-/// How much of the memory that still counts for the node its moves have written, MiB. A move of which nothing
-/// can be learnt counts as not begun.
+/// The MiB that running migrations have written of the memory that still counts for the node. A migration whose state
+/// cannot be read counts as not started.
 async fn under_way_mib(cluster: &Cluster, node: &v1::Node, tasks: &[u64]) -> u64 {
     let mut all = 0;
     for id in tasks {
@@ -103,7 +103,7 @@ async fn under_way_mib(cluster: &Cluster, node: &v1::Node, tasks: &[u64]) -> u64
     all
 }
 
-/// After the first round that is all of it: later ones write the same again, and what is unused is never written.
+/// All memory counts as written after the first round: later rounds rewrite pages, and unused memory is never written.
 fn written_mib(task: &v1::Task, memory_mib: u64) -> u64 {
     let part = |name: &str| task.measures.get(name).copied().unwrap_or(0);
     match part("precopy_rounds") {
@@ -112,13 +112,13 @@ fn written_mib(task: &v1::Task, memory_mib: u64) -> u64 {
     }
 }
 
-/// What there was when the waiting began, so that one can say how much of it has left.
+/// The node's load when the wait began, as the baseline for progress.
 struct DrainProgress {
     begun: Instant,
     vms: usize,
     memory_mib: u64,
-    /// The percent that were told last, and the seconds that were left then. Those are reckoned anew only with
-    /// another percent: in a log each new text is a line.
+    /// The last reported percentage, and the seconds left at that time. The estimate changes only with the percentage,
+    /// because in a log each new text is a line.
     told: (u64, u64),
 }
 
@@ -128,8 +128,7 @@ impl DrainProgress {
         Self { begun: Instant::now(), vms, memory_mib, told: (0, 0) }
     }
 
-    /// How much has left, and how long the rest will take if it goes on like this: what a move
-    /// takes depends on its memory.
+    /// Describes how much has migrated, and estimates the remaining time. A migration's duration depends on its memory.
     fn so_far(&mut self, node: &v1::Node, under_way_mib: u64, elapsed: Duration) -> String {
         let to_come_mib = node.memory_used_mib.saturating_sub(under_way_mib);
         let done_mib = self.memory_mib.saturating_sub(to_come_mib);
@@ -150,7 +149,7 @@ impl DrainProgress {
     }
 }
 
-/// What is still there, and what the cluster says about it.
+/// Describes the node's phase, its remaining VMs, and the reason that the cluster gives.
 fn line(node: &v1::Node, so_far: &str) -> String {
     let mut text = format!("node {} is {}{so_far}", node.name, node.phase);
     if !node.vms.is_empty() {
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_told_from_the_memory_that_has_left() {
+    fn remaining_time_is_estimated_from_migrated_memory() {
         let mut drain = DrainProgress::new(Some(&node(8, 9000)));
         let seconds = Duration::from_secs;
         assert_eq!(drain.so_far(&node(8, 9000), 0, seconds(5)), "");
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_counts_with_what_its_first_round_has_written() {
+    fn migration_progress_counts_first_round_bytes() {
         let written = |rounds, mib: u64| {
             let measures = [("precopy_rounds".into(), rounds), ("precopy_bytes".into(), mib << 20)];
             written_mib(&v1::Task { measures: measures.into(), ..v1::Task::default() }, 1000)
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_vm_of_a_node_has_an_end_before_it_has_left() {
+    fn single_vm_drain_has_an_estimate_before_it_finishes() {
         let mut drain = DrainProgress::new(Some(&node(1, 64_000)));
         let text = drain.so_far(&node(1, 64_000), 16_000, Duration::from_secs(20));
         assert_eq!(text, ": 25 % of memory copied, 0 of 1 VMs migrated, about 60 s left");

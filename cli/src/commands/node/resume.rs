@@ -24,7 +24,7 @@ pub async fn run(
         check_supported(cluster).await?;
     }
     let return_vms = (args.return_vms || args.no_return).then_some(args.return_vms);
-    // Asked first, because the cluster may give a return up before it answers the resume.
+    // Read this first, because the cluster may abandon a return before it replies to the resume.
     let drained = get(cluster, &args.node).await?.returning_vms;
     let request = v1::NodeRequest { node: args.node, return_vms, ..Default::default() };
     let reply = act(cluster, "resume", &request, async |mut client, request| {
@@ -98,7 +98,7 @@ fn report(session: &Session<'_>, node: &v1::Node, drained: &[String]) -> Result<
         .remedy(format!("fix the cause, then run `bell vm migrate VM --to {name}`")))
 }
 
-/// The reasons of those of the `drained` VMs that do not return.
+/// The reason for each of the `drained` VMs that will not return.
 fn given_up<'a>(node: &'a v1::Node, drained: &[String]) -> BTreeMap<&'a String, &'a String> {
     node.not_returned.iter().filter(|(vm, _)| drained.contains(vm)).collect()
 }

@@ -27,7 +27,7 @@ fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.split_whitespace().skip_while(|word| *word != key).nth(1)
 }
 
-/// The first address in the output of `ip -o address` that other hosts can reach and that will stay.
+/// The first address in the output of `ip -o address` that other hosts can reach and that is not temporary.
 fn first_address(listing: &str) -> Option<IpAddr> {
     let is_passing = |word: &str| matches!(word, "temporary" | "deprecated");
     let line = listing.lines().find(|line| {
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_lasting_global_address_is_chosen() {
+    fn first_permanent_global_address_is_chosen() {
         let v4 = "2: eth0    inet 10.0.0.7/24 brd 10.0.0.255 scope global dynamic eth0\\  valid_lft 9sec\n\
                   2: eth0    inet 10.0.0.8/24 scope global secondary eth0\\  valid_lft forever\n";
         assert_eq!(first_address(v4), "10.0.0.7".parse().ok());

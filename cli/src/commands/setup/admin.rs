@@ -66,7 +66,7 @@ pub fn ensure_context(
     Ok(context)
 }
 
-/// Takes back what [`ensure_context`] did to the file.
+/// Undoes the changes that [`ensure_context`] made to the file.
 pub fn remove_context(
     session: &Session<'_>,
     name: &str,

@@ -15,14 +15,14 @@ use super::services::Services;
 use crate::commands::cluster::member_failure;
 use crate::exit::{Exit, Failure};
 
-/// The VMMs' sockets lie below `--dir`, and a socket's path ends at 107 bytes.
+/// The VMMs' sockets are below `--dir`, and a socket's path is limited to 107 bytes.
 const DIR_BYTES_MAX: usize = 32;
 
 #[derive(Default)]
 pub struct Problems(Vec<Failure>);
 
 impl Problems {
-    /// Keeps the failure, if it is one.
+    /// Records the failure, if there is one.
     pub fn check<T>(&mut self, result: Result<T, Failure>) -> Option<T> {
         result.map_err(|failure| self.0.push(failure)).ok()
     }
@@ -105,7 +105,7 @@ fn check_ports(host: &Host, role: MemberRole, ports: Ports) -> Result<(), Failur
         MemberRole::Controller => vec![ports.api, ports.raft, ports.join],
         MemberRole::Agent => vec![ports.agent],
     };
-    // Any other error is one of the address, which has its own check.
+    // Any other error concerns the address, which has its own check.
     let is_taken = |address: &SocketAddr| {
         TcpListener::bind(address).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
     };
@@ -133,7 +133,7 @@ fn check_kvm() -> Result<(), Failure> {
     Err(Failure::new(Exit::Refused, format!("cannot open /dev/kvm: {error}")).remedy(remedy))
 }
 
-/// Refuses a mount whose locks are deceptive.
+/// Refuses a mount whose locks cannot be trusted.
 pub fn storage_class(path: &Path) -> Result<StorageClass, Failure> {
     check_mount(path).map_err(|error| Failure::new(Exit::Conflict, error.to_string()))
 }

@@ -15,9 +15,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub struct Console {
-    /// None if the controller cannot serve it.
+    /// `None` if the controller cannot serve the console.
     pub url: Option<String>,
-    /// That of the user `admin`, if this run created them.
+    /// The password of the user `admin`, if this run created that user.
     pub password: Option<String>,
 }
 

@@ -35,7 +35,7 @@ const VERSION_NEEDED: u32 = 2;
 /// The agent's token is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// What the checks have settled.
+/// The values that the checks have determined.
 struct Plan {
     args: SetupArgs,
     storage: PathBuf,
@@ -50,7 +50,7 @@ struct Ready {
     storage: String,
     network: Option<v1::Network>,
     console: Console,
-    /// Only if this run has created it.
+    /// Set only if this run created the key.
     recovery_key: Option<String>,
 }
 
@@ -139,7 +139,7 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     run.start(Controller).await?;
     if plan.is_finished {
         run.start(Agent).await?;
-        // If it is waiting for other controllers, stopping this one again would keep them from a quorum.
+        // If the controller is waiting for others, stopping it again would keep them from forming a quorum.
         run.keep();
     }
     let status = run.wait(Controller, async || serving(&cluster, plan.is_finished).await).await?;
@@ -170,7 +170,7 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     Ok(Ready { controller, context, storage: status.storage, network, console, recovery_key })
 }
 
-/// Turns on what is off by default only because existing clusters must not change their behaviour.
+/// Enables the settings that are off by default only so that existing clusters keep their behaviour.
 async fn set_policy(cluster: &Cluster) -> Result<(), Failure> {
     let request = v1::SetClusterRequest {
         return_after_drain: Some(true),
@@ -248,7 +248,7 @@ async fn add_node(run: &mut Run<'_>, cluster: &Cluster) -> Result<MemberConfig, 
     let agent = bellwether_member::join(options).await.map_err(|error| member_failure(&error))?;
     match host.controller {
         None => run.record(Made::Path(data_dir)),
-        // A cluster that outlives this run knows the node now, so only finishing is left.
+        // The cluster outlives this run and now knows the node, so these steps must not be undone.
         Some(_) => run.keep(),
     }
     Ok(agent)
@@ -259,7 +259,7 @@ async fn online(
     agent: &MemberConfig,
     is_finished: bool,
 ) -> Result<v1::Node, String> {
-    // The phase alone could be left from before a restart.
+    // The phase alone could be stale, from before a restart.
     let address = agent.agent_addr();
     TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
     let nodes = node::all(cluster).await.map_err(reason)?;

@@ -21,7 +21,7 @@ const SYSTEM_DIR: &str = "/var/lib/bellwether";
 #[derive(Clone)]
 pub struct Layout {
     pub base: PathBuf,
-    /// It was given with `--dir`: nothing outside it is used, and root is not needed.
+    /// Whether it was given with `--dir`. Then nothing outside it is used, and root is not needed.
     pub is_private: bool,
 }
 
@@ -139,7 +139,7 @@ fn default_address(output: &Output) -> IpAddr {
     })
 }
 
-/// The path of an option without reference to the current directory, which the services do not share.
+/// Makes an option's path absolute, because the services have a different working directory.
 pub fn absolute(option: &str, path: &Path) -> Result<PathBuf, Failure> {
     check_path(option, path)?;
     let full = std::path::absolute(path).map_err(|error| io_failure("find", path, &error))?;

@@ -85,7 +85,7 @@ async fn carry_out(
         start_controller(run).await?;
     }
     if host.is_finished(roles) && host.agent.is_some() {
-        // After an outage it keeps running while it waits for the other hosts.
+        // After an outage, the agent must keep running while it waits for the other hosts.
         run.start(Agent).await?;
         run.keep();
     }
@@ -169,7 +169,7 @@ async fn wait_for_controller(run: &mut Run<'_>, controller: &MemberConfig) -> Re
             tls.clone(),
             server,
         ));
-        // Only a leader with a quorum gets as far as noticing that the caller is no administrator.
+        // Only a leader with a quorum gets far enough to reject the caller for not being an administrator.
         match client.get_cluster_status(v1::ClusterStatusRequest {}).await {
             Err(status) if status.code() != Code::PermissionDenied => {
                 Err(status.message().to_owned())

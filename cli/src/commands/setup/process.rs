@@ -24,7 +24,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_TAIL_BYTES: u64 = 4096;
 const KERNEL_BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Looks beside `bell`, then in PATH, then where only root's PATH usually leads.
+/// Searches the directory of `bell`, then PATH, then the directories that usually only root's PATH has.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -98,7 +98,8 @@ pub fn spawn(layout: &Layout, role: MemberRole) -> Result<Child, Failure> {
     let mut child = spawned.map_err(|error| io_failure("start", &program, &error))?;
     let pid = format!("{}\n", child.id().unwrap_or_default());
     if let Err(failure) = write(&pid_file(layout, role), &pid) {
-        // Without its pid file nobody could stop it. It fails only if the process has ended.
+        // Kill the process, because nothing could stop it without its pid file. That fails only if it has already
+        // exited.
         let _ = child.start_kill();
         return Err(failure);
     }

@@ -41,7 +41,7 @@ pub struct Run<'a> {
     pub host: &'a Host,
     pub services: Services,
     made: Vec<Made>,
-    /// Keeps a second run out.
+    /// Prevents a concurrent run.
     lock: Option<File>,
 }
 
@@ -92,7 +92,7 @@ impl<'a> Run<'a> {
         self.made.extend(paths.into_iter().filter(|path| is_missing(path)).map(Made::Path));
     }
 
-    /// What has been done so far stays, even if the run fails later.
+    /// Keeps the changes made so far, even if the run fails later.
     pub fn keep(&mut self) {
         self.made.clear();
     }
@@ -108,7 +108,7 @@ impl<'a> Run<'a> {
         self.services.start(role).await
     }
 
-    /// Asks until the probe succeeds. Its error says why it has not yet.
+    /// Polls until the probe succeeds. The probe's error says why it has not succeeded yet.
     pub async fn wait<T>(
         &mut self,
         role: MemberRole,
@@ -152,7 +152,7 @@ impl<'a> Run<'a> {
             let Err(failure) = self.undo(made).await else { continue };
             self.session.output.warning(&format!("Not undone: {}", failure.message));
             if is_service {
-                // It still uses its files. The next run completes the host.
+                // The service still uses its files, so leave them. The next run completes the host.
                 return;
             }
         }

@@ -143,7 +143,7 @@ fn unit_property(role: MemberRole, property: &str) -> String {
     output_of("systemctl", &["show", "--value", "--property", property, &name(role)])
 }
 
-/// What a program prints; nothing if it cannot be run.
+/// A program's output, which is empty if it cannot be run.
 fn output_of(program: &str, arguments: &[&str]) -> String {
     let output = std::process::Command::new(program).args(arguments).stdin(Stdio::null()).output();
     output.map(|it| String::from_utf8_lossy(&it.stdout).trim().to_owned()).unwrap_or_default()

@@ -15,14 +15,14 @@ use crate::args::JoinArgs;
 use crate::commands::cluster::member_failure;
 use crate::exit::{Exit, Failure};
 
-/// So many controllers survive the failure of one.
+/// The number of controllers needed to survive the failure of one.
 pub const CONTROLLERS_WANTED: usize = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Ticket {
     /// None for a token that was made with `--role`.
     pub host_token: Option<HostToken>,
-    /// The join token; of a host token, the agent's.
+    /// The join token. For a host token, this is the agent's.
     join_token: JoinToken,
     text: String,
 }

@@ -1,4 +1,4 @@
-//! Uploads an OVA, from which the cluster creates a VM. It first asks whether the cluster would take that VM.
+//! Uploads an OVA, from which the cluster creates a VM. It first asks whether the cluster would accept that VM.
 
 use bellwether_import::{Image, Location, describe, pack};
 use bellwether_proto::v1;
@@ -11,7 +11,7 @@ use crate::commands::work::{Follower, Local, OnInterrupt, updates};
 use crate::commands::{Session, vm};
 use crate::exit::{Failure, Subject};
 
-/// What has been checked before the OVA is read.
+/// The results of the checks that run before the OVA is read.
 pub struct Plan<'a> {
     cluster: &'a Cluster,
     request: v1::PlanImportRequest,

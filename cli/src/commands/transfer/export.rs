@@ -77,7 +77,7 @@ pub fn download_command(vm: &str, export: &str) -> String {
     format!("bell vm export {} --from {} --to FILE", shell_word(vm), shell_word(export))
 }
 
-/// Returns the size of the file, which has its name then.
+/// Downloads the file, gives it its final name, and returns its size.
 async fn download(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -36,14 +36,14 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPEAT: &str = "repeat the command within an hour to continue the upload of a local file; otherwise cancel \
                       its task, which `bell task list` shows";
 
-/// What an upload becomes.
+/// The target of an upload.
 pub struct Destination<'a> {
     cluster: &'a Cluster,
     product: Product,
     storage: Option<String>,
     /// What is imported, for display.
     source: String,
-    /// Changes whenever the contents may have.
+    /// Changes whenever the contents may have changed.
     identity: u64,
 }
 
@@ -99,12 +99,12 @@ impl<'a> Destination<'a> {
         from: &Location,
     ) -> Self {
         let file = Self::new(cluster, Kind::Disk, Some(storage).filter(|it| !it.is_empty()), from);
-        // With other options it is another import, which must not continue this one.
+        // Different options make it a different import, which must not resume this one.
         let identity = hash((file.identity, format!("{options:?}")));
         Self { product: Product::Vm(Box::new(options)), identity, ..file }
     }
 
-    /// Adds the options that also decide the contents.
+    /// Adds the options that affect the contents to the identity.
     #[must_use]
     pub fn read_with(self, format: Option<Format>, companions: &[PathBuf]) -> Self {
         let companions = Vec::from_iter(companions.iter().map(|path| identity(path)));
@@ -161,7 +161,7 @@ impl<'a> Destination<'a> {
                 Ok(reply) => Found::Upload(reply.into_inner()),
                 Err(status) if status.code() == Code::NotFound => Found::Nothing,
                 Err(status) if status.code() == Code::Unimplemented => {
-                    // That answer does not show that the controller has a leader.
+                    // That reply does not prove that the controller has a leader, so make a call that does.
                     client
                         .list_volumes(v1::ListVolumesRequest { kind: request.kind.clone() })
                         .await?;
@@ -239,7 +239,7 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Asks what has become of an upload whose request has failed. `task` is 0 if it is not known.
+    /// Queries the state of an upload whose request has failed. `task` is 0 if it is unknown.
     async fn reconnect(
         &self,
         header: &v1::UploadHeader,
@@ -389,7 +389,7 @@ fn identity(path: &Path) -> u64 {
     }
 }
 
-/// The same in every run of one release.
+/// A hash that is stable across runs of one release.
 fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);

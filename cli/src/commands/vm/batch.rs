@@ -1,4 +1,4 @@
-//! What the verbs on several VMs share: selecting the VMs, and reporting the outcome for each.
+//! Shared code for commands on several VMs: selecting the VMs, and reporting the outcome for each.
 
 use bellwether_proto::v1;
 use bellwether_types::text::shell_word;
@@ -40,7 +40,7 @@ pub fn words(selection: &VmSelection) -> String {
     selection.names.iter().map(shell_word).chain(tags).collect::<Vec<_>>().join(" ")
 }
 
-/// The VMs for a question: `2 VMs (a, b)`.
+/// Describes the VMs for a prompt: `2 VMs (a, b)`.
 pub fn describe(vms: &[v1::Vm]) -> String {
     match vms.iter().map(name_of).collect::<Vec<_>>().as_slice() {
         [name] => format!("VM {name}"),

@@ -31,7 +31,7 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
     let reply = match edit {
         None => set_vm(&cluster, request).await?,
         Some(edit) if sets_nothing => edit_vm(&cluster, edit).await?,
-        // The edit goes first: a cluster that is too old for it then changes nothing, and the name is still valid.
+        // Send the edit first: a cluster that is too old for it then changes nothing, and the VM's name is still valid.
         Some(edit) => {
             edit_vm(&cluster, edit).await?;
             let done = "the changes to its tags, description and guest services were made";

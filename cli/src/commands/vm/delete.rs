@@ -20,7 +20,7 @@ use crate::output::escape;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMORY_IS_LOST: &str = "Data that the guest had not written to disk will be lost.";
 
-/// What became of one VM and its managed disks.
+/// The outcome for one VM and its managed disks.
 #[derive(Default)]
 struct Deletion {
     /// The VM as the output names it.
@@ -61,7 +61,7 @@ pub async fn delete(
         let (name, is_deleted) = (name.to_owned(), failure.is_none());
         deletions.push(Deletion { name, is_deleted, failure, ..Deletion::default() });
     }
-    // Only now: a disk that several of these VMs share is in use until the last one has gone.
+    // Handle the disks last: a disk that several of these VMs share is in use until the last one is deleted.
     for (vm, deletion) in vms.iter().zip(&mut deletions).filter(|(_, it)| it.is_deleted) {
         settle_disks(&cluster, vm, &doomed, &mut gone, deletion).await;
     }
@@ -148,7 +148,7 @@ fn resume_instead(vm: &str) -> String {
     format!("`bell vm restore {vm}` resumes the VM from its saved state")
 }
 
-/// By its ID, because the operator has confirmed this VM and not another that may have taken its name. `gone` collects
+/// Deletes the VM by its ID, because another VM may have taken the name since the operator confirmed. `gone` collects
 /// the paths of the disks that were deleted with any VM.
 async fn delete_vm(
     cluster: &Cluster,
@@ -159,7 +159,7 @@ async fn delete_vm(
     let (what, subject) = (format!("delete VM {name}"), Subject::Vm(name.to_owned()));
     let own = || doomed.into_iter().flatten().filter(|disk| uses(vm, disk));
     if own().next().is_some() || (doomed.is_some() && !vm.checkpoints.is_empty()) {
-        // An empty list would mean all disks. The VM's ID is the path of none.
+        // An empty list would mean all disks, so add the VM's ID, which matches no disk's path.
         let only_disks = own().map(|disk| disk.path.clone()).chain([vm.id.clone()]).collect();
         let request = v1::PurgeRequest { vm: vm.id.clone(), only_disks };
         let call =
@@ -176,7 +176,7 @@ async fn delete_vm(
     cluster.act(&what, &subject, call).await.map(drop)
 }
 
-/// Lists each managed disk of a deleted VM as deleted or kept. A cluster before version 3 has left it to this to delete
+/// Lists each managed disk of a deleted VM as deleted or kept. Before cluster version 3, this function has to delete
 /// them.
 async fn settle_disks(
     cluster: &Cluster,
@@ -193,7 +193,7 @@ async fn settle_disks(
         if doomed.iter().any(|it| it.path == *path) && !gone.contains(path) {
             match delete_disk(cluster, disk, path).await {
                 Ok(()) => gone.push(path.clone()),
-                // A disk that lacked blocks has gone with its VM.
+                // A partly restored disk was deleted with its VM.
                 Err(failure)
                     if failure.exit == Exit::NotFound && !vm.restoring_backup.is_empty() =>
                 {
@@ -244,7 +244,8 @@ impl Deletion {
     }
 }
 
-/// The VM is stopped with the answer. Its file may take longer: then the task is left to itself.
+/// The VM is stopped when the reply arrives. If deleting its state file takes long, the task continues in the
+/// background.
 pub async fn discard(session: &Session<'_>, args: &ConfirmArgs) -> Result<(), Failure> {
     let cluster = &session.cluster()?;
     let word = shell_word(&args.vm);

@@ -42,13 +42,13 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
     if !args.watch {
         return session.output.table(&vms.to_json(), &vms_table(&vms), empty);
     }
-    // A watcher that was given a time has done what was asked when it has passed.
+    // With `--watch`, reaching the timeout is the expected end.
     before(cluster.deadline(), watch(session, &cluster, &filter, vms, empty))
         .await
         .unwrap_or(Ok(()))
 }
 
-/// Shows `vms`, and then each list that looks different. It outlasts a failover of the controllers.
+/// Shows `vms`, and then each list that differs from the last. It survives a failover of the controllers.
 async fn watch(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -110,7 +110,7 @@ pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<
         }
     }
     vms.sort_by(|a, b| a.id.cmp(&b.id));
-    // Pages go by name, so a VM that was renamed meanwhile can be on two.
+    // Pages are ordered by name, so a VM that was renamed meanwhile can be on two of them.
     vms.dedup_by(|a, b| a.id == b.id);
     Ok(vms)
 }

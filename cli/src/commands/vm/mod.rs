@@ -161,7 +161,7 @@ fn task_ids(reply: &v1::VmReply) -> Vec<u64> {
     Some(reply.task).filter(|id| *id != 0).into_iter().collect()
 }
 
-/// Waits until what was begun has ended, well or as an error.
+/// Waits until the started task has succeeded or failed.
 pub(super) async fn wait_for(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -170,7 +170,7 @@ pub(super) async fn wait_for(
     check_tasks(&session.wait(cluster, &task_ids(reply)).await?.unwrap_or_default())
 }
 
-/// Waits for the task that a verb has started, and shows the VM as it is then.
+/// Waits for the task that a command started, and shows the VM afterwards.
 pub(super) async fn finish(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -192,7 +192,7 @@ pub(super) async fn finish_with(
         return session.output.result(&outcome_json(&vm, reply.task, None), || number(&ids));
     };
     let task = ended.pop();
-    // By its id: another VM may have taken the name meanwhile.
+    // Use the ID, because another VM may have taken the name meanwhile.
     let vm = if task.is_some() { get(cluster, &vm.id).await.unwrap_or(vm) } else { vm };
     let checked = check_tasks(task.as_slice());
     // The reason for a failure goes to standard error.

@@ -1,4 +1,4 @@
-//! The verbs that change the state of one or several VMs: start, stop, migrate and the like.
+//! The commands that change the state of one or several VMs: start, stop, migrate and the like.
 
 use bellwether_proto::v1;
 use bellwether_types::text::shell_word;
@@ -91,7 +91,7 @@ impl Verb {
         act(cluster, self.word(), name, key.to_owned(), call).await
     }
 
-    /// The same for the verb after the one that `earlier` has carried out. A reboot has started its VM already.
+    /// Sends the request that follows the task `earlier`. A reboot has already started its VM.
     async fn send_after(
         &self,
         cluster: &Cluster,
@@ -174,12 +174,12 @@ pub async fn reboot(
     }
     let ended = session.wait(cluster, &task_ids(&reply)).await?.unwrap_or_default();
     check_tasks(&ended).map_err(|failure| if stop { failure } else { failure.remedy(force) })?;
-    // By its ID, because another VM may have taken the name during the shutdown.
+    // Use the ID, because another VM may have taken the name during the shutdown.
     let found = reply.vm.unwrap_or_default();
     finish(session, cluster, verbs[1].send_after(cluster, (vm, &found), ended.first()).await?).await
 }
 
-/// How far one of several VMs has got.
+/// The progress of one VM in a batch.
 struct Member {
     vm: v1::Vm,
     /// The task of the latest request, if it needed one.

@@ -1,4 +1,4 @@
-//! Turns the names of managed disks, networks and nodes into what a VM's specification holds.
+//! Resolves the names of managed disks, networks and nodes for a VM's specification.
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
@@ -81,7 +81,7 @@ async fn image_path(cluster: &Cluster, name: &str) -> Result<String, Failure> {
     })
 }
 
-/// The path of a VM's disk that is given by name or path. What is neither is left for the cluster to refuse.
+/// The path of a VM's disk that is given by name or path. Anything else is passed on for the cluster to refuse.
 pub async fn disk_path(cluster: &Cluster, vm: &str, disk: String) -> Result<String, Failure> {
     if disk.starts_with('/') {
         return Ok(disk);

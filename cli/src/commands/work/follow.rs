@@ -23,7 +23,7 @@ use crate::watch::{Rpc, Watcher, has_ended};
 
 /// How long a cancelled task gets to clean up before the command ends without it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a task that is too far along to be cancelled.
+/// How long the command waits for a task that is too far along to be cancelled.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub type Updates = Pin<Box<dyn Stream<Item = Result<v1::TaskProgress, Status>>>>;
@@ -45,7 +45,7 @@ pub fn updates<R: Reply>(replies: impl Stream<Item = Result<R, Status>> + 'stati
     Box::pin(replies.map(|reply| reply.map(R::into_update)))
 }
 
-/// What all kinds of progress have in common.
+/// The fields that all kinds of progress have.
 #[derive(Default, PartialEq, Eq, Debug)]
 struct Position<'a> {
     task: u64,
@@ -97,7 +97,7 @@ pub struct Follower<'a> {
     subject: &'a Subject,
     /// Describes the errors of the work, in place of [`stream_failure`].
     pub describe_error: Option<&'a dyn Fn(&Status) -> Failure>,
-    /// Ends the following early, at an update for which it is true.
+    /// Stops following at the first update for which this returns true.
     pub is_enough: fn(&v1::TaskProgress) -> bool,
     source: Source,
     /// 0 until the work has a task.
@@ -238,7 +238,7 @@ impl<'a> Follower<'a> {
     ) -> Result<v1::TaskProgress, Failure> {
         let (what, id) = (self.what, self.task);
         let mut stopped = cancelled(what, exit);
-        // The released exit code of disaster recovery, which may have done a part of its work.
+        // Disaster recovery keeps its released exit code, because it may have done part of its work.
         let is_recovery = *self.subject == Subject::Recovery;
         if is_recovery {
             stopped.exit = Exit::Unknown;
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_task_exits_with_1_unless_a_release_had_another_code() {
+    fn cancelled_task_exits_with_1_unless_a_released_code_differs() {
         let exit = |kind: &str, cancelled| {
             exit_if_cancelled(&v1::Task { kind: kind.into(), cancelled, ..Default::default() })
         };

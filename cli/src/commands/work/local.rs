@@ -40,7 +40,7 @@ impl<'a> Local<'a> {
         self.resume(0, work).await
     }
 
-    /// The same for a job whose first `done_bytes` an earlier one has dealt with.
+    /// Runs a job whose first `done_bytes` were handled by an earlier one.
     pub async fn resume<T: Send + 'static>(
         &mut self,
         done_bytes: u64,

@@ -70,7 +70,7 @@ fn nodes_fit_eighty_columns() {
 }
 
 #[test]
-fn vms_say_what_keeps_them() {
+fn vm_list_shows_why_a_vm_is_pending() {
     let waiting =
         v1::Vm { pending: "no node has 256 MiB left".into(), ..vm_of("b", "stopped", "") };
     let moving = v1::Vm { task: 7, ..vm_of("a", "running", "n1") };
@@ -92,7 +92,7 @@ fn a_paused_vm_says_who_paused_it() {
 }
 
 #[test]
-fn a_long_note_is_folded_at_a_terminal_and_whole_for_a_program() {
+fn long_note_wraps_at_a_terminal_but_not_in_a_pipe() {
     let pending = "n1: 128 MiB left, 256 wanted; n2: draining; n3: unknown since 12:00; ".repeat(3);
     let vms = vms(&[v1::Vm { pending: pending.clone(), ..vm_of("web-1", "stopped", "") }]);
     let folded = vms.render(Some(80));
@@ -161,7 +161,7 @@ fn a_measure_is_shown_in_the_unit_of_its_key() {
 }
 
 #[test]
-fn tasks_are_dated_from_now() {
+fn task_times_are_relative_to_now() {
     let failed = v1::Task { outcome: "failed".into(), error: "n2 is gone".into(), ..moved() };
     assert_eq!(
         lines(&tasks(&[failed], 90_000).render(Some(80))),
@@ -191,7 +191,7 @@ fn a_sheet_leaves_out_what_is_empty() {
 }
 
 #[test]
-fn what_waits_for_a_stop_and_where_a_nic_is_are_shown() {
+fn pending_changes_and_nic_attachment_are_shown() {
     let mut web = vm_of("web-1", "running", "n1");
     web.id = "018f0000-0000-7000-8000-0000deadbeef".into();
     web.next_changes = vec!["512 MiB of memory".into(), "2 vCPUs".into()];
@@ -208,7 +208,7 @@ fn what_waits_for_a_stop_and_where_a_nic_is_are_shown() {
 }
 
 #[test]
-fn the_cluster_shows_who_leads_who_lags_and_who_is_missing() {
+fn cluster_status_shows_leader_lagging_and_missing_members() {
     let controller = |name: &str, leader, matched, heard_ms_ago| v1::ControllerStatus {
         member: Some(v1::Member {
             id: 1,

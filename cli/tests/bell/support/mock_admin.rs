@@ -57,7 +57,7 @@ fn steps(id: u64) -> Vec<Task> {
 }
 
 impl MockAdmin {
-    /// Notes the call, and does what the server's behaviour demands before any answer.
+    /// Records the call, and applies the server's configured behaviour before any reply.
     async fn enter(&self, call: impl Into<String>) -> Result<(), Status> {
         self.calls.lock().unwrap().push(call.into());
         match self.behaviour {
@@ -78,7 +78,7 @@ impl MockAdmin {
         }
     }
 
-    /// How often a node was looked at since the last drain; 0 without one.
+    /// How often a node was queried since the last drain, or 0 if there was no drain.
     fn looks_since_drain(&self) -> usize {
         let calls = self.calls.lock().unwrap();
         let drained = calls.iter().rposition(|call| call.starts_with("drain "));
@@ -396,7 +396,7 @@ impl Admin for MockAdmin {
             text: format!("event {seq}"),
             ..Default::default()
         };
-        // A follower's stream ends early here, to be taken up again.
+        // With `follow`, the stream ends early so that the client has to resume it.
         let end = if follow { after + 2 } else { 5 };
         let events: Vec<_> = (after + 1..=end).map(|seq| Ok(event(seq))).collect();
         Ok(Response::new(Box::pin(tokio_stream::iter(events))))

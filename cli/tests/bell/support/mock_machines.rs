@@ -54,7 +54,7 @@ impl MockMachines {
 
 #[tonic::async_trait]
 impl Machines for MockMachines {
-    // It stands for a cluster before version 3 in these three.
+    // These three calls behave as in a cluster before version 3.
     async fn reboot_vm(&self, _: Request<RebootRequest>) -> Answer<VmReply> {
         Err(Status::unimplemented(""))
     }
@@ -76,7 +76,7 @@ impl Machines for MockMachines {
         let CloneRequest { vm, name, storage, network, .. } = request.into_inner();
         self.work(format!("clone {vm} {name} {storage} {}", network.unwrap().address), &name)
     }
-    /// Two pages, against the order of the IDs. `web-1` stops at the third listing.
+    /// Returns two pages, in reverse order of the IDs. `web-1` stops at the third listing.
     async fn find_vms(&self, request: Request<FindVmsRequest>) -> Answer<FindVmsReply> {
         let FindVmsRequest { tags, node, state, page_token, .. } = request.into_inner();
         let pages = self.calls.lock().unwrap().iter().filter(|it| it.starts_with("find")).count();

@@ -37,19 +37,19 @@ pub enum Behaviour {
     ServeAll,
     /// Answers every call with this status.
     Answer(fn() -> Status),
-    /// Ends, with all its connections, when it is asked anything.
+    /// Exits on the first request, and closes all its connections.
     Break,
-    /// Sends the first update of a watched task and ends then.
+    /// Sends the first update of a watched task, then exits.
     BreakWatching,
     /// Waits for a leader and has none.
     Leaderless,
     /// Never answers.
     Silent,
-    /// Streams what it has, and does not end the stream.
+    /// Streams its replies, but never ends the stream.
     Stall,
 }
 
-/// What a server was asked, in order.
+/// The calls that a server received, in order.
 pub type Calls = Arc<Mutex<Vec<String>>>;
 
 /// Takes the calls so far, without those that only look at a VM or a task.
@@ -63,7 +63,7 @@ pub fn take_requests(calls: &Calls) -> Vec<String> {
 pub struct Lab {
     pub base: tempfile::TempDir,
     pub report: InitReport,
-    /// What its servers were asked to provision.
+    /// The provisioning requests that its servers received.
     pub provisioned: Arc<Mutex<Vec<ProvisionRequest>>>,
     servers: Vec<Arc<Notify>>,
     hanging: Vec<TcpListener>,
@@ -102,14 +102,14 @@ impl Lab {
         (lab, calls)
     }
 
-    /// An endpoint at which nobody listens.
+    /// Adds an endpoint that refuses connections.
     pub fn nobody(&mut self) {
         self.endpoints.push("127.0.0.1:1".parse().unwrap());
     }
 
-    /// An endpoint at which no connection ever comes about, as of a host that is powered off.
+    /// Adds an endpoint at which connections never complete, like a host that is powered off.
     pub fn off(&mut self) {
-        // The kernel accepts for it, and nobody begins with TLS.
+        // The kernel accepts the connection, but no TLS handshake follows.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         self.endpoints.push(listener.local_addr().unwrap());
         self.hanging.push(listener);
@@ -120,7 +120,7 @@ impl Lab {
         self.serve_roles(behaviour, API_PORT_ROLES)
     }
 
-    /// The same for a port that serves these roles.
+    /// Starts a server whose port accepts these roles.
     pub fn serve_roles(&mut self, behaviour: Behaviour, roles: &[Role]) -> Calls {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         self.endpoints.push(listener.local_addr().unwrap());
@@ -137,7 +137,7 @@ impl Lab {
             calls: Arc::clone(&calls),
             provisioned: Arc::clone(&self.provisioned),
         });
-        // A runtime of its own, so that its end takes every connection with it, as a crash does.
+        // Use a separate runtime, so that stopping it closes every connection as a crash does.
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async move {
@@ -218,7 +218,7 @@ impl Lab {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        // A command that ends without reading its input breaks the pipe, which is its right.
+        // A command may exit without reading its input, which breaks the pipe.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         Ran::from(child.wait_with_output().unwrap())
     }

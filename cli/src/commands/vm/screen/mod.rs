@@ -17,7 +17,7 @@ use crate::commands::{Session, check_path};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 
-/// How long the keystrokes of one request take at most, so that its reply comes within the usual time.
+/// The maximum typing time of one request, so that its reply arrives within the usual timeout.
 const REQUEST_MS: u32 = 2000;
 const DELAY_MAX_MS: u32 = 1000;
 const TEXT_BYTES_MAX: u64 = 64 << 10;
@@ -46,7 +46,7 @@ pub async fn screenshot(session: &Session<'_>, args: &ScreenshotArgs) -> Result<
     session.output.result(&json, || format!("Saved {width}x{height} pixels to {}", escape(&file)))
 }
 
-/// A program that watches the file never sees half a picture.
+/// Writes the file atomically, so that a program that watches it never sees half a picture.
 fn save(path: &Path, png: &[u8], replace: bool) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     if replace && path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
