@@ -14,9 +14,9 @@ use tonic::{Code, Response, Status};
 
 use crate::wait::wait_for;
 
-/// One question to one controller.
+/// The timeout of one request to one controller.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// An election, and a restart of what was killed before it.
+/// Long enough for an election, and for the restart of a process that was killed before it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub type Client = AdminClient<Channel>;
@@ -38,7 +38,7 @@ impl Admin {
         Ok(Self { channels: endpoints.iter().map(connect).collect() })
     }
 
-    /// Knows no controller yet.
+    /// A client without controllers.
     pub fn none() -> Self {
         Self { channels: Vec::new() }
     }
@@ -48,7 +48,7 @@ impl Admin {
         AdminClient::new(self.channels[node - 1].clone())
     }
 
-    /// Asks one controller after the other until one answers. Only for what may be asked twice.
+    /// Tries one controller after another until one replies. Use it only for idempotent requests.
     pub async fn ask<T, F>(&self, question: impl Fn(Client) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -56,7 +56,7 @@ impl Admin {
         self.ask_over(|channel| question(AdminClient::new(channel))).await
     }
 
-    /// The same for the other services of a controller.
+    /// Like `ask`, for a controller's other services.
     pub async fn ask_over<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -74,7 +74,7 @@ impl Admin {
                     _ => {}
                 }
             }
-            // The controllers answer "not now" at once; asking again needs a pace.
+            // Controllers refuse at once while they are unavailable, so pause between retries.
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -151,7 +151,7 @@ impl Admin {
         Ok(self.ask(async |mut c| c.create_join_token(request.clone()).await).await?.token)
     }
 
-    /// Waits until a task has ended, well or not.
+    /// Waits until a task has succeeded or failed.
     pub async fn task_ended(&self, id: u64, timeout: Duration) -> Result<v1::Task> {
         let what = format!("task {id} to end");
         wait_for(&what, timeout, async || {
@@ -164,7 +164,7 @@ impl Admin {
         .await
     }
 
-    /// Waits until a task is done; its failure is an error.
+    /// Waits until a task has succeeded, and returns an error if it fails.
     pub async fn task_done(&self, id: u64, timeout: Duration) -> Result<v1::Task> {
         let task = self.task_ended(id, timeout).await?;
         match task.outcome.as_str() {
@@ -173,7 +173,7 @@ impl Admin {
         }
     }
 
-    /// Waits until a VM is in a state and no task works on it.
+    /// Waits until a VM is in one of `states` and has no running task.
     pub async fn settled(&self, vm: &str, states: &[&str], timeout: Duration) -> Result<v1::Vm> {
         let what = format!("VM {vm} to be {}", states.join(" or "));
         wait_for(&what, timeout, async || {
@@ -206,7 +206,7 @@ impl Admin {
     }
 }
 
-/// Whether asking again, or asking another controller, can help. Only a failed connection has a source.
+/// Whether the error is transient, so that a retry can help. Only a connection failure has a source.
 fn is_passing(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
         || (status.code() == Code::Unknown && std::error::Error::source(status).is_some())

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use tokio::process::Command;
 
-/// No command takes longer, unless something hangs.
+/// A command that takes longer than this is assumed to hang.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// `bell` with the contexts of one cluster.
@@ -19,7 +19,7 @@ pub struct Bell {
     timeout: Duration,
 }
 
-/// What a command printed, and how it ended.
+/// A command's output and exit code.
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub code: i32,
@@ -32,12 +32,12 @@ impl Bell {
         Self { program: program.to_owned(), config: config.to_owned(), timeout: COMMAND_TIMEOUT }
     }
 
-    /// The same, for commands that may take this long.
+    /// A copy with a different command timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// How a person would say it.
+    /// The command as a user would type it.
     pub fn words(&self) -> String {
         format!("{} --config {}", self.program.display(), self.config.display())
     }
@@ -46,12 +46,12 @@ impl Bell {
         &self.config
     }
 
-    /// Runs a command to its end, whatever that is.
+    /// Runs a command to completion, whatever its exit code.
     pub async fn run(&self, arguments: &[&str]) -> Result<Answer> {
         self.run_with_input(arguments, Stdio::null()).await
     }
 
-    /// The same, with a standard input.
+    /// Runs a command with the given standard input.
     pub async fn run_with_input(&self, arguments: &[&str], input: Stdio) -> Result<Answer> {
         let mut command = Command::new(&self.program);
         // Not `--config`, which `bell` would add to each command that it suggests.
@@ -67,7 +67,7 @@ impl Bell {
         })
     }
 
-    /// Runs a command that must succeed, and gives its output.
+    /// Runs a command that must succeed, and returns its output.
     pub async fn text(&self, arguments: &[&str]) -> Result<String> {
         let answer = self.run(arguments).await?;
         match answer.code {
@@ -86,7 +86,7 @@ impl Bell {
             .with_context(|| format!("`bell {}` printed no JSON: {text}", all.join(" ")))
     }
 
-    /// Runs a command that must be refused with this exit code and these words; `a|b` is either.
+    /// Runs a command that must fail with this exit code and print these words. `a|b` matches either word.
     pub async fn refused(&self, arguments: &[&str], code: i32, words: &[&str]) -> Result<Answer> {
         let answer = self.run(arguments).await?;
         let line = arguments.join(" ");

@@ -20,7 +20,7 @@ pub struct Binaries {
     pub agent: PathBuf,
     pub vmm: PathBuf,
     pub bell: PathBuf,
-    /// Also the cluster's reaper.
+    /// This program is also the cluster's reaper.
     pub demo: PathBuf,
     /// In the build directory, until [`Binaries::unpack_guest`].
     pub guest: PathBuf,
@@ -45,7 +45,7 @@ impl Binaries {
         })
     }
 
-    /// The same, with the controller, agent, VMM and `bell` of another release.
+    /// Replaces the controller, agent, VMM and `bell` with those of another release.
     pub fn of_release(self, directory: &Path) -> Result<Self> {
         let program = |name| find_program(name, &[directory.to_owned()]);
         Ok(Self {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 
 const SECTOR: usize = 512;
 const IMAGE_BYTES: usize = 4 << 20;
-/// The most that the loader reads.
+/// The maximum size that the loader reads.
 const GUEST_BYTES_MAX: usize = 0x7_0000;
 const LOAD_ADDRESS: usize = 0x10_0000;
 /// The journal is off, because it would overwrite the loader.

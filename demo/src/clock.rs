@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Compiles the library. A C compiler is there wherever Rust programs can be linked.
+/// Compiles the library. Any machine that can link Rust programs has a C compiler.
 pub fn build_library(root: &Path) -> Result<PathBuf> {
     let source = root.join("fakeclock.c");
     std::fs::write(&source, include_str!("fakeclock.c")).context("write the library's source")?;
@@ -35,14 +35,13 @@ impl WallClock {
         Ok(clock)
     }
 
-    /// From now on the node's clock is so many seconds off. The file is mapped by the processes, so
-    /// it is written in place.
+    /// Offsets the node's clock by `seconds` from now on. The processes map the file, so it is written in place.
     pub fn set(&self, seconds: i64) -> Result<()> {
         let file = File::options().write(true).open(&self.file).context("open the clock's file")?;
         file.write_all_at(&seconds.to_le_bytes(), 0).context("write the clock's file")
     }
 
-    /// What the node's processes need in their environment.
+    /// The environment variables that the node's processes need.
     pub fn environment(&self) -> [(String, String); 2] {
         let path = |path: &Path| path.display().to_string();
         [
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_jumps_for_those_that_load_the_library() {
+    fn clock_jumps_for_processes_that_preload_the_library() {
         let dir = std::env::temp_dir().join(format!("bw-clock-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&dir).unwrap();
         let clock = WallClock::create(&build_library(&dir).unwrap(), &dir).unwrap();

@@ -43,12 +43,12 @@ pub struct Cluster {
     failpoints: Option<Failpoints>,
     binaries: Binaries,
     reaper: Reaper,
-    /// Set by [`Cluster::finish`]: nothing needs to be kept for a person to look at.
+    /// Set by [`Cluster::finish`]. Nothing then needs to be kept for debugging.
     finished: bool,
 }
 
 impl Cluster {
-    /// Makes a cluster and waits until all of it is up.
+    /// Creates a cluster, and waits until it is fully up.
     pub async fn start(options: Options) -> Result<Self> {
         bellwether_pki::install_crypto_provider();
         let mut cluster = Self::prepare(&options)?;
@@ -117,7 +117,7 @@ impl Cluster {
         })
     }
 
-    /// The first controller.
+    /// Creates the cluster with its first controller.
     async fn found(&mut self) -> Result<()> {
         let data_dir = self.nodes[0].controller_dir().display().to_string();
         let address = self.nodes[0].address.to_string();
@@ -154,7 +154,7 @@ impl Cluster {
         wait_for("the first controller to lead", UP, async || {
             let status = first.clone().get_cluster_status(v1::ClusterStatusRequest {}).await?;
             let status = status.into_inner();
-            // It leads a moment before it has written down that there is a cluster.
+            // The controller becomes the leader shortly before it commits the cluster's creation.
             Ok((status.leader == 1 && !status.controllers.is_empty()).then_some(()))
         })
         .await
@@ -189,7 +189,7 @@ impl Cluster {
         self.nodes[index].start_agent()
     }
 
-    /// Lets a host that was replaced join as its predecessor did.
+    /// Joins a replaced host to the cluster in the same way as its predecessor.
     pub async fn rejoin(&mut self, number: usize) -> Result<()> {
         self.add_controller(number - 1).await?;
         self.add_agent(number - 1).await
@@ -202,7 +202,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A token as an administrator gets one.
+    /// Creates a join token with `bell`, as an administrator would.
     pub async fn join_token(&self, role: &str) -> Result<String> {
         let text = self.bell.text(&["cluster", "join-token", "--role", role]).await?;
         Ok(text.trim().to_owned())
@@ -224,7 +224,7 @@ impl Cluster {
         .await
     }
 
-    /// Each controller by itself: one that is down still votes on paper.
+    /// Queries each controller directly, because one that is down is still listed as a voter.
     async fn all_answer(&self) -> Result<()> {
         for node in &self.nodes {
             let mut client = self.admin.of(node.number);
@@ -285,7 +285,7 @@ impl Cluster {
         numbers.find(|number| !not.contains(number)).context("there is no other node")
     }
 
-    /// The number of the node whose controller leads, as the controllers themselves say.
+    /// The number of the node whose controller is the leader, according to the controllers.
     pub async fn leader(&self) -> Result<usize> {
         wait_for("a leader", UP, async || {
             let leader = self.admin.status().await?.leader;
@@ -311,12 +311,12 @@ impl Cluster {
         self.wait_whole().await
     }
 
-    /// Where the sockets of the VMMs of each node are.
+    /// The directories that hold each node's VMM sockets.
     pub fn runtime_dirs(&self) -> Vec<(usize, PathBuf)> {
         self.nodes.iter().map(|node| (node.number, node.runtime_dir())).collect()
     }
 
-    /// The VMMs of a VM, ended ones included as long as their directories are there.
+    /// The VMMs of a VM, including those that have exited but whose directories still exist.
     pub fn incarnations(&self, vm_id: &str) -> Vec<Incarnation> {
         vmm::incarnations(&self.runtime_dirs(), vm_id)
     }
@@ -366,7 +366,7 @@ impl Cluster {
         self.number_of(&self.admin.vm(vm).await?.node)
     }
 
-    /// Moves a VM and waits for the end of it.
+    /// Migrates a VM, and waits for the migration to finish.
     pub async fn migrate(&self, vm: &str, to: usize) -> Result<v1::Task> {
         let name = self.nodes[to - 1].name.clone();
         let task = self.admin.migrate(vm, &name).await?;
@@ -380,7 +380,7 @@ impl Cluster {
             if task != 0 {
                 self.admin.task_ended(task, UP).await?;
             }
-            // Deleting ends by a task, after which the VM is unknown.
+            // Deletion runs as a task, after which the VM is not found.
             match self.admin.delete(vm).await {
                 Err(status) if status.code() == tonic::Code::NotFound => Ok(Some(())),
                 Err(status) => Err(status.into()),
@@ -402,7 +402,7 @@ impl Cluster {
         }
     }
 
-    /// Leaves everything running; nobody will clean up but the person who reads this.
+    /// Leaves everything running. The user has to clean up.
     pub fn keep(mut self) -> PathBuf {
         let root = self.root.clone();
         self.reaper.dismiss();

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::wait::wait_for;
 
-/// The directory that all processes of a cluster look into at each point.
+/// The directory that all processes of a cluster check at each failpoint.
 #[derive(Clone, Debug)]
 pub struct Failpoints {
     dir: PathBuf,
@@ -24,7 +24,7 @@ impl Failpoints {
         format!("dir:{}", self.dir.display())
     }
 
-    /// Whoever comes to the point waits there.
+    /// Makes any process that reaches the failpoint wait there.
     pub fn hold(&self, point: &str) -> Result<Hold> {
         let hold = Hold { dir: self.dir.clone(), point: point.to_owned() };
         hold.forget_reached()?;
@@ -32,7 +32,7 @@ impl Failpoints {
         Ok(hold)
     }
 
-    /// Whoever comes to the point first is killed there.
+    /// Kills the first process that reaches the failpoint.
     pub fn kill(&self, point: &str) -> Result<()> {
         write(&self.dir.join(format!("{point}.kill")), "")
     }
@@ -47,7 +47,7 @@ impl Failpoints {
         for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
             match std::fs::remove_file(&path) {
-                // A process that takes its own kill file away was quicker.
+                // A process may already have removed its own kill file.
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(error).with_context(|| format!("remove {}", path.display()));
                 }
@@ -58,14 +58,14 @@ impl Failpoints {
     }
 }
 
-/// Written under another name first: who sees it can read the whole of it.
+/// Writes under a temporary name and renames, so that readers never see a partial file.
 fn write(path: &Path, text: &str) -> Result<()> {
     let tmp = path.with_extension("new");
     std::fs::write(&tmp, text).with_context(|| format!("write {}", tmp.display()))?;
     std::fs::rename(&tmp, path).with_context(|| format!("arm {}", path.display()))
 }
 
-/// A point that is armed. Dropping it lets everybody go.
+/// An armed failpoint. Dropping it releases all waiting processes.
 #[derive(Debug)]
 pub struct Hold {
     dir: PathBuf,
@@ -89,7 +89,7 @@ impl Hold {
         std::fs::read_to_string(self.file("reached")).ok()?.trim().parse().ok()
     }
 
-    /// Waits until a process has come to the point.
+    /// Waits until a process has reached the failpoint.
     pub async fn wait_reached(&self, timeout: Duration) -> Result<u32> {
         let what = format!("a process to reach {}", self.point);
         wait_for(&what, timeout, async || Ok(self.reached())).await

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use bellwether_proto::v1;
 
-/// What a test's VM is like.
+/// The configuration of a test's VM.
 #[derive(Clone, Debug)]
 pub struct Guest {
     pub name: String,
@@ -19,11 +19,11 @@ pub struct Guest {
     pub never_restart: bool,
 }
 
-/// Room for the whole journal: 8192 sectors.
+/// Space for the whole journal: 8192 sectors.
 const DISK_BYTES: u64 = 8192 * 512;
 
 impl Guest {
-    /// A small VM: quick to boot and to move.
+    /// A small VM that is quick to boot and to migrate.
     pub fn small(name: &str, kernel: &Path) -> Self {
         Self {
             name: name.to_owned(),

@@ -11,14 +11,14 @@ use journal_format::{BadRecord, Record, SECTOR_BYTES, decode};
 /// The guest's default for `journal_sectors`.
 const JOURNAL_SECTORS: u64 = 8192;
 
-/// What a scan of the raw disk found.
+/// The result of a scan of the raw disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Journal {
     pub records: u64,
     pub last: u64,
     /// Sectors that hold neither zeros nor the record that belongs there.
     pub bad: u64,
-    /// Numbers of records that must be there and are not.
+    /// The numbers of the missing records.
     pub holes: Vec<u64>,
     /// The numbers of the records that are there.
     seqs: std::collections::BTreeSet<u64>,

@@ -15,7 +15,7 @@
 //! line or environment. A second process, the reaper, does the same if the harness dies, so that nothing is left
 //! after a panic or a `kill -9`.
 #![forbid(unsafe_code)]
-// People and test logs read what this prints.
+// This output is meant for the terminal and for test logs.
 #![allow(clippy::print_stderr)]
 
 pub mod admin;

@@ -24,7 +24,7 @@ pub enum Line {
     Pattern {
         verified: u64,
     },
-    /// By this time of its own the guest has rewritten so many pages.
+    /// The number of pages that the guest has rewritten by this time on its own clock.
     Stats {
         ns: u64,
         written: u64,
@@ -34,7 +34,7 @@ pub enum Line {
     /// The guest's agent has stopped all writes.
     Frozen,
     Thawed,
-    /// A `change` command has rewritten and flushed so many bytes of the disk.
+    /// A `change` command has rewritten and flushed this many bytes of the disk.
     Changed(u64),
     /// A rate was changed as asked.
     Rate,
@@ -65,7 +65,7 @@ impl Line {
                 let mut numbers = rest.split(' ');
                 let number = numbers.next()?.parse().ok()?;
                 let ns = numbers.next()?.parse().ok()?;
-                // The third number says that all was well; without it the line is torn.
+                // The third number confirms that all was well. A line without it is torn.
                 (numbers.next()? == "1").then_some(Self::Tick { number, ns })?
             }
             "pause" => {

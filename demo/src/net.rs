@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
 use anyhow::{Result, bail};
 
-/// What a node may listen on.
+/// The ports that a node may listen on.
 pub const API_PORT: u16 = 7400;
 pub const RAFT_PORT: u16 = 7401;
 pub const JOIN_PORT: u16 = 7402;
@@ -12,7 +12,7 @@ pub const AGENT_PORT: u16 = 7410;
 pub const WEB_PORT: u16 = 7443;
 const PORTS: [u16; 5] = [API_PORT, RAFT_PORT, JOIN_PORT, AGENT_PORT, WEB_PORT];
 
-/// A chosen range is taken by another cluster at the same time about once in 40,000 runs.
+/// The number of ranges to try. Another cluster picks the same range at the same time about once in 40,000 runs.
 const TRIES: usize = 50;
 
 /// A network `127.a.b.0` on which the ports of the first `nodes` addresses are free.

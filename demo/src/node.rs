@@ -14,10 +14,10 @@ use crate::net::{AGENT_PORT, API_PORT, JOIN_PORT, RAFT_PORT};
 use crate::process::{Daemon, NODE_ENV, ROOT_ENV, kill_all_of, processes_of};
 use crate::storage::mount_tmpfs;
 
-/// How long a program may take to join: it waits for one commit.
+/// The timeout for a program to join, which takes one commit.
 const JOIN_TIME: Duration = Duration::from_secs(30);
 
-/// What all nodes of a cluster have in common.
+/// The settings that all nodes of a cluster share.
 #[derive(Clone, Debug)]
 pub struct Setting {
     pub binaries: Binaries,
@@ -34,7 +34,7 @@ pub struct Setting {
     pub clock_library: Option<PathBuf>,
 }
 
-/// A host of the cluster, as far as one kernel can have several.
+/// A host of the cluster, simulated as far as that is possible on a shared kernel.
 #[derive(Debug)]
 pub struct Node {
     pub number: usize,
@@ -50,7 +50,7 @@ pub struct Node {
 impl Node {
     pub fn create(number: usize, address: IpAddr, setting: Setting) -> Result<Self> {
         let name = format!("node{number}");
-        // Short, because the VMMs' sockets lie below it and their paths end at 107 bytes.
+        // Keep the path short: the VMMs' sockets are below it, and their paths are limited to 107 bytes.
         let dir = setting.root.join(format!("n{number}"));
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         let library = setting.clock_library.as_deref();
@@ -79,8 +79,8 @@ impl Node {
         self.dir.join("r")
     }
 
-    /// In memory, as on a host. Without the right to mount it is on the disk with the rest, and an
-    /// agent's records wait for the disk's journal.
+    /// Creates the runtime directory in memory, as on a real host. Without permission to mount, it stays on the disk,
+    /// and an agent's writes then wait for the disk's journal.
     fn make_runtime_dir(&self) -> Result<()> {
         let path = self.runtime_dir();
         std::fs::create_dir(&path).with_context(|| format!("create {}", path.display()))?;
@@ -131,7 +131,7 @@ impl Node {
         common.chain([root, own]).chain(clock).collect()
     }
 
-    /// Lets a program become a member with a token.
+    /// Joins a controller or an agent to the cluster with a token.
     pub async fn join(&self, role: &str, token: &str) -> Result<()> {
         let (program, data_dir) = match role {
             "controller" => (&self.setting.binaries.controller, self.controller_dir()),
@@ -188,7 +188,7 @@ impl Node {
         Ok(())
     }
 
-    /// From now on what this node takes for the time of day is so many seconds off.
+    /// Offsets this node's wall clock by `seconds` from now on.
     pub fn set_clock(&self, seconds: i64) -> Result<()> {
         self.clock.as_ref().context("this cluster was started without wall clocks")?.set(seconds)
     }
@@ -200,14 +200,14 @@ impl Node {
         }
     }
 
-    /// SIGKILL to the agent alone; its VMMs go on.
+    /// Sends SIGKILL to the agent alone. Its VMMs keep running.
     pub fn kill_agent(&mut self) {
         if let Some(daemon) = self.agent.take() {
             daemon.kill();
         }
     }
 
-    /// What a service manager does: SIGTERM, and a restart.
+    /// Restarts the agent with SIGTERM, as a service manager does.
     pub fn restart_agent_gracefully(&mut self) -> Result<bool> {
         let ended = match self.agent.take() {
             Some(daemon) => daemon.terminate(Duration::from_secs(10))?,
@@ -266,7 +266,7 @@ impl Node {
         self.kill_agent();
     }
 
-    /// Another host under the same name and address: it is a member of nothing yet.
+    /// Replaces the host with a blank one that has the same name and address.
     pub fn replace(&mut self) -> Result<()> {
         self.power_off();
         for dir in [self.controller_dir(), self.agent_dir(), self.runtime_dir()] {
@@ -275,7 +275,7 @@ impl Node {
         self.new_boot_id()
     }
 
-    /// A new boot: what lies in `/run` is gone, and nothing runs that was not started now.
+    /// Boots the node: `/run` is emptied, and no process of the previous boot may remain.
     pub fn power_on(&mut self) -> Result<()> {
         if !processes_of(&self.dir).is_empty() {
             bail!("{} is still running", self.name);
@@ -287,7 +287,7 @@ impl Node {
     }
 }
 
-/// Removes what is in a directory, and not the directory: something may be mounted on it.
+/// Empties a directory without removing it, because it may be a mount point.
 fn empty(dir: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

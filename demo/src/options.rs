@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-/// Where the cluster's shared storage lies.
+/// The location of the cluster's shared storage.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum StorageKind {
     /// A directory of the cluster's temporary directory.
     #[default]
     Directory,
-    /// A file system of its own with so many MiB, so that it can be full. It needs the right to mount.
+    /// A separate file system of this size, so that it can fill up. It needs permission to mount.
     Tmpfs { mib: u64 },
     /// A directory made below this one, on the storage that is to be measured.
     Below(PathBuf),
@@ -20,9 +20,9 @@ pub struct Options {
     /// The name of the cluster.
     pub name: &'static str,
     pub nodes: usize,
-    /// Each node has an agent; without them these are controllers alone.
+    /// Whether each node has an agent. Otherwise the nodes have only controllers.
     pub agents: bool,
-    /// Memory that VMs may have on each node. Given, so that tests do not depend on the machine.
+    /// The memory available to VMs on each node. It is fixed, so that tests do not depend on the machine.
     pub memory_mib: u64,
     pub storage: StorageKind,
     /// Let tests hold and kill processes at named points; needs a debug build.
@@ -35,7 +35,7 @@ pub struct Options {
     pub max_cluster_version: Option<u32>,
     /// Lines of each node's `agent.toml`.
     pub agent: Vec<(&'static str, u64)>,
-    /// Let agents set up networks. Those of one kernel would undo each other's work.
+    /// Let agents set up networks. Agents that share a kernel would undo each other's work.
     pub manage_networks: bool,
     /// A command that each agent's command line is appended to. It must `exec` the agent.
     pub agent_wrapper: Vec<String>,
@@ -44,7 +44,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// For tests in which no node fails: a machine that is busy must not look like one that is gone.
+    /// Longer timeouts for tests in which no node fails, so that a busy machine is not mistaken for a dead one.
     pub fn patient(nodes: usize) -> Self {
         Self { nodes, timing: vec![("suspect_after_ms", 6_000)], ..Self::default() }
     }

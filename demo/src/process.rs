@@ -13,15 +13,15 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// Every process of a cluster carries the cluster's directory in this variable.
 pub const ROOT_ENV: &str = "BELLWETHER_TEST_ROOT";
-/// And the directory of its node in this one.
+/// This variable holds the directory of the process's node.
 pub const NODE_ENV: &str = "BELLWETHER_TEST_NODE";
 
 const PROGRAMS: [&str; 4] = ["bellwether-controller", "bellwether-agent", "bellwether-vmm", "bell"];
 /// The hidden subcommand of the agent that a jailer runs, and what [`Found::program`] calls it.
 pub const JAILER: &str = "jailer";
-/// A killed process is gone after this, unless the kernel is in trouble.
+/// A killed process exits within this time, unless the kernel is in trouble.
 const GONE_AFTER: Duration = Duration::from_secs(10);
-/// An agent that is being killed may start one more VMM; so the search is repeated.
+/// The search is repeated, because an agent that is being killed may start one more VMM.
 const ROUNDS: usize = 20;
 
 /// A controller or an agent that the harness started. Killed when dropped.
@@ -54,7 +54,7 @@ impl Daemon {
         self.kill_and_reap();
     }
 
-    /// SIGTERM, as a service manager ends it; SIGKILL when it does not listen.
+    /// Sends SIGTERM as a service manager does, and SIGKILL if the process does not exit in time.
     pub fn terminate(mut self, patience: Duration) -> Result<bool> {
         let held = Held::open(self.child.id())?;
         held.signal(Signal::TERM);
@@ -68,7 +68,7 @@ impl Daemon {
     }
 
     fn kill_and_reap(&mut self) {
-        // Both fail only when it has ended already, which is what is wanted.
+        // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -85,7 +85,7 @@ fn append(path: &Path) -> Result<File> {
     file.with_context(|| format!("open {}", path.display()))
 }
 
-/// A process that is held by a pidfd, so that its number cannot come to mean another.
+/// A process held by a pidfd, which is safe against PID reuse.
 struct Held {
     fd: rustix::fd::OwnedFd,
 }
@@ -124,7 +124,7 @@ impl Found {
     }
 }
 
-/// All living programs of Bellwether that belong to a directory: a whole cluster's, or a node's.
+/// All live Bellwether processes that belong to the directory of a cluster or a node.
 pub fn processes_of(dir: &Path) -> Vec<Found> {
     pids().filter_map(|pid| look_at(pid, dir)).collect()
 }
@@ -187,21 +187,21 @@ pub fn kill(found: &Found) {
     }
 }
 
-/// SIGSTOP: the process is there and does nothing, like a host that hangs.
+/// Sends SIGSTOP, to simulate a host that hangs.
 pub fn freeze(found: &Found) {
     if let Some(held) = hold(found) {
         held.signal(Signal::STOP);
     }
 }
 
-/// SIGCONT: it goes on as if no time had passed.
+/// Sends SIGCONT to resume a frozen process.
 pub fn thaw(found: &Found) {
     if let Some(held) = hold(found) {
         held.signal(Signal::CONT);
     }
 }
 
-/// The number may have come to mean another process since, so it is looked at again once it is held.
+/// Opens a pidfd and then checks the process again, because its PID may have been reused.
 fn hold(found: &Found) -> Option<Held> {
     let held = Held::open(found.pid).ok()?;
     let cmdline = std::fs::read(format!("/proc/{}/cmdline", found.pid)).ok()?;
@@ -209,7 +209,7 @@ fn hold(found: &Found) -> Option<Held> {
     (found.arguments.first()?.as_bytes() == first).then_some(held)
 }
 
-/// SIGKILL to everything that belongs to a directory, as near to one instant as it goes.
+/// Sends SIGKILL to everything that belongs to a directory, as simultaneously as possible.
 pub fn kill_all_of(dir: &Path) {
     for _ in 0..ROUNDS {
         let found = processes_of(dir);
@@ -225,7 +225,7 @@ pub fn kill_all_of(dir: &Path) {
     }
 }
 
-/// Removes a cluster's directory; a file system that was mounted in it goes first.
+/// Removes a cluster's directory, after unmounting any file system in it.
 pub fn remove_root(root: &Path) {
     for mounted in mounts_below(root) {
         let _ = rustix::mount::unmount(&mounted, rustix::mount::UnmountFlags::DETACH);

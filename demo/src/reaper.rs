@@ -13,7 +13,7 @@ use crate::process::{kill_all_of, remove_root};
 
 /// Short, and not in TMPDIR, because the VMMs' sockets lie below it. Eight hexadecimal digits follow.
 const ROOT_PREFIX: &str = "/tmp/bw-";
-/// What a harness writes to the reaper when there is nothing to remove.
+/// The message that tells the reaper that there is nothing to remove.
 const DISMISSED: &[u8] = b"dismissed";
 
 /// Creates the directory of a new cluster.

@@ -14,7 +14,7 @@ use crate::wan::{Shape, Wan};
 use crate::watch::{Heard, NODES_PER_SITE};
 use crate::{Cluster, Watch, wait_for};
 
-/// Pairs two clusters under their own names. They are the ends 0 and 1 of the link, and have no other way to each other.
+/// Pairs two clusters under their own names. They are ends 0 and 1 of the link, and have no other route to each other.
 pub async fn pair(sites: [&Cluster; 2], shape: Shape) -> Result<Wan> {
     let ([first, second], mut wan) = (sites, Wan::new(shape));
     let invite = with_addresses(&mut wan, 1, second, &["site", "invite", first.name()])?;

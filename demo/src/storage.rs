@@ -12,7 +12,7 @@ use crate::options::StorageKind;
 pub struct Storage {
     path: PathBuf,
     mounted: bool,
-    /// Outside of the cluster's directory, so that it must be removed by itself.
+    /// Whether it is outside the cluster's directory, and so must be removed separately.
     outside: bool,
 }
 
@@ -51,7 +51,7 @@ impl Storage {
     }
 }
 
-/// Mounts a file system in memory on a directory. Whoever removes the cluster's directory unmounts it.
+/// Mounts a tmpfs on a directory. Removing the cluster's directory unmounts it.
 pub fn mount_tmpfs(path: &Path, options: &str) -> Result<()> {
     let options = std::ffi::CString::new(options)?;
     mount("bellwether-test", path, "tmpfs", MountFlags::empty(), options.as_c_str())

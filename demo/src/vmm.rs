@@ -12,7 +12,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-/// A VMM that is well answers in microseconds; one that is being killed never does.
+/// A healthy VMM replies in microseconds, and one that is being killed never does.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One incarnation of a VM on one node: a VMM process, or what is left of it.
@@ -59,18 +59,19 @@ pub async fn connect(socket: &Path) -> Result<VmmClient<Channel>> {
     Ok(VmmClient::new(channel))
 }
 
-/// Types a line on the guest's console. It may be lost if what this gives is dropped before the guest has it.
+/// Types a line on the guest's console. The line may be lost if the returned stream is dropped before the guest reads
+/// it.
 pub async fn type_line(socket: &Path, line: &str) -> Result<Streaming<v1::ConsoleOutput>> {
     let input = v1::ConsoleInput { data: format!("{line}\n").into_bytes() };
     Ok(connect(socket).await?.console(tokio_stream::once(input)).await?.into_inner())
 }
 
-/// What a VMM says of itself.
+/// Queries a VMM's status.
 pub async fn status(socket: &Path) -> Result<v1::VmmStatus> {
     status_over(socket, &mut None).await
 }
 
-/// The same for who asks again and again: a connection that has worked is kept.
+/// Queries a VMM's status for a caller that polls. A working connection is kept for reuse.
 pub async fn status_over(
     socket: &Path,
     kept: &mut Option<VmmClient<Channel>>,

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Between two looks. Short against everything that is waited for, long against the cost of a look.
+/// The polling interval: short compared with what is awaited, and long compared with the cost of a poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Asks again and again until there is an answer. An error of the probe counts as "not yet": while
-/// things are killed on purpose, most questions fail for a while; the last one is in the report.
+/// Polls until the probe returns a value. An error counts as "not yet", because most requests fail for a while when
+/// processes are killed on purpose. A timeout reports the last error.
 pub async fn wait_for<T>(
     what: &str,
     timeout: Duration,
@@ -26,14 +26,14 @@ pub async fn wait_for<T>(
             Ok(Ok(Some(found))) => return Ok(found),
             Ok(Ok(None)) => "the condition is not met".clone_into(&mut last),
             Ok(Err(error)) => last = format!("{error:#}"),
-            // The time may have ended shortly after the question: the answer before it says more.
+            // The deadline may have passed just after the probe began, so the previous result is more informative.
             Err(_) => last.push_str(" (and the last probe timed out)"),
         }
     }
     bail!("waited {timeout:?} for {what}: {last}")
 }
 
-/// The form for conditions that need no question to anybody.
+/// Waits for a condition that can be checked synchronously.
 pub async fn wait_until(
     what: &str,
     timeout: Duration,

@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const PIECE_BYTES: usize = 32 << 10;
 const PIECES_IN_FLIGHT_MAX: usize = 1024;
-/// A sender is held back once the link has this much to do.
+/// A sender blocks once the link has this much data queued.
 const QUEUE_TIME: Duration = Duration::from_millis(10);
-/// Otherwise the kernel would add a queue of megabytes.
+/// Limits the receive buffer, or the kernel would add a queue of megabytes.
 const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;
 
 #[derive(Clone, Copy, Debug)]
@@ -46,14 +46,14 @@ impl Shape {
 pub enum Cut {
     /// Open and new connections are reset.
     Reset,
-    /// Nothing arrives, and nobody is told. Connections that both ends keep open continue afterwards.
+    /// Data is silently held back. Connections that both ends keep open continue afterwards.
     BlackHole,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Condition {
     cut: Option<Cut>,
-    /// Counted, so that no connection misses a short cut.
+    /// A counter, so that no connection misses a brief outage.
     resets: u64,
 }
 
@@ -67,7 +67,7 @@ struct Direction {
 struct Link {
     shape: Shape,
     condition: watch::Sender<Condition>,
-    /// By the end that receives.
+    /// Indexed by the receiving end.
     towards: [Direction; 2],
 }
 
@@ -114,7 +114,7 @@ impl Wan {
         self.link.towards[end].delivered_bytes.load(Ordering::Relaxed)
     }
 
-    /// The same for both ends together.
+    /// The TCP payload that has arrived at both ends together.
     pub fn bytes(&self) -> u64 {
         self.bytes_to(0) + self.bytes_to(1)
     }

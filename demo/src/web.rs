@@ -1,4 +1,4 @@
-//! What a cluster needs for its REST API and its web console: logins, tokens and an image.
+//! Sets up logins, tokens and an image for a cluster's REST API and web console.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -12,11 +12,11 @@ use tokio_stream::StreamExt;
 use super::{Shared, lock};
 use crate::vmm::{self, Incarnation};
 
-/// Between two looks for new incarnations: short against the time that a VMM needs to get ready.
+/// The interval between scans for new incarnations. It is short compared with a VMM's startup time.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
-/// Between two questions for the status.
+/// The interval between status queries.
 const SAMPLE: Duration = Duration::from_millis(40);
-/// Between two attempts to attach to a console that is not there yet.
+/// The delay between attempts to attach to a console that does not exist yet.
 const ATTACH: Duration = Duration::from_millis(10);
 
 pub async fn follow(runtime_dirs: Vec<(usize, PathBuf)>, vm_id: String, record: Shared) {
@@ -42,7 +42,7 @@ async fn follow_one(incarnation: Incarnation, who: usize, record: Shared) {
     );
 }
 
-/// As long as its directory is there, the VMM may come or come back.
+/// The VMM may start or respond again for as long as its directory exists.
 fn may_answer(socket: &Path) -> bool {
     socket.parent().is_some_and(Path::exists)
 }
@@ -53,7 +53,7 @@ async fn read_console(socket: &Path, who: usize, record: &Shared) {
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while may_answer(socket) {
         pace.tick().await;
-        // An error is a VMM that has ended or has not begun: the loop's condition tells which.
+        // An error means that the VMM has exited or has not started yet. The loop's condition tells which.
         let _ = attach(socket, &mut reader, record).await;
     }
 }
@@ -64,7 +64,7 @@ async fn attach(socket: &Path, reader: &mut Reader, record: &Shared) -> Result<(
     let (_input, receiver) = tokio::sync::mpsc::channel::<v1::ConsoleInput>(1);
     let input = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut output = client.console(input).await?.into_inner();
-    // A console that is attached anew begins with what its ring still has.
+    // A newly attached console starts with the contents of its ring buffer.
     let mut position = 0;
     while let Some(frame) = output.next().await {
         let frame = frame?;
@@ -77,7 +77,7 @@ async fn attach(socket: &Path, reader: &mut Reader, record: &Shared) -> Result<(
     Ok(())
 }
 
-/// Makes lines out of bytes.
+/// Splits console output into lines.
 struct Reader {
     who: usize,
     /// How many bytes of the console's whole output have been taken.

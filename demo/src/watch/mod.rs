@@ -25,7 +25,7 @@ pub use record::{Gap, Heard, NODES_PER_SITE, Pause, Record, Tick};
 
 type Shared = Arc<Mutex<Record>>;
 
-/// Everything that is known of one VM. Dropping it ends the watching.
+/// All observations of one VM. Dropping it stops the watch.
 #[derive(Debug)]
 pub struct Watch {
     vm_id: String,
@@ -44,12 +44,12 @@ impl Watch {
         &self.vm_id
     }
 
-    /// The record as it is now; hold it only for a moment.
+    /// Locks the record. Hold the guard only briefly.
     pub fn record(&self) -> MutexGuard<'_, Record> {
         lock(&self.record)
     }
 
-    /// Where the record ends now: questions can be about what comes after.
+    /// The current end of the record. Queries can be limited to what follows this mark.
     pub fn mark(&self) -> usize {
         self.record().lines.len()
     }
@@ -88,7 +88,7 @@ impl Watch {
         .with_context(|| format!("the last lines: {}", self.record().tail(5)))
     }
 
-    /// The newest journal record that the guest has called durable.
+    /// The newest journal record that the guest has reported as durable.
     pub fn acknowledged(&self) -> u64 {
         self.record().acknowledged()
     }
@@ -122,14 +122,14 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.task.abort();
-        // Whatever else the test says: `cargo xtask test` lets nobody pass a second time after this.
+        // Report this whatever the test's result: `cargo xtask test` then does not accept a pass on retry.
         if let Err(error) = self.check() {
             eprintln!("broken promise: VM {}: {error:#}", self.vm_id);
         }
     }
 }
 
-/// The record is whole at every moment: no line of it is changed after it was added.
+/// A poisoned lock is harmless, because no line of the record changes after it is added.
 fn lock(record: &Shared) -> MutexGuard<'_, Record> {
     record.lock().unwrap_or_else(PoisonError::into_inner)
 }

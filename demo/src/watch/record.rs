@@ -18,7 +18,7 @@ pub const NODES_PER_SITE: usize = 100;
 /// One line of the guest.
 #[derive(Clone, Debug)]
 pub struct Heard {
-    /// When it arrived here.
+    /// When the line arrived at the host.
     pub at: Instant,
     /// The index of the incarnation that printed it.
     pub who: usize,
@@ -35,21 +35,21 @@ pub struct Tick {
 }
 
 impl Tick {
-    /// When the guest's clock was at zero, or a little later: the tick took a while to come here.
+    /// When the guest's clock was at zero, or slightly later because of the tick's latency.
     fn zero(&self) -> Instant {
         self.at.checked_sub(Duration::from_nanos(self.ns)).unwrap_or(self.at)
     }
 }
 
-/// A time without ticks, as a guest tells it that prints few of them.
+/// A period without ticks, as reported by a guest that prints only some of its ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
     /// By the guest's own clock.
     pub inside: Duration,
-    /// When it began and ended, by the clock here.
+    /// When it began and ended, by the host's clock.
     pub from: Instant,
     pub to: Instant,
-    /// The incarnation that went on.
+    /// The incarnation in which the guest resumed.
     pub who: usize,
 }
 
@@ -69,9 +69,9 @@ pub struct Gap {
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub incarnation: Incarnation,
-    /// When an answer that said "running" had arrived for the first time.
+    /// When the first "running" reply arrived.
     first_running: Option<Instant>,
-    /// When a question that was answered with "running" was asked for the last time.
+    /// When the last query that was answered with "running" was sent.
     last_running: Option<Instant>,
     /// How many forced failovers have begun since it was found. It may overlap with the VMMs that they start.
     failovers_since: u32,
@@ -115,7 +115,7 @@ impl Record {
         self.lines.push(Heard { at: Instant::now(), who, line: Line::parse(text) });
     }
 
-    /// The vCPUs ran at some moment between the question and its answer.
+    /// Records that the vCPUs ran at some moment between the query and its reply.
     pub(super) fn saw_running(&mut self, who: usize, asked: Instant, answered: Instant) {
         let seen = &mut self.incarnations[who];
         seen.first_running.get_or_insert(answered);
@@ -129,7 +129,7 @@ impl Record {
         })
     }
 
-    /// Journal numbers go on over boots, so the highest is the newest.
+    /// Journal numbers continue across boots, so the highest is the newest.
     pub fn acknowledged(&self) -> u64 {
         let numbers = self.lines.iter().filter_map(|heard| match heard.line {
             Line::Journal(number) => Some(number),
@@ -146,9 +146,9 @@ impl Record {
         self.incarnations[who].incarnation.node
     }
 
-    /// What a guest tells of its pauses.
+    /// The pauses that the guest has reported.
     pub fn pauses(&self, mark: usize) -> Vec<Pause> {
-        // The tick that came quickest says what time the guest's clock shows.
+        // The tick with the lowest latency gives the best estimate of the guest's clock.
         let Some(zero) = self.ticks(mark).map(|tick| tick.zero()).min() else { return Vec::new() };
         let pause = |heard: &Heard| match heard.line {
             Line::Pause { from_ns, to_ns } => Some(Pause {
@@ -209,13 +209,13 @@ impl Record {
         self.check_one_runner()
     }
 
-    /// An incarnation that was followed by another never runs again: in the order of epochs, the
-    /// times in which incarnations ran lie one behind the other.
+    /// Checks that an incarnation never runs again once its successor has: in epoch order, their running times must not
+    /// overlap.
     fn check_one_runner(&self) -> Result<()> {
         let heard = self.heard_of_each();
         let order = self.order(&heard);
         for (position, &later) in order.iter().enumerate() {
-            // Between the two: a cold boot, after which ticks count from 1 again.
+            // A cold boot between the two restarts the tick count at 1.
             let mut booted = heard[later].booted;
             for &earlier in order[..position].iter().rev() {
                 self.check_pair(earlier, later, &heard, booted)?;
@@ -225,7 +225,8 @@ impl Record {
         Ok(())
     }
 
-    /// By epoch within a site. The epochs of two sites are unrelated, so they take turns by their first signs of life.
+    /// Orders incarnations by epoch within a site. The epochs of two sites are unrelated, so the sites are interleaved
+    /// by their first signs of life.
     fn order(&self, heard: &[HeardOf]) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.incarnations.len()).collect();
         order.sort_by_key(|who| self.incarnations[*who].incarnation.home);
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_and_a_failover_are_fine() {
+    fn migration_and_failover_pass_the_check() {
         let mut record = record(&[(1, 1), (2, 2), (3, 3)]);
         let said = [
             (0, "boot x"),
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_that_a_quiet_guest_tells_of_is_placed_by_its_quickest_tick() {
+    fn reported_pause_is_timed_by_the_lowest_latency_tick() {
         let mut record = record(&[(1, 1), (2, 2)]);
         let said = ["tick 1 1000000 1", "pause 3000000 9000000", "tick 9 9000000 1"];
         let before = Instant::now();
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_tick_twice_is_found() {
+    fn duplicate_tick_is_detected() {
         let mut record = record(&[(1, 1), (2, 2)]);
         for (who, text) in
             [(0, "boot x"), (0, "tick 1 10 1"), (0, "tick 2 20 1"), (1, "tick 2 20 1")]
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_were_seen_running_at_once_are_found() {
+    fn concurrent_incarnations_are_detected() {
         let mut record = record(&[(1, 1), (2, 2)]);
         let (t0, ms) = (Instant::now(), Duration::from_millis);
         record.saw_running(0, t0, t0 + ms(1));
@@ -412,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_guest_found_is_told() {
+    fn errors_found_by_the_guest_are_reported() {
         let mut record = record(&[(1, 1)]);
         record.hear(0, "FATAL memory address=0x1");
         assert!(record.check().unwrap_err().to_string().contains("FATAL memory"));

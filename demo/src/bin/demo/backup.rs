@@ -15,7 +15,7 @@ use crate::steps::{STEP_TIMEOUT, VM};
 
 const DATA_BYTES: usize = 28 << 20;
 
-/// What the disk holds behind the guest's journal.
+/// The data on the disk after the guest's journal.
 fn data() -> Vec<u8> {
     let piece = |number| format!("{number:63}\n").repeat(1024).into_bytes();
     (0..DATA_BYTES >> 16).map(piece).collect::<Vec<_>>().concat()

@@ -1,6 +1,6 @@
 //! The demo: three nodes on this machine run, live-migrate and fail over a real VM.
 #![forbid(unsafe_code)]
-// A person follows what this prints.
+// This program's output is meant for the terminal.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod backup;
@@ -18,7 +18,7 @@ use clap::Parser;
 
 use report::Report;
 
-/// What to try on a cluster that is kept.
+/// Commands to suggest for a cluster that is left running.
 const COMMANDS: &[&str] =
     &["cluster status", "node list", "vm list", "vm console web-1", "event list --follow"];
 const DR_COMMANDS: &[&str] = &["vm list", "replication status", "dr switchover web-1"];
@@ -92,7 +92,7 @@ async fn run(cli: &Cli) -> ExitCode {
     if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// With --keep it gives what a person needs to know about the cluster that is left.
+/// With --keep, returns the instructions for using the cluster that is left running.
 async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     kvm::check(Path::new("/dev/kvm"))?;
     let (clusters, commands) = match cli.dr {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 
-/// What the demonstration measured and checked.
+/// The demo's measurements and checks.
 pub struct Report {
     started: Instant,
     steps: usize,
@@ -41,7 +41,7 @@ impl Report {
         }
     }
 
-    /// A new part begins.
+    /// Starts a new step of the demo.
     pub fn step(&mut self, title: &str) {
         let time = self.started.elapsed().as_secs_f64();
         eprintln!("\n[{time:5.1} s] {}. {title}", self.steps);
@@ -52,7 +52,7 @@ impl Report {
         eprintln!("          {text}");
     }
 
-    /// A claim; if it does not hold, the demonstration ends.
+    /// Reports a check. The demo ends if it fails.
     pub fn check(&mut self, claim: &str, holds: bool) -> Result<()> {
         if !holds {
             eprintln!("          ✗ {claim}");
@@ -63,7 +63,7 @@ impl Report {
         Ok(())
     }
 
-    /// A line of the table at the end.
+    /// Adds a row to the final table.
     pub fn row(&mut self, what: &str, value: impl Into<String>) {
         let value = value.into();
         self.say(&format!("{what}: {value}"));

@@ -18,10 +18,10 @@ pub const VM: &str = "web-1";
 const CMDLINE: &str = "tick_ms=5 mem_mib=160 dirty_mib_s=16 verify_mib_s=128 journal_ms=20 agent=1";
 /// Longer than anything here takes on a slow machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// A write that no leader took is tried again after this.
+/// A write that no leader has accepted is retried after this time.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Everything in its order.
+/// Runs all steps in order.
 pub async fn all(cluster: Cluster, report: &mut Report) -> Result<Cluster> {
     let mut demo = Demo::create(cluster, report).await?;
     demo.migrate(report).await?;
@@ -94,7 +94,7 @@ impl Demo {
 
     async fn migrate(&mut self, report: &mut Report) -> Result<()> {
         let home = self.cluster.home_of(VM).await?;
-        // The node that will be killed next should not lead: that is another measurement.
+        // The node that is killed next should not be the leader, because that case is measured separately.
         let leader = self.cluster.leader().await?;
         let to = self.cluster.other_than(&[home, leader])?;
         report.step(&format!("Live-migrate the VM to node{to} under load"));
@@ -168,7 +168,7 @@ impl Demo {
         Ok(home)
     }
 
-    /// Every record that the guest called durable has to be on the disk.
+    /// Checks that every record that the guest reported as durable is on the disk.
     fn check_journal(&self, report: &mut Report) -> Result<()> {
         let acknowledged = self.watch.acknowledged();
         let journal = Journal::scan(&self.disk)?;
