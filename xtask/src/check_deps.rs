@@ -1,4 +1,4 @@
-//! Which crate may use what. The lists are in this file, so that a change of them is seen in review.
+//! Checks the dependency rules between crates. The lists are in this file, so that changes to them show up in review.
 
 mod features;
 mod layers;
@@ -41,7 +41,7 @@ const PURE: [(&str, &[&str]); 8] = [
     ("bellwether-screen", &["bellwether-proto", "miniz_oxide", "png", "thiserror"]),
 ];
 
-/// What the source of a pure crate may not name: time and chance are arguments there.
+/// Paths that a pure crate may not use. It receives time and randomness as arguments.
 const IMPURE: [&str; 17] = [
     "std::fs",
     "std::net",
@@ -62,7 +62,7 @@ const IMPURE: [&str; 17] = [
     "Uuid::now_v7",
 ];
 
-/// What decides for a cluster, or holds its keys.
+/// The crates that make decisions for a cluster, or hold its keys.
 const CLUSTER_CRATES: &[&str] = &[
     "bellwether-agent",
     "bellwether-agent-core",
@@ -73,7 +73,7 @@ const CLUSTER_CRATES: &[&str] = &[
     "bellwether-raft",
 ];
 
-/// Who must not know whom.
+/// Crates, each with the crates that it must not depend on.
 const STRANGERS: [(&str, &[&str]); 6] = [
     ("bellwether-replica", CLUSTER_CRATES),
     ("bellwether-mover", CLUSTER_CRATES),
@@ -112,7 +112,7 @@ const MAY_BE_UNSAFE: [&str; 9] = [
     "bellwether-schedule",
 ];
 
-/// Their types go from crate to crate, so that two versions would not fit together.
+/// Their types cross crate boundaries, so two versions would be incompatible.
 const ONE_VERSION: [&str; 6] = ["vm-memory", "kvm-bindings", "tonic", "prost", "rustls", "zstd"];
 
 pub fn run() -> Result<()> {
@@ -140,11 +140,11 @@ pub fn run() -> Result<()> {
     }
 }
 
-/// What matters of a crate of the workspace.
+/// The facts about a workspace crate that the checks need.
 struct Member {
     name: String,
     directory: PathBuf,
-    /// Normal ones; tests may use what they like.
+    /// Only normal dependencies, because tests may use any crate.
     dependencies: BTreeSet<String>,
     /// The root files of its libraries and programs.
     roots: Vec<PathBuf>,
@@ -282,7 +282,7 @@ impl Member {
     }
 }
 
-/// What a pure source names and must not name.
+/// The forbidden paths that a pure crate's source uses.
 fn impurities(source: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let firsts: BTreeSet<&str> = IMPURE.iter().filter_map(|path| path.split("::").next()).collect();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pure_crate_with_a_runtime_is_found() {
+    fn pure_crate_that_depends_on_a_runtime_is_reported() {
         let problems = workspace("bellwether-core", &["serde", "tokio"], &[]).forbidden_edges();
         assert!(
             problems.contains(&"bellwether-core is pure and depends on tokio".to_owned()),
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_double_versions_are_found() {
+    fn forbidden_dependencies_and_duplicate_versions_are_reported() {
         let workspace =
             workspace("bellwether-vmm", &["openraft"], &[("tonic", "0.13.0"), ("tonic", "0.14.0")]);
         assert!(
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_and_chance_in_a_source_are_found() {
+    fn clocks_and_randomness_in_pure_source_are_reported() {
         let source = "use std::time::{Duration, Instant};\nuse std::collections::BTreeMap;\nlet id = Uuid::new_v4();";
         let found: Vec<String> = impurities(source).into_iter().collect();
         assert_eq!(found, ["Uuid::new_v4", "std::time::Instant"]);

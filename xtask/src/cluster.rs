@@ -233,7 +233,7 @@ pub fn torture(args: &TortureMigrate) -> Result<()> {
     launch("bellwether-torture-migrate", profile, &forwarded(&[], &options))
 }
 
-/// It waits for most of its time, so the build that the tests have made will do.
+/// This test mostly waits, so the debug build that the tests have already made is fast enough.
 pub fn torture_backup(args: &TortureBackup) -> Result<()> {
     launch("bellwether-torture-backup", Profile::Dev, &forwarded(&[], &[("step", &args.step)]))
 }

@@ -12,13 +12,13 @@ pub fn root() -> PathBuf {
     own.parent().unwrap_or(own).to_owned()
 }
 
-/// The cargo that runs this.
+/// A command for the same cargo that runs this program.
 pub fn cargo(arguments: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
     command.args(arguments).current_dir(root());
-    // What cargo has told this program about itself is nothing for another cargo: crates whose build looks
-    // at it (ring) would be built anew after each change between `cargo xtask …` and `cargo build`.
+    // Do not pass on the variables that cargo set for this package. Crates whose build scripts read them (ring) would
+    // be rebuilt at each switch between `cargo xtask …` and `cargo build`.
     let own = std::env::vars_os().map(|(name, _)| name).filter(|name| is_about_this_package(name));
     own.for_each(|name| {
         command.env_remove(name);
@@ -31,11 +31,11 @@ fn is_about_this_package(variable: &OsStr) -> bool {
     ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// The same in the test guest's own workspace.
+/// A cargo command in the test guest's own workspace.
 pub fn guest_cargo(arguments: &[&str]) -> Command {
     let mut command = cargo(arguments);
     command.current_dir(root().join("demo/guest"));
-    // The place of the guest is part of the harness' knowledge; one target directory for all would move it.
+    // The harness expects the guest at a fixed path, which a shared target directory would change.
     command.env_remove("CARGO_TARGET_DIR");
     command
 }
@@ -51,7 +51,7 @@ pub fn target_dir(debug: bool) -> PathBuf {
 pub enum Profile {
     Release,
     Dev,
-    /// Quicker to make than a release, quicker to run than a debug build; with assertions and failpoints.
+    /// Compiles faster than a release build and runs faster than a debug build. It has assertions and failpoints.
     Lab,
 }
 
@@ -86,7 +86,7 @@ pub fn build_programs(profile: Profile, programs: &[&str]) -> Result<()> {
     run(build.args(programs.iter().flat_map(|name| ["--bin", name])))
 }
 
-/// Runs a program that has to succeed, and says which it is.
+/// Prints a command and runs it. Fails unless it succeeds.
 pub fn run(command: &mut Command) -> Result<()> {
     let line = describe(command);
     eprintln!("$ {line}");
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn another_cargo_hears_nothing_of_this_package() {
-        // Cargo has told this test of its package, as it tells `cargo xtask`.
+        // Cargo sets the package's variables for this test, as it does for `cargo xtask`.
         assert!(std::env::var_os("CARGO_PKG_NAME").is_some());
         let removed = |command: &Command, name: &str| {
             command.get_envs().any(|(key, value)| key == name && value.is_none())

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::command::{Profile, cargo, root, run};
 
 const PROGRAM: &str = "bellwether-fuzz";
-/// Of one target's committed corpus.
+/// The size limit of one target's committed corpus.
 const CORPUS_BYTES_MAX: usize = 200_000;
 
 /// Fuzz the parsers that guests, disks and backup repositories can feed.
@@ -109,7 +109,7 @@ fn fuzz(target: &str, home: &Path, minutes: u32) -> Result<()> {
     fs::write(&corpus, pack::pack(&kept)).with_context(|| format!("write {}", corpus.display()))
 }
 
-/// The shortest inputs, as many as a corpus has room for.
+/// The shortest inputs that fit into a corpus.
 fn shortest(mut inputs: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     inputs.sort_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
     let mut bytes = 0;

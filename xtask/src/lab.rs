@@ -63,7 +63,7 @@ Needs about 3 GiB of memory, and packages that it installs if they are missing (
 qemu-utils, seabios, mmdebstrap, busybox-static); it removes none. The first time it downloads 150 MB of
 Debian packages; LAB_MIRROR names another mirror. docs/dev/lab.md explains steps and files.";
 
-/// Directories in which the same bytes must be for an image to be the same.
+/// The directory whose contents determine the image.
 const RECIPE: &str = "tests/lab/hosts";
 /// Commands that boot something.
 const BOOTING: [&str; 4] = ["up", "run", "image", TESTS];
@@ -77,11 +77,11 @@ const CEPH_PACKAGES: [(&str, &[&str]); 5] = [
     ("/bin/ip", &["iproute2"]),
 ];
 
-/// How `bellwether-lab run` ends when data was lost or two wrote one disk.
+/// The exit status of `bellwether-lab run` if data was lost or two runners wrote one disk.
 const BROKEN_PROMISE: i32 = 3;
 
 pub fn run_command(arguments: &[&str]) -> Result<()> {
-    // The lab says itself what was wrong, and its exit status is this one's.
+    // The lab prints its own errors, so only its exit status is passed on.
     match status_of(arguments)? {
         0 => Ok(()),
         code => std::process::exit(code),
@@ -108,12 +108,12 @@ pub fn standard_set() -> Result<()> {
     }
 }
 
-/// Carries a command out; returns the exit status.
+/// Runs a lab command, and returns its exit status.
 fn status_of(arguments: &[&str]) -> Result<i32> {
     status_with(arguments, None)
 }
 
-/// The same on hosts that begin with the programs in `released`.
+/// Runs a lab command on hosts that start with the programs in `released`.
 pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
     let (profile, arguments) = match arguments {
         ["--profile", name, rest @ ..] => {
@@ -185,7 +185,7 @@ fn build_lab(profile: Profile) -> Result<()> {
     }
 }
 
-/// The part of a host that is Debian's; rebuilt when its recipe has changed.
+/// Builds the Debian base image of the hosts, if it is missing or its recipe has changed.
 fn ensure_image(place: &Path) -> Result<PathBuf> {
     let image = place.join(format!("image-{:016x}", recipe()?));
     if image.join("root.ext4").is_file() {
@@ -197,12 +197,12 @@ fn ensure_image(place: &Path) -> Result<PathBuf> {
     }
     fs::create_dir_all(&making)?;
     run(Command::new(root().join(RECIPE).join("image.sh")).arg(&making))?;
-    // All at once: what is there is complete.
+    // Rename atomically, so that an existing image is always complete.
     fs::rename(&making, &image).with_context(|| format!("make {}", image.display()))?;
     Ok(image)
 }
 
-/// A number that changes with the recipe of the image.
+/// A hash of the image's recipe.
 fn recipe() -> Result<u64> {
     let directory = root().join(RECIPE);
     let names: BTreeSet<&str> = ["image.sh", "init", "masked", "modules", "packages"].into();
@@ -217,7 +217,7 @@ fn recipe() -> Result<u64> {
     Ok(hash)
 }
 
-/// Our packages, the test guest and the lab's own program for hosts, over Debian's.
+/// Builds the layer on top of Debian: our packages, the test guest and the lab's program for hosts.
 fn make_layer(place: &Path, profile: Profile, released: Option<&Path>) -> Result<()> {
     let packages = package::make_for_lab(profile)?;
     build_lab(profile)?;

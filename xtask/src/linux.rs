@@ -90,7 +90,7 @@ const JOBS: [&str; 18] = [
     DISK_IMAGE,
 ];
 const DISK_IMAGE: &str = "disk-image";
-/// Emulation on a busy machine is slow; this only ends what hangs.
+/// Emulation on a busy machine is slow, so this timeout only catches hangs.
 const LONGEST_PER_JOB: Duration = Duration::from_secs(1200);
 
 pub fn all_jobs() -> Vec<&'static str> {
@@ -152,7 +152,7 @@ fn run_jobs(jobs: &[&str], console: &Path, boot: impl Fn(&[&str]) -> Result<()>)
 fn build_programs(release: bool) -> Result<()> {
     let profile: &[&str] = if release { &["--release"] } else { &[] };
     run(&mut cargo(&[&["build", "-p", "bellwether-vmm"][..], profile].concat()))?;
-    // It runs where there is no C library.
+    // The program runs on a system without a C library.
     let package = ["rustc", "--release", "-p", "bellwether-linux-check", "--bin", "check"];
     run(&mut cargo(&[&package[..], &["--", "-C", "target-feature=+crt-static"]].concat()))
 }
@@ -168,7 +168,7 @@ fn make_disk(place: &Path) -> Result<()> {
     run(Command::new(recipe).arg(place))
 }
 
-/// Runs the host until it switches itself off.
+/// Runs the host until it powers itself off.
 fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
     let file = |name: &str| place.join(name).display().to_string();
     let line = format!(
@@ -176,19 +176,19 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
         LONGEST_PER_JOB.as_secs(),
         jobs.join(",")
     );
-    // A job that hangs is ended in the host, where its logs are; this is for a host that hangs.
+    // The host itself ends a job that hangs, and has its logs. This timeout is for a host that hangs.
     let longest = LONGEST_PER_JOB * (jobs.len() as u32 + 1);
     let mut command = Command::new(root().join("tests/linux/run-host"));
     command
         .arg(console)
         .arg(longest.as_secs().to_string())
         .env("PATH", qemu::search_path()?)
-        // The emulated AMD-V does not intercept XSETBV, so guests would lose what they enable by it. QEMU
-        // goes on to offer AVX, which is nothing without it.
+        // The emulated AMD-V does not intercept XSETBV, so guests would lose the features that they enable with it.
+        // QEMU would still offer AVX, which is useless without it.
         .args(["-accel", "tcg,thread=multi,tb-size=256"])
         .args(["-cpu", "max,+svm,+npt,-xsave,-avx,-avx2"])
-        // One processor for each vCPU of the largest guest: with fewer, QEMU's AMD-V writes into the host's own
-        // memory now and then, and the host's kernel panics or its guest ends with a triple fault.
+        // One CPU for each vCPU of the largest guest. With fewer, QEMU's AMD-V occasionally writes into the host's own
+        // memory, and the host's kernel panics or its guest triple-faults.
         .args(["-machine", "q35,usb=off,vmport=off", "-m", "1280", "-smp", "4"])
         .args(["-kernel", &file("vmlinuz"), "-initrd", &file("initrd"), "-append", &line]);
     if jobs.contains(&DISK_IMAGE) {
@@ -200,7 +200,7 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
     run(&mut command)
 }
 
-/// Every job must have said that it passed.
+/// Checks that every job has reported success.
 fn judge(text: &str, jobs: &[&str], console: &Path) -> Result<()> {
     let outcomes = text.lines().filter(|line| line.starts_with("JOB ")).map(str::trim_end);
     outcomes.clone().filter(|line| !line.ends_with("begins")).for_each(|line| println!("{line}"));
@@ -223,7 +223,7 @@ mod tests {
     use std::path::PathBuf;
 
     #[test]
-    fn a_job_that_says_nothing_has_failed() {
+    fn job_without_a_result_counts_as_failed() {
         let console = PathBuf::from("/c");
         let text =
             "JOB boot-1 begins\r\nJOB boot-1 passed after 7 s\r\nJOB reboot FAILED after 3 s\n";

@@ -1,6 +1,6 @@
 //! `cargo xtask …`: the tasks that developers and CI run.
 #![forbid(unsafe_code)]
-// A person reads what this prints.
+// This program's output is meant for the terminal.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod apt;
@@ -82,7 +82,7 @@ impl PassedOn {
 fn main() -> ExitCode {
     let Err(error) = run() else { return ExitCode::SUCCESS };
     match error.downcast_ref::<clap::Error>() {
-        // Not clap's own exit status: a wrong command line ends with 1 here.
+        // A usage error exits with 1 here, instead of clap's own exit status.
         Some(usage) => ExitCode::from(u8::from(usage.print().is_err() || usage.use_stderr())),
         None => {
             eprintln!("error: {error:#}");

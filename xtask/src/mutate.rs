@@ -34,10 +34,10 @@ pub struct Args {
     names: Vec<String>,
 }
 
-/// The unchanged tree must hold for so many; `cargo xtask sim` runs more.
+/// The unchanged tree must pass this many seeds. `cargo xtask sim` runs more.
 const SEEDS_UNCHANGED: u64 = 200;
 
-/// One change of the product that must not go unnoticed.
+/// A change to the product that the simulator must detect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Mutation {
     name: String,
@@ -71,7 +71,7 @@ impl Mutation {
         })
     }
 
-    /// The source with this change in it.
+    /// Returns the source with this mutation applied.
     fn apply(&self, source: &str) -> Result<String> {
         match source.matches(&self.find).count() {
             1 => Ok(source.replacen(&self.find, &self.replace, 1)),
@@ -97,11 +97,11 @@ pub fn mutate(Args { list, json, names }: &Args) -> Result<()> {
             .for_each(|it| println!("{:<34} {:>5} seeds  {}", it.name, it.seeds, it.breaks));
         return Ok(());
     }
-    // All of them are checked before the first is built.
+    // Check that all mutations apply before building the first.
     for mutation in &chosen {
         mutation.apply(&read(&root().join(&mutation.file))?)?;
     }
-    // Those of one crate one after the other: what the last one touched has to be built once more.
+    // Group the mutations by file, because the crate that the previous one touched has to be rebuilt anyway.
     chosen.sort_by(|one, other| (&one.file, &one.name).cmp(&(&other.file, &other.name)));
     let mut results = hunt(&chosen)?;
     results.sort_by(|one, other| one.name.cmp(&other.name));
@@ -124,12 +124,12 @@ fn mutations() -> Result<Vec<Mutation>> {
     paths.iter().filter(|path| path.extension().is_some_and(|it| it == "txt")).map(parse).collect()
 }
 
-/// What became of one mutation.
+/// The outcome of one mutation.
 struct Found {
     name: String,
     breaks: String,
     budget: u64,
-    /// The first seed that failed, and what it said.
+    /// The first seed that failed, and its message.
     caught: Option<(u64, String)>,
     seconds: u64,
 }
@@ -152,7 +152,7 @@ fn hunt(chosen: &[Mutation]) -> Result<Vec<Found>> {
         match &caught {
             Ok(Some((seed, what))) => eprintln!("{}: seed {seed}: {what}", mutation.name),
             Ok(None) => eprintln!("{}: NOT CAUGHT in {} seeds", mutation.name, mutation.seeds),
-            // The others are worth their minutes all the same.
+            // Continue, because the other mutations are still worth trying.
             Err(error) => eprintln!("{}: NOT TRIED: {error:#}", mutation.name),
         }
         let caught = caught.unwrap_or_default();
@@ -195,7 +195,7 @@ struct Scratch {
 }
 
 impl Scratch {
-    /// Brings the copy up to date. What has not changed keeps its time, and is not built again.
+    /// Updates the copy. Unchanged files keep their timestamps, so they are not rebuilt.
     fn prepare() -> Result<Self> {
         let base = target()?.join("mutate-sim");
         let scratch = Self { tree: base.join("tree"), target: base.join("target") };
@@ -232,12 +232,12 @@ impl Scratch {
         // A mutation may leave something unused.
         build.current_dir(&self.tree).env("CARGO_TARGET_DIR", &self.target);
         build.env("RUSTFLAGS", "-Awarnings");
-        // Most are caught within seconds, so that building takes longer than running.
+        // Most mutations are caught within seconds, so build time matters more than run time.
         build.args(["--config", "profile.lab.package.bellwether-simulation.opt-level=1"]);
         run(&mut build)
     }
 
-    /// The first seed that fails within so many, and what it says.
+    /// The first seed that fails within the budget, and its message.
     fn search(&self, seeds: u64) -> Result<Option<(u64, String)>> {
         let mut program = Command::new(self.target.join(PROFILE).join(PROGRAM));
         let program = program.args(["--stop", "--json", "--seeds", &seeds.to_string()]).output()?;
@@ -251,7 +251,7 @@ impl Scratch {
     }
 }
 
-/// Removes what the tree does not have any more.
+/// Removes the files that are no longer in the tree.
 fn remove_others(directory: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();

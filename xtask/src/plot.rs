@@ -22,10 +22,10 @@ const LEFT: f64 = 70.0;
 const RIGHT: f64 = 570.0;
 const TOP: f64 = 40.0;
 const BOTTOM: f64 = 430.0;
-/// Lines are shifted against each other by so many pixels, or their whiskers would hide each other.
+/// Lines are offset by this many pixels, so that their whiskers do not overlap.
 const SHIFT: f64 = 4.0;
 const GOALS_MS: [f64; 2] = [20.0, 50.0];
-/// Okabe and Ito's, which the colour-blind can tell apart.
+/// The Okabe-Ito palette, which colour-blind readers can tell apart.
 const COLOURS: [&str; 6] = ["#0072b2", "#009e73", "#e69f00", "#d55e00", "#cc79a7", "#56b4e9"];
 const GRID: &str = "stroke='#dddddd'";
 
@@ -91,7 +91,7 @@ impl Cells {
     }
 
     fn into_series(self) -> Vec<Series> {
-        // The baseline at its best, so that the comparison flatters nobody.
+        // Use the baseline's best result, to keep the comparison fair.
         let mut best = Downtimes::new();
         for (memory_mib, downtime) in self.stop_and_copy.into_values().flatten() {
             if best.get(&memory_mib).is_none_or(|known| downtime.p50_ms < known.p50_ms) {
@@ -110,7 +110,7 @@ impl Cells {
     }
 }
 
-/// A logarithmic axis has no place for zero.
+/// Ignores downtimes of zero, which a logarithmic axis cannot show.
 fn read_cell(cell: &Value) -> Option<(u32, u64, Downtime)> {
     let ms = |key: &str| cell["outage_ms"][key].as_f64().filter(|ms| *ms > 0.0);
     let dirty = (cell["dirty_fraction"].as_f64()? * 1e3).round() as u32;
@@ -140,7 +140,7 @@ fn picture(all: &[Series]) -> Result<String> {
     Ok(svg + "</svg>")
 }
 
-/// The ends of an axis that has room on both sides of all values.
+/// The ends of an axis with a margin on both sides of the values.
 fn around(values: impl Iterator<Item = f64>) -> (f64, f64) {
     values.fold((f64::INFINITY, 0.0), |(least, most), value| {
         (f64::min(least, value / 1.4), f64::max(most, value * 1.4))
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_drawn_is_refused() {
+    fn unplottable_input_is_refused() {
         assert!(Cells::default().add("{}").is_err());
         assert!(Cells::default().add(&report(256, 0.0, 0.0)).is_err());
         assert!(picture(&Cells::default().into_series()).is_err());

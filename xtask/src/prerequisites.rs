@@ -16,7 +16,7 @@ const MARK: &str = "#[ignore = \"needs ";
 pub struct Prerequisite {
     /// What follows "needs" in the attribute.
     pub name: &'static str,
-    /// A shell command that succeeds where it is met, and leaves nothing behind.
+    /// A shell command without side effects that succeeds if the prerequisite is met.
     probe: &'static str,
 }
 

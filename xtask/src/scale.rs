@@ -48,7 +48,7 @@ pub struct Args {
     keep: bool,
 }
 
-/// What a group of controllers consists of, besides the benchmark itself.
+/// The packages of the benchmark and of the controllers that it runs.
 const PROGRAM_PACKAGES: [&str; 4] =
     ["bellwether-scale", "bellwether-controller", "bell", "bellwether-demo"];
 

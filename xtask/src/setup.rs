@@ -36,8 +36,8 @@ pub struct Args {
 
 /// A program, and the Debian package that has it.
 const PACKAGES: [(&str, &[&str]); 1] = [("cc", &["gcc", "libc6-dev"])];
-/// What only tests need: the reference implementations of ACPI tables and of qcow2, firmware, boot loaders, and
-/// the programs that networks, seeds, imports and guest services are tested against.
+/// The packages that only tests need: the reference implementations of ACPI tables and of qcow2, firmware, boot
+/// loaders, and the programs that networks, seeds, imports and guest services are tested against.
 const TEST_PACKAGES: [(&str, &[&str]); 19] = [
     ("vncsnapshot", &["vncsnapshot"]),
     ("swtpm", &["swtpm"]),
@@ -59,9 +59,9 @@ const TEST_PACKAGES: [(&str, &[&str]); 19] = [
     ("/usr/share/OVMF/OVMF_CODE_4M.fd", &["ovmf"]),
     SEABIOS,
 ];
-/// Not a program, but a file that is looked for where it is.
+/// This is a file rather than a program, so it is looked up by its path.
 const SEABIOS: (&str, &[&str]) = ("/usr/share/seabios/bios-256k.bin", &["seabios"]);
-/// What only the lab needs.
+/// The packages that only the lab needs.
 const LAB_PACKAGES: [(&str, &[&str]); 12] = [
     ("grub-mkimage", &["grub-common"]),
     ("/usr/lib/grub/x86_64-efi/kernel.img", &["grub-efi-amd64-bin"]),
@@ -76,7 +76,7 @@ const LAB_PACKAGES: [(&str, &[&str]); 12] = [
     ("qemu-img", &["qemu-utils"]),
     SEABIOS,
 ];
-/// What only Linux guests need.
+/// The packages that only Linux guests need.
 const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
     (qemu::PROGRAM, &[qemu::PACKAGE]),
     ("busybox", &["busybox-static"]),
@@ -116,7 +116,7 @@ pub fn ensure_packages() -> Result<()> {
     ensure(&PACKAGES)
 }
 
-/// The same for tests.
+/// Installs the missing packages that tests need.
 pub fn ensure_test_packages() -> Result<()> {
     ensure_packages()?;
     ensure(&TEST_PACKAGES)?;
@@ -141,19 +141,19 @@ pub fn from_conda_forge(package: &str, prefix: &Path) -> Result<()> {
     run_command(micromamba.arg(prefix).arg(package))
 }
 
-/// The same for the lab, with what every build needs.
+/// Installs the missing packages that the lab and every build need.
 pub fn ensure_lab_packages() -> Result<()> {
     ensure_packages()?;
     ensure(&LAB_PACKAGES)
 }
 
-/// The same for Linux guests.
+/// Installs the missing packages that Linux guests need.
 pub fn ensure_linux_packages() -> Result<()> {
     ensure_packages()?;
     ensure(&LINUX_PACKAGES)
 }
 
-/// The same for benchmarks that have QEMU as their peer.
+/// Installs the missing packages for benchmarks that compare with QEMU.
 pub fn ensure_qemu() -> Result<()> {
     ensure(&[(qemu::PROGRAM, &[qemu::PACKAGE]), SEABIOS])
 }
@@ -218,8 +218,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Adds Rust's own tools. Without rustup a distribution's packages have to bring them, and the
-/// command that needs one will say so.
+/// Installs the missing rustup components. Without rustup, the distribution's packages must provide them, and a command
+/// that needs one reports that.
 pub fn ensure_components() {
     for (program, component) in COMPONENTS {
         if !is_installed(program) && is_installed("rustup") {
@@ -253,7 +253,7 @@ pub fn ensure_cargo_deny() -> Result<PathBuf> {
     if program.exists() { Ok(program) } else { ensure_cargo_tool(DENY) }
 }
 
-/// Fails, with what to do, on a machine that cannot run VMs.
+/// Fails, with a remedy, on a machine that cannot run VMs.
 pub fn check_kvm() -> Result<()> {
     let device = Path::new("/dev/kvm");
     let remedy = match device.exists() {

@@ -11,7 +11,7 @@ use crate::upgrade::Release;
 
 /// The profile in which the simulator is built.
 pub const PROFILE: &str = Profile::Lab.name();
-/// Its program.
+/// The simulator's program.
 pub const PROGRAM: &str = "bellwether-simulate";
 
 /// Test openraft on our log store and network layer, under heavy fault injection.
@@ -59,7 +59,7 @@ pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
     sim(&["--seeds", &seeds.to_string()])
 }
 
-/// Builds the simulator and runs it with what was given; it explains itself.
+/// Builds the simulator and runs it with these arguments. It has its own help.
 pub fn sim(arguments: &[&str]) -> Result<()> {
     if arguments.contains(&"--openraft") {
         return openraft(arguments);
@@ -73,7 +73,7 @@ pub fn sim(arguments: &[&str]) -> Result<()> {
     }
 }
 
-/// Where cargo builds to.
+/// Cargo's target directory.
 pub fn target() -> Result<PathBuf> {
     let text = output(&mut cargo(&["metadata", "--format-version", "1", "--no-deps", "--locked"]))?;
     let metadata: serde_json::Value = serde_json::from_str(&text)?;

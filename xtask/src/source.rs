@@ -3,7 +3,7 @@
 //! It understands comments, strings, and `use` trees with braces, which is enough to parse
 //! `use std::{collections::BTreeMap, time::{Duration, Instant}}`.
 
-/// All paths that begin with `first`, with braces multiplied out: `std::time::Instant`.
+/// All paths that begin with `first`, with braces expanded: `std::time::Instant`.
 pub fn paths(source: &str, first: &str) -> Vec<String> {
     let code = without_comments_and_strings(source);
     let start = format!("{first}::");
@@ -53,7 +53,7 @@ fn expand_tree<'a>(mut rest: &'a str, prefix: &str, found: &mut Vec<String>) -> 
     }
 }
 
-/// The same text with blanks for everything that is not code.
+/// Replaces comments and strings with blanks.
 pub fn without_comments_and_strings(source: &str) -> String {
     let mut code = String::with_capacity(source.len());
     let mut rest = source;
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn braces_are_multiplied_out() {
+    fn braces_are_expanded() {
         let source = "use std::{fs, io::{self, Read as R}, time::{Duration, Instant}};\nlet x = std::net::TcpStream::connect();";
         let expected = [
             "std::fs",
@@ -122,14 +122,14 @@ mod tests {
     }
 
     #[test]
-    fn only_code_counts() {
+    fn comments_and_strings_are_ignored() {
         let source = "// std::fs\n/* std::net */ let s = \"std::fs \\\" std::net\"; let c = '\"'; mystd::fs; my::std::fs; r#\"std::fs\"#";
         assert_eq!(paths(source, "std"), Vec::<String>::new());
         assert_eq!(paths("::std::fs::read()", "std"), ["std::fs::read"]);
     }
 
     #[test]
-    fn unfinished_source_is_no_trouble() {
+    fn truncated_source_is_tolerated() {
         for source in ["use std::{", "use std::", "std::{fs, {net", "\"", "/*"] {
             paths(source, "std");
         }

@@ -73,7 +73,7 @@ pub fn run_command(args: &Args) -> Result<()> {
     }
 }
 
-/// The tests of CI. The clusters wait for much of their time, which goes to the simulator and the slow checks.
+/// The tests that CI runs. The cluster tests mostly wait, so the simulator and the slow checks use their idle time.
 pub fn standard(lints: bool) -> Result<()> {
     let started = Instant::now();
     if lints {
@@ -90,7 +90,7 @@ pub fn standard(lints: bool) -> Result<()> {
         let (seed, minutes) = (Some("3".into()), Some("2".into()));
         cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
     } else {
-        // The lab needs a second build of the programs, which machines with KVM are spared.
+        // The lab needs a second build of the programs, so machines with KVM skip it.
         lab::standard_set()?;
     }
     let which = if has_kvm { "all tests" } else { "the tests that were run" };
@@ -117,8 +117,8 @@ fn prepare(scope: Scope) -> Result<bool> {
         Err(error) => eprintln!("{error:#}\n\n{WITHOUT_KVM}\n"),
     }
     cluster::build_guest()?;
-    // Programs, tests and the examples that tests start, in one go: built one after the other
-    // their dependencies would differ in features and be compiled twice.
+    // Build the programs, the tests and the examples that tests start in one command. Built separately, their
+    // dependencies would differ in features and be compiled twice.
     run(&mut cargo(&["build", "--workspace", "--bins", "--tests", "--examples"]))?;
     eprintln!("build: {} s", started.elapsed().as_secs());
     Ok(kvm.is_ok())

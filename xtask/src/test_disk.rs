@@ -19,19 +19,19 @@ use crate::cluster::build_guest;
 use crate::command::{cargo, find, output, root, run, target_dir};
 use crate::{prerequisites, sim};
 
-/// Packages whose tests start VMs without a cluster; clusters are the part of the lab's scenarios.
+/// Packages whose tests start VMs without a cluster. The lab's scenarios cover clusters.
 const PACKAGES: [&str; 2] = ["hypervisor", "node-agent"];
-/// Its leases last a tenth of a second, which an emulated host does not keep. The scenarios with `under lease`
-/// take its place.
+/// This test's leases last a tenth of a second, which is too short for an emulated host. The scenarios with `under
+/// lease` replace it.
 const IN_REAL_TIME: &str = "fencing";
 /// Programs that these tests start.
 const PROGRAMS: [&str; 3] = ["bellwether-vmm", "bellwether-agent", "examples/stand_in_vmm"];
 const GUEST: &str = "demo/guest/target/release/bellwether-guest";
 const FIRMWARE: &str = "/usr/share/seabios";
-/// What makes images and boot loaders for the tests; the hosts have none of it.
+/// The tools that build images and boot loaders for the tests. The hosts do not have them.
 const TOOLS: [&str; 2] = ["qemu-img", "grub-mkimage"];
 const BOOT_LOADER: &str = "/usr/lib/grub/i386-pc";
-/// Room for what the tests write, in a file without anything in it.
+/// Free space for the tests' files. The disk image is sparse.
 const FREE_SPACE_MIB: u64 = 16 << 10;
 
 /// Makes the disk, and the list of the test modules with these names, or of all if there are none. Returns
@@ -51,7 +51,7 @@ pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     for name in PROGRAMS {
         stage.strip(&target_dir(true).join(name))?;
     }
-    // They read files beside their source; all of it is small.
+    // The tests read files beside their source, all of which are small.
     for name in PACKAGES {
         stage.copy(&root().join(name))?;
     }
@@ -65,7 +65,7 @@ pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     for empty in [&scratch, Path::new("/tmp")] {
         fs::create_dir_all(stage.place_of(empty)?)?;
     }
-    // What is mounted first may hold the others.
+    // The order matters: a directory that is mounted earlier may contain the later ones.
     let roots = ["/tmp".into(), root(), target_dir(true), scratch, FIRMWARE.into()];
     let roots = roots.map(|path| path.display().to_string() + "\n");
     fs::write(tree.join("directories"), roots.concat())?;
@@ -75,8 +75,8 @@ pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     Ok([disk, list])
 }
 
-/// The modules with these names, which all have to be there; without names all modules. `--share I/N` selects every
-/// Nth module, beginning with the Ith.
+/// Selects the modules with these names, which must all exist, or all modules if there are no names. `--share I/N`
+/// selects every Nth module, beginning with the Ith.
 fn named(mut modules: Vec<Value>, names: &[&str]) -> Result<Vec<Value>> {
     if let ["--share", share] = names {
         let numbers = share.split_once('/').and_then(|(i, n)| i.parse().ok().zip(n.parse().ok()));
@@ -132,9 +132,9 @@ fn by_module<'a>(program: &'a Value, tests: impl Iterator<Item = &'a str>) -> Re
     Ok(modules.into_iter().map(describe).collect())
 }
 
-/// Builds the tests, and says where cargo has left them.
+/// Builds the tests, and returns where cargo put them.
 fn build() -> Result<Vec<Value>> {
-    // All of the workspace, as everywhere: of a part alone the dependencies have other features.
+    // Build the whole workspace, as everywhere else, because a subset would give the dependencies different features.
     let mut words = vec!["test", "--workspace", "--no-run", "--bins", "--tests", "--examples"];
     words.push("--message-format=json");
     let messages = output(&mut cargo(&words))?;
@@ -147,7 +147,7 @@ fn build() -> Result<Vec<Value>> {
     }
 }
 
-/// What a line of cargo's says of a test program, if it is about one of these packages.
+/// Parses a line of cargo's output, if it describes a test program of one of these packages.
 fn test_program(line: &str, packages: &[PathBuf]) -> Option<Value> {
     let message: Value = serde_json::from_str(line).ok()?;
     let path = message["executable"].as_str()?;
@@ -162,7 +162,7 @@ fn text<'a>(program: &'a Value, key: &str) -> Result<&'a str> {
     program[key].as_str().with_context(|| format!("a test program without `{key}`"))
 }
 
-/// A directory in which each file lies under its name on this machine.
+/// A staging directory in which each file has the same path as on this machine.
 struct Stage<'a> {
     tree: &'a Path,
 }
@@ -180,13 +180,14 @@ impl Stage<'_> {
         output(Command::new("cp").arg("-a").arg("-T").arg(path).arg(place)).map(drop)
     }
 
-    /// A program of this machine's PATH, and the libraries that its loader would take.
+    /// Copies a program from this machine's PATH, with its shared libraries.
     fn copy_tool(&self, name: &str) -> Result<()> {
         let program = find(name).with_context(|| format!("there is no {name} in PATH"))?;
         let libraries = output(Command::new("ldd").arg(&program))?;
         let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/'));
         for file in libraries.map(Path::new).chain([program.as_path()]) {
-            // Directories may be links, and so may files, but the loader asks for the name of the file.
+            // Resolve links in the directory but not in the file name, because the loader asks for the file by that
+            // name.
             let (above, name) =
                 (file.parent().unwrap_or(file), file.file_name().unwrap_or_default());
             let place = self.place_of(&above.canonicalize()?.join(name))?;
@@ -195,7 +196,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// A program without what only debuggers read: four fifths of it.
+    /// Copies a program without its debug information, which is four fifths of its size.
     fn strip(&self, path: &Path) -> Result<()> {
         let place = self.place_of(path)?;
         output(Command::new("strip").arg("--strip-debug").arg("-o").arg(place).arg(path)).map(drop)
@@ -219,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_that_are_named_are_run() {
+    fn only_named_modules_are_run() {
         let programs = || vec![json!({ "name": "boot" }), json!({ "name": "plug" })];
         assert_eq!(named(programs(), &["plug"]).unwrap(), [json!({ "name": "plug" })]);
         assert_eq!(named(programs(), &[]).unwrap().len(), 2);

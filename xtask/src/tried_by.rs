@@ -7,11 +7,11 @@ use std::path::Path;
 use crate::command::root;
 
 const PAGE: &str = "docs/dev/fault-coverage.md";
-/// The first of the two; nothing else comes after them.
+/// The heading of the first of the two tables. Nothing else follows them.
 const SECTION: &str = "## Coverage";
 
 #[test]
-fn what_the_failure_model_names_exists() {
+fn tests_named_in_the_failure_model_exist() {
     let page = fs::read_to_string(root().join(PAGE)).unwrap();
     let (_, tables) = page.split_once(SECTION).unwrap();
     let rows = tables.lines().filter(|line| line.starts_with("| "));

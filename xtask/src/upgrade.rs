@@ -126,11 +126,11 @@ fn check_out(commit: &str, source: &Path) -> Result<()> {
         .context(
             "this needs the repository's history; in a shallow clone run `git fetch --unshallow`",
         )?;
-    // With new timestamps, or cargo could take an earlier build of ours for this one.
+    // Extract with new timestamps, or cargo could mistake an earlier build for this one.
     run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(source))
 }
 
-/// In our target directory, beside our own crates, which differ in version.
+/// Builds in our target directory, beside our own crates, which have a different version.
 fn build(source: &Path) -> Result<()> {
     let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name()]);
     build.args(PROGRAMS.into_iter().flat_map(|name| ["-p", name, "--bin", name]));

@@ -32,7 +32,7 @@ pub fn quick_checks() -> Result<()> {
     web::verify()
 }
 
-/// Not the advisories: their database is in no package registry, and it changes while the code does not.
+/// Skips the advisories: their database is in no package registry, and it changes independently of the code.
 fn check_licences() -> Result<()> {
     let mut deny = Command::new(setup::ensure_cargo_deny()?);
     run(deny.args(["--locked", "check", "licenses", "bans", "sources"]).current_dir(root()))

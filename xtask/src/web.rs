@@ -36,7 +36,7 @@ pub fn build() -> Result<()> {
     run(&mut npm(&["run", "build"]))
 }
 
-/// Types, lints, formatting, and whether web/dist is what the source builds.
+/// Checks types, lints and formatting, and that web/dist matches the source.
 pub fn verify() -> Result<()> {
     ensure_modules()?;
     run(&mut npm(&["run", "check"]))?;

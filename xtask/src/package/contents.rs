@@ -17,7 +17,7 @@ pub enum Source {
     Script(&'static str),
     /// The manual page of a program, of this section.
     Manual(&'static str, u8),
-    /// What a program prints.
+    /// The output of a program.
     Output(&'static str, &'static [&'static str]),
 }
 
@@ -27,7 +27,7 @@ pub struct Package {
     pub name: &'static str,
     /// Source and the absolute path at which it is installed.
     pub files: &'static [(Source, &'static str)],
-    /// Directories that are there though they are empty.
+    /// Directories to include even though they are empty.
     pub directories: &'static [&'static str],
 }
 
@@ -150,7 +150,7 @@ mod tests {
     use std::process::{Command, ExitStatus};
 
     #[test]
-    fn every_file_is_there_and_has_one_place() {
+    fn every_file_exists_and_has_one_destination() {
         for package in PACKAGES {
             let places: BTreeSet<_> = package.files.iter().map(|(_, at)| at).collect();
             assert_eq!(places.len(), package.files.len(), "{}", package.name);
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(places.iter().collect::<BTreeSet<_>>().len(), places.len());
     }
 
-    /// An administrator may remove the settings: then the link to them leads nowhere.
+    /// An administrator may remove the settings, which leaves a dangling link to them.
     #[test]
     fn the_controller_starts_again_without_its_settings() {
         let unit = root().join("deploy/systemd/bellwether-controller.service");
@@ -189,9 +189,9 @@ mod tests {
         assert!(started.iter().all(ExitStatus::success), "{started:?}");
     }
 
-    /// What a unit starts is in the same package, so that none is installed without its program.
+    /// A unit's program is in the same package, so that no unit is installed without it.
     #[test]
-    fn units_start_what_their_package_has() {
+    fn units_start_only_programs_of_their_own_package() {
         for package in PACKAGES {
             let units = package.files.iter().filter_map(|(source, at)| match source {
                 Source::File(path) if at.ends_with(".service") => Some(path),

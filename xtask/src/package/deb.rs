@@ -1,4 +1,4 @@
-//! A Debian package from a tree of files, the same bytes from the same tree.
+//! Builds a Debian package reproducibly from a tree of files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -9,13 +9,13 @@ use anyhow::{Context, Result};
 
 use crate::command::output;
 
-/// The tree of a package, in the making.
+/// The staging tree of a package.
 pub struct Tree {
     root: PathBuf,
 }
 
 impl Tree {
-    /// Begins a new one; what is there goes.
+    /// Starts a new tree, and deletes any existing one.
     pub fn new(root: PathBuf) -> Result<Self> {
         match fs::remove_dir_all(&root) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -33,7 +33,7 @@ impl Tree {
         self.root.join(at.trim_start_matches('/'))
     }
 
-    /// A directory, with those above it.
+    /// Creates a directory and its parents.
     pub fn directory(&self, at: &str) -> Result<()> {
         let mut path = self.root.clone();
         for part in std::iter::once("").chain(at.split('/').filter(|part| !part.is_empty())) {
@@ -46,7 +46,7 @@ impl Tree {
         Ok(())
     }
 
-    /// A file with these bytes.
+    /// Writes a file into the tree.
     pub fn file(&self, at: &str, bytes: &[u8], mode: u32) -> Result<()> {
         let path = self.path(at);
         self.directory(at.rsplit_once('/').map_or("", |(above, _)| above))?;
@@ -65,7 +65,7 @@ impl Tree {
         Ok(files)
     }
 
-    /// The KiB that it takes when it is installed.
+    /// The installed size in KiB.
     pub fn kib(&self) -> Result<u64> {
         let mut kib = 0;
         for file in self.files()? {
@@ -74,8 +74,7 @@ impl Tree {
         Ok(kib)
     }
 
-    /// Makes the package. `epoch` is the time that all files get, seconds since 1970; `compression`
-    /// is what dpkg-deb is told about it.
+    /// Builds the package. `epoch` is the Unix timestamp for all files, and `compression` has the options for dpkg-deb.
     pub fn pack(&self, deb: &Path, epoch: &str, compression: &[&str]) -> Result<()> {
         let files = self.files()?;
         let sums = output(Command::new("md5sum").arg("--").args(&files).current_dir(&self.root))?;
@@ -83,7 +82,7 @@ impl Tree {
         let mut build = Command::new("dpkg-deb");
         build.arg("--root-owner-group").args(compression);
         build.arg("--build").args([&self.root, deb]);
-        // Standard output belongs to the caller's own result.
+        // Capture the output, because standard output is reserved for the caller's result.
         output(build.env("SOURCE_DATE_EPOCH", epoch)).map(drop)
     }
 }

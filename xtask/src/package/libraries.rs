@@ -56,7 +56,7 @@ fn needed(readelf: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|line| Some(line.split_once('[')?.1.split_once(']')?.0))
 }
 
-/// The highest version of the C library of which a symbol is used.
+/// The highest glibc symbol version that a program uses.
 fn glibc_version(readelf: &str) -> (u32, u32) {
     let versions = readelf.split("GLIBC_").skip(1).filter_map(|rest| {
         let end = rest.find(|c: char| c != '.' && !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_version_counts_as_a_number() {
+    fn glibc_versions_are_compared_numerically() {
         let text = " 0x0 (NEEDED)  Shared library: [libc.so.6]\n Name: GLIBC_2.9  Flags: none\n \
                     Name: GLIBC_2.34\n Name: GLIBC_2.2.5 ";
         assert_eq!(glibc_version(text), (2, 34));

@@ -53,12 +53,12 @@ const POWERSHELL_DIRECTORY: &str = "/usr/share/bellwether/powershell/Bellwether"
 const TOOLS: [(&str, &str); 4] =
     [("dpkg-deb", "dpkg"), ("strip", "binutils"), ("readelf", "binutils"), ("gzip", "gzip")];
 
-/// What is the same for all packages of one run.
+/// The settings that all packages of one run share.
 struct Release {
     version: String,
     /// Seconds since 1970.
     epoch: String,
-    /// What dpkg-deb is told: what is not a release is made to be used at once.
+    /// Compression options for dpkg-deb. Non-release packages are used at once, so they favour speed.
     compression: &'static [&'static str],
     /// Where cargo left the programs.
     programs: PathBuf,
@@ -166,7 +166,7 @@ impl Release {
         }
     }
 
-    /// What every package has to have below /usr/share/doc.
+    /// Adds the files that every package must have in /usr/share/doc.
     fn add_documents(&self, tree: &Tree, package: &Package) -> Result<()> {
         let directory = format!("/usr/share/doc/{}", package.name);
         if package.name == MANUAL_PACKAGE {
@@ -214,7 +214,7 @@ impl Release {
         }
     }
 
-    /// The control file: the template, and what only the build knows behind its first line.
+    /// Builds the control file from the template, with the build's own fields inserted after the first line.
     fn control(&self, template: &str, libraries: &str, kib: u64) -> String {
         let (first, rest) = template.split_once('\n').unwrap_or((template, ""));
         format!(
@@ -225,7 +225,7 @@ impl Release {
         )
     }
 
-    /// Whoever takes `bellwether-agent_*.deb` shall find one.
+    /// Removes older builds, so that a pattern such as `bellwether-agent_*.deb` matches one file.
     fn remove_older(&self, package: &Package) -> Result<()> {
         let prefix = format!("{}_", package.name);
         for entry in fs::read_dir(&self.place)? {
@@ -244,8 +244,8 @@ impl Release {
     }
 }
 
-/// The workspace's version; between releases with date and commit, so that each build is newer than
-/// the last and older than the release that it leads to.
+/// The workspace's version. Between releases it includes the date and the commit, so that each build is newer than the
+/// last and older than the next release.
 fn version(epoch: &str) -> Result<String> {
     let base = env!("CARGO_PKG_VERSION");
     if git(&["tag", "--points-at", "HEAD"]).is_ok_and(|tags| tags.contains(&format!("v{base}"))) {
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_control_file_says_what_only_the_build_knows() {
+    fn control_file_has_the_fields_computed_by_the_build() {
         let release = Release {
             version: "1.2~3".into(),
             epoch: "0".into(),

@@ -1,4 +1,4 @@
-//! The packages on trial: installed into a scratch directory, the units verified there.
+//! Tests the packages: installs them into a scratch directory, and verifies their units there.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use super::contents::PACKAGES;
 use crate::command::{is_installed, output};
 
-/// Installs, verifies, removes.
+/// Installs, verifies and removes the packages.
 pub fn check(packages: &[PathBuf], scratch: &Path) -> Result<()> {
     let _ = fs::remove_dir_all(scratch);
     prepare(scratch)?;
@@ -30,7 +30,7 @@ pub fn check(packages: &[PathBuf], scratch: &Path) -> Result<()> {
     }
 }
 
-/// As much of a system as dpkg asks for.
+/// Creates the minimal system layout that dpkg needs.
 fn prepare(scratch: &Path) -> Result<()> {
     for directory in ["var/lib/dpkg/info", "var/lib/dpkg/updates", "etc"] {
         fs::create_dir_all(scratch.join(directory))?;
@@ -41,8 +41,8 @@ fn prepare(scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Without root, without the packages that are depended upon, and with maintainer scripts that find
-/// the scratch directory in DPKG_ROOT.
+/// A dpkg command that needs neither root nor the packages' dependencies. Maintainer scripts find the scratch directory
+/// in DPKG_ROOT.
 fn dpkg(scratch: &Path) -> Command {
     let mut command = Command::new("dpkg");
     command
@@ -65,7 +65,7 @@ fn verify_units(scratch: &Path) -> Result<()> {
     let said =
         Command::new("systemd-analyze").args(["verify", "--man=no"]).args(&paths).output()?;
     let said_text = String::from_utf8_lossy(&said.stderr);
-    // It also reads the units of this machine, and complains of those.
+    // The tool also reads this machine's units, so ignore its complaints about those.
     let ours: Vec<&str> = said_text.lines().filter(|line| line.contains("bellwether")).collect();
     match ours.is_empty() {
         true => Ok(()),
@@ -73,7 +73,7 @@ fn verify_units(scratch: &Path) -> Result<()> {
     }
 }
 
-/// The unit with its programs where they are now: verify looks whether they are there.
+/// A copy of the unit with its programs' paths in the scratch directory, because `verify` checks that they exist.
 fn with_programs_of(scratch: &Path, unit: &Path) -> Result<PathBuf> {
     let text = fs::read_to_string(unit)?;
     let here = |program: &str| format!("={}{program}", scratch.display());
@@ -83,7 +83,7 @@ fn with_programs_of(scratch: &Path, unit: &Path) -> Result<PathBuf> {
     Ok(unit.to_owned())
 }
 
-/// Each program says its version.
+/// Checks that each program prints its version.
 fn run_programs(scratch: &Path) -> Result<()> {
     for name in PACKAGES.iter().flat_map(|package| package.programs()) {
         let said = output(Command::new(scratch.join("usr/bin").join(name)).arg("--version"))?;

@@ -226,7 +226,7 @@ mod tests {
         })
     }
 
-    /// The arguments of all command lines that begin so.
+    /// The arguments of all command lines that begin with `command`.
     fn words_after(command: &str) -> BTreeSet<&'static str> {
         let rests = lines().filter_map(|line| line.strip_prefix(command));
         rests.flat_map(|rest| rest.trim_start_matches("--storage ceph ").split(' ')).collect()

@@ -9,8 +9,8 @@ use crate::command::{cargo, is_installed, root, run};
 use crate::setup::NEXTEST;
 use crate::{prerequisites, sim};
 
-/// What only `--full` runs, as a filter of cargo-nextest. Each test takes up to a minute of CI's time, and those that
-/// compute all the while starve the clusters beside them.
+/// A cargo-nextest filter for the tests that only `--full` runs. Each takes up to a minute in CI, and the CPU-bound
+/// ones starve the cluster tests beside them.
 const SLOW_TESTS: &str = "\
     (package(bellwether-model) & binary(standard) & test(/^(direct|handover|lease|moves)$/)) \
     | test(random_clusters_are_filled_to_within_five_percent_of_the_bound) \
@@ -51,7 +51,7 @@ const SLOW_TESTS: &str = "\
 
 const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
 const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre_copy|torture)::/)";
-/// In the names of the tests that need the programs of `cargo xtask setup --servers`.
+/// Part of the name of each test that needs the programs of `cargo xtask setup --servers`.
 const WITH_SERVERS: &str = "with_servers_";
 
 /// Which of the workspace's tests run. `Standard` is `Crates` and `Clusters`; the others do not overlap, and together
@@ -118,7 +118,7 @@ pub fn run_tests(scope: Scope, has_kvm: bool) -> Result<()> {
         ignored =
             run_with(scope, has_kvm, &["--ignored"].into_iter().chain(names).collect::<Vec<_>>());
     }
-    // Last, so that the summary which ends the output is that of the main run.
+    // Run this last, so that the output ends with the main run's summary.
     run_with(scope, has_kvm, &["--skip", WITH_SERVERS]).and(ignored)
 }
 
@@ -126,7 +126,7 @@ pub fn run_tests(scope: Scope, has_kvm: bool) -> Result<()> {
 fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     let profile = if has_kvm { "default" } else { "without-kvm" };
     let report = sim::target()?.join("nextest").join(profile).join("junit.xml");
-    // Many tests wait for most of their time.
+    // Many tests mostly wait, so use more threads than CPUs.
     let threads = thread::available_parallelism().map_or(2, NonZero::get) + 2;
     let mut nextest = cargo(&["nextest", "run", "--workspace", "--bins", "--lib", "--tests"]);
     nextest.args(["--test-threads", &threads.to_string(), "--profile", profile]);
@@ -143,11 +143,11 @@ fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     forgive_no_broken_promise(&report)
 }
 
-/// What the harnesses of VMs and clusters print before it: a VM ran twice, or a guest lost data.
+/// The prefix with which the VM and cluster harnesses report a safety violation: a VM ran twice, or a guest lost data.
 const BROKEN_PROMISE: &str = "broken promise: ";
 
-/// A test that passes in its second try may have been late in the first. If it was a promise that
-/// broke, one time is one too many.
+/// A test that passes on retry may only have missed a deadline the first time. A safety violation fails the run even if
+/// the retry passes.
 fn forgive_no_broken_promise(report: &str) -> Result<()> {
     match report.lines().find(|line| line.contains(BROKEN_PROMISE)) {
         None => Ok(()),
@@ -158,8 +158,8 @@ fn forgive_no_broken_promise(report: &str) -> Result<()> {
     }
 }
 
-/// Clusters at the same time would only slow each other down, so their tests come one by one. Without filters, the slow
-/// tests run too.
+/// Runs the cluster tests one by one, because concurrent clusters only slow each other down. `cargo test` has no
+/// filters, so the slow tests run too.
 fn run_cargo_test(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     let all = ["--bins", "--lib", "--tests"];
     let clusters = "bellwether-cluster-tests";
@@ -190,7 +190,7 @@ mod tests {
     use super::forgive_no_broken_promise;
 
     #[test]
-    fn late_is_forgiven_and_twice_is_not() {
+    fn retry_excuses_a_timeout_but_not_a_safety_violation() {
         assert!(forgive_no_broken_promise("<flakyFailure>no line `tick`</flakyFailure>").is_ok());
         let twice = "ok\n  broken promise: VM 7: two VMMs ran at once: epoch 1 and 2\nok";
         let found = forgive_no_broken_promise(twice).unwrap_err().to_string();
