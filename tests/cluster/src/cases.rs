@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-/// Collects what became of the cases, so that one failure does not hide the others.
+/// Collects the outcomes of the cases, so that one failure does not hide the others.
 #[derive(Debug, Default)]
 pub struct Cases {
     count: usize,
@@ -16,7 +16,7 @@ impl Cases {
         Self::default()
     }
 
-    /// Notes the result of a case.
+    /// Records the result of a case.
     pub fn note(&mut self, name: &str, started: Instant, result: Result<()>) {
         self.count += 1;
         let time = started.elapsed().as_secs_f64();

@@ -1,7 +1,7 @@
 //! What the integration tests and the benchmarks add to the cluster of `bellwether-demo`: test cases, checks of a
 //! migration, measurements and the torture test.
 #![forbid(unsafe_code)]
-// People and test logs read what this prints.
+// This output is meant for the terminal and for test logs.
 #![allow(clippy::print_stderr)]
 
 pub mod backup;

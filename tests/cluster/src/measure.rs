@@ -11,12 +11,12 @@ use rustix::fs::OFlags;
 
 use crate::process::{pids, processes_of};
 
-/// One write: what a good writer of large files uses.
+/// The size of one write, as an efficient writer of large files would choose it.
 const BLOCK: usize = 4 << 20;
-/// How often processor time is counted while processes come and go.
+/// The maximum number of attempts to count CPU time while processes start and exit.
 const COUNTS_MAX: usize = 10;
 
-/// The value below or at which a part of all values lies, by the nearest rank.
+/// The nearest-rank percentile of sorted values, with `part` between 0 and 1.
 pub fn percentile(sorted: &[f64], part: f64) -> f64 {
     let rank = (part * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
@@ -27,8 +27,7 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     percentile(&values, 0.5)
 }
 
-/// How many processes want to run, on average over the last minute: other work on the machine makes
-/// every time longer.
+/// The one-minute load average. Other work on the machine inflates every measured time.
 pub fn load_average() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/loadavg").context("read /proc/loadavg")?;
     let first = text.split(' ').next().unwrap_or_default();
@@ -42,15 +41,14 @@ pub fn available_mib() -> Result<u64> {
     Ok(kib.context("/proc/meminfo has no MemAvailable")?.trim().parse::<u64>()? >> 10)
 }
 
-/// Seconds for which the threads of a cluster's programs and of their children, living or ended, have run: in
-/// user mode, in the kernel **and in guests**. The kernel's own threads are left out. The count does not fall
-/// as long as the controllers and agents live.
+/// The CPU seconds of a cluster's programs and their children, alive or exited: in user mode, in the kernel **and in
+/// guests**. Kernel threads are excluded. The count never decreases while the controllers and agents are alive.
 ///
-/// The guests' part cannot be subtracted. The whole is timed by the scheduler, but most kernels charge a guest
-/// with each tick that meets it: one that wakes in step with the ticks gets more than its whole process has run.
+/// Guest time cannot be subtracted. The scheduler measures the total precisely, but most kernels sample guest time at
+/// each tick, so a guest that wakes in step with the ticks is charged more than its whole process has run.
 pub fn processor_s(root: &Path) -> f64 {
     let programs: Vec<u32> = processes_of(root).iter().map(|found| found.pid).collect();
-    // A VMM that ends has no command line while its memory is freed, and is known only by its parent.
+    // An exiting VMM has no command line while its memory is freed, so it is recognised by its parent.
     let is_ours = |stat: &Stat| programs.contains(&stat.pid) || programs.contains(&stat.parent);
     let family = || -> Vec<u32> {
         pids().filter_map(Stat::read).filter(is_ours).map(|stat| stat.pid).collect()
@@ -59,7 +57,8 @@ pub fn processor_s(root: &Path) -> f64 {
     for _ in 0..COUNTS_MAX {
         let counted = family();
         ticks = counted.iter().copied().filter_map(Stat::read).map(|stat| stat.ticks).sum();
-        // The time of a child that was reaped meanwhile has gone to its parent, and counted twice or never.
+        // The time of a child that was reaped meanwhile has moved to its parent, and so was counted twice or not at
+        // all.
         if family() == counted {
             break;
         }
@@ -72,7 +71,7 @@ pub fn processor_s(root: &Path) -> f64 {
 struct Stat {
     pid: u32,
     parent: u32,
-    /// In user and kernel mode, of the process and the children that it has reaped.
+    /// The user and kernel time of the process and of the children that it has reaped.
     ticks: u64,
 }
 
@@ -90,20 +89,20 @@ impl Stat {
     }
 }
 
-/// What a storage gives to one thread that goes through a large file with O_DIRECT, MiB per second.
+/// The storage's single-threaded sequential throughput with O_DIRECT, in MiB per second.
 #[derive(Clone, Copy, Debug)]
 pub struct Plain {
-    /// The final sync included.
+    /// This includes the final sync.
     pub writer_mib_s: f64,
     pub reader_mib_s: f64,
 }
 
 impl Plain {
-    /// Writes so many MiB, syncs them, and reads them back.
+    /// Writes `mib` MiB, syncs them, and reads them back.
     pub fn measure(dir: &Path, mib: usize) -> Result<Self> {
         let path = dir.join("plain.tmp");
         let found = write_and_read(&path, mib);
-        // Whatever happened, the file is of no more use.
+        // Remove the file whatever the result.
         let _ = std::fs::remove_file(&path);
         found.with_context(|| format!("write and read {} directly", path.display()))
     }
@@ -118,7 +117,8 @@ fn write_and_read(path: &Path, mib: usize) -> Result<Plain> {
         .truncate(true)
         .custom_flags(flags)
         .open(path)?;
-    // In small pages the same disk takes half as much or all, as they happen to lie.
+    // With small pages, the same disk reaches between half and all of its throughput, depending on their physical
+    // layout.
     let mut buffer = AlignedBuf::for_bulk(BLOCK);
     let block = buffer.as_mut_slice();
     block.fill(0x5a);
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_that_of_a_program_with_its_children_and_guests() {
+    fn cpu_time_includes_children_and_guests() {
         let numbers: Vec<String> =
             (4..=52).map(|field| (1_i64 << field.min(50)).to_string()).collect();
         let stat = format!("7 (a) b) S {}", numbers.join(" "));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_the_nearest_rank() {
+    fn percentiles_use_the_nearest_rank() {
         let values: Vec<f64> = (1..=20).map(f64::from).collect();
         assert_eq!(percentile(&values, 0.5), 10.0);
         assert_eq!(percentile(&values, 0.99), 20.0);

@@ -18,7 +18,7 @@ pub enum Victim {
     Leader,
 }
 
-/// From a node to another, by their numbers.
+/// A migration between two nodes, given by their numbers.
 pub struct Move {
     pub home: usize,
     pub to: usize,
@@ -26,7 +26,7 @@ pub struct Move {
 }
 
 impl Move {
-    /// SIGKILL. Returns whether there was anybody.
+    /// Sends SIGKILL to the victim. Returns whether there was such a process.
     pub async fn kill(&self, cluster: &mut Cluster, victim: Victim) -> Result<bool> {
         match victim {
             Victim::SourceAgent => cluster.node(self.home).kill_agent(),
@@ -55,7 +55,8 @@ pub async fn runs_once(cluster: &Cluster, watch: &Watch, limit: Duration) -> Res
     watch.check()
 }
 
-/// Waits until the guest has checked all of its memory: what it rewrites, and what it has filled once.
+/// Waits until the guest has verified all of its memory: both the part that it rewrites and the part that it filled
+/// once.
 pub async fn verifies_all(cluster: &Cluster, watch: &Watch, limit: Duration) -> Result<()> {
     let is_done = |line: &Line| *line == Line::FillVerified;
     let fill = ask_guest(cluster, watch, "verify-fill", limit, is_done);
@@ -78,7 +79,7 @@ pub async fn ask_guest(
     Ok(watch.heard_since(mark, &what, limit, is_answer).await?.line)
 }
 
-/// Waits until no state file is left: one that was not sealed, or that was loaded, goes.
+/// Waits until no state file is left. Unsealed files and loaded files must both be deleted.
 pub async fn nothing_left(cluster: &Cluster, limit: Duration) -> Result<()> {
     let dir = cluster.storage().join("state");
     wait_for("the state files to be removed", limit, async || {

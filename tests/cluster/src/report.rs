@@ -27,7 +27,7 @@ impl Report {
         self.figures.insert(name.to_owned(), details);
     }
 
-    /// How many times as fast as the faster of restic and borg we are.
+    /// Adds our speedup over the faster of restic and borg.
     pub fn add_speedup(&mut self, name: &str, ours_s: f64, peers_s: [f64; 2], goal: f64) {
         let [restic_s, borg_s] = peers_s;
         let details = json!({ "bellwether_s": ours_s, "restic_s": restic_s, "borg_s": borg_s });

@@ -13,11 +13,11 @@ use anyhow::{Context, Result};
 use bellwether_schedule::be_on_time;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// More often, and the watching itself uses up the share: a host polls for a processor that never sleeps for long.
+/// More frequent wake-ups would use up the CPU quota, because the host polls for a vCPU that never sleeps for long.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
-/// The kernel itself keeps a thread waiting for less.
+/// Ordinary scheduling delays are shorter than this.
 const SHORTEST: Duration = Duration::from_millis(1);
-/// Before everything but what moves threads between processors.
+/// A real-time priority above everything but the kernel's migration threads.
 const PRIORITY: u8 = 98;
 
 /// A time from one moment to another.
@@ -30,10 +30,10 @@ pub struct Stalls {
 }
 
 impl Stalls {
-    /// Fails where threads may not run in real time: they would be late for other reasons.
+    /// Fails if threads cannot get real-time priority, because they would then be late for other reasons.
     pub fn watch() -> Result<Self> {
         let allowed = sched_getaffinity(None).context("read this thread's CPU affinity")?;
-        // Dropped with an error, it ends the threads that watch already.
+        // On an error, dropping this stops the threads that have already started.
         let mut stalls = Self { late: Vec::new(), has_ended: Arc::default() };
         for processor in (0..CpuSet::MAX_CPU).filter(|number| allowed.is_set(*number)) {
             let (spans, end) = (Arc::default(), Arc::clone(&stalls.has_ended));
@@ -51,7 +51,7 @@ impl Stalls {
         Ok(stalls)
     }
 
-    /// For how long of this time no processor ran anything.
+    /// The time within this range during which no CPU ran anything.
     pub fn within(&self, from: Instant, to: Instant) -> Duration {
         let whole = vec![(from, to)];
         let stood = self.late.iter().fold(whole, |spans, late| common(&spans, &lock(late)));
@@ -85,7 +85,7 @@ fn watch(late: &Mutex<Vec<Span>>, has_ended: &AtomicBool) {
     }
 }
 
-/// What two lists of spans, each in order, have in common.
+/// The intersection of two sorted lists of spans.
 fn common(some: &[Span], others: &[Span]) -> Vec<Span> {
     let both = |one: &Span| {
         let one = *one;
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_stands_where_all_processors_do() {
+    fn machine_stalls_only_when_all_cpus_do() {
         let zero = Instant::now();
         let spans = |all: &[(u64, u64)]| -> Vec<Span> {
             let at = |ms| zero + Duration::from_millis(ms);

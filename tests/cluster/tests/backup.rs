@@ -12,8 +12,8 @@ use bellwether_cluster_tests::{Cases, Options};
 
 /// The kernel, a few changed blocks, and those of the journal.
 const FEW_BYTES: u64 = 3 << 20;
-/// A crash adds the marked regions of 4 MiB: the journal's, and at most two for the last change. So few marks never
-/// widen.
+/// A crash adds the marked regions of 4 MiB: the journal's, and at most two for the last change. With so few marks, the
+/// regions are never widened.
 const AFTER_A_CRASH_BYTES: u64 = FEW_BYTES + 3 * (4 << 20);
 
 #[tokio::test]
@@ -52,7 +52,7 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
     site.finish().await
 }
 
-/// The mover of a backup is jailed if the agent is root, and gives way to guests in any case.
+/// The mover of a backup is jailed if the agent is root, and always yields to guests.
 fn mover_is_confined(site: &Site) -> Result<()> {
     let mut movers = site.movers();
     movers.retain(|mover| mover.arguments.iter().any(|it| it == "--background"));
@@ -95,7 +95,7 @@ async fn start(site: &Site, web: &Subject) -> Result<()> {
     web.boots(mark).await
 }
 
-/// A change before an event is found afterwards, without reading the whole disk.
+/// Checks that a change made before `event` is found afterwards, without reading the whole disk.
 async fn tracks(
     site: &Site,
     web: &Subject,
@@ -139,7 +139,7 @@ async fn fails_over(site: &mut Site, web: &Subject) -> Result<()> {
     is_incremental(site, web, AFTER_A_CRASH_BYTES).await
 }
 
-/// Tracking serves a stopped VM too, but not after something else has written its disk.
+/// Change tracking also works for a stopped VM, unless something else has written its disk.
 async fn stopped(site: &Site, web: &Subject) -> Result<()> {
     web.change(site, 1).await?;
     site.bell("vm stop web --yes").await?;

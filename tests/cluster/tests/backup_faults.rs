@@ -116,7 +116,7 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     ensure!(marked.contains(&damaged[1].id()) && !marked.contains(&sound.id()), "{listed}");
     site.export(&sound).await?;
     ensure!(site.export(&damaged[1]).await.is_err(), "damaged data was exported");
-    // It must not build on the damaged block.
+    // The next backup must not build on the damaged block.
     site.back_up_exactly(web).await.map(drop)
 }
 

@@ -12,7 +12,7 @@ use bellwether_cluster_tests::{Cases, Options, wait_for};
 use tokio::process::Command;
 
 #[tokio::test]
-async fn a_backup_is_restored_in_every_way() -> Result<()> {
+async fn backup_restores_in_every_mode() -> Result<()> {
     let timing = vec![("suspect_after_ms", 3_000)];
     let mut site = Site::start(Options { timing, ..Options::default() }).await?;
     let web = Subject::run(&site, "web").await?;
@@ -40,7 +40,7 @@ async fn as_copy(site: &Site, backup: &Backup, expected: &[u8]) -> Result<()> {
     same_bytes(&Subject::restored(site, "old").await?.read()?, expected)
 }
 
-/// The original is used only while it is unchanged, and another VM has it.
+/// A restore uses the original kernel file only if it is unchanged and another VM still uses it.
 async fn old_kernel(site: &Site) -> Result<()> {
     let (kernel, name) = (site.cluster.storage().join("own-kernel"), "own");
     let mut spec = site.cluster.guest(name)?.spec();
@@ -65,7 +65,7 @@ async fn old_kernel(site: &Site) -> Result<()> {
     same_bytes(&fs::read(kernel_of("other").await?)?, &original)
 }
 
-/// It may be that of a newer backup.
+/// An unreadable manifest causes a warning, because it may belong to a newer backup.
 async fn warns(site: &Site) -> Result<()> {
     let manifest = site.repository().join("backups/00000000000000ff");
     fs::write(&manifest, [7; 200])?;

@@ -32,7 +32,7 @@ async fn bad_input_is_refused_with_its_reason() -> Result<()> {
     cluster.finish()
 }
 
-/// The words in which `bell vm create` describes a VM.
+/// The options of `bell vm create` for one VM.
 struct Described {
     name: String,
     kernel: PathBuf,
@@ -55,7 +55,7 @@ impl Described {
             line.extend(["--disk", disk.as_str()]);
         }
         let refused = cluster.bell().refused(&line, code, words).await;
-        // Should it have been created after all, the next case must not stumble over it.
+        // If the VM was created after all, remove it so that it does not affect the next case.
         let there = cluster.admin().vm(&self.name).await.is_ok();
         if there {
             cluster.remove(&self.name).await?;
@@ -120,7 +120,7 @@ async fn sizes(cluster: &Cluster) -> Result<()> {
     let described = |memory| Described { memory, ..Described::new(cluster, "bad-size") };
     described("0M").refused(cluster, USAGE, &["memory"]).await?;
     described("1000G").refused(cluster, REFUSED, &["memory", "MiB"]).await?;
-    // The same past `bell`, which refuses some things by itself.
+    // Send the same through the API, because `bell` refuses some input itself.
     let spec = cluster.guest("bad-size")?.memory_mib(0).spec();
     match cluster.admin().create_vm(&spec, true).await {
         Err(status) if status.code() == Code::InvalidArgument => {}
@@ -134,7 +134,7 @@ async fn sizes(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A person's start that failed is over: the person was told, and nothing goes on by itself.
+/// An operator's start that has failed is final: the error was reported, and nothing retries it.
 async fn is_left_alone(cluster: &Cluster, name: &str) -> Result<()> {
     wait_for("the VM to be left stopped", Duration::from_secs(10), async || {
         let vm = cluster.admin().vm(name).await?;
@@ -146,8 +146,8 @@ async fn is_left_alone(cluster: &Cluster, name: &str) -> Result<()> {
     .await
 }
 
-/// A kernel whose file is small and whose segments are larger than the memory: only the VMM can see
-/// that, so that it comes out when the VM is started.
+/// A small kernel file whose segments are larger than the memory. Only the VMM can detect that, so the error appears
+/// when the VM starts.
 async fn huge_segments(cluster: &Cluster) -> Result<()> {
     let kernel = cluster.storage().join("segments.elf");
     enlarge_segment(&cluster.binaries().guest, &kernel, 1 << 30)?;
@@ -231,7 +231,7 @@ async fn running_vm(cluster: &Cluster) -> Result<()> {
     cluster.remove("web").await
 }
 
-/// A VM that is not to be restarted stays stopped when its VMM dies, until somebody starts it.
+/// A VM that is set never to restart stays stopped when its VMM dies, until an operator starts it.
 async fn dying_vmm(cluster: &Cluster) -> Result<()> {
     let mut guest = cluster.guest("crash")?;
     guest.never_restart = true;

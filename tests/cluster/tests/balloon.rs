@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(60);
 const REFUSED: i32 = 1;
 const VM: &str = "web";
 
-/// Waits until the guest has given so much, and knows how much it has left.
+/// Waits until the guest has returned `mib` MiB through the balloon, and reports how much it has left.
 async fn gives(cluster: &Cluster, mib: u64) -> Result<()> {
     wait_for(&format!("a guest that gives {mib} MiB"), SOON, async || {
         let vm = cluster.bell().json(&["vm", "show", VM]).await?;
@@ -25,7 +25,7 @@ async fn gives(cluster: &Cluster, mib: u64) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_guest_does_with_what_it_is_told_over_moves_saves_and_restarts() -> Result<()> {
+async fn balloon_target_survives_migration_save_and_restart() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let cmdline = "tick_ms=5 mem_mib=16 dirty_mib_s=4 verify_mib_s=16 journal_ms=20 balloon=1";
     let guest = cluster.guest(VM)?.memory_mib(128).cmdline(cmdline);
@@ -43,7 +43,7 @@ async fn a_guest_does_with_what_it_is_told_over_moves_saves_and_restarts() -> Re
     cluster.migrate(VM, cluster.other_than(&[cluster.home_of(VM).await?])?).await?;
     gives(&cluster, 40).await?;
     bell.text(&["vm", "save", VM]).await?;
-    // Its saved memory was asked for another amount.
+    // The saved memory has a different balloon target.
     set("108M").await?;
     bell.text(&["vm", "restore", VM]).await?;
     gives(&cluster, 20).await?;
@@ -60,7 +60,7 @@ async fn a_guest_does_with_what_it_is_told_over_moves_saves_and_restarts() -> Re
 }
 
 #[tokio::test]
-async fn a_guest_without_a_driver_keeps_its_memory_and_that_is_said() -> Result<()> {
+async fn guest_without_a_balloon_driver_keeps_its_memory_and_is_reported() -> Result<()> {
     let cluster = Cluster::start(Options::patient(1)).await?;
     let _watch = cluster.run(&cluster.guest(VM)?).await?;
     cluster.bell().text(&["vm", "set", VM, "--memory-target", "32M"]).await?;

@@ -115,7 +115,7 @@ impl Ceph {
             name: "east",
             storage: StorageKind::Below(self.dir.join(SHARED)),
             agent_wrapper: ["unshare", "--mount", "sh", "-c", &bind, "sh"].map(String::from).into(),
-            // Ceph shares the processors with three nodes.
+            // Ceph shares the CPUs with three nodes.
             timing: vec![("suspect_after_ms", 3_000)],
             ..Options::default()
         }
@@ -159,7 +159,7 @@ async fn replicates(pair: &Pair) -> Result<()> {
     Ok(())
 }
 
-/// One VMM runs the guest, and the disk has every record that a guest was told is written.
+/// Checks that one VMM runs the guest, and that the disk has every acknowledged record.
 async fn is_intact(site: &Site, web: &Subject) -> Result<()> {
     runs_once(&site.cluster, &web.watch, SOON).await?;
     web.writes().await?;

@@ -1,5 +1,5 @@
 //! Two VMs repeatedly swap nodes by concurrent migrations; then a node with eight VMs is drained.
-// The log of a failed run is read by a person.
+// This output goes to the log of a failed run.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use futures::future::try_join_all;
 
 const SOON: Duration = Duration::from_secs(60);
 const SWAPS: usize = 10;
-/// Each of the two has cards on a bridge, which needs a network of its own.
+/// Both VMs have NICs on a bridge, so the test needs its own network namespace.
 const TEST: &str = "vms_change_places_and_a_node_is_emptied";
 
 #[test]
@@ -49,17 +49,17 @@ async fn all() -> Result<()> {
     cluster.finish()
 }
 
-/// A VM with two disks and two cards.
+/// A VM with two disks and two NICs.
 struct Traveller {
     name: &'static str,
     watch: Watch,
     journal: PathBuf,
-    /// The guest leaves this disk alone, and so must everybody.
+    /// The guest does not write this disk, and nothing else may either.
     other: PathBuf,
 }
 
 impl Traveller {
-    /// Its guest uses that one of the disks and of the cards, from 0.
+    /// `device` is the index of the disk and of the NIC that the guest uses.
     async fn start(
         cluster: &Cluster,
         name: &'static str,
@@ -81,7 +81,8 @@ impl Traveller {
         Ok(Self { name, watch, journal, other })
     }
 
-    /// At its destination its card asks it to tell the network where it is, and its disk takes records.
+    /// Migrates the VM. At the destination, its NIC must ask the guest to announce itself, and its disk must accept
+    /// records.
     async fn travel(&self, cluster: &Cluster, to: usize) -> Result<()> {
         let mark = self.watch.mark();
         cluster.migrate(self.name, to).await?;
@@ -113,7 +114,7 @@ async fn start_on(cluster: &Cluster, spec: &v1::VmSpec, node: &str) -> Result<Wa
     Ok(watch)
 }
 
-/// With the memory that it has had since its one boot.
+/// Checks that the guest keeps running with the memory from its only boot.
 async fn goes_on(watch: &Watch) -> Result<()> {
     watch.verifies_again(SOON).await?;
     ensure!(watch.record().boots() == 1, "VM {} booted anew", watch.vm_id());
@@ -133,7 +134,7 @@ async fn change_places(cluster: &Cluster, pair: &[Traveller; 2]) -> Result<()> {
     Ok(())
 }
 
-/// Whoever waits for the drain reads how far it is and how long it will take.
+/// A client that waits for the drain sees its progress and the remaining time.
 async fn empty_a_node(cluster: &Cluster) -> Result<()> {
     let home = cluster.home_of("alpha").await?;
     let (node, to) = (format!("node{home}"), format!("node{}", cluster.other_than(&[home])?));

@@ -16,12 +16,12 @@ const CONFLICT: i32 = 4;
 const VM: &str = "web";
 
 #[tokio::test]
-async fn a_vm_comes_back_to_its_checkpoints_whoever_dies() -> Result<()> {
+async fn vm_reverts_to_its_checkpoints_whichever_process_dies() -> Result<()> {
     let options = Options { failpoints: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     let guest = cluster.guest(VM)?;
     let disk = guest.disk.clone().context("the guest has a disk")?;
-    // Behind the journal, so that copying it takes its time.
+    // Add data after the journal, so that copying the disk takes some time.
     std::fs::OpenOptions::new().append(true).open(&disk)?.write_all(&vec![7; 24 << 20])?;
     let watch = cluster.run(&guest).await?;
     let one = take(&cluster, &watch, "one").await?;
@@ -88,7 +88,7 @@ async fn undisturbed(watch: &Watch) -> Result<()> {
     watch.check()
 }
 
-/// The guest lives on from the instant of the checkpoint, with its memory, and writes its disk.
+/// Reverts the VM, and checks that the guest resumes from the checkpoint's instant with its memory and writes its disk.
 async fn back(cluster: &Cluster, name: &str, moment: &Moment) -> Result<()> {
     cluster.bell().text(&["vm", "checkpoint", "restore", VM, name, "--stop", "--yes"]).await?;
     came_back(cluster, moment).await
@@ -108,7 +108,7 @@ async fn came_back(cluster: &Cluster, moment: &Moment) -> Result<()> {
     watch.check()
 }
 
-/// All files are complete, and nobody has written that down yet.
+/// The leader dies when all files are complete, but before that is committed.
 async fn leader_dies(cluster: &mut Cluster) -> Result<()> {
     let hold = cluster.failpoints()?.hold("task.checkpoint.checkpoint.after")?;
     let bell = cluster.bell().clone();
@@ -143,7 +143,7 @@ async fn agent_dies(cluster: &mut Cluster) -> Result<()> {
 async fn vmm_dies(cluster: &Cluster) -> Result<()> {
     let vm = cluster.admin().vm(VM).await?;
     let bell = cluster.bell().clone();
-    // Two VMs may be copied at once, and share this.
+    // Two VMs may be copied at once, and share this limit.
     bell.text(&["cluster", "set", "--pre-copy-mib-s", "16"]).await?;
     let create = ["vm", "checkpoint", "create", VM, "--name", "four"];
     let create = tokio::spawn(async move { bell.run(&create).await });
@@ -158,7 +158,7 @@ async fn vmm_dies(cluster: &Cluster) -> Result<()> {
     let said = create.await??;
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "0"]).await?;
     ensure!(said.code != 0, "it was taken of a dead guest: {said:?}");
-    // The VM comes back as after any crash, and what was left of the checkpoint goes with its start.
+    // The VM restarts as after any crash, and its start deletes the partial checkpoint.
     cluster.admin().settled(VM, &["running"], SOON).await?;
     ensure!(checkpoints(cluster).await?.len() == 3, "half a checkpoint is listed");
     wait_for("the rest of it to be removed", SOON, async || {
@@ -167,15 +167,14 @@ async fn vmm_dies(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// What checkpoints take on the storage.
+/// The number of checkpoint directories on the storage.
 fn directories(cluster: &Cluster) -> Result<usize> {
     let entries = std::fs::read_dir(cluster.storage().join("state"))?;
     let entries = entries.collect::<Result<Vec<_>, _>>()?;
     Ok(entries.iter().filter(|entry| entry.path().is_dir()).count())
 }
 
-/// The disks are neither here nor there when whoever writes them dies. Nothing is started from them, and
-/// somebody goes on.
+/// The disks are half reverted when their writer dies. No guest may start from them, and the revert must continue.
 async fn back_is_cut_off(cluster: &Cluster, moment: &Moment) -> Result<()> {
     let vm = cluster.admin().vm(VM).await?;
     cluster.bell().text(&["vm", "stop", VM, "--yes"]).await?;

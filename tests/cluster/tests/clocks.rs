@@ -13,7 +13,7 @@ const SOON: Duration = Duration::from_secs(40);
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 const VM: &str = "web";
-/// Several leases: whatever a wrong clock makes anybody do has been begun by then.
+/// Several leases. Any action that a wrong clock causes has started by then.
 const LEASES: Duration = Duration::from_secs(5);
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn a_clock_that_jumps_makes_nothing_happen_twice() -> Result<()> {
 
 /// The day has passed for the guest, too, and its clock does not go back when the hosts' do.
 #[tokio::test]
-async fn a_guest_that_was_saved_for_a_day_knows_what_time_it_is() -> Result<()> {
+async fn guest_saved_for_a_day_resumes_with_the_correct_time() -> Result<()> {
     let options = Options { wall_clocks: true, ..Options::default() };
     let cluster = Cluster::start(options).await?;
     let watch = cluster.run(&cluster.guest(VM)?).await?;

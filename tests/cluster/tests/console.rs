@@ -51,7 +51,7 @@ impl Console {
         Ok(input.write_all(format!("{line}\n").as_bytes()).await?)
     }
 
-    /// The guest hears what is typed now, and its answer arrives.
+    /// Checks that the guest receives typed input, and that its reply arrives.
     async fn answers(&mut self) -> Result<()> {
         let word = format!("hello-{}", uuid::Uuid::new_v4().as_fields().0);
         self.type_line(&word).await?;

@@ -56,7 +56,7 @@ async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result
 async fn run(cluster: &Cluster) -> Result<Watch> {
     let (mut spec, first) = (cluster.guest(VM)?.spec(), cluster.storage().join("first.raw"));
     std::fs::write(&first, [0; 4096])?;
-    // Leaves room behind the journal.
+    // Leave space after the journal.
     std::fs::File::options().write(true).open(&spec.disks[0].path)?.set_len(5 << 20)?;
     let path = first.display().to_string();
     spec.disks.insert(0, v1::Disk { path, read_only: true, ..spec.disks[0].clone() });
@@ -174,7 +174,7 @@ async fn reverts(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
     cluster.admin().task_done(begin(cluster).await?, SOON).await?;
     intact(cluster, watch).await?;
     let path = disk(cluster).await?;
-    // The last byte is behind the journal.
+    // The last byte is after the journal.
     let file = std::fs::File::options().write(true).open(&path)?;
     file.write_all_at(&[1], file.metadata()?.len() - 1)?;
     bell.text(&["vm", "checkpoint", "restore", VM, "moved", "--stop", "--yes"]).await?;

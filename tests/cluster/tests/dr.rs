@@ -97,7 +97,7 @@ async fn replication_resumes_without_a_full_copy_and_follows_the_disks() -> Resu
     pair.finish()
 }
 
-/// Returns what the link had carried before.
+/// Returns the link's byte count from before the change.
 async fn change(pair: &Pair, web: &Subject) -> Result<u64> {
     let sent = pair.wan.bytes();
     web.change(&pair.sites[EAST], 5).await?;

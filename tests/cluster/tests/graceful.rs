@@ -61,7 +61,7 @@ impl Guests {
     }
 }
 
-/// A start is one boot: a report of the time before the guest ran must not be taken for its end.
+/// Each start boots once: a report from before the guest ran must not be mistaken for its exit.
 async fn starts(cluster: &Cluster) -> Result<()> {
     for number in 0..4 {
         let name = format!("start-{number}");
@@ -77,7 +77,7 @@ async fn starts(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Without a kernel firmware starts what the disk has, and both go on when they are moved.
+/// Without a kernel, the firmware boots from the disk. Both the firmware and the booted code survive a migration.
 async fn disk_that_boots(cluster: &Cluster) -> Result<()> {
     let path = cluster.storage().join("loader.raw");
     std::fs::write(&path, loader::disk())?;
@@ -93,7 +93,7 @@ async fn disk_that_boots(cluster: &Cluster) -> Result<()> {
     cluster.remove("loader").await
 }
 
-/// What is changed of a VM that runs is true after its next stop, and disturbs no move before.
+/// A change to a running VM takes effect after its next stop, and does not affect migrations before that.
 async fn change_that_waits(cluster: &Cluster) -> Result<()> {
     let (bell, disk) = (cluster.bell(), cluster.storage().join("more.raw"));
     let watch = cluster.run(&cluster.guest("sized")?).await?;
@@ -179,7 +179,7 @@ async fn drain(cluster: &Cluster, guests: &Guests) -> Result<()> {
     guests.undisturbed()
 }
 
-/// The VMM goes on without its agent, and the next agent adopts it.
+/// The VMM keeps running without its agent, and the next agent adopts it.
 async fn kill_agent(cluster: &mut Cluster, guests: &Guests) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let name = format!("node{home}");
@@ -239,7 +239,7 @@ async fn restart_controllers(cluster: &mut Cluster, guests: &Guests) -> Result<(
     guests.undisturbed()
 }
 
-/// A person asserts that a node is down: recorded, and good until it comes back.
+/// An operator confirms that a node is down. That is recorded, and stays valid until the node returns.
 async fn confirm_down(cluster: &mut Cluster, guests: &Guests) -> Result<()> {
     let node = cluster.home_of("web").await?;
     let name = format!("node{node}");

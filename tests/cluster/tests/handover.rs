@@ -29,13 +29,13 @@ async fn a_node_that_is_cut_off_hands_its_vms_over() -> Result<()> {
     cluster.finish()
 }
 
-/// Cuts the VM's node off from the controllers: it asks nobody any more.
+/// Cuts the VM's node off from the controllers, by holding its lease renewals at a failpoint.
 async fn cut_off(cluster: &Cluster) -> Result<(usize, Hold)> {
     let home = cluster.home_of(VM).await?;
     Ok((home, cluster.failpoints()?.hold(&format!("agent.renew.node{home}"))?))
 }
 
-/// The VM runs on another node, with the memory that it had; then the cluster is whole again.
+/// Checks that the VM runs on another node with its memory, and then restores the cluster.
 async fn goes_on_elsewhere(
     cluster: &Cluster,
     watch: &Watch,
@@ -87,7 +87,7 @@ async fn leaves(cluster: &Cluster, home: usize) -> Result<()> {
     .await
 }
 
-/// It is sealed, and the controllers hear of it before it is recorded and let go.
+/// The VM is sealed, and contact with the controllers returns before the handover is recorded and the claim released.
 async fn contact_back(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     let sealed = cluster.failpoints()?.hold("agent.seal.after")?;
@@ -103,7 +103,7 @@ async fn contact_back(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// What is in the claim needs nobody of the old node any more.
+/// Once the handover is in the claim, it needs no process on the old node.
 async fn agent_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     cluster.failpoints()?.kill("agent.hand-over.after")?;
@@ -115,7 +115,7 @@ async fn agent_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// Nobody else is answered either, so there is nobody to hand over to: the VM goes on.
+/// No other node gets replies either, so there is no node to hand over to, and the VM keeps running.
 async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     let all = |points: &Failpoints| -> Result<Vec<Hold>> {
@@ -126,7 +126,7 @@ async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     for node in 1..=3 {
         cluster.admin().node_is(&format!("node{node}"), "unknown", SOON).await?;
     }
-    // Twice as long as a node that is alone would wait.
+    // Twice as long as an isolated node would wait.
     let until = tokio::time::Instant::now() + Duration::from_secs(6);
     while tokio::time::Instant::now() < until {
         watch.ticks_on(SOON).await?;
@@ -141,7 +141,7 @@ async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// Without the record the file is worth nothing: the guest boots, as after any crash.
+/// Without the handover record the state file is unusable, so the guest boots as after any crash.
 async fn vmm_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     let sealed = cluster.failpoints()?.hold("agent.hand-over.before")?;

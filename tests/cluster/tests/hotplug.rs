@@ -13,11 +13,11 @@ const CONFLICT: i32 = 4;
 const VM: &str = "web";
 
 #[tokio::test]
-async fn a_disk_comes_and_goes_while_its_vm_runs() -> Result<()> {
+async fn disk_is_hotplugged_and_removed_while_its_vm_runs() -> Result<()> {
     let options = Options { failpoints: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     let mut guest = cluster.guest(VM)?;
-    // There from the start, so that it is known to be good; the VM has none.
+    // The disk file exists from the start, so it is known to be valid, but the VM does not have it yet.
     let path = guest.disk.take().context("the guest has a disk")?;
     let watch = cluster.run(&guest).await?;
     let mut cases = Cases::new();
@@ -35,7 +35,7 @@ fn written(path: &Path) -> String {
     format!("path={},format=raw", path.display())
 }
 
-/// The disks that the VM has, and what waits for its stop.
+/// The number of disks that the VM has, and of changes that wait for its next stop.
 async fn disks(cluster: &Cluster) -> Result<(usize, usize)> {
     let vm = cluster.admin().vm(VM).await?;
     Ok((vm.spec.context("the VM has no specification")?.disks.len(), vm.next_changes.len()))
@@ -57,7 +57,7 @@ async fn refusals(cluster: &Cluster) -> Result<()> {
         .await?;
     bell.refused(&["vm", "nic", "add", VM, "bridge=nowhere"], REFUSED, &["nowhere"]).await?;
     ensure!(disks(cluster).await? == (0, 0), "something was left behind");
-    // Held by a process of which the cluster knows nothing: the machine finds out, and the rest waits.
+    // A process outside the cluster locks the disk. The VMM detects that, and the remaining changes stay pending.
     let held = cluster.storage().join("held.raw");
     File::create(&held)?.set_len(1 << 20)?;
     let holder = File::options().read(true).write(true).open(&held)?;
@@ -66,7 +66,7 @@ async fn refusals(cluster: &Cluster) -> Result<()> {
     ensure!(said.code == 0 && said.err.contains("in use"), "{}: {}", said.code, said.err);
     ensure!(disks(cluster).await? == (0, 1), "it does not wait");
     drop(holder);
-    // Asked again, it is tried again.
+    // Repeating the request retries the hotplug.
     bell.text(&["vm", "disk", "add", VM, &written(&held)]).await?;
     ensure!(disks(cluster).await? == (1, 0), "it did not come");
     bell.text(&["vm", "disk", "remove", VM, &held.display().to_string()]).await?;
@@ -106,7 +106,7 @@ async fn reads_it_whole(cluster: &Cluster, path: &Path, acknowledged: u64) -> Re
     cluster.remove("reader").await
 }
 
-/// The machine has the disk, and nobody has written that down yet.
+/// The leader dies when the VMM has the disk, but before that is committed.
 async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Result<()> {
     let hold = cluster.failpoints()?.hold("task.plug.plug.after")?;
     let bell = cluster.bell().clone();
@@ -124,7 +124,7 @@ async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Resul
     cluster.wait_whole().await
 }
 
-/// The guest is asked to let go of the disk, and the answer is lost.
+/// The guest is asked to release the disk, and the reply is lost.
 async fn agent_dies(cluster: &mut Cluster, path: &Path) -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let hold = cluster.failpoints()?.hold("agent.adjust.after")?;

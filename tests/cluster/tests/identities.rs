@@ -240,7 +240,7 @@ async fn rotate(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Its holder trusts the new CA too, so it is the server that refuses.
+/// Its holder also trusts the new CA, so the refusal must come from the server.
 async fn old_certificate_is_refused(cluster: &Cluster, status: &serde_json::Value) -> Result<()> {
     let dir = cluster.root().join("bob");
     let old = IdentityFiles::load(&dir)?;

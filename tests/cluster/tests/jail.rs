@@ -104,7 +104,7 @@ async fn own_files(cluster: &Cluster, watch: &Watch) -> Result<()> {
     bell.refused(&["vm", "start", "other", "--on", "node1"], REFUSED, &[OWN_FILES]).await?;
     cluster.remove("other").await?;
 
-    // So does a copy of a stopped VM's disk.
+    // Copying a stopped VM's disk also checks the file again.
     let disk = storage.join("swapped.raw");
     fs::write(&disk, [0; 4096])?;
     let option = format!("path={},format=raw", text(&disk));

@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(40);
 const VM: &str = "web";
 
 #[tokio::test]
-async fn a_node_that_is_silent_while_it_seals_costs_no_memory() -> Result<()> {
+async fn node_that_goes_silent_during_a_seal_loses_no_memory() -> Result<()> {
     let options = Options { failpoints: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     let watch = cluster.run(&cluster.guest(VM)?).await?;
@@ -21,7 +21,7 @@ async fn a_node_that_is_silent_while_it_seals_costs_no_memory() -> Result<()> {
     cluster.finish()
 }
 
-/// The agent dies with the answer to a seal, and comes back when its node is given up.
+/// The agent dies after a seal but before its reply, and returns after its node has been declared lost.
 async fn silent(cluster: &mut Cluster, watch: &Watch, kill_vmm: bool) -> Result<()> {
     watch.ticks_on(SOON).await.context("before")?;
     let boots = watch.record().boots();
@@ -32,7 +32,7 @@ async fn silent(cluster: &mut Cluster, watch: &Watch, kill_vmm: bool) -> Result<
     hold.wait_reached(SOON).await?;
     cluster.node(home).kill_agent();
     if kill_vmm {
-        // Without locks in their way the others would boot it from its disks: that is a takeover.
+        // Drain the other nodes. With no locks to stop them, they would take the VM over and boot it from its disks.
         for other in (1..=3).filter(|other| *other != home) {
             cluster.bell().text(&["node", "drain", &format!("node{other}")]).await?;
         }

@@ -8,7 +8,7 @@ const CONFLICT: i32 = 4;
 
 #[tokio::test]
 async fn an_address_goes_to_one_vm_even_if_several_ask_at_once() -> Result<()> {
-    // Without agents nobody checks that the bridge exists.
+    // Without agents, nothing checks that the bridge exists.
     let cluster = Cluster::start(Options { nodes: 1, agents: false, ..Options::default() }).await?;
     let bell = cluster.bell();
     let create = async |name: &str, nic: &str| {

@@ -58,7 +58,7 @@ async fn attention(rest: &Rest, words: &str) -> Result<Value> {
     .await
 }
 
-/// The revision must come to rest although agents renew their leases and refusals are audited.
+/// The revision must stop changing, although agents renew their leases and refusals are audited.
 async fn revision_follows_changes_only(cluster: &Cluster, rest: &Rest, token: &str) -> Result<()> {
     let mut request = tonic::Request::new(v1::WatchClusterRequest { after: 0 });
     request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);

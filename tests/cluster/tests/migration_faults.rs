@@ -4,7 +4,7 @@
 //! is killed, the leader is released, and the victim is restarted as a service manager would do. Then the VM must
 //! run exactly once or be saved, must never have run twice, must have lost no record, and another migration must
 //! work.
-// The log of a failed run is read by a person.
+// This output goes to the log of a failed run.
 #![allow(clippy::print_stderr)]
 
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use bellwether_cluster_tests::{Cases, Cluster, Guest, Options, Watch};
 const SOON: Duration = Duration::from_secs(40);
 const VM: &str = "web";
 
-/// Every step of a migration, before its order is given and after its result is known.
+/// Every step of a migration, before its command is sent and after its result is known.
 const POINTS: [&str; 10] = [
     "task.migrate.prepare.before",
     "task.migrate.prepare.after",
@@ -99,13 +99,13 @@ async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// Between the end of a step and the beginning of the next lies a commit, of which only the leader knows.
+/// Only a commit lies between the end of one step and the start of the next, and only the leader sees it.
 fn differs(point: &str, victim: Victim) -> bool {
     victim == Victim::Leader || point.ends_with(".before") || Some(&point) == POINTS.last()
 }
 
-/// The two places that are not steps of the saga: what an agent has done is not yet known to the
-/// leader, and the agent or the leader dies with that knowledge.
+/// Two points that are not steps of the saga: an agent has done work that the leader does not know of yet, and then the
+/// agent or the leader dies.
 #[tokio::test]
 async fn kill_with_an_order_half_done() -> Result<()> {
     let mut matrix = Matrix::start().await?;
@@ -126,8 +126,8 @@ async fn kill_with_an_order_half_done() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// The source has let go by then, and nobody knows whether the order to run has arrived: only the claim says that
-/// the guest has not run since its seal.
+/// The source has released the VM by then, and it is unknown whether the command to run has arrived. Only the claim
+/// shows that the guest has not run since its seal.
 #[tokio::test]
 async fn a_guest_keeps_its_memory_when_its_destination_is_lost_before_it_runs() -> Result<()> {
     let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;
@@ -198,7 +198,7 @@ impl Matrix {
         Ok(watch.record().boots() != boots)
     }
 
-    /// Waits until the point is reached; a task that ends before says why.
+    /// Waits until the failpoint is reached. If the task ends first, fails with its reason.
     async fn held(&self, hold: &Hold, task: u64) -> Result<()> {
         let held = async { hold.wait_reached(SOON).await.map(|_| ()) };
         let ended = async {
@@ -216,7 +216,7 @@ impl Matrix {
         }
     }
 
-    /// Whatever an earlier cell left must not count against this one.
+    /// Cleans up, so that an earlier case's leftovers do not affect this one.
     async fn recover(&mut self) -> Result<()> {
         self.cluster.failpoints()?.clear()?;
         self.cluster.ensure_running()?;

@@ -1,4 +1,4 @@
-//! A node dies, and webhooks and a real mail server hear of it, although a receiver is down and the leader changes.
+//! A node dies, and webhooks and a real mail server are notified, although a receiver is down and the leader changes.
 
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -123,7 +123,7 @@ async fn target(cluster: &Cluster, name: &str) -> Result<Value> {
         .context("it is not listed")
 }
 
-/// It insists on STARTTLS, and prints what it receives.
+/// The server requires STARTTLS, and prints what it receives.
 async fn start_mail_server(cluster: &Cluster) -> Result<Server> {
     let address = cluster.spare_address(MAIL_PORT);
     let mut command = Command::new(tool("python3")?);

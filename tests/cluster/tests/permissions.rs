@@ -25,7 +25,8 @@ const SOON: Duration = Duration::from_secs(30);
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
     HostRecovery HostScreens Peers Presence Raft SiteLink Vmm VmmUsage";
 
-/// Who may call what. `pool` is an administrator of one pool. This is deliberately not derived from the `.proto` files.
+/// The callers allowed for each RPC. `pool` is an administrator of one pool. This is deliberately not derived from the
+/// `.proto` files.
 const EXPECTED: &[(&str, &str)] = &[
     ("nobody viewer operator admin pool", "GetLoginOptions Login BeginOidcLogin FinishOidcLogin"),
     (
@@ -167,7 +168,7 @@ fn bearer(token: Option<&str>) -> Vec<(&'static str, String)> {
     Vec::from_iter(token.map(|token| ("authorization", format!("Bearer {token}"))))
 }
 
-/// What the guard said. An RPC that it lets pass may still fail for what the request lacks.
+/// The result of the permission check. An RPC that passes it may still fail because its request is empty.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Verdict {
     Passed,
@@ -191,7 +192,7 @@ fn verdict(
     }
 }
 
-/// None if the caller has to slow down.
+/// Returns `None` if the caller is throttled.
 async fn over_grpc(
     channel: &Channel,
     operation: &Operation,
@@ -232,7 +233,7 @@ async fn try_all(web: &Rest, who: &str, token: Option<&str>) -> Result<()> {
                 false if token.is_none() => Verdict::NeedsLogin,
                 false => Verdict::Forbidden,
             };
-        // So many failed logins would be throttled.
+        // This many failed logins would be throttled.
         if ["Login", "FinishOidcLogin"].contains(&name) && token.is_some() {
             continue;
         }

@@ -44,7 +44,7 @@ fn names(page: &Reply) -> Vec<&str> {
 
 #[tokio::test]
 async fn a_pools_user_sees_only_the_pool_and_uses_only_its_networks() -> Result<()> {
-    // Without agents nobody checks that files and bridges exist.
+    // Without agents, nothing checks that files and bridges exist.
     let cluster = Cluster::start(Options { nodes: 1, agents: false, ..Options::default() }).await?;
     cluster.wait_for_web().await?;
     let admin = cluster.bell();

@@ -1,6 +1,6 @@
 //! Migrations and saves with pre-copy: the effect on the guest, and what is left when a process dies during the
 //! rounds.
-// The log of a failed run is read by a person.
+// This output goes to the log of a failed run.
 #![allow(clippy::print_stderr)]
 
 use std::os::unix::fs::FileExt;
@@ -36,7 +36,7 @@ fn measure(task: &v1::Task, name: &str) -> Result<u64> {
 }
 
 #[tokio::test]
-async fn a_busy_guest_is_moved_to_and_fro_and_saved() -> Result<()> {
+async fn busy_guest_migrates_back_and_forth_and_is_saved() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let (_guest, watch) = busy(&cluster, 16).await?;
     for number in 0..4 {
@@ -46,7 +46,7 @@ async fn a_busy_guest_is_moved_to_and_fro_and_saved() -> Result<()> {
         ensure!(plan["refusals"] == serde_json::json!([]), "{plan}");
         ensure!(plan["effort"]["rounds"].as_u64() > Some(0), "{plan}");
         ensure!(plan["effort"]["bandwidth_assumed"] == (number == 0), "{plan}");
-        // Right after a move memory may still be coming, and then there is no sample.
+        // Right after a migration, memory may still be loading, and then there is no sample.
         if number == 0 {
             ensure!(plan["effort"]["sampled"]["bytes_per_s"].as_u64() > Some(0), "{plan}");
             ensure!(plan["effort"]["dirtying"].is_null(), "a sample was kept: {plan}");
@@ -78,7 +78,7 @@ async fn rules_say_whether_and_how() -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let to = cluster.other_than(&[home])?;
 
-    // Before any move: while memory is still coming there would be no sample anyway.
+    // Do this before any migration, because there would be no sample anyway while memory is still loading.
     for (rule, node) in [("finish", home), ("never", to)] {
         cluster.bell().text(&["vm", "set", VM, "--pre-copy", rule]).await?;
         let name = format!("node{node}");
@@ -108,7 +108,8 @@ async fn rules_say_whether_and_how() -> Result<()> {
         Ok(cluster.admin().task(task).await?.measures.get("slowed_percent").copied())
     })
     .await?;
-    // How far that goes is the VMM's to show: here the guest calms down, so that the move ends soon.
+    // The VMM's own tests cover how far that goes. Here the guest stops dirtying memory, so that the migration ends
+    // soon.
     ask_guest(&cluster, &watch, "rate dirty_mib_s=0", SOON, |line| *line == Line::Rate).await?;
     cluster.admin().task_done(task, SOON).await?;
 
@@ -146,10 +147,10 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
     cluster.finish()
 }
 
-/// A move whose source has begun round 0, and waits for a destination that has read none of it.
+/// Starts a migration whose source has begun round 0, and waits for a destination that has read none of it.
 async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
-    // By then the destination has said that it can read along.
+    // By then the destination has reported that it can prefetch.
     let source = cluster.failpoints()?.hold("agent.pre-copy.before")?;
     let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
     source.wait_reached(SOON).await?;
@@ -163,7 +164,7 @@ async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     Ok((task, destination))
 }
 
-/// The agent refuses the seal, so the VMM does not hear of it; by itself it gives up after a minute.
+/// The agent refuses the seal, so the VMM never receives it. On its own, the VMM would give up after a minute.
 #[tokio::test]
 async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
     let cluster = Cluster::start(Options { failpoints: true, ..Options::patient(2) }).await?;
@@ -183,7 +184,7 @@ async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
     cluster.finish()
 }
 
-/// In the middle of the rounds, not at a step: the limit makes them long enough to be met.
+/// Kills in the middle of the rounds rather than at a step. The rate limit makes the rounds long enough to hit.
 #[tokio::test]
 async fn kill_anybody_while_rounds_are_written() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
@@ -226,7 +227,7 @@ async fn in_the_rounds(cluster: &mut Cluster, watch: &Watch, victim: Victim) -> 
     watch.ticks_on(SOON).await?;
     match victim {
         Victim::SourceVmm => ensure!(watch.record().boots() == boots + 1, "no failover"),
-        // The guest of all others has noticed nothing, or a move.
+        // With any other victim, the guest notices at most a migration.
         _ => ensure!(watch.record().boots() == boots, "the guest booted anew"),
     }
     if victim == Victim::DestinationVmm {

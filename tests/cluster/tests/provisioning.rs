@@ -52,7 +52,7 @@ async fn start(options: Options) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// A raw image of so many MiB, without a zero byte.
+/// A raw image of `mib` MiB, without a zero byte.
 fn image(cluster: &Cluster, mib: usize) -> Result<String> {
     let path = cluster.root().join(format!("image-{mib}.raw"));
     fs::write(&path, Vec::from_iter((0..mib << 20).map(|at| (at % 251 + 1) as u8)))?;

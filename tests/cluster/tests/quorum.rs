@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(40);
 const TICKS: usize = 5_000 / 10;
 
 #[tokio::test]
-async fn a_leader_without_a_quorum_says_nothing_of_its_nodes() -> Result<()> {
+async fn leader_without_a_quorum_reports_nothing_about_its_nodes() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     let watch = cluster.run(&cluster.guest("web")?).await?;
     let (leader, boots) = (cluster.leader().await?, watch.record().boots());

@@ -10,7 +10,7 @@ use tokio::process::Command;
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// Runs `recover` on node 1, and gives its standard error if it refuses.
+/// Runs `recover` on node 1, and returns its standard error if it refuses.
 async fn recover(cluster: &Cluster, options: &[&str]) -> Result<Option<String>> {
     let mut command = Command::new(&cluster.binaries().controller);
     command.arg("recover").arg("--data-dir").arg(cluster.nodes()[0].controller_dir());

@@ -41,7 +41,7 @@ async fn a_dead_host_is_replaced_under_its_name() -> Result<()> {
     let left: Vec<u64> = (1..=3).filter(|id| *id != home as u64).collect();
     wait_for_voters(&cluster, &left).await?;
 
-    // It comes back, and has not heard of it: nobody listens to it.
+    // The host returns without knowing of its removal, and the cluster ignores it.
     let term = cluster.admin().status().await?.term;
     cluster.node(home).power_on()?;
     let log = cluster.node(home).log("agent");
@@ -78,7 +78,7 @@ async fn a_leader_that_is_removed_lets_another_one_lead_and_ends() -> Result<()>
     let log = std::fs::read_to_string(cluster.node(leader).log("controller"))?;
     ensure!(log.contains("this controller was removed from the cluster"), "{log}");
 
-    // Of the two that are left both are needed.
+    // Both remaining controllers are needed for a quorum.
     let silent = cluster.leader().await?;
     let other = left.iter().find(|id| **id != silent as u64).context("nobody else is left")?;
     cluster.node(usize::try_from(*other)?).kill_controller();

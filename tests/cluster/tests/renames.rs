@@ -1,4 +1,4 @@
-//! Backups, policies and disks follow a VM, whatever becomes of its name.
+//! Backups, policies and disks follow a VM, however its name changes.
 
 use std::fs;
 
@@ -101,7 +101,7 @@ async fn disk_names(site: &Site) -> Result<()> {
     site.refused("disk rename a-root-replaced a-root", "already exists").await?;
     ensure!(site.bell("disk rename a-root boot").await?["used_by"] == json!(["a"]));
 
-    // A deletion that has chosen its disk hits no other one that takes the name.
+    // A deletion that has selected its disk must not hit another disk that takes the name.
     let chosen = site.bell("disk create scratch --size 1M").await?["path"].take();
     site.bell("disk rename scratch chosen").await?;
     site.bell("disk create scratch --size 1M").await?;

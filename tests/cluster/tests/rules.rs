@@ -10,7 +10,7 @@ const REFUSED: i32 = 1;
 const CONFLICT: i32 = 4;
 
 #[tokio::test]
-async fn rules_hold_and_decisions_are_told_before_and_after() -> Result<()> {
+async fn rules_hold_and_decisions_are_forecast_and_explained() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     let watches =
         [cluster.run(&cluster.guest("web")?).await?, cluster.run(&cluster.guest("db")?).await?];
@@ -27,7 +27,7 @@ async fn rules_hold_and_decisions_are_told_before_and_after() -> Result<()> {
     cluster.finish()
 }
 
-/// The rule is set while both VMs run, and binds the next move.
+/// The rule is set while both VMs run, and applies to the next migration.
 async fn kept_apart(cluster: &Cluster) -> Result<()> {
     let bell = cluster.bell();
     for vm in ["web", "db"] {
@@ -77,7 +77,7 @@ async fn too_many_restarts(cluster: &Cluster) -> Result<()> {
         })
         .await?;
     }
-    // For a moment it has failed because its VMM was killed: until the leader has decided.
+    // Until the leader has decided, the VM briefly shows as failed because its VMM was killed.
     wait_for("frail to be given up", SOON, async || {
         let vm = cluster.admin().vm("frail").await?;
         let given_up = vm.state == "failed" && vm.reason.contains("restarted 1 times");
@@ -89,7 +89,7 @@ async fn too_many_restarts(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// What is told of the loss of a node is what then happens, and both are explained afterwards.
+/// The forecast for the loss of a node matches what then happens, and both are explained afterwards.
 async fn forecast(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let name = cluster.admin().vm("web").await?.node;

@@ -43,7 +43,7 @@ pub fn echo_disk(cluster: &Cluster) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// What [`ECHO`] has drawn, from whether each pixel of the top row is lit.
+/// Decodes the text that [`ECHO`] has drawn from the pixels of the top row.
 fn echoed(row: impl ExactSizeIterator<Item = bool>) -> String {
     let scale = (row.len() / 320).max(1);
     let bits = Vec::from_iter(row.step_by(scale));

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 const SOON: Duration = Duration::from_secs(30);
-/// One call to one port.
+/// The timeout of one call to one port.
 const ANSWER: Duration = Duration::from_secs(5);
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn strangers_and_wrong_roles_stay_outside() -> Result<()> {
     cluster.finish()
 }
 
-/// Where a newcomer that must not get in would keep its files.
+/// The data directory of a joining member that must be rejected.
 fn newcomer(cluster: &Cluster, name: &str) -> PathBuf {
     cluster.root().join(format!("newcomer-{name}"))
 }
@@ -78,7 +78,7 @@ async fn forged_tokens(cluster: &Cluster) -> Result<()> {
     let mut forged: JoinToken = token.parse()?;
     forged.secret = JoinSecret::generate()?;
     must_not_join(cluster, &forged.to_text()?, "guesser", &["token"]).await?;
-    // Another CA's pin: the newcomer itself refuses to talk to this cluster.
+    // With another CA's pin, the joining member itself refuses to talk to this cluster.
     let mut other: JoinToken = token.parse()?;
     other.ca_pin = bellwether_pki::CaPin::from_bytes([7; 32]);
     must_not_join(cluster, &other.to_text()?, "lured", &[]).await?;
@@ -113,7 +113,7 @@ fn channel(
     Ok(connect_channel(to, tls, server))
 }
 
-/// A call that must not be answered, however that shows.
+/// Checks that a call fails, in whatever way.
 async fn must_be_refused<T>(
     what: &str,
     call: impl Future<Output = Result<T, Status>>,

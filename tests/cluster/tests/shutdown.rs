@@ -75,7 +75,7 @@ async fn leading_host(cluster: &mut Cluster) -> Result<()> {
     cluster.admin().settled("web", &["running"], SOON).await.map(drop)
 }
 
-/// What `bellwether-leave.service` runs. It powers nothing off.
+/// Runs the command of `bellwether-leave.service`, which powers nothing off.
 async fn leave(cluster: &Cluster, host: usize) -> Result<()> {
     let node = &cluster.nodes()[host - 1];
     let mut command = tokio::process::Command::new(&cluster.binaries().agent);

@@ -13,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// Places in the header, which docs/reference/formats.md gives: the slot that a seal writes, the version and
-/// the checksum in it, and the offset of the memory.
+/// Offsets in the header, from docs/reference/formats.md: the slot that a seal writes, the version and the checksum in
+/// it, and the offset of the memory.
 const SEALED_SLOT: u64 = 4096;
 const SLOT_BYTES: usize = 4096;
 const VERSION_AT: usize = 8;
@@ -22,7 +22,7 @@ const CHECKSUM_AT: usize = SLOT_BYTES - 8;
 const MEMORY_OFFSET_AT: u64 = SEALED_SLOT + 120;
 
 #[tokio::test]
-async fn state_files_come_back_whole_or_not_at_all() -> Result<()> {
+async fn state_files_restore_completely_or_not_at_all() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let saved = Saved::create(&cluster).await?;
     let mut cases = Cases::new();
@@ -59,7 +59,7 @@ impl<'a> Saved<'a> {
         let watch = cluster.run(&cluster.guest("alpha")?).await?;
         watch.verifies_again(SOON).await?;
         let home = cluster.home_of("alpha").await?;
-        // In the other form, and with the same memory in the end.
+        // Save with compression, which must restore the same memory.
         cluster.bell().text(&["vm", "save", "alpha", "--compress"]).await?;
         let file = saved_file(cluster, "alpha").await?;
         let good = copy(&file)?;
@@ -69,7 +69,7 @@ impl<'a> Saved<'a> {
         Ok(Self { cluster, watch, file, good, other, home, boots })
     }
 
-    /// Spoils the file, and expects the restore to be refused with one of these words.
+    /// Damages the file, and expects the restore to be refused with one of these words.
     async fn refused(&self, spoil: fn(&Path) -> Result<()>, words: &str) -> Result<()> {
         spoil(&self.file)?;
         let refused = self.try_restore(words).await;
@@ -122,7 +122,7 @@ impl<'a> Saved<'a> {
     }
 }
 
-/// The storage may only be away for a while: the VM stays saved, and comes back with its file.
+/// The storage may be missing only temporarily, so the VM stays saved and can be restored once its file is back.
 async fn missing(cluster: &Cluster) -> Result<()> {
     let vm = cluster.admin().vm("beta").await?;
     let file = PathBuf::from(vm.state_file.context("beta is saved")?.path);
@@ -139,7 +139,7 @@ async fn missing(cluster: &Cluster) -> Result<()> {
     cluster.admin().settled("beta", &["running"], SOON).await.map(|_| ())
 }
 
-/// Its memory is lost then, which nobody does by mistake; its disk and the VM stay.
+/// Discarding loses the memory, so it needs confirmation. The VM and its disk remain.
 async fn given_up(cluster: &Cluster) -> Result<()> {
     let file = save(cluster, "beta").await?;
     cluster.bell().refused(&["vm", "discard", "beta"], 2, &["vm discard beta --yes"]).await?;
@@ -151,7 +151,7 @@ async fn given_up(cluster: &Cluster) -> Result<()> {
     cluster.bell().text(&console).await.context("it does not boot").map(drop)
 }
 
-/// Saves a VM, and gives the path of its state file.
+/// Saves a VM, and returns the path of its state file.
 async fn save(cluster: &Cluster, name: &str) -> Result<PathBuf> {
     cluster.bell().text(&["vm", "save", name]).await?;
     saved_file(cluster, name).await
@@ -198,14 +198,14 @@ fn flip_header(file: &Path) -> Result<()> {
     flip(&open(file)?, SEALED_SLOT + 64)
 }
 
-/// The devices' sections lie at the end.
+/// Damages the end of the file, where the devices' sections are.
 fn flip_end(file: &Path) -> Result<()> {
     let file = open(file)?;
     let length = file.metadata()?.len();
     flip(&file, length - 20)
 }
 
-/// A header of a version to come, with a right checksum.
+/// Writes a header of a future version, with a valid checksum.
 fn newer(file: &Path) -> Result<()> {
     let file = open(file)?;
     let mut slot = [0; SLOT_BYTES];
@@ -219,8 +219,8 @@ fn newer(file: &Path) -> Result<()> {
 /// The test guest's own code and data end below this address.
 const GUEST_KERNEL_END: u64 = 8 << 20;
 
-/// Memory is loaded on demand, so the damage is found when the guest needs the page, or before: the
-/// guest must never see it, the administrator must learn of it, and the VM can be started anew.
+/// Memory is loaded on demand, so the damage is found when the guest needs the page, or earlier. The guest must never
+/// see it, the administrator must be told, and the VM must be able to start again.
 async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let guest = cluster.guest("gamma")?.cmdline("mem_mib=16 verify_mib_s=64 fill=100");
     let watch = cluster.run(&guest).await?;
@@ -228,16 +228,16 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
         *line == bellwether_cluster_tests::lines::Line::Filled
     };
     watch.heard_since(0, "the guest to fill its memory", SOON, filled).await?;
-    // Without rounds all memory is loaded on demand; damage in a later round is found by the load,
-    // like that in a device's state.
+    // Without pre-copy, all memory is loaded on demand. Damage in a later round would be found by the load, like damage
+    // in a device's state.
     cluster.bell().text(&["vm", "set", "gamma", "--pre-copy", "never"]).await?;
     let path = save(cluster, "gamma").await?;
     let file = open(&path)?;
     let mut offset = [0; 8];
     file.read_exact_at(&mut offset, MEMORY_OFFSET_AT)?;
     let start = u64::from_le_bytes(offset);
-    // Everywhere that the guest checks. Its kernel lies below, with the page of its clock: KVM needs that
-    // one for the load, which is refused without it, and the VM stays saved.
+    // Damage all memory that the guest verifies, but not its kernel below that. The kernel has the clock's page, which
+    // KVM needs for the load: without it the load is refused, and the VM stays saved.
     for at in (start + GUEST_KERNEL_END..file.metadata()?.len() - (1 << 20)).step_by(64 << 10) {
         flip(&file, at + 100)?;
     }
@@ -246,8 +246,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let task = cluster.admin().task_ended(task, SOON).await?;
     told(cluster, &task).await?;
     watch.check().context("the guest saw the damage")?;
-    // Its memory is lost, and a person has to decide that; its disk is not. It is called running until the
-    // damage is met.
+    // The memory is lost, which an operator has to confirm, but the disk is intact. The VM counts as running until the
+    // damage is found.
     cluster.admin().settled("gamma", &["paused", "saved"], SOON).await?;
     let bell = cluster.bell();
     bell.text(&["vm", "stop", "gamma", "--yes"]).await.context("give the memory up")?;

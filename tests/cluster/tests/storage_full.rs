@@ -40,7 +40,7 @@ async fn a_full_storage_stops_no_guest() -> Result<()> {
     cluster.finish()
 }
 
-/// The task fails and says why; nothing of it stays on the storage; the guest has not stopped.
+/// Checks that the task fails with its reason, leaves nothing on the storage, and has not stopped the guest.
 async fn fails_for_space(cluster: &Cluster, watch: &Watch, task: u64, home: usize) -> Result<()> {
     let task = cluster.admin().task_ended(task, SOON).await?;
     ensure!(task.outcome == "failed", "there was room: {:?}", task.log);

@@ -14,7 +14,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::machines_client::MachinesClient;
 use serde_json::Value;
 
-/// A leader comes to one of these after each commit of a task.
+/// A leader reaches one of these failpoints after each commit of a task.
 const STEPS: [&str; 3] = ["task.begun", "task.step", "task.committed"];
 /// Large enough for a restore to write each disk on its own.
 const DISK_BYTES: usize = 16 << 20;

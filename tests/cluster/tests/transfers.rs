@@ -66,7 +66,7 @@ impl Bench {
         Ok(volumes.filter_map(|it| it["name"].as_str().map(str::to_owned)).collect())
     }
 
-    /// Waits until the storage has no temporary file, and the files of only so many disks and images.
+    /// Waits until the storage has no temporary file, and the files of only `count` disks and images.
     async fn holds_only(&self, count: usize) -> Result<()> {
         let below = |name: &str| files_below(&self.site.cluster.storage().join(name)).len();
         wait_for("temporary files to be gone", SOON, async || {

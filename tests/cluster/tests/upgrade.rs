@@ -42,7 +42,7 @@ async fn settles_at(site: &Site, version: u32) -> Result<()> {
     .await
 }
 
-/// Makes another controller lead, and leaves this one a follower.
+/// Makes another controller the leader, and leaves this one a follower.
 async fn depose(site: &mut Site, node: usize) -> Result<()> {
     site.cluster.node(node).kill_controller();
     wait_for("another leader", SOON, async || {
@@ -62,7 +62,7 @@ async fn install_agent(site: &mut Site, node: usize) -> Result<()> {
     .await
 }
 
-/// Each key of the released output is there, with its type.
+/// Whether our output has each key of the released output, with the same type.
 fn keeps_keys(released: &Value, ours: &Value) -> bool {
     match (released, ours) {
         (Value::Object(released), Value::Object(ours)) => {
@@ -71,7 +71,7 @@ fn keeps_keys(released: &Value, ours: &Value) -> bool {
         (Value::Array(released), Value::Array(ours)) => {
             released.iter().all(|it| ours.iter().any(|ours| keeps_keys(it, ours)))
         }
-        // What is optional may have come or gone between the two commands.
+        // An optional value may have appeared or disappeared between the two commands.
         (Value::Null, _) | (_, Value::Null) => true,
         _ => std::mem::discriminant(released) == std::mem::discriminant(ours),
     }
@@ -169,7 +169,7 @@ async fn what_the_release_stored_works(site: &Site, idle: Subject) -> Result<()>
     idle.watch.verifies_again(SOON).await?;
     idle.noticed_nothing()?;
     ensure!(idle.watch.record().boots() == 1, "the saved guest has rebooted");
-    // A revert turns the guest's time back, which its watch would take for a second runner.
+    // A revert turns the guest's time back, which its watch would mistake for a second runner.
     drop(idle);
     site.bell("vm checkpoint restore idle before --stop --yes").await?;
     Subject::restored(site, "idle").await?.watch.verifies_again(SOON).await?;

@@ -10,7 +10,7 @@ use serde_json::Value;
 const SOON: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn what_a_failover_relies_on_is_tried_and_faults_are_named() -> Result<()> {
+async fn validation_tests_failover_prerequisites_and_names_faults() -> Result<()> {
     let options = Options { wall_clocks: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     for node in ["node1", "node2", "node3"] {

@@ -42,7 +42,7 @@ pub fn all() -> Vec<(&'static str, Victim)> {
     let victims = [Victim::Mover, Victim::Vmm, Victim::Agent, Victim::Leader];
     let steps = BACKUP_STEPS.into_iter().chain([COPYING, FEEDING]);
     let faults = steps.flat_map(|step| victims.map(|victim| (step, victim)));
-    // No VMM has a part in a restore that only copies.
+    // A restore that only copies involves no VMM.
     faults.filter(|fault| *fault != (COPYING, Victim::Vmm)).collect()
 }
 
@@ -65,7 +65,7 @@ pub async fn run(faults: &[(&str, Victim)]) -> Result<()> {
 struct Run {
     site: Site,
     subject: Subject,
-    /// Of the disk of each backup that has been checked, by its ID.
+    /// The hash of each checked backup's disk, by backup ID.
     hashes: BTreeMap<String, u128>,
 }
 
@@ -88,7 +88,7 @@ impl Run {
         let vm_id = self.subject.watch.vm_id().to_owned();
         self.kill(victim, home, &vm_id).await?;
         if victim != Victim::Vmm && step.ends_with("frozen") {
-            // Before anything is restarted or released, and before the VMM's own deadline.
+            // The guest must thaw before anything is restarted or released, and before the VMM's own deadline.
             let is_thaw = |line: &Line| *line == Line::Thawed;
             self.subject.watch.heard_since(mark, "the thaw", THAW_TIME, is_thaw).await?;
         }
@@ -121,7 +121,7 @@ impl Run {
         hold.let_go();
         self.heal().await?;
         if running.answer().await?.code != 0 && step == COPYING {
-            // What the failed restore has left must go by itself, and free the name.
+            // The failed restore's leftovers must be removed automatically, which frees the name.
             wait_for("a new restore", SOON, async || self.site.bell(&line).await.map(Some)).await?;
         }
         let copy = Subject::restored(&self.site, COPY).await?;
@@ -144,7 +144,7 @@ impl Run {
             Victim::Mover => {
                 let movers = self.site.movers();
                 ensure!(!movers.is_empty(), "no mover runs");
-                // The only moment at which a mover's arguments and environment can be looked at.
+                // This is the only moment at which a mover's arguments and environment can be inspected.
                 self.site.processes_keep_the_key_secret()?;
                 movers.iter().for_each(process::kill);
             }
@@ -200,7 +200,7 @@ impl Run {
         backup.expect("file-system", method)
     }
 
-    /// Also after the space that killed movers have wasted is freed.
+    /// Checks that every backup restores, even after a prune has freed the space that killed movers wasted.
     async fn all_restore(&self) -> Result<()> {
         self.site.bell("backup prune").await?;
         self.site.bell("backup verify").await?;

@@ -50,7 +50,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Those in a list, or in the result of a command.
+    /// The backups in a list, or in the result of a command.
     pub fn all(printed: &Value) -> Vec<Self> {
         let list = printed.as_array().or(printed["backups"].as_array());
         list.into_iter().flatten().cloned().map(Self).collect()
@@ -87,7 +87,7 @@ impl Drop for Running {
 
 pub struct Site {
     pub cluster: Cluster,
-    /// For one command.
+    /// The timeout of one command.
     pub timeout: Duration,
     /// Everything that `bell` has printed.
     transcript: Arc<Mutex<String>>,
@@ -278,7 +278,7 @@ fn lacks_key(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// As text, as the `Debug` form of bytes, or in hexadecimal.
+/// Whether the key appears as text, as the `Debug` form of bytes, or in hexadecimal.
 fn shows_key(contents: &[u8]) -> bool {
     let listed = format!("{:?}", KEY.as_bytes());
     let hexadecimal: String = KEY.bytes().map(|byte| format!("{byte:02x}")).collect();

@@ -1,4 +1,4 @@
-//! A VM of the test guest that is backed up: it has an agent, and data behind its journal.
+//! A VM of the test guest that is backed up. It has a guest agent, and data after its journal.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ impl Subject {
         Self::run_with(site, name, |disk| Ok(fs::write(disk, first_contents(name))?)).await
     }
 
-    /// The same, with a disk that `fill` writes.
+    /// Creates and starts the VM with a disk that `fill` writes.
     pub async fn run_with(
         site: &Site,
         name: &str,
@@ -134,7 +134,7 @@ impl Subject {
     }
 }
 
-/// No two blocks are the same, and they compress quickly also in an unoptimised build.
+/// The initial disk contents. All blocks differ, and they compress quickly even in an unoptimised build.
 fn first_contents(name: &str) -> Vec<u8> {
     let mut contents = vec![0; JOURNAL_BYTES];
     while contents.len() < DISK_BYTES {

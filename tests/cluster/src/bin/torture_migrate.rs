@@ -1,6 +1,6 @@
 //! Migrates and saves a VM while injecting faults at random moments.
 #![forbid(unsafe_code)]
-// A person reads what this prints.
+// This program's output is meant for the terminal.
 #![allow(clippy::print_stderr)]
 
 use std::num::NonZero;

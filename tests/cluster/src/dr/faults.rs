@@ -58,7 +58,7 @@ pub fn all() -> Vec<(&'static str, Fault)> {
     steps.flat_map(|step| faults.map(|fault| (step, fault))).collect()
 }
 
-/// Injects these faults one after the other. A failure leaves the sites in an unknown state, so new ones follow it.
+/// Injects these faults one after the other. A failure leaves the sites in an unknown state, so they are then replaced.
 pub async fn run(faults: &[(&str, Fault)]) -> Result<()> {
     let (mut cases, mut kept) = (Cases::new(), None);
     for &(step, fault) in faults {

@@ -20,7 +20,7 @@ use crate::{Cluster, Guest, Options, process, sites, wait_for};
 
 pub const EAST: usize = 0;
 pub const WEST: usize = 1;
-/// Of incompressible data behind the journal of a small guest.
+/// The amount of incompressible data after the journal of a small guest.
 pub const DATA_BYTES: u64 = 12 << 20;
 
 const CMDLINE: &str = "agent=1 tick_ms=10 tick_quiet_ms=100 mem_mib=2 dirty_mib_s=1 \
@@ -29,7 +29,7 @@ const CMDLINE: &str = "agent=1 tick_ms=10 tick_quiet_ms=100 mem_mib=2 dirty_mib_
 pub struct Pair {
     pub sites: [Site; 2],
     pub wan: Wan,
-    /// For a replica to catch up.
+    /// The timeout for a replica to catch up.
     pub timeout: Duration,
 }
 
@@ -124,7 +124,7 @@ impl Pair {
         .await
     }
 
-    /// Fails if the link has carried more than a third of a small guest's data since it had carried `before`.
+    /// Fails if the link has carried more than a third of a small guest's data since its counter was at `before`.
     pub fn sent_only_changes(&self, before: u64) -> Result<()> {
         let sent = self.wan.bytes() - before;
         ensure!(sent < DATA_BYTES / 3, "the link has carried {sent} bytes");

@@ -14,26 +14,26 @@ use crate::process::{self, Found, processes_of};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// SIGKILL; started again at once, as a service manager does.
+    /// SIGKILL, followed by an immediate restart as a service manager would do.
     Kill(Victim),
-    /// SIGSTOP, and SIGCONT later. A VMM that stands is a write that stalls.
+    /// SIGSTOP, and SIGCONT later. A stopped VMM simulates a stalled write.
     Stop(Victim),
-    /// The storage has no byte left.
+    /// The storage has no free space.
     Full,
-    /// The writer dies, and the end of its file with it.
+    /// The writer dies, and the end of its file is lost.
     TornTail,
-    /// The directory of state files is not there, as when a mount goes away.
+    /// The directory of state files is missing, as when a mount disappears.
     DirectoryGone,
-    /// State files cannot be written or read, or nothing of that comes to an end.
+    /// Reads or writes of state files fail or hang.
     Files(IoMode),
 }
 
 use Victim::{DestinationAgent, DestinationVmm, Leader, SourceAgent, SourceVmm};
 
-/// A storage that does not answer, as when the other half of a pair takes over.
+/// How long the storage stalls, as during the takeover in an HA storage pair.
 const STALL_MS: u64 = 10_000;
 
-/// What is chosen from.
+/// The faults to choose from.
 const MENU: [Fault; 16] = [
     Fault::Kill(SourceAgent),
     Fault::Kill(DestinationAgent),
@@ -53,7 +53,7 @@ const MENU: [Fault; 16] = [
     Fault::Files(IoMode::Stalls),
 ];
 
-/// How to mend what was done.
+/// The state needed to heal an injected fault.
 #[derive(Debug, Default)]
 pub struct Struck {
     stopped: Vec<Found>,
@@ -67,13 +67,13 @@ impl Fault {
         matches!(victim, DestinationAgent | DestinationVmm)
     }
 
-    /// All that can be tried. Without a directory that can fail there is no fault of files.
+    /// All faults that can be injected. File faults need a directory that can fail.
     pub fn menu(files_can_fail: bool) -> Vec<Self> {
         let can_be = |fault: &Self| files_can_fail || !matches!(fault, Self::Files(_));
         MENU.into_iter().filter(can_be).collect()
     }
 
-    /// How long it lasts, milliseconds, if it was drawn to last so long.
+    /// The fault's duration in milliseconds, given the randomly drawn duration.
     pub fn lasts_ms(self, drawn_ms: u64) -> u64 {
         match self {
             Self::Files(IoMode::Stalls) => STALL_MS,
@@ -146,8 +146,8 @@ async fn processes(victim: Victim, cluster: &Cluster, at: &Move) -> Result<Vec<F
     Ok(found)
 }
 
-/// A file that takes all the room there is. On a storage of the machine's own that would hit
-/// others, so that only a small file system is filled.
+/// Fills the storage with a ballast file. Only a small file system is filled, because filling the machine's own would
+/// affect other programs.
 fn fill(storage: &Path) -> Result<PathBuf> {
     const SMALL: u64 = 4 << 30;
     let path = storage.join("ballast");
@@ -160,14 +160,14 @@ fn fill(storage: &Path) -> Result<PathBuf> {
         let left = stat.f_bavail * stat.f_frsize;
         match fallocate(&file, FallocateFlags::empty(), 0, file.metadata()?.len() + left) {
             Ok(()) => return Ok(path),
-            // Somebody writes, and was faster.
+            // Another writer took the space first.
             Err(Errno::NOSPC) => {}
             Err(error) => return Err(error).context("fill the storage"),
         }
     }
 }
 
-/// Cuts a third off every state file that nobody has sealed: its writer is dead.
+/// Cuts a third off every unsealed state file, whose writer is dead.
 fn tear(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();

@@ -21,7 +21,7 @@ use fuser::{
 };
 use rustix::fs::{OFlags, StatVfs};
 
-/// How the directory takes requests.
+/// How the directory responds to requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum IoMode {
     #[default]
@@ -30,7 +30,7 @@ pub enum IoMode {
     WritesFail,
     /// EIO to every read.
     ReadsFail,
-    /// No answer before this ends.
+    /// Requests block until the mode changes.
     Stalls,
 }
 
@@ -48,14 +48,13 @@ struct Switch {
 }
 
 impl FaultyDir {
-    /// Whether this process may mount one, and the kernel has FUSE: its device can be there without.
+    /// Whether this process may mount one and the kernel supports FUSE. The device can exist without that support.
     pub fn can_mount() -> bool {
         let device = OpenOptions::new().read(true).write(true).open("/dev/fuse");
         rustix::process::geteuid().is_root() && device.is_ok()
     }
 
-    /// Puts itself before an empty directory, as a link to where it is mounted: a test can then take the name
-    /// away, as before.
+    /// Replaces an empty directory with a link to the mount, so that a test can still remove the name.
     pub fn put_before(dir: &Path) -> Result<Self> {
         let (behind, front) = (dir.with_extension("behind"), dir.with_extension("front"));
         std::fs::rename(dir, &behind).context("rename the backing directory")?;
@@ -84,7 +83,7 @@ impl Drop for FaultyDir {
 }
 
 impl Switch {
-    /// Whether a request is carried out, once there is an answer to it.
+    /// Waits while the directory stalls, then fails if the current mode refuses this request.
     fn admit(&self, refused: IoMode) -> io::Result<()> {
         let stalls = |manner: &mut IoMode| *manner == IoMode::Stalls;
         let waited = self.changed.wait_while(lock(&self.manner), stalls);
@@ -106,13 +105,13 @@ struct Files {
     known: Mutex<BTreeMap<INodeNo, Known>>,
 }
 
-/// A file that the kernel knows. It is kept open, because its name may go before the last process that uses it.
+/// A file that the kernel has looked up. It is kept open, because it may be unlinked while a process still uses it.
 struct Known {
     file: Arc<File>,
     lookups: u64,
 }
 
-/// Nothing is remembered: another name may come to mean the file.
+/// Disables caching, because the name that refers to a file may change.
 const TTL: Duration = Duration::ZERO;
 
 impl Files {
@@ -130,7 +129,7 @@ impl Files {
         }
     }
 
-    /// What the kernel is told of a file that it has looked up once more.
+    /// Counts another lookup of a file, and returns its attributes for the kernel.
     fn look_up(&self, file: File) -> io::Result<FileAttr> {
         let attributes = attributes(&file.metadata()?);
         let mut known = lock(&self.known);
@@ -165,7 +164,7 @@ impl Files {
     }
 }
 
-/// For writing, too, if its permissions allow that to its owner.
+/// Opens a file for reading, and also for writing if its owner has that permission.
 fn open_as_it_may(path: &Path) -> io::Result<File> {
     let nofollow = OFlags::NOFOLLOW.bits().cast_signed();
     let open =
@@ -194,7 +193,7 @@ fn attributes(found: &Metadata) -> FileAttr {
     }
 }
 
-/// Answers a request of the kernel's.
+/// Replies to a kernel request.
 macro_rules! answer {
     ($reply:ident, $outcome:expr, $done:expr) => {
         match $outcome {
@@ -380,7 +379,7 @@ impl Filesystem for Files {
     }
 }
 
-/// As much as there is before the file's end.
+/// Fills the buffer, or reads up to the end of the file.
 fn read_all(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut length = 0;
     while length < bytes.len() {

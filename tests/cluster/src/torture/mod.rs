@@ -38,14 +38,15 @@ use crate::{Cluster, Guest, Options, StorageKind, Watch};
 const VM: &str = "tortured";
 const MEMORY_MIB: u64 = 32;
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
-/// A file goes when the last page of it is loaded.
+/// A state file is deleted once its last page is loaded.
 const REMOVED: Duration = Duration::from_secs(10);
-/// Room for the memory twice, and for what is rewritten meanwhile.
+/// Space for two copies of the memory, and for the pages that are rewritten meanwhile.
 const STORAGE_MIB: u64 = 768;
 
 /// A cluster with one busy VM.
 struct Torture {
-    /// First, so that nothing stalls any more when the cluster ends. None where it cannot be mounted.
+    /// This field is dropped first, so that nothing stalls while the cluster shuts down. `None` if it cannot be
+    /// mounted.
     files: Option<FaultyDir>,
     cluster: Cluster,
     guest: Guest,
@@ -64,14 +65,14 @@ impl Torture {
             true => Some(FaultyDir::put_before(&cluster.storage().join("state"))?),
             false => None,
         };
-        // Slow enough for a fault to meet the rounds, and fast enough for many.
+        // Slow enough for a fault to hit the pre-copy rounds, and fast enough for many runs.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];
         cluster.bell().text(&limit).await?;
         let (guest, watch) = start_guest(&cluster).await?;
         Ok(Self { files, cluster, guest, watch })
     }
 
-    /// One round; gives how its task ended.
+    /// Runs one round, and returns the outcome of its task.
     async fn round(&mut self, round: &Round) -> Result<String> {
         self.cluster.wait_whole().await?;
         self.cluster.admin().settled(VM, &["running"], STEP_TIMEOUT).await?;
@@ -90,14 +91,14 @@ impl Torture {
         );
         self.new_attempt().await?;
         if has_booted {
-            // A VM that ends again and again waits up to a minute for its restart, and a new one does not.
+            // Replace the VM: after repeated crashes it waits up to a minute for its restart, and a new one does not.
             self.cluster.remove(VM).await?;
             (self.guest, self.watch) = start_guest(&self.cluster).await?;
         }
         Ok(format!("{} {}", task.outcome, task.error))
     }
 
-    /// Gives the task's number, and what is to be healed.
+    /// Returns the task's ID, and the fault to heal.
     async fn begin_and_strike(&mut self, round: &Round) -> Result<(u64, Struck)> {
         let home = self.cluster.home_of(VM).await?;
         let to = self.cluster.other_than(&[home])?;
@@ -118,7 +119,7 @@ impl Torture {
         Ok((task, round.fault.strike(&mut self.cluster, &at, self.files.as_ref()).await?))
     }
 
-    /// Whatever became of the task, the VM runs once or is saved, and then runs.
+    /// Checks that, whatever the task's outcome, the VM runs exactly once or is saved and can be restored.
     async fn comes_back(&self) -> Result<()> {
         let admin = self.cluster.admin();
         let vm = admin.settled(VM, &["running", "saved"], STEP_TIMEOUT).await?;
@@ -140,8 +141,8 @@ impl Torture {
         Ok(())
     }
 
-    /// A move succeeds, and leaves no file. What could not be removed while the storage failed goes
-    /// with the sweep after the next start, so that a second one may be needed.
+    /// Checks that a migration succeeds and leaves no file. Files that could not be removed while the storage failed
+    /// are swept after the next start, so a second migration may be needed.
     async fn new_attempt(&self) -> Result<()> {
         for attempt in 1..=2 {
             self.cluster.wait_whole().await?;
@@ -174,7 +175,7 @@ async fn start_guest(cluster: &Cluster) -> Result<(Guest, Watch)> {
     Ok((guest, watch))
 }
 
-/// What the clusters of one run share: together they meet each fault at each step before any a second time.
+/// The state that the clusters of one run share. Together they try each fault at each step before repeating any.
 struct Run {
     seed: u64,
     until: Instant,
@@ -183,13 +184,13 @@ struct Run {
 }
 
 impl Run {
-    /// The next round with its number; none when the time is over, or a round has failed.
+    /// The next round with its number, or `None` if the time is over or a round has failed.
     fn draw(&self) -> Option<(usize, Round)> {
         let goes_on = Instant::now() < self.until && !self.has_failed.load(Ordering::Relaxed);
         goes_on.then(|| self.plan.lock().unwrap_or_else(PoisonError::into_inner).draw())
     }
 
-    /// One cluster, on a runtime of its own: some faults keep the thread that strikes waiting.
+    /// Runs one cluster on its own runtime, because some faults block the thread that injects them.
     fn torture_one(&self) -> Result<()> {
         let runtime = tokio::runtime::Runtime::new().context("start a runtime");
         let outcome = runtime.and_then(|runtime| runtime.block_on(self.rounds()));
@@ -209,8 +210,8 @@ impl Run {
     }
 }
 
-/// Rounds on so many clusters side by side until the time is over; gives how many there were. The line of
-/// each goes to standard error, and a failure is told with what is needed to run it again.
+/// Runs rounds on `clusters` clusters in parallel until the time is over, and returns the number of rounds. Each round
+/// prints a line on standard error, and a failure includes what is needed to reproduce it.
 pub fn run(seed: u64, time: Duration, clusters: NonZero<usize>) -> Result<usize> {
     eprintln!("seed {seed}");
     if !FaultyDir::can_mount() {

@@ -17,7 +17,7 @@ pub enum Verb {
     Save,
 }
 
-/// Who has the memory that the guest goes on with.
+/// The holder of the memory with which the guest continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Keeper {
     Source,
@@ -32,7 +32,7 @@ enum Keeper {
 pub struct Step {
     pub verb: Verb,
     pub point: &'static str,
-    /// When it begins.
+    /// The holder of the memory when the step begins.
     keeper: Keeper,
     /// About how long it takes with the torture's VM.
     lasts_ms: u64,
@@ -54,7 +54,7 @@ const STEPS: [Step; 14] = [
     step(Verb::Direct, "task.migrate.pre-copy.before", Keeper::Source, 250),
     step(Verb::Direct, "task.migrate.seal.before", Keeper::Source, 20),
     step(Verb::Direct, "task.migrate.seal.after", Keeper::Both, 10),
-    // Once the leader goes on from here, it releases the source.
+    // Once the leader continues from here, it releases the source.
     step(Verb::Direct, "task.migrate.activate.before", Keeper::Destination, 10),
     step(Verb::Direct, "task.migrate.activate.after", Keeper::Destination, 50),
     step(Verb::Save, "task.save.pre-copy.before", Keeper::Source, 250),
@@ -63,28 +63,29 @@ const STEPS: [Step; 14] = [
     step(Verb::Save, "task.save.seal.after", Keeper::File, 20),
 ];
 
-/// What one round tries.
+/// The parameters of one round.
 #[derive(Clone, Copy, Debug)]
 pub struct Round {
     pub step: Step,
     pub fault: Fault,
-    /// From the beginning of the step to the fault; none if the leader waits there until it has struck.
+    /// The delay from the start of the step to the fault. With `None`, the leader is held there until the fault is
+    /// injected.
     pub after: Option<Duration>,
     pub lasts: Duration,
 }
 
 impl Round {
-    /// Whether the guest may have to boot anew: only if the one process is lost that has its memory.
+    /// Whether the guest may have to reboot, which is allowed only if the one process that has its memory is lost.
     pub fn may_lose_memory(&self) -> bool {
         match self.fault {
             Fault::Kill(Victim::SourceVmm) | Fault::TornTail => {
                 matches!(self.step.keeper, Keeper::Source | Keeper::Both)
             }
-            // A move that is not held may have come to its end.
+            // A migration that is not held may already have finished.
             Fault::Kill(Victim::DestinationVmm) => {
                 self.step.keeper == Keeper::Destination || self.after.is_some()
             }
-            // There is no file from which another node could resume a guest whose destination is taken for lost.
+            // If the destination is considered lost, there is no file from which another node could resume the guest.
             Fault::Kill(Victim::DestinationAgent)
             | Fault::Stop(Victim::DestinationAgent | Victim::DestinationVmm) => {
                 self.step.verb == Verb::Direct
@@ -106,7 +107,7 @@ impl fmt::Display for Round {
     }
 }
 
-/// Rounds without an end, under a seed.
+/// An endless sequence of rounds, determined by a seed.
 pub struct Plan {
     rng: Rng,
     all: Vec<(Step, Fault)>,
@@ -116,7 +117,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// There is at least one fault.
+    /// `faults` must not be empty.
     pub fn new(seed: u64, faults: &[Fault]) -> Self {
         let with_each = |step| faults.iter().map(move |fault| (step, *fault));
         let can_be =
@@ -125,12 +126,12 @@ impl Plan {
         Self { rng: Rng::new(seed), all, left: Vec::new(), drawn: 0 }
     }
 
-    /// In so many rounds each fault meets each step once.
+    /// The number of rounds in which each fault is tried once at each step.
     pub fn rounds_per_pass(&self) -> usize {
         self.all.len()
     }
 
-    /// How many rounds it has given.
+    /// The number of rounds drawn so far.
     pub fn drawn(&self) -> usize {
         self.drawn
     }

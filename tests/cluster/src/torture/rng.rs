@@ -16,7 +16,7 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below this one, which is not 0.
+    /// A number below `end`, which must not be 0.
     pub fn below(&mut self, end: u64) -> u64 {
         self.draw() % end
     }
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_again_and_another_gives_another() {
+    fn same_seed_repeats_and_different_seeds_differ() {
         let draw = |seed| {
             let mut rng = Rng::new(seed);
             (0..32).map(|_| rng.below(1_000)).collect::<Vec<_>>()

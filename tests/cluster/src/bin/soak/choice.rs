@@ -11,7 +11,7 @@ use crate::model::Vm;
 /// Few names, so that they are soon reused.
 const VM_NAMES: [&str; 7] = ["app", "ci", "db", "dns", "log", "mail", "web"];
 const DISK_NAMES: [&str; 5] = ["archive", "data", "home", "spool", "swap"];
-/// Few VMs, so that many features meet in each.
+/// Few VMs, so that each one combines many features.
 const VMS_MAX: usize = 5;
 
 /// Ends an operation that has nothing to work on, or that was refused with good reason. It is no failure.
@@ -44,7 +44,7 @@ pub trait Choose {
 
     fn one_in(&mut self, count: u64) -> bool;
 
-    /// The option in one case of so many, and otherwise nothing.
+    /// Returns `option` with a probability of 1 in `one_in`, and otherwise an empty string.
     fn option(&mut self, option: &'static str, one_in: u64) -> &'static str {
         if self.one_in(one_in) { option } else { "" }
     }
@@ -91,7 +91,7 @@ impl Soak {
         self.rng.one_of(VM_NAMES.into_iter().filter(is_free)).map(String::from)
     }
 
-    /// The name for one more VM, if there is room for it.
+    /// The name for another VM, unless the limit is reached.
     pub fn new_vm_name(&mut self) -> Result<String> {
         require(self.model.vms.len() < VMS_MAX)?;
         self.free_name()

@@ -17,7 +17,7 @@ pub const OTHER_LISTS: &[&str] =
 /// On a busy machine a replication falls behind. One that never catches up fails the next failover or test.
 const STEADY_STATES: [&str; 3] = ["replicating", "behind", "receiving"];
 
-/// What one site has printed, by the command.
+/// One site's output, by command.
 pub struct Listing {
     pub site: usize,
     pub lists: BTreeMap<&'static str, Value>,
@@ -40,7 +40,7 @@ pub fn same<T: PartialEq + Debug>(what: &str, expected: T, found: T) -> Result<(
     Ok(())
 }
 
-/// Compares a value that is predicted, and takes over one that is not.
+/// Compares a predicted value, or adopts the found value if there is no prediction.
 pub fn agree<T: PartialEq + Debug>(what: &str, predicted: &mut Option<T>, found: T) -> Result<()> {
     match predicted {
         Some(expected) => same(what, &*expected, &found)?,
@@ -67,7 +67,7 @@ impl Listing {
         work.next().map_or(Ok(()), |work| Err(anyhow::anyhow!("this has not ended: {work}")))
     }
 
-    /// Also fills in what the model has left open.
+    /// Compares the listing with the model, and fills in the model's unpredicted values.
     pub fn compare(&self, model: &mut Model) -> Result<()> {
         let attached = self.compare_vms(model)?;
         self.compare_detached(model, &attached)?;
@@ -192,7 +192,7 @@ impl Listing {
     }
 
     fn compare_policy(&self, model: &Model) -> Result<()> {
-        // Whether it lists a VM that runs at the other site is left open.
+        // The model does not predict whether the site lists a VM that runs at the other site.
         let is_here = |name: &&str| model.vms_at(self.site).any(|vm| vm.name == *name);
         let covered = |it: &Value| -> BTreeSet<String> {
             items(&it["covered"]).iter().map(text).filter(is_here).map(String::from).collect()

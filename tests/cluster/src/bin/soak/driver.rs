@@ -53,7 +53,7 @@ pub struct Soak {
     pub rng: Rng,
     /// The VM of the last operation.
     pub focus: Option<Key>,
-    /// What the present operation can change.
+    /// What the current operation can change.
     pub scope: Scope,
     /// Whether the sites have the network `lan`.
     pub has_bridge: bool,
@@ -92,7 +92,7 @@ impl Soak {
         if self.is_verbose {
             eprintln!("{line}");
         }
-        // A command that fails is repeated many times.
+        // A failing command is retried many times, so record it only once.
         if self
             .history
             .last()
@@ -111,7 +111,7 @@ impl Soak {
         self.log(site, &format!("bell {line} {result}"));
     }
 
-    /// Runs a command once, without a trace in the history.
+    /// Runs a command once, without recording it in the history.
     pub async fn bell(&self, site: usize, line: &str) -> Result<Answer> {
         let words = words(line);
         let bell = self.pair.cluster(site).bell().with_timeout(self.timeout.max(MINUTE));
@@ -189,7 +189,7 @@ impl Soak {
         Ok(())
     }
 
-    /// Runs an operation, and then checks the guests that it has started, resumed or moved.
+    /// Runs an operation, and then checks the guests that it has started, resumed or migrated.
     pub async fn perform(&mut self, operation: &Operation) -> Result<()> {
         let before = self.model.clone();
         self.scope = operation.scope;
@@ -219,10 +219,10 @@ impl Soak {
     }
 }
 
-/// No command takes longer, unless it hangs.
+/// A command that takes longer than this is assumed to hang.
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The model with its open values filled in, if it matches.
+/// The model with its unpredicted values filled in, if it matches.
 pub fn matched(model: &Model, listings: &[Listing]) -> Result<Model> {
     let mut model = model.clone();
     for listing in listings {

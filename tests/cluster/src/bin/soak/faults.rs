@@ -12,7 +12,7 @@ use crate::compare::{items, text};
 use crate::driver::{SITE_NAMES, Soak, words};
 
 const ONE_COMMAND_IN: u64 = 6;
-/// Most commands take less. One that ends before its fault is spared.
+/// Most commands finish sooner. A command that finishes before its fault is not interrupted.
 const DELAY_MS_MAX: u64 = 400;
 const DELAY_MS_MIN: u64 = 30;
 
@@ -28,7 +28,7 @@ enum Kind {
 pub struct Fault {
     kind: Kind,
     delay: Duration,
-    /// It hits the site that did not get the command.
+    /// Whether the fault hits the site that did not receive the command.
     is_remote: bool,
 }
 
@@ -88,7 +88,7 @@ impl Soak {
         Ok((answer, true))
     }
 
-    /// It may be too late for any of it.
+    /// Cancels the site's running work, which may already be too far along.
     async fn cancel_work(&self, site: usize) -> Result<()> {
         let (tasks, backups) =
             tokio::try_join!(self.query(site, "task list"), self.query(site, "backup status"))?;
@@ -132,7 +132,7 @@ impl Soak {
         .await
     }
 
-    /// Waits until all controllers and nodes of a site take part.
+    /// Waits until all controllers and nodes of a site are up.
     pub async fn wait_whole(&self, site: usize) -> Result<()> {
         let count = self.pair.cluster(site).nodes().len();
         self.until(site, "cluster status", |status| {

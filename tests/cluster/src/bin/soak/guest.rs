@@ -25,7 +25,8 @@ impl Soak {
 
     /// Types a line, and returns the number of the guest's completed writes.
     async fn type_line(&self, vm: &Vm, line: &str) -> Result<u64> {
-        // The console repeats earlier output. The guest quotes an unknown command, which marks the end of the new.
+        // The console replays earlier output. The guest echoes an unknown command, which marks the end of the new
+        // output.
         let marker = Uuid::new_v4().to_string();
         let input = self.file(vm.site, "console-input");
         fs::write(&input, format!("{line}\nstats\n{marker}\n"))?;
@@ -54,7 +55,7 @@ impl Soak {
         Ok(())
     }
 
-    /// Has the guest write random data to its first disk. The model takes over the new bytes of that disk alone.
+    /// Makes the guest write random data to its first disk. The model adopts the new contents of that disk only.
     pub async fn write(&mut self, vm: &Vm) -> Result<()> {
         self.check_guests(|it| it.key == vm.key).await?;
         self.log(vm.site, &format!("echo {WRITE_ONCE} | bell vm console {}", vm.name));

@@ -16,7 +16,7 @@ use crate::model::Site;
 use crate::operations::replication;
 use crate::setup::{BASE_IMAGE, CD_IMAGE, STORAGES};
 
-/// What a daemon may have beyond the largest of its kind at the start. Connections and caches vary by less.
+/// How much a daemon may exceed the initial maximum of its kind. Connections and caches vary by less.
 const DESCRIPTORS_MORE_MAX: u64 = 32;
 const MEMORY_MORE_KIB_MAX: u64 = 128 << 10;
 /// These have files that belong to no VM.
@@ -32,7 +32,7 @@ struct Usage {
 
 pub struct Baseline {
     files: BTreeSet<PathBuf>,
-    /// By the program.
+    /// Resource usage by program.
     usage: BTreeMap<String, Usage>,
 }
 

@@ -6,7 +6,7 @@
 //!                                          model <──────────── compare <──────────┘
 //! ```
 #![forbid(unsafe_code)]
-// A person reads what this prints.
+// This program's output is meant for the terminal.
 #![allow(clippy::print_stderr)]
 
 mod choice;
@@ -38,7 +38,7 @@ use crate::operations::Operation;
 const LONG_RUN_MINUTES: u64 = 10;
 /// Multiplies the weight of an operation until it has succeeded.
 const UNTRIED_FACTOR: u64 = 3;
-/// After so many operations, the factor for those that are still left.
+/// After this many operations, a larger factor applies to the kinds that have not succeeded yet.
 const OVERDUE_AFTER: u32 = 200;
 const OVERDUE_FACTOR: u64 = 30;
 

@@ -1,5 +1,5 @@
-//! What the clusters should hold. A value that is `None` is the cluster's to choose: the next comparison fills it in,
-//! and from then on it must stay.
+//! The expected state of the clusters. A value that is `None` is chosen by the cluster: the next comparison fills it
+//! in, and it must not change afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub type Key = u32;
 #[derive(Clone, Default, Debug)]
 pub struct Model {
     pub vms: Vec<Vm>,
-    /// As they were when they were deleted.
+    /// The deleted VMs, in their last state.
     pub deleted: Vec<Vm>,
     pub sites: [Site; 2],
     last_key: Key,
@@ -62,7 +62,8 @@ pub struct Vm {
     /// The writable ones. The guest writes to the first.
     pub disks: Vec<Disk>,
     pub nics: Vec<Nic>,
-    /// How often the guest has written since it booted. It counts that itself, so this shows that its memory was kept.
+    /// How often the guest has written since it booted. The guest counts this itself, so it proves that its memory was
+    /// kept.
     pub writes: Option<u64>,
     pub checkpoints: Vec<Checkpoint>,
     pub replication: Option<Replication>,
@@ -76,14 +77,14 @@ pub struct Disk {
     pub path: Option<String>,
     pub contents: Contents,
     pub iops: u64,
-    /// It has left a quarantined VM, and quarantines the next.
+    /// Whether the disk came from a quarantined VM, and so quarantines the next VM that gets it.
     pub is_quarantined: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Contents {
     pub bytes: u64,
-    /// Without the zeros at the end, so that it stays when the disk grows.
+    /// The hash excludes trailing zeros, so that it stays the same when the disk grows.
     pub hash: Option<u64>,
 }
 
@@ -257,7 +258,7 @@ impl Vm {
         self.settings.get(QUARANTINED) == Some(&json!(true))
     }
 
-    /// The agents of one kernel cannot each manage networks, so they start no VM that needs a packet filter.
+    /// Agents that share a kernel cannot each manage networks, so they start no VM that needs a packet filter.
     pub fn can_run(&self) -> bool {
         !self.is_quarantined() && !self.nics.iter().any(Nic::has_rules)
     }
@@ -280,7 +281,7 @@ impl Vm {
         self.replication.as_ref()?.standby.as_deref()
     }
 
-    /// What the commands of disaster recovery call it.
+    /// The VM's name in the commands of disaster recovery.
     pub fn replication_name(&self) -> &str {
         self.group().unwrap_or(&self.name)
     }
@@ -300,7 +301,7 @@ impl Disk {
         Self { name: name.map(String::from), contents, ..Self::default() }
     }
 
-    /// It has no key yet.
+    /// A copy that has no key yet.
     pub fn copy(&self) -> Self {
         Self { iops: self.iops, ..Self::new(None, self.contents) }
     }

@@ -31,7 +31,7 @@ pub const PRODUCTION_ONLY: [&str; 7] = [
 
 pub struct Setting {
     pub pointer: &'static str,
-    /// A change waits for the next stop.
+    /// Whether a change takes effect only after the next stop.
     pub is_hardware: bool,
     /// The options of `bell vm set`, each with the JSON that it leads to. A new VM has the first.
     pub choices: &'static [(&'static str, &'static str)],

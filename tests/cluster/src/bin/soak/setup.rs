@@ -35,8 +35,8 @@ const OWN_NETWORK: &str = "PATH=$PATH:/usr/sbin; mount -t sysfs none /mnt; \
 /// Where the first volume descriptor of an ISO 9660 file system is.
 const ISO_DESCRIPTOR_AT: usize = 32 << 10;
 
-/// Executes this program again, with the programs' directory in its environment. If it may, it does so in a network
-/// namespace with the bridge `br0`. Returns there whether it has that bridge.
+/// Re-executes this program with the programs' directory in its environment, and if permitted in a network namespace
+/// with the bridge `br0`. In the second execution, returns whether the bridge exists.
 pub fn enter_own_network(programs: Option<&Path>) -> Result<bool> {
     if let Ok(has_bridge) = std::env::var(INSIDE) {
         return Ok(has_bridge.parse()?);
@@ -97,7 +97,7 @@ impl Soak {
         cluster.add_repository("main", &cluster.repository()).await?;
         let key = self.command(site, "cluster recovery-key").await?;
         self.write_file(site, RECOVERY_KEY, text(&key["recovery_key"]))?;
-        // The hosts are killed too often for that.
+        // Disable quarantine, because the hosts are killed too often for it.
         self.command(site, "cluster set --quarantine-after 0").await?;
         if self.has_bridge {
             self.command(site, "network create lan --kind bridge --bridge br0").await?;
@@ -114,7 +114,7 @@ impl Soak {
         data
     }
 
-    /// Returns its path.
+    /// Writes a file, and returns its path.
     pub fn write_file(&self, site: usize, name: &str, data: impl AsRef<[u8]>) -> Result<String> {
         let path = self.file(site, name);
         fs::write(&path, data).with_context(|| format!("write {}", path.display()))?;

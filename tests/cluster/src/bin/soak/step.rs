@@ -48,12 +48,12 @@ impl Soak {
 }
 
 impl Step<'_> {
-    /// Under this condition the model cannot tell. A refusal ends the operation.
+    /// Allows a refusal, for cases that the model cannot predict. A refusal ends the operation.
     pub fn may_be_refused(self, may_be_refused: bool) -> Self {
         Self { may_be_refused, ..self }
     }
 
-    /// For a command that makes several requests, so that repeating it is not the way to complete it.
+    /// Disables interruption, for a command that makes several requests and cannot be completed by repeating it.
     pub fn uninterrupted(self) -> Self {
         Self { is_interruptible: false, ..self }
     }

@@ -128,7 +128,7 @@ async fn serve(soak: &mut Soak) -> Result<()> {
     same("the served disk", backup.vm.disks[0].contents, read(&copy.display().to_string())?)
 }
 
-/// At this rate, what the guest has just written takes minutes.
+/// At this rate limit, backing up the guest's latest writes takes minutes.
 async fn cancel(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(Vm::is_running)?;
     soak.write(&vm).await?;
@@ -166,7 +166,7 @@ async fn delete(soak: &mut Soak) -> Result<()> {
     soak.step(site, line).changes(|it| it.sites[site].backups.retain(|it| it.id != backup.id)).await
 }
 
-/// It runs on the next 29 February, so the model need not know the time.
+/// The policy runs on the next 29 February, so the model need not know the time.
 async fn set_policy(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|_| true)?;
     let line = format!("backup policy set nightly --schedule 0~0~29~2~* --vm {}", vm.name);
@@ -203,6 +203,6 @@ async fn run_policy(soak: &mut Soak) -> Result<()> {
         soak.model.sites[site].backups.extend(taken);
         return soak.verify(site, SCOPE).await;
     }
-    // The machine was too slow to set it in time.
+    // The machine was too slow to set the policy in time.
     require(false)
 }

@@ -75,7 +75,7 @@ async fn queries(soak: &mut Soak) -> Result<()> {
     for line in of_vm.iter().map(String::as_str).chain(others) {
         soak.command(vm.site, line).await?;
     }
-    // It exits with 1 at a site that cannot protect its VMs.
+    // Validation exits with 1 at a site that cannot protect its VMs.
     if vm.site == EAST && soak.model.vms.iter().all(|vm| vm.can_run()) {
         soak.command(EAST, "cluster validate").await?;
     }

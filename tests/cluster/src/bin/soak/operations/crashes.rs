@@ -117,7 +117,7 @@ async fn kill_site(soak: &mut Soak) -> Result<()> {
     recover(soak, site).await
 }
 
-/// A replicated VM then starts only on an operator's word.
+/// A replicated VM then starts only after an operator confirms.
 async fn boot_site_without_link(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.is_replicated() && vm.is_running())?;
     require(soak.may_kill && soak.model.vms_at(vm.site).all(Vm::recovers_from_crash))?;

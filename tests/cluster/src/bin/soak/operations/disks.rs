@@ -38,7 +38,7 @@ fn add_detached(model: &mut Model, site: usize, name: &str, contents: Contents) 
     model.sites[site].detached.push(disk);
 }
 
-/// A site with room for another detached disk, and a name for it.
+/// A site that is below its limit of detached disks, and a name for a new one.
 fn new_detached(soak: &mut Soak) -> Result<(usize, String)> {
     let site = soak.site();
     require(soak.model.sites[site].detached.len() < DETACHED_MAX)?;

@@ -72,7 +72,7 @@ async fn replace_host(soak: &mut Soak) -> Result<()> {
     soak.verify(WEST, Scope::BothSites).await
 }
 
-/// The host then gets its old address back, to which the link between the sites leads.
+/// The host then gets its old address back, because the link between the sites points to it.
 async fn change_address(soak: &mut Soak) -> Result<()> {
     require(soak.may_kill)?;
     let number = soak.rng.one_of(2..=3)?;
@@ -118,7 +118,7 @@ async fn restore_controller(soak: &mut Soak) -> Result<()> {
     recover(soak, WEST).await
 }
 
-/// West's default storage moves away, and back to the directory in which leaks are looked for.
+/// West's default storage moves away, and then back to the directory that is checked for leaks.
 async fn move_storage(soak: &mut Soak) -> Result<()> {
     let is_off = |vm: &Vm| vm.is_stopped() && vm.checkpoints.iter().all(|it| it.vm.is_stopped());
     require(soak.model.vms_at(WEST).all(is_off) && !soak.model.vms.iter().any(Vm::is_replicated))?;

@@ -27,7 +27,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("task cancel", 2, cancel_migration),
 ];
 
-/// The command that leaves a VM stopped, unless it is.
+/// The command that stops a VM, or `None` if it is already stopped.
 pub fn power_off_command(vm: &Vm) -> Option<String> {
     match vm.power {
         Power::Stopped => None,

@@ -138,7 +138,7 @@ async fn cut_and_fail_over(
         vm.stop();
         if is_started {
             vm.boot();
-            // Whether this boot applies them is left open, but they must not be lost.
+            // The model does not predict whether this boot applies the pending changes, but they must not be lost.
             vm.settings.retain(|pointer, _| !pending.contains(pointer));
         }
     });

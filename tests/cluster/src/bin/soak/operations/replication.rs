@@ -71,7 +71,7 @@ async fn enable_group(soak: &mut Soak) -> Result<()> {
 }
 
 async fn add_to_group(soak: &mut Soak) -> Result<()> {
-    // Groups are too rare for a long run to rely on meeting one.
+    // Groups are too rare for a long run to rely on finding one.
     if soak.performed >= OVERDUE_AFTER && soak.model.vms.iter().all(|vm| vm.group().is_none()) {
         enable_group(soak).await?;
     }

@@ -149,7 +149,7 @@ async fn set_start_order(soak: &mut Soak) -> Result<()> {
 
 async fn use_screen(soak: &mut Soak) -> Result<()> {
     let has_screen = |vm: &Vm| vm.is_pc && vm.is_running();
-    // Such VMs are too rare for a long run to rely on meeting one.
+    // Such VMs are too rare for a long run to rely on finding one.
     if soak.performed >= OVERDUE_AFTER && !soak.model.vms.iter().any(has_screen) {
         create_vm(soak, true).await?;
         let vm = soak.model.vms.last().context("no VM was created")?.clone();
@@ -216,7 +216,7 @@ async fn export_detached(soak: &mut Soak) -> Result<()> {
     copy_through_ova(soak, true).await
 }
 
-/// An OVA is sure to keep only the hardware and the bytes.
+/// An OVA is guaranteed to keep only the hardware and the disk contents.
 async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let (name, vm, site) = (soak.new_vm_name()?, soak.vm(Vm::is_stopped)?, soak.site());
     let file = soak.file(site, "export.ova");
