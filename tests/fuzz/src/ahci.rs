@@ -28,7 +28,7 @@ const PORTS: usize = 3;
 
 pub struct Controller {
     hba: Hba,
-    /// By port, with their first contents.
+    /// The disks by port, with their initial contents.
     disks: Vec<(Arc<Block>, Vec<u8>)>,
     has_cd: bool,
     _directory: TempDir,
@@ -117,7 +117,7 @@ impl Controller {
         is_accepted
     }
 
-    /// Checks that a reset brings the controller back, and puts the disks back as they were.
+    /// Checks that a reset recovers the controller, and restores the disks' initial contents.
     fn finish(&mut self) {
         self.settle();
         if !self.has_cd {

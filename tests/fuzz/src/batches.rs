@@ -1,6 +1,6 @@
 //! The batches of pages that a migration's source sends over the network.
 //!
-//! Whatever has arrived, discarding it leaves the memory empty.
+//! Discarding the received data always leaves the memory empty.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! The sections of a state file that belong to no virtio device. An input edits one section of a real machine, and
-//! then accesses the restored device.
+//! The sections of a state file that belong to no virtio device. An input edits one section of a real machine, and then
+//! accesses the restored device.
 //!
-//! What decodes also encodes, and a device that accepts a state works and can be saved again. The state of vCPUs and
-//! interrupt controllers is only decoded: KVM checks it, and the host's kernel is not under test.
+//! Any state that decodes also encodes, and a device that accepts a state works and can be saved again. The state of
+//! vCPUs and interrupt controllers is only decoded: KVM checks it, and the host's kernel is not under test.
 
 use std::ops::Range;
 use std::sync::Arc;

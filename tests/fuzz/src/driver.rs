@@ -43,14 +43,14 @@ pub fn host() -> Host {
     Host { vm, ram, gate, disk_faults, caching: Caching::UntilFlush, vcpus: 2, machine, interrupts }
 }
 
-/// How far the driver has kept the rules, and so what can be expected of the device.
+/// How closely the driver has followed the specification, which decides what the device must guarantee.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 pub enum Conduct {
     /// Each answer belongs to a request, and fits into its buffers.
     Honest,
     /// The device writes only to the used rings and to writable buffers.
     Malformed,
-    /// The device may read descriptors that the driver has not written. It must merely survive.
+    /// The device may read descriptors that the driver has not written. It only must not crash.
     Wild,
 }
 
@@ -59,9 +59,9 @@ pub enum Conduct {
 pub struct Request<'a> {
     pub queue: usize,
     pub payload: &'a [u8],
-    /// Bytes for the device to write.
+    /// The size of the device-writable buffer.
     pub room: usize,
-    /// The payload and the room are each cut into so many more pieces.
+    /// The payload and the writable buffer are each split into this many additional descriptors.
     pub cuts: usize,
     pub is_indirect: bool,
 }
@@ -72,7 +72,7 @@ struct Ring {
     next_descriptor: u16,
     available: u16,
     seen: u16,
-    /// The room of each unanswered request, by its head.
+    /// The writable buffer of each pending request, by its head descriptor.
     waiting: BTreeMap<u32, Range<u64>>,
 }
 
@@ -190,7 +190,7 @@ impl<'a> Driver<'a> {
         self.write_descriptor(table + 16 * u64::from(index), descriptor);
     }
 
-    /// Makes a head available, and claims that this makes `count` more.
+    /// Makes a head available, and advances the available index by `count`.
     pub fn publish(&mut self, queue: usize, head: u16, count: u16) {
         let ring = &mut self.rings[queue];
         let (start, slot) = (ring.table + AVAILABLE, u64::from(ring.available % ring.size));
@@ -242,13 +242,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Lets the device work until it has nothing left to do. `doorbells` has a queue of each of its threads, and
-    /// `finish_pass` waits for a lock that they hold while they work.
+    /// Lets the device work until it is idle. `doorbells` has one queue for each of its threads, and `finish_pass`
+    /// waits for a lock that they hold while they work.
     pub fn run(&self, doorbells: &[usize], finish_pass: impl FnOnce()) {
         self.host.gate.release(Hold::NotStarted);
         let deadline = Instant::now() + HANG;
         for doorbell in doorbells.iter().map(|queue| &self.device.queue_events()[*queue]) {
-            // A thread that takes the second ring has acted on the first.
+            // A thread that consumes the second notification has finished handling the first.
             for _ in 0..2 {
                 doorbell.write(1).unwrap();
                 let mut rung = [PollFd::from_borrowed_fd(borrow_event(doorbell), PollFlags::IN)];
@@ -263,7 +263,7 @@ impl<'a> Driver<'a> {
         assert!(self.host.gate.wait_disks_idle(HANG), "the device would block a save");
     }
 
-    /// What the device has written for each request that it has answered since the last call.
+    /// The bytes that the device has written for each request completed since the last call.
     pub fn answers(&mut self, queue: usize) -> Vec<Vec<u8>> {
         let (memory, used) = (self.host.ram.memory(), self.rings[queue].table + USED);
         let count: u16 = memory.read_obj(GuestAddress(used + 2)).unwrap();
@@ -285,7 +285,7 @@ impl<'a> Driver<'a> {
         self.rings[queue].waiting.len()
     }
 
-    /// The device has written nowhere else than it was allowed to, except zeros if it `may_zero`.
+    /// Checks that the device has written only where it was allowed to, apart from zeros if `may_zero` is set.
     pub fn check_memory(mut self, may_zero: bool) {
         if self.conduct == Conduct::Wild {
             return;

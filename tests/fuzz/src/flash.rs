@@ -104,7 +104,7 @@ impl Target for Variables {
                 Some(_) => is_edited |= self.restore(input),
             }
         }
-        // The first may be taken as data.
+        // The first write may be interpreted as data.
         self.flash.write(0, &[0xff]);
         self.flash.write(0, &[0xff]);
         self.open_gate();

@@ -49,7 +49,7 @@ const RESTORE: u64 = 5;
 const WAIT: u64 = 6;
 const CALL: u64 = 7;
 const STEPS_MAX: usize = 12;
-/// On the paused clock.
+/// The timeout of one call, on the paused clock.
 const CALL_MAX: Duration = Duration::from_secs(600);
 
 pub struct Answers;

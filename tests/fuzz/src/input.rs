@@ -1,6 +1,6 @@
 //! How targets read their input, and how seeds are written. Any bytes are a valid input: after the end come zeros.
 
-/// A first byte below these is the number itself. The others make the limits of integers one mutation away.
+/// A first byte below these markers is the number itself. The markers put the limits of integers one mutation away.
 const U16: u8 = 0xfa;
 const U32: u8 = 0xfb;
 const U64: u8 = 0xfc;
@@ -44,7 +44,7 @@ impl<'a> Input<'a> {
         choices[self.below(choices.len())]
     }
 
-    /// The next of `kinds` kinds of step, unless the input has ended.
+    /// Reads the kind of the next step, below `kinds`. Returns `None` at the end of the input.
     pub fn step(&mut self, kinds: u64) -> Option<u64> {
         (!self.0.is_empty()).then(|| self.number() % kinds)
     }
@@ -54,7 +54,7 @@ impl<'a> Input<'a> {
         self.take(count as usize)
     }
 
-    /// The rest as a file of zeros with pieces in it, so that mutations hit headers and tables, not padding.
+    /// Reads the rest as a sparse file, so that mutations hit headers and tables rather than padding.
     pub fn file(&mut self, bytes_max: usize) -> Vec<u8> {
         let mut file = vec![0; self.below(bytes_max)];
         while !self.0.is_empty() {
@@ -110,7 +110,7 @@ impl Seed {
         let used: Vec<usize> = (0..file.len()).filter(|at| file[*at] != 0).collect();
         let pieces = used.chunk_by(|at, next| next - at <= GAP_BYTES);
         let add = |seed: Self, piece: &[usize]| {
-            // With some zeros after it, which may be the rest of a field.
+            // Include some trailing zeros, which may be the rest of a field.
             let end = (piece[piece.len() - 1] + 8).min(file.len());
             seed.numbers(&[piece[0] as u64]).bytes(&file[piece[0]..end])
         };
@@ -118,7 +118,7 @@ impl Seed {
     }
 }
 
-/// Writes into a file, as far as it has room.
+/// Writes into a file, as far as the bytes fit.
 pub fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(place) = file.get_mut(at..).and_then(|rest| rest.get_mut(..bytes.len())) {
         place.copy_from_slice(bytes);

@@ -85,7 +85,7 @@ impl Target for Kernels {
                 boot_params + RAMDISK_IMAGE
             }
             Err(error @ BootError::Memory { .. }) => panic!("the checks have missed this: {error}"),
-            // These may show while a segment is copied.
+            // These errors can occur while a segment is being copied.
             Err(BootError::Truncated { .. } | BootError::Read { .. }) => return false,
             Err(error) => {
                 assert_eq!(self.ram.resident_bytes().unwrap(), 0, "{error}");

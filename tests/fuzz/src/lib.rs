@@ -51,7 +51,8 @@ pub trait Target {
     /// Well-formed inputs, from which the fuzzer starts.
     fn seeds(&self) -> Vec<Vec<u8>>;
 
-    /// Panics if the product breaks a promise. Returns whether the product accepted the input, as it must for a seed.
+    /// Panics if the product violates an invariant. Returns whether the product accepted the input, as it must for a
+    /// seed.
     fn run(&mut self, input: &[u8]) -> bool;
 }
 

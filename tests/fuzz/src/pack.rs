@@ -1,6 +1,6 @@
 //! A target's corpus as one file: each input follows its length, which has 2 bytes, little-endian.
 
-/// libFuzzer makes no longer input.
+/// The maximum length of an input from libFuzzer.
 pub const INPUT_BYTES_MAX: usize = 8192;
 
 pub fn pack(inputs: &[Vec<u8>]) -> Vec<u8> {

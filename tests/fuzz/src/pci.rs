@@ -51,7 +51,7 @@ impl Pci {
         let directory = crate::scratch();
         let (rng, balloon) = (host.rng().unwrap(), host.balloon().unwrap());
         let disk = disk(&host, directory.path(), 0, "cache=host");
-        // Its gate stays closed, so its time never runs out.
+        // Its gate stays closed, so it never expires.
         let watchdog =
             Watchdog::start(Arc::new(Gate::new()), Arc::clone(&host.ram), Arc::new(|_| ()));
         let watchdog = watchdog.unwrap();

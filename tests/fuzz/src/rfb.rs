@@ -15,7 +15,7 @@ const ENCODINGS: u64 = 1;
 const REQUEST: u64 = 2;
 const SHOW: u64 = 3;
 const RECONNECT: u64 = 4;
-/// Any bytes, for a server of their own, from the handshake on.
+/// Sends arbitrary bytes to a separate server, starting with the handshake.
 const BYTES: u64 = 5;
 const STEPS_MAX: usize = 12;
 const SIDE_MAX: usize = 90;

@@ -9,7 +9,7 @@ use crate::input::put;
 const PAGE: usize = 4096;
 /// The sealed header slot.
 const HEADER: usize = PAGE;
-/// The most rows of a table that are corrected.
+/// The maximum number of rows that are corrected in a table.
 const ROWS_MAX: usize = 16;
 /// Larger numbers are outside every file, and are capped so that sums of them cannot overflow.
 const NUMBER_MAX: u64 = 1 << 40;

@@ -123,7 +123,7 @@ fn disk(input: &mut Input<'_>) -> bool {
     }
     match Store::new(disk).load() {
         Ok(Some(found)) => assert!(found == state),
-        // Zeros over both headers ask for a new TPM.
+        // Zeros in both headers mean a new TPM.
         Ok(None) | Err(StoreError::Damaged(_) | StoreError::Version { .. }) => {
             assert_eq!(is_damaged, [true; 2]);
             return false;

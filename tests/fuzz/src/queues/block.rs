@@ -1,4 +1,5 @@
-//! Disks: with system calls, with io_uring, and read-only. None changes its size, and the last not its contents.
+//! Block devices: with system calls, with io_uring, and read-only. No disk changes its size, and the read-only one
+//! keeps its contents.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

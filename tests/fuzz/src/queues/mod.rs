@@ -38,7 +38,7 @@ pub trait Subject {
     type Device: VirtioDevice + SavedDevice;
     /// The queues whose requests never wait for the host. The first one answers any request with 16 zeros.
     const PROMPT: &[usize];
-    /// A queue of each of the device's threads.
+    /// One queue for each of the device's threads.
     const DOORBELLS: &[usize] = &[0];
     const MAY_ZERO: bool = false;
 
@@ -46,15 +46,15 @@ pub trait Subject {
     fn units(&self) -> &[Unit<Self::Device>];
     /// Steps that use the device as intended.
     fn seeds(&self) -> Vec<Seed>;
-    /// The host does something.
+    /// Performs an action on the host's side.
     fn act(&self, _action: u64, _bytes: &[u8]) {}
-    /// May complete a payload. Returns what sending it makes of the driver.
+    /// May complete a payload. Returns the driver's conduct if it sends this payload.
     fn prepare(&self, _queue: usize, _payload: &mut [u8]) -> Conduct {
         Conduct::Honest
     }
     /// Checks an answer to an honest driver.
     fn check_answer(&self, _queue: usize, _answer: &[u8]) {}
-    /// Checks the host's side, and puts it back as it was.
+    /// Checks the host's side, and resets it.
     fn finish(&self) {}
 }
 
@@ -143,7 +143,7 @@ impl<S: Subject> Queues<S> {
         driver.lapse(self.subject.prepare(queue, &mut payload));
         let (room, cuts, is_indirect) =
             (input.below(BUFFER_BYTES_MAX), input.below(160), input.below(2) == 1);
-        // Many pieces or many copies: both at once would only be slow.
+        // Use many descriptors or many copies. Both at once would only be slow.
         for _ in 0..=input.below(COPIES_MAX / (cuts + 1) + 1) {
             driver.offer(&Request { queue, payload: &payload, room, cuts, is_indirect });
         }

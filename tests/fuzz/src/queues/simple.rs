@@ -99,7 +99,7 @@ impl Subject for Balloons {
         }
     }
 
-    /// A driver that gives its rings away finds zeros there.
+    /// A driver that puts its own rings into the balloon finds them zeroed.
     fn prepare(&self, queue: usize, payload: &mut [u8]) -> Conduct {
         let pages = payload.as_chunks().0.iter().take(1024);
         let mut addresses = pages.map(|page| u64::from(u32::from_le_bytes(*page)) << 12);
@@ -122,7 +122,7 @@ impl Console {
     }
 }
 
-/// All that the host sends to the terminal, and to the agent.
+/// The only bytes that the host sends to the terminal and to the agent.
 const TYPED: u8 = b't';
 const ASKED: u8 = b'a';
 

@@ -15,7 +15,7 @@ use crate::driver::Conduct;
 use crate::input::Seed;
 
 const SOCKET: &str = "vsock.sock";
-/// In a packet of the guest, this stands for the port of the client that called last, which no input can know.
+/// In a guest's packet, this stands for the port of the last client that connected, which no input can know.
 const CALLER: u32 = 1;
 const SENT: u8 = b's';
 
@@ -58,7 +58,7 @@ fn packet(to_port: u32, op: u16, flags: u32, data: &[u8]) -> Vec<u8> {
 
 impl Subject for Sockets {
     type Device = Vsock;
-    /// The guest is not heard while it takes no replies.
+    /// The device processes no guest packets while the guest accepts no replies.
     const PROMPT: &[usize] = &[];
 
     fn units(&self) -> &[Unit<Vsock>] {
@@ -79,7 +79,7 @@ impl Subject for Sockets {
         ]
     }
 
-    /// A stream that the device has closed fails, which is no finding.
+    /// Operations on a stream that the device has closed fail, which is not a bug.
     fn act(&self, action: u64, bytes: &[u8]) {
         self.accept();
         let mut streams = self.streams.borrow_mut();
