@@ -1,4 +1,4 @@
-//! The released gRPC and REST APIs, and the released messages of the Raft log, lose nothing and keep their types.
+//! Checks that the released gRPC and REST APIs and the released Raft log messages lose nothing and keep their types.
 
 use bellwether_schema::prost_reflect::{DescriptorPool, FieldDescriptor, MethodDescriptor};
 use serde_json::Value;
@@ -63,7 +63,7 @@ fn add_json_facts(path: &str, value: &Value, facts: &mut Facts) {
                 }
             }
         }
-        // The order of parameters and of allowed values means nothing.
+        // The order of parameters and of allowed values is irrelevant.
         Value::Array(items) => items.iter().for_each(|item| {
             add_json_facts(
                 &format!("{path}[{}]", item["name"].as_str().unwrap_or_default()),
@@ -82,7 +82,7 @@ fn json_facts(document: &Value) -> Facts {
 }
 
 #[test]
-fn the_grpc_api_keeps_all_that_was_released() {
+fn grpc_api_is_backward_compatible() {
     let ours = descriptor_facts(bellwether_proto::DESCRIPTORS);
     assert_kept(&released("9f4eb5a/descriptors.bin.xz"), &ours);
     let second = released("8eba4d6d/descriptors.bin.xz");
@@ -91,19 +91,19 @@ fn the_grpc_api_keeps_all_that_was_released() {
 }
 
 #[test]
-fn the_replicated_messages_keep_all_that_was_released() {
+fn replicated_messages_are_backward_compatible() {
     let ours = descriptor_facts(include_bytes!(concat!(env!("OUT_DIR"), "/replicated.bin")));
     assert_kept(&released("8eba4d6d/replicated.bin.xz"), &ours);
 }
 
 #[test]
-fn the_rest_api_keeps_all_that_was_released() {
+fn rest_api_is_backward_compatible() {
     let released = serde_json::from_slice(&decompress("8eba4d6d/openapi.json.xz")).unwrap();
     assert_kept(&json_facts(&released), &json_facts(&bellwether_schema::openapi()));
 }
 
 #[test]
-fn a_removal_and_another_type_are_noticed_and_an_addition_is_not() {
+fn removals_and_type_changes_are_detected_but_additions_pass() {
     let lost = |ours: &str| {
         let released = r#"{"description": {"type": "string"}, "enum": ["a", "b"], "summary": "x"}"#;
         let [released, ours] = [released, ours].map(|it| json_facts(&it.parse().unwrap()));

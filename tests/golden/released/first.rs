@@ -44,7 +44,7 @@ impl Cluster {
         self.state.vms.values().find(|vm| vm.spec.name == name).unwrap()
     }
 
-    /// As at the time of the last event, so that the certificates never expire.
+    /// Loads an identity as of the time of the last event, so that the certificates never expire.
     fn identity(&self, directory: &str) -> IdentityFiles {
         let then = UNIX_EPOCH + Duration::from_millis(self.state.events.back().unwrap().at);
         IdentityFiles::load_at(&self.path(directory), then).unwrap()
@@ -82,7 +82,7 @@ async fn the_database_holds_the_vms_that_the_released_bell_listed() {
 }
 
 #[tokio::test]
-async fn the_members_are_who_they_were() {
+async fn members_keep_their_identities() {
     let cluster = Cluster::open().await;
     for (directory, role) in [("controller", MemberRole::Controller), ("agent", MemberRole::Agent)]
     {
@@ -111,7 +111,7 @@ async fn claims_records_and_lease_pages_name_the_runners() {
     assert!(record.may_have_run && record.epoch == web.epoch, "{record:?}");
     assert_eq!(LeasePage::open(&home.lease_page()).unwrap().read().unwrap().epoch, web.epoch.0);
     assert!(runtime.term(cluster.state.cluster.as_ref().unwrap().id).unwrap() > 0);
-    // It was stopped on this node.
+    // The VM was stopped on this node.
     let snap = cluster.vm("snap");
     assert_eq!(runtime.floor(snap.id).unwrap().released.unwrap().epoch, snap.epoch);
 }

@@ -14,7 +14,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// What a program may rely on in an interface, one sentence each. A change of type replaces one fact by another.
+/// The facts that a client may rely on in an interface, one sentence each. A change of type replaces one fact with
+/// another.
 type Facts = BTreeSet<String>;
 
 fn assert_kept(released: &Facts, ours: &Facts) {

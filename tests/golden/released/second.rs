@@ -172,11 +172,11 @@ fn every_backup_is_listed_verified_and_read() {
     }
 }
 
-/// Marks name the inode and the time of their disk, which a copy lacks. Returns them with those of the copy.
+/// Marks record their disk's inode and timestamp, which differ in a copy. Returns the marks with the copy's values.
 fn marks_for_copy(marks: &[u8], disk_name: &str, copy: &fs::Metadata) -> Vec<u8> {
     let (magic, body) = (&marks[..8], &marks[16..marks.len() - 8]);
     let name_at = body.windows(disk_name.len()).position(|it| it == disk_name.as_bytes()).unwrap();
-    // One byte says that there is a version. Its seconds are signed, which doubles them.
+    // One byte says that there is a version. Its seconds are signed, so their encoding doubles them.
     let (head, mut rest) = body.split_at(name_at + disk_name.len() + 1);
     let mut body = head.to_vec();
     for number in [copy.ino(), copy.len(), 2 * copy.mtime() as u64, copy.mtime_nsec() as u64] {
