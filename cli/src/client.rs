@@ -341,8 +341,8 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// A controller without a leader replies late. Timing it out earlier would hide the reason, and leave the outcome
-    /// of a mutation unknown.
+    /// Whether there is time for another attempt. A controller without a leader replies late. Timing out before its
+    /// reply would hide the reason, and leave the outcome of a mutation unknown.
     fn has_time(&self) -> bool {
         Instant::now() + QUERY_TIMEOUT_MIN < self.until
     }

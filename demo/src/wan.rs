@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const PIECE_BYTES: usize = 32 << 10;
 const PIECES_IN_FLIGHT_MAX: usize = 1024;
-/// A sender blocks once the link has this much data queued.
+/// A sender blocks once the queued data takes the link this long to send.
 const QUEUE_TIME: Duration = Duration::from_millis(10);
 /// Limits the receive buffer, or the kernel would add a queue of megabytes.
 const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;

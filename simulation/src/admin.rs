@@ -100,8 +100,8 @@ fn shown(world: &Shared, call: &ApiCall, operation: u64, index: u64, vm: Option<
     oracle.in_order(checked);
 }
 
-/// Creates the cluster, its nodes and its VMs. With `wait`, starts the VMs one by one and returns when the cluster is
-/// idle.
+/// Creates the cluster, its nodes and its VMs. With `wait`, waits for the nodes first, and after each VM until its task
+/// has ended or the VM is pending.
 pub async fn found(world: &Shared, wait: bool) {
     let id = ClusterId::from_uuid(world.chance.borrow_mut().uuid());
     let first =

@@ -292,7 +292,7 @@ impl Drop for Responder {
     fn drop(&mut self) {
         match self.net.kernel.is_up(self.from) {
             true => self.reply(Err(CallError::Lost)),
-            // The host cannot reset the connection, so the caller waits for the keep-alive timeout.
+            // The host is down and cannot reset the connection, so the caller waits for the keep-alive timeout.
             false => self.promise.take().into_iter().for_each(|lost| self.net.break_off(lost)),
         }
     }

@@ -672,7 +672,8 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
             Some(StepEvent::Reinstated) => Ok(()),
             _ => fail("reinstated"),
         },
-        // A lost runner turns out to have sealed its VM, so the state file must have that runner's epoch.
+        // A lost runner turns out to have sealed its VM. The state file must then have that runner's epoch. The VM may
+        // instead resume on that node, which the next arm checks.
         (Revoked(old), Sealed { file, .. }) => match event {
             Some(StepEvent::Sealed { .. } | StepEvent::HeldWithState { .. })
                 if file.epoch == old.epoch =>

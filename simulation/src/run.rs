@@ -168,7 +168,8 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
         world.kernel.at(heal_at + 60_000 * MS, move |_| {
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
-        // Release nodes that were quarantined for being lost too often. Repeat it once the pending work has finished.
+        // Release nodes that were quarantined for being lost too often. Repeat it a minute later, because work that was
+        // still in progress can cause another quarantine.
         for after_ms in [1_000, 60_000] {
             let there = Rc::clone(world);
             world.kernel.at(heal_at + after_ms * MS, move |_| {

@@ -57,7 +57,7 @@ fn class(verdict: &Verdict) -> Option<&str> {
 }
 
 /// Removes events from a failing scenario for as long as it still fails in the same way (Zeller and Hildebrandt's
-/// ddmin). Every remaining event is needed.
+/// ddmin). Every remaining event is needed, unless the search stopped at `MINIMISE_RUNS_MAX`.
 pub fn minimise(scenario: &Scenario) -> Scenario {
     let failing = run_caught(scenario);
     let Some(wanted) = class(&failing.verdict).map(str::to_owned) else { return scenario.clone() };

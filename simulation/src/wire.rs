@@ -118,7 +118,7 @@ pub enum ApiReply {
     Registered {
         lease_ms: u64,
     },
-    /// The registration was refused: the cluster knows this boot, and the agent must name it.
+    /// The registration was refused: the cluster knows another boot, which the agent must name as the one it replaces.
     Known {
         boot_id: BootId,
     },

@@ -48,7 +48,7 @@ pub struct Args {
     keep: bool,
 }
 
-/// The packages of the benchmark and of the controllers that it runs.
+/// The packages of the benchmark and of the programs that it needs to run a group of controllers.
 const PROGRAM_PACKAGES: [&str; 4] =
     ["bellwether-scale", "bellwether-controller", "bell", "bellwether-demo"];
 

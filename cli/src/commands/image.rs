@@ -44,7 +44,7 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
     let (FetchArgs { source, checksum, .. }, cluster) = (from, session.cluster()?);
     let destination =
         Destination::new(&cluster, Kind::Image, storage.clone(), &source).read_with(format, &with);
-    // An OVA's name is meant for a VM, so an image may have the same name.
+    // Skip the check for an OVA: the name is then the new VM's, and an image may already have it.
     if !["ova", "ovf"].iter().any(|it| has_extension(Path::new(&source.file_name()), it)) {
         destination.check(&name).await?;
     }

@@ -57,7 +57,7 @@ struct NodeSession {
     /// The time of the last contact in true time, for the oracle.
     heard_at: Nanos,
     lease_ms: u64,
-    /// The latest pulse received from a quorum.
+    /// The highest pulse in the renewal replies so far. It is evidence that the controllers had a quorum.
     pulse: Option<Pulse>,
     handover_hold: bellwether_agent_core::HandoverHold,
     /// Whether a registration has told the agent where the storage is.

@@ -54,7 +54,7 @@ pub fn look(this: &This) {
     for (node, boot_id) in due {
         this.note_switch(node, |switch| switch.is_switching = true);
         let there = Rc::clone(this);
-        // The power-off outlives the leadership that requested it, but its result is then discarded.
+        // The power-off outlives the leadership that requested it, but only a leader can commit its result.
         this.world.kernel.spawn(this.process, switch_off(there, node, boot_id));
     }
 }

@@ -92,7 +92,7 @@ impl fmt::Display for Crash {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub name: String,
-    /// Whether a client requested this commit.
+    /// Whether a client requested this commit. The start of long-running work always counts as requested.
     is_request: bool,
 }
 

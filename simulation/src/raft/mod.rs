@@ -336,7 +336,7 @@ impl Raft {
 
     // --- disk ---
 
-    /// Syncs the in-memory state to disk, then runs `then`.
+    /// Syncs the in-memory state to disk, then runs `then`, which may rely on that state being durable.
     fn persist(&self, then: impl FnOnce(&Raft) + 'static) {
         let (at, number) = {
             let image = self.core.borrow().image.clone();

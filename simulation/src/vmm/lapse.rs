@@ -32,7 +32,8 @@ impl Vmm {
         }
     }
 
-    /// Releases the locks once the guest is idle, if the lease has expired or the locks were revoked.
+    /// Releases the locks if they were revoked, or if the lease has expired under the lease arbiter. Does nothing while
+    /// a write is in flight or the driver is busy.
     pub(super) fn let_go(&self) {
         let is_due = {
             let state = self.state.borrow();

@@ -314,7 +314,7 @@ impl Vmm {
         }
     }
 
-    /// Tells the fencer whether the guest is held, so that the VMM need not be killed.
+    /// Tells the fencer whether the guest is held and its I/O is drained. Only then need the VMM not be killed.
     fn tell_held(&self, held: bool) {
         self.world.runtime(self.node, |runtime| match held {
             true => runtime.held.insert((self.vm, self.home)),
@@ -429,7 +429,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Reads this from the committed state for the oracle, which does not trust the start command.
+    /// Whether the committed state has the VM paused and migrating. The oracle does not trust the start command.
     fn migrates_paused(&self) -> bool {
         self.world.committed(|state| {
             let vm = state.vms.get(&self.vm).filter(|vm| vm.paused);

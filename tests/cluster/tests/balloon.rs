@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(60);
 const REFUSED: i32 = 1;
 const VM: &str = "web";
 
-/// Waits until the guest has returned `mib` MiB through the balloon, and reports how much it has left.
+/// Waits until the guest has returned `mib` MiB through the balloon and has reported its free memory.
 async fn gives(cluster: &Cluster, mib: u64) -> Result<()> {
     wait_for(&format!("a guest that gives {mib} MiB"), SOON, async || {
         let vm = cluster.bell().json(&["vm", "show", VM]).await?;

@@ -57,7 +57,7 @@ async fn refusals(cluster: &Cluster) -> Result<()> {
         .await?;
     bell.refused(&["vm", "nic", "add", VM, "bridge=nowhere"], REFUSED, &["nowhere"]).await?;
     ensure!(disks(cluster).await? == (0, 0), "something was left behind");
-    // A process outside the cluster locks the disk. The VMM detects that, and the remaining changes stay pending.
+    // A process outside the cluster locks the disk. The VMM detects that, and the change stays pending.
     let held = cluster.storage().join("held.raw");
     File::create(&held)?.set_len(1 << 20)?;
     let holder = File::options().read(true).write(true).open(&held)?;

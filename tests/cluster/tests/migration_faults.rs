@@ -104,7 +104,7 @@ fn differs(point: &str, victim: Victim) -> bool {
     victim == Victim::Leader || point.ends_with(".before") || Some(&point) == POINTS.last()
 }
 
-/// Two points that are not steps of the saga: an agent has done work that the leader does not know of yet, and then the
+/// Failpoints inside the steps of the saga: an agent has done work that the leader does not know of yet, and then an
 /// agent or the leader dies.
 #[tokio::test]
 async fn kill_with_an_order_half_done() -> Result<()> {

@@ -147,7 +147,7 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
     cluster.finish()
 }
 
-/// Starts a migration whose source has begun round 0, and waits for a destination that has read none of it.
+/// Starts a migration, and returns once the source is held back in round 0 by a destination that has read none of it.
 async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
     // By then the destination has reported that it can prefetch.

@@ -50,7 +50,7 @@ pub enum Conduct {
     Honest,
     /// The device writes only to the used rings and to writable buffers.
     Malformed,
-    /// The device may read descriptors that the driver has not written. It only must not crash.
+    /// The device may read descriptors that the driver has not written. It must merely not crash or hang.
     Wild,
 }
 

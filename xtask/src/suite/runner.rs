@@ -158,8 +158,8 @@ fn forgive_no_broken_promise(report: &str) -> Result<()> {
     }
 }
 
-/// Runs the cluster tests one by one, because concurrent clusters only slow each other down. `cargo test` has no
-/// filters, so the slow tests run too.
+/// Runs the tests with `cargo test`, which lacks nextest's filter expressions, so the slow tests run too. The cluster
+/// tests run one by one, because concurrent clusters only slow each other down.
 fn run_cargo_test(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     let all = ["--bins", "--lib", "--tests"];
     let clusters = "bellwether-cluster-tests";

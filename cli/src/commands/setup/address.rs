@@ -27,7 +27,7 @@ fn word_after<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.split_whitespace().skip_while(|word| *word != key).nth(1)
 }
 
-/// The first address in the output of `ip -o address` that other hosts can reach and that is not temporary.
+/// The first global address in the output of `ip -o address` that is neither temporary nor deprecated.
 fn first_address(listing: &str) -> Option<IpAddr> {
     let is_passing = |word: &str| matches!(word, "temporary" | "deprecated");
     let line = listing.lines().find(|line| {
