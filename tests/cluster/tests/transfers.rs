@@ -128,12 +128,12 @@ async fn a_node_converts_uploads_and_downloads() -> Result<()> {
         .expect(&format!("{} --checksum {}", import("a.qcow2"), "0".repeat(64)), 1, "checksum")
         .await?;
     let sum = String::from_utf8(bench.sh("sha256sum a.qcow2 | cut -c-64")?)?;
-    let line = format!("{} --checksum {} --detach", import("a.qcow2?token=hidden"), sum.trim());
+    let line = format!("{} --checksum {} --detach", import("a.qcow2?token=s3cr3t"), sum.trim());
     let task = bench.site.bell(&line).await?["task_id"].clone();
     let waited = bench.site.bell(&format!("task wait {task}")).await?;
     ensure!(contents(&waited["result"]["volume"])? == bench.disk);
     let audit = bench.site.cluster.bell().text(&["audit", "export"]).await?;
-    ensure!(audit.contains("ImportUrl") && !format!("{waited}{audit}").contains("hidden"));
+    ensure!(audit.contains("ImportUrl") && !format!("{waited}{audit}").contains("s3cr3t"));
     bench.holds_only(bench.names("image").await?.len()).await?;
     bench.site.cluster.finish()
 }
