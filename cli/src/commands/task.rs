@@ -78,7 +78,7 @@ fn describe_result(last: &v1::TaskProgress) -> (Value, String) {
     let text = work.move_notes.iter().fold(done, |text, note| format!("{text}\n{}", escape(note)));
     let text = work.volume.as_ref().map_or(text, |it| volume::summary(it, "created"));
     let export = work.volume.as_ref().filter(|it| it.kind == "export");
-    let command = export.map(|it| transfer::download_command(&work.vm_id, &it.name));
+    let command = export.map(|it| transfer::download_command(&it.name));
     (
         work.to_json(),
         command.map_or(text.clone(), |it| format!("{text}\n  Download it within a day: {it}")),

@@ -199,6 +199,14 @@ impl Import<'_> {
             Ok(())
         };
         self.task.despite_last_leader(convert).await?;
+        // Uploads are padded instead, as they always were.
+        if upload.is_none() && !stored_bytes(&target).await?.is_multiple_of(SECTOR_BYTES) {
+            return Err(Status::invalid_argument(format!(
+                "`{}` is not a disk image: it has no known format, and its size is not a multiple of 512 bytes; check \
+                 that the URL leads to the file and not to a web page",
+                self.source
+            )));
+        }
         self.finish(new, &target).await?;
         new.finish_one(self.api.as_finished(new, &target.file.path)?).await
     }

@@ -12,6 +12,8 @@ impl AdminApi {
         let state = self.controller.state();
         let shown = self.describe(&state, &vm);
         let mut spec = shown.next_spec.or(shown.spec).unwrap_or_default();
+        // The cluster adds the cloud-init seed itself, and it belongs to this VM alone.
+        spec.disks.retain(|disk| disk.path != shown.seed);
         for nic in spec.nics.iter_mut().filter(|nic| nic.tap.is_empty()) {
             let mut networks = state.catalog.networks.iter();
             let found =

@@ -123,6 +123,8 @@ async fn a_node_converts_uploads_and_downloads() -> Result<()> {
         Ok(answer.err.contains("404 Not Found").then_some(()))
     })
     .await?;
+    bench.sh("echo '<html>Log in</html>' > page")?;
+    bench.expect(&import("page"), 1, "not a disk image").await?;
     bench.expect(&import("moved"), 1, "leads to 127.0.0.2").await?;
     bench
         .expect(&format!("{} --checksum {}", import("a.qcow2"), "0".repeat(64)), 1, "checksum")
@@ -247,6 +249,9 @@ async fn a_script_exports_and_imports(bench: &Bench, disks: &[Vec<u8>]) -> Resul
     ensure!(
         vm.spec.is_some_and(|it| it.memory_mib == 128) && bench.disks("scripted").await? == disks
     );
+    bench
+        .expect(&format!("vm export scripted --from {name} --to @again.ova"), 2, "is of VM web")
+        .await?;
     bench.expect(&format!("vm export web --from {name} --to @again.ova"), 0, "exported").await?;
     ensure!(
         fs::read(bench.directory.join("again.ova"))? == ova

@@ -29,7 +29,10 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     }
     to.iter().try_for_each(|to| check_path("--to", to))?;
     let cluster = session.cluster()?;
-    let vm = vm::get(&cluster, &vm).await?;
+    let vm = match &from {
+        Some(export) => source_of(&cluster, &vm, export).await?,
+        None => vm::get(&cluster, &vm).await?,
+    };
     let spec = vm.spec.clone().unwrap_or_default();
     let (what, subject) = (format!("export VM {}", spec.name), Subject::Vm(spec.name.clone()));
     let partial =
@@ -54,7 +57,7 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         exit = interrupt.wait() => Err(work::cancelled(&what, exit)),
         downloaded = download(session, &cluster, (&what, &name), partial, &to) => downloaded,
     };
-    let again = download_command(&spec.name, &name);
+    let again = download_command(&name);
     let bytes = downloaded.map_err(|failure| match failure.exit {
         Exit::NotFound | Exit::Forbidden => failure,
         _ => failure
@@ -66,15 +69,37 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     let others = [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()];
     let disks =
         spec.disks.iter().filter(|it| it.path != vm.seed && !others.contains(&it.bus.as_str()));
-    let json = json!({ "vm": spec.name, "path": to, "bytes": bytes, "disks": disks.count() });
+    let disks = (!vm.id.is_empty()).then(|| disks.count());
+    let json = json!({ "vm": spec.name, "path": to, "bytes": bytes, "disks": disks });
     session.output.result(&json, || {
         escape(&format!("VM {} exported to {} ({})", spec.name, to.display(), describe(bytes)))
     })
 }
 
+/// The name that the VM had when it was exported. An export is named `VM-SUFFIX`.
+fn exported_name(export: &str) -> &str {
+    export.rsplit_once('-').map_or(export, |(vm, _)| vm)
+}
+
+/// Checks that the export is of the VM that the user has named. A VM that has been renamed or deleted since has no ID.
+async fn source_of(cluster: &Cluster, given: &str, export: &str) -> Result<v1::Vm, Failure> {
+    let name = exported_name(export);
+    let found = vm::get(cluster, given).await.ok();
+    match found.filter(|vm| vm.spec.as_ref().is_some_and(|spec| spec.name == name)) {
+        Some(vm) => Ok(vm),
+        None if given == name => {
+            let spec = v1::VmSpec { name: name.into(), ..Default::default() };
+            Ok(v1::Vm { spec: Some(spec), ..Default::default() })
+        }
+        None => Err(Failure::usage(format!("export {export} is of VM {name}, not of {given}"))
+            .remedy(format!("run `{}`", download_command(export)))),
+    }
+}
+
 /// The command that downloads an export which the cluster has written.
-pub fn download_command(vm: &str, export: &str) -> String {
-    format!("bell vm export {} --from {} --to FILE", shell_word(vm), shell_word(export))
+pub fn download_command(export: &str) -> String {
+    let vm = shell_word(exported_name(export));
+    format!("bell vm export {vm} --from {} --to FILE", shell_word(export))
 }
 
 /// Downloads the file, gives it its final name, and returns its size.
