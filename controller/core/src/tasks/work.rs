@@ -16,6 +16,9 @@ use super::cluster_task::ClusterTask;
 use crate::access::auth::Rights;
 use crate::state::State;
 
+/// The step whose value is the result of the work.
+pub const RESULT: &str = "result";
+
 /// How much work can be under way, besides work that moves VMs between sites.
 pub const RUNNING_MAX: usize = 256;
 

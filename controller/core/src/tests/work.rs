@@ -9,7 +9,7 @@ use crate::command::Change;
 use crate::state::Level;
 use crate::tasks::exclusion::Rule;
 use crate::tasks::task::TaskRequest;
-use crate::tasks::work::{Operation, StoredRequest, Target, Work, WorkChange, WorkStep};
+use crate::tasks::work::{Operation, RESULT, StoredRequest, Target, Work, WorkChange, WorkStep};
 use crate::{Outcome, TaskKind, version};
 
 fn cluster() -> (Model, VmId) {
@@ -42,6 +42,17 @@ fn step(model: &mut Model, task: TaskId, (name, is_final): (&str, bool), change:
 
 fn cancel(model: &mut Model, task: TaskId) -> bool {
     model.apply(Change::CancelTask { task, by: "eve".into() }) == Outcome::Done
+}
+
+#[test]
+fn a_task_whose_result_is_committed_cannot_fail() {
+    let (mut model, vm) = cluster();
+    for is_final in [false, true] {
+        let task = begin(&mut model, work(Operation::Clone, vm));
+        assert!(step(&mut model, task, (RESULT, is_final), Change::SetPaused { vm, paused: true }));
+        model.apply(end_work(task, Err("the outcome is unknown".into())));
+        assert_eq!(model.state.cluster_tasks[&task].outcome == Some(Ok(())), is_final);
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod run;
 mod running;
 mod supervisor;
 
-pub use run::{RESULT, Run};
+pub use bellwether_core::tasks::work::RESULT;
+pub use run::Run;
 pub use running::{Begin, Reservation, Running};
 pub use supervisor::{abandoned_volumes, supervise};

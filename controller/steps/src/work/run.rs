@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bellwether_core::command::Change;
 use bellwether_core::tasks::cancel::cancelled_by;
 use bellwether_core::tasks::cluster_task::ClusterTask;
-use bellwether_core::tasks::work::{Operation, Work, WorkChange, WorkStep};
+use bellwether_core::tasks::work::{Operation, RESULT, Work, WorkChange, WorkStep};
 use bellwether_core::{Outcome, RejectionKind, State};
 use bellwether_types::TaskId;
 use futures::future::Either;
@@ -16,8 +16,6 @@ use crate::log::Cause::{Aborted, Refused};
 use crate::log::{Log, commit, first, until};
 use crate::watch::{Watch, lock};
 
-/// The step whose value is the result of the work.
-pub const RESULT: &str = "result";
 const DISCONNECTED: &str = "its client, which disconnected";
 /// After this time, a user's request may no longer reflect what they want.
 const RECENT_MS_MAX: u64 = 10 * 60_000;

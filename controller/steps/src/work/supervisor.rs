@@ -9,7 +9,7 @@ use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::tasks::work::{Target, WorkChange};
 use futures::future::Either;
 
-use super::{RESULT, Run, Running};
+use super::{Run, Running};
 use crate::log::{Log, commit, first};
 
 /// Keeps a burst of commits from causing as many rounds.
@@ -62,10 +62,7 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
 
 /// Ends an orphaned task. It counts as successful if it has committed its result.
 async fn end<L: Log>(log: &L, task: &ClusterTask) {
-    let result =
-        task.work.as_ref().and_then(|work| work.steps.get(RESULT).filter(|_| work.is_committed));
-    let outcome = result.map(|_| ()).ok_or_else(|| INTERRUPTED.into());
-    let (task, result) = (task.id, result.cloned().unwrap_or_default());
+    let (task, outcome, result) = (task.id, Err(INTERRUPTED.into()), Vec::new());
     let end = WorkChange::End { task, outcome, is_cancelled: false, is_reported: false, result };
     if let Err(error) = commit(log, Change::Work(end)).await {
         tracing::warn!(task = task.0, error = L::text(&error), "cannot end an interrupted task");

@@ -11,7 +11,7 @@ use crate::state::{Level, State};
 use crate::tasks::cancel::apply::{ENDED, refused};
 use crate::tasks::cancel::cancelled_by;
 use crate::tasks::task::append_to_log;
-use crate::tasks::work::{RUNNING_MAX, Target, Work, WorkChange, WorkStep};
+use crate::tasks::work::{RESULT, RUNNING_MAX, Target, Work, WorkChange, WorkStep};
 use crate::version::TASKS;
 
 impl State {
@@ -113,6 +113,12 @@ impl State {
             }
             WorkChange::End { task, outcome, is_cancelled, is_reported, result } => {
                 let Some(work) = self.active_work(task) else { return Ok(Outcome::Unchanged) };
+                // A committed result counts, even if the leader has not learned that its commit succeeded.
+                let committed =
+                    work.steps.get(RESULT).filter(|_| work.is_committed && outcome.is_err());
+                let is_cancelled = is_cancelled && committed.is_none();
+                let (outcome, result) =
+                    committed.map_or((outcome, result), |it| (Ok(()), it.clone()));
                 work.result = result;
                 // Cluster version 2 says it only in the error.
                 let asked = work.cancelled_by.as_deref().map(cancelled_by);
