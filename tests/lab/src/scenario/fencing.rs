@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use super::parse::Expectation;
-use super::verbs::COMMAND;
 use super::{Runner, Scenario, Step, VmForm};
 use crate::ceph::Storage;
 use crate::cluster;
+use crate::cluster::COMMAND;
 use crate::lab::STORAGE;
 use crate::watch::Vm;
 

@@ -8,12 +8,11 @@ use super::parse::Value;
 use super::run::OwnVm;
 use super::{Runner, Step, VmForm};
 use crate::ceph::Storage;
-use crate::cluster;
+use crate::cluster::{self, COMMAND};
 use crate::debian::cloud;
 use crate::lab::STORAGE;
 use crate::releases;
 
-pub(super) const COMMAND: Duration = Duration::from_secs(60);
 /// A pre-copy rate limit that makes a migration take some seconds. A lab guest dirties memory at half this rate.
 const SLOW_MIB_S: u32 = 2;
 const BALLAST: &str = "/export/ballast";
