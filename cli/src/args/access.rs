@@ -18,7 +18,7 @@ use crate::parse;
 /// `bell login` created, BELLWETHER_TOKEN in the environment replaces the stored secret.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell login https://192.0.2.11:7443 --user ada\n  \
-    bell login https://192.0.2.11:7443 --ca ca.pem --token-file ci.token --name ci\n  bell login")]
+    bell login https://192.0.2.11:7443 --ca-file ca.pem --token-file ci.token --name ci\n  bell login")]
 pub struct LoginArgs {
     /// The address of the web console on any controller [default: that of the current context]
     pub url: Option<String>,
@@ -26,7 +26,7 @@ pub struct LoginArgs {
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     /// Trust the CA certificates in this PEM file
-    #[arg(long, value_name = "FILE", conflicts_with = "fingerprint")]
+    #[arg(long = "ca-file", alias = "ca", value_name = "FILE", conflicts_with = "fingerprint")]
     pub ca: Option<PathBuf>,
     /// Trust the CA with this fingerprint, which `bell whoami` shows to those who have access
     #[arg(long, value_name = "SHA256")]
@@ -221,7 +221,7 @@ pub enum TokenCommand {
     /// The token is shown only once. Send it as `Authorization: Bearer TOKEN`, or give it to `bell login`. It never
     /// has more rights than you have.
     #[command(after_help = "Examples:\n  bell token create prometheus --role viewer\n  \
-        bell token create ci --role operator --pool web --expires 30d > ci.token")]
+        bell token create ci --role operator --pool web --ttl 30d > ci.token")]
     Create {
         /// A name for the token
         name: String,
@@ -232,7 +232,7 @@ pub enum TokenCommand {
         #[arg(long, value_parser = parse::name)]
         pool: Option<String>,
         /// How long it is valid, such as 12h or 30d; at most 3650d [default: 90d]
-        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        #[arg(long = "ttl", alias = "expires", value_name = "TIME", value_parser = parse::duration)]
         expires: Option<Duration>,
     },
     /// List your API tokens; administrators see all

@@ -353,13 +353,42 @@ mod tests {
         }
     }
 
+    fn command_of(line: &str) -> Command {
+        Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{error}")).command
+    }
+
+    #[test]
+    fn released_spellings_mean_the_same_as_the_present_ones() {
+        let parse = |line: &str| match command_of(line) {
+            Command::Cluster(ClusterCommand::Set(args)) => format!("{:?}", args.request()),
+            other => format!("{other:?}"),
+        };
+        for (command, released, present) in [
+            ("site set west", "--limit 10M", "--bandwidth 10M"),
+            ("replication set web", "--limit 512K", "--bandwidth 512K"),
+            ("replication enable web --to west", "--limit 2", "--bandwidth 2M"),
+            ("cluster set", "--pre-copy-mib-s 1024", "--pre-copy-bandwidth 1G"),
+            ("site invite", "--valid 5m", "--ttl 5m"),
+            ("token create ci --role viewer", "--expires 30d", "--ttl 30d"),
+            ("login", "--ca ca.pem", "--ca-file ca.pem"),
+            ("pool set dev", "--disk 0", "--disk none"),
+        ] {
+            let [released, present] = [released, present].map(|it| format!("bell {command} {it}"));
+            assert_eq!(parse(&released), parse(&present));
+        }
+        for line in [
+            "bell cluster set --pre-copy-mib-s 1G",
+            "bell cluster set --pre-copy-mib-s 1 --pre-copy-bandwidth 2M",
+            "bell vm disk resize web data",
+            "bell vm disk resize web data 1G --size 2G",
+        ] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
+        }
+    }
+
     #[test]
     fn words_of_other_products_lead_to_the_same_commands() {
-        let parse = |line: &str| {
-            let cli =
-                Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{error}"));
-            format!("{:?}", cli.command)
-        };
+        let parse = |line: &str| format!("{:?}", command_of(line));
         for (other, ours) in [
             ("bell vm snapshot list web-1", "bell vm checkpoint list web-1"),
             ("bell vm suspend web-1", "bell vm save web-1"),

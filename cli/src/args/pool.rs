@@ -89,5 +89,5 @@ pub struct PoolArgs {
 }
 
 fn or_zero(text: &str, size: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    if text == "0" { Ok(0) } else { size(text) }
+    if matches!(text, "0" | "none") { Ok(0) } else { size(text) }
 }

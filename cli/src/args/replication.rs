@@ -85,7 +85,7 @@ pub struct ReplicationArg {
 #[command(after_help = "Examples:\n  bell replication enable web-1 --to west --wait\n  \
     bell replication enable db-1 app-1 --group shop --to west --freeze-every 1h\n  \
     bell replication enable app-2 --group shop --to west\n  \
-    bell replication enable files --to west --rpo 5m --limit 2M --seed nas")]
+    bell replication enable files --to west --rpo 5m --bandwidth 2M --seed nas")]
 pub struct ReplicationEnableArgs {
     /// Names or IDs of the VMs; more than one need --group
     #[arg(value_name = "VM", required = true, value_parser = parse::name)]
@@ -136,7 +136,7 @@ pub struct ReplicationSettingsArgs {
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub rpo: Option<Duration>,
     /// Limit what is sent, in bytes per second: 10M is 10 MiB/s, and 0 is no limit [initially: 0]
-    #[arg(long, value_name = "RATE", value_parser = parse::bytes_per_s)]
+    #[arg(long = "bandwidth", alias = "limit", value_name = "RATE", value_parser = parse::bytes_per_s)]
     pub limit: Option<u64>,
     /// How long the replica keeps older recovery points [initially: 1h]
     #[arg(long, value_name = "TIME", value_parser = parse::seconds)]

@@ -201,11 +201,14 @@ pub struct ClusterSet {
     /// How long a quarantined node receives no new VMs, such as 1h
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub quarantine_time: Option<Duration>,
-    /// Bandwidth limit in MiB/s for copies made while guests run; 0 means unlimited
+    /// Limit the copies made while guests run, in bytes per second: 100M is 100 MiB/s, and 0 is no limit
     ///
     /// Each migration, save, checkpoint and restore gets this value divided by the controllers' `drain_parallel`
     /// setting (2 by default), regardless of how many are running.
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "RATE", value_parser = parse::mib_per_s)]
+    pub pre_copy_bandwidth: Option<u32>,
+    /// The released spelling of --pre-copy-bandwidth, which takes no unit
+    #[arg(long, value_name = "MIB", hide = true, conflicts_with = "pre_copy_bandwidth")]
     pub pre_copy_mib_s: Option<u32>,
     /// Migrate drained VMs back when their node is resumed, unless `bell node resume` is given --no-return
     #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
@@ -238,7 +241,7 @@ impl ClusterSet {
             quarantine_exits: self.quarantine_after,
             quarantine_window_s: self.quarantine_window.map(|time| time.as_secs()),
             quarantine_s: self.quarantine_time.map(|time| time.as_secs()),
-            pre_copy_mib_s: self.pre_copy_mib_s,
+            pre_copy_mib_s: self.pre_copy_bandwidth.or(self.pre_copy_mib_s),
             return_after_drain: self.return_after_drain,
             enforce_rules: self.enforce_rules,
             balance: self.balance,

@@ -16,7 +16,7 @@ pub enum SiteCommand {
         #[arg(value_parser = parse::name)]
         name: Option<String>,
         /// How long the token is valid
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse::seconds)]
+        #[arg(long = "ttl", alias = "valid", value_name = "TIME", default_value = "1h", value_parser = parse::seconds)]
         valid: u64,
         #[command(flatten)]
         terms: PairingArgs,
@@ -80,7 +80,7 @@ pub struct PairingArgs {
         .args(["addresses", "quota", "limit", "map_storage", "map_network", "only_mapped_networks", "all_networks"])
         .required(true)
         .multiple(true),
-    after_help = "Examples:\n  bell site set west --limit 10M\n  \
+    after_help = "Examples:\n  bell site set west --bandwidth 10M\n  \
     bell site set east --map-storage fast=default --map-network lan=dr-lan"
 )]
 pub struct SiteSetArgs {
@@ -94,7 +94,7 @@ pub struct SiteSetArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes_or_none)]
     pub quota: Option<u64>,
     /// Limit all replication to that site, in bytes per second: 10M is 10 MiB/s, and 0 is no limit
-    #[arg(long, value_name = "RATE", value_parser = parse::bytes_per_s)]
+    #[arg(long = "bandwidth", alias = "limit", value_name = "RATE", value_parser = parse::bytes_per_s)]
     pub limit: Option<u64>,
     /// Keep the replicas of disks from its storage THEIRS on the storage OURS
     #[arg(long, value_name = "THEIRS=OURS", value_parser = parse::mapping)]

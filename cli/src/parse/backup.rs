@@ -40,6 +40,19 @@ pub fn bytes_per_s(text: &str) -> Result<u64, String> {
     })
 }
 
+/// A rate that the cluster stores in whole MiB/s, written as for [`bytes_per_s`].
+pub fn mib_per_s(text: &str) -> Result<u32, String> {
+    let bytes = bytes_per_s(text)?;
+    if !bytes.is_multiple_of(1 << 20) {
+        return Err(format!(
+            "`{}` is not a whole number of MiB/s; write it like 50M or 1G",
+            excerpt(text)
+        ));
+    }
+    u32::try_from(bytes >> 20)
+        .map_err(|_| format!("`{}` is too large; 0 is no limit", excerpt(text)))
+}
+
 /// The IANA name of a time zone, in its proper letter case.
 pub fn time_zone(text: &str) -> Result<String, String> {
     let zone = TimeZone::get(text.trim()).ok();
@@ -174,5 +187,8 @@ mod tests {
         for bad in ["", "100Mbit", "100Mb/s", "-1M", "99999999999999999K"] {
             assert!(bytes_per_s(bad).is_err(), "{bad}");
         }
+        assert_eq!((mib_per_s("1G"), mib_per_s("0")), (Ok(1024), Ok(0)));
+        // Rounded down, it would mean no limit.
+        assert!(mib_per_s("512K").unwrap_err().contains("whole number"));
     }
 }

@@ -12,7 +12,9 @@ use bellwether_types::size::parse_mib;
 use bellwether_types::text::excerpt;
 use bellwether_types::{Arbiter, CpuModel, Failback, LinkState, PreCopy, RestartPolicy, Strength};
 
-pub use self::backup::{backup_id, bytes_per_s, first_instant_ms, instant_ms, time_zone};
+pub use self::backup::{
+    backup_id, bytes_per_s, first_instant_ms, instant_ms, mib_per_s, time_zone,
+};
 pub use self::devices::{DiskArg, DiskSource, ManagedDisk, NicArg, disk, nic};
 pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
 pub use self::hardware::{

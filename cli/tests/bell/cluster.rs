@@ -183,6 +183,7 @@ fn hardware_is_changed_by_set_disk_and_nic() {
         "vm nic remove web-1 02:00:5e:10:00:01",
         "vm nic link web-1 02:00:5e:10:00:01 down",
         "vm disk resize web-1 /d 1G",
+        "vm disk resize web-1 /d --size 2G",
     ] {
         let changed = lab.bell(line);
         assert!(changed.code == 0 && changed.stdout.contains("web-1"), "{changed:?}");
@@ -193,6 +194,7 @@ fn hardware_is_changed_by_set_disk_and_nic() {
         "hardware web-1 0 [] [\"02:00:5e:10:00:01\"]",
         "link 02:00:5e:10:00:01 false web-1",
         "resize 1073741824 web-1",
+        "resize 2147483648 web-1",
     ];
     assert_eq!(*calls.lock().unwrap(), asked);
     assert_eq!(lab.bell("vm disk add web-1 path=d,format=raw").code, 2);

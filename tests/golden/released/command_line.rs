@@ -1,4 +1,5 @@
 //! Each command of each released program keeps its arguments and options, as its help shows them.
+//! An option may be hidden since, if the program still accepts it.
 
 use std::process::Command;
 
@@ -69,12 +70,34 @@ fn required(help: &str) -> usize {
     count
 }
 
-/// Runs a program of this build. The test program is in `deps`, below the others.
-fn our_help(command: &str) -> String {
+/// Asks a program of this build for its help. The test program is in `deps`, below the others.
+fn help_command(command: &str) -> Command {
     let mut words = command.split(' ');
     let own = std::env::current_exe().unwrap();
     let program = own.parent().unwrap().with_file_name(words.next().unwrap());
-    String::from_utf8(stdout_of(Command::new(program).args(words).arg("-h").env_clear())).unwrap()
+    let mut program = Command::new(program);
+    program.args(words).arg("-h").env_clear();
+    program
+}
+
+/// Help entries for the released options that our help omits, but that the program accepts.
+///
+/// The error for a missing value names the option that the program took it for, such as `--ttl <TIME>`. An alias gets
+/// the entry of that option, so its value and default are compared too.
+fn hidden_options(command: &str, released_help: &str, our_help: &str) -> String {
+    let ours = entries(our_help);
+    let hidden = |released: &String| {
+        let name = released.split(' ').next().filter(|it| it.starts_with("--"))?;
+        if ours.iter().any(|it| it.split(' ').next() == Some(name)) {
+            return None;
+        }
+        let output = help_command(&format!("{command} {name}")).output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        let (option, _) = error.split_once("a value is required for '")?.1.split_once('\'')?;
+        let entry = ours.iter().find(|it| it.starts_with(option)).map_or(option, String::as_str);
+        Some(format!("  {name} {}\n", entry.split_once(' ')?.1))
+    };
+    entries(released_help).iter().filter_map(hidden).collect()
 }
 
 #[test]
@@ -82,10 +105,11 @@ fn every_released_command_keeps_its_arguments() {
     let text = format!("\n{}", String::from_utf8(decompress("8eba4d6d/help.txt.xz")).unwrap());
     let (mut released, mut ours) = (Facts::new(), Facts::new());
     for (command, help) in text.split("\n$ ").filter_map(|section| section.split_once('\n')) {
-        let our_help = our_help(command);
+        let our_help = String::from_utf8(stdout_of(&mut help_command(command))).unwrap();
         assert!(required(&our_help) <= required(help), "{command} requires more:\n{our_help}");
         released.extend(facts(command, help));
         ours.extend(facts(command, &our_help));
+        ours.extend(facts(command, &hidden_options(command, help, &our_help)));
     }
     for example in [
         "bell node: maintenance takes ``",

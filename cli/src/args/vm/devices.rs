@@ -29,16 +29,19 @@ pub enum DiskCommand {
     ///
     /// This does not grow the partitions or file systems inside the guest. Most cloud images grow their root file
     /// system at the next boot.
-    #[command(after_help = "Examples:\n  bell vm disk resize web-1 archive 200G\n  \
-        bell vm disk resize web-1 /srv/bellwether/web-1.raw 40G")]
+    #[command(after_help = "Examples:\n  bell vm disk resize web-1 archive --size 200G\n  \
+        bell vm disk resize web-1 /srv/bellwether/web-1.raw --size 40G")]
     Resize {
         /// VM name or ID
         vm: String,
         /// Name or path of the disk, as listed by `bell vm show`
         disk: String,
-        /// New size, such as 40G or 1.5T
-        #[arg(value_name = "SIZE", value_parser = parse::disk_bytes)]
-        bytes: u64,
+        /// The same as --size
+        #[arg(value_name = "SIZE", value_parser = parse::disk_bytes, conflicts_with = "size")]
+        bytes: Option<u64>,
+        /// The new size, such as 40G or 1.5T
+        #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes, required_unless_present = "bytes")]
+        size: Option<u64>,
     },
     /// Move a disk to another storage, whether the VM is running or stopped
     ///

@@ -20,7 +20,7 @@ use crate::output::escape;
 
 type Certificates = Vec<CertificateDer<'static>>;
 
-/// Only `--ca` or `--fingerprint` replaces an earlier pin. A prompt never does.
+/// Only `--ca-file` or `--fingerprint` replaces an earlier pin. A prompt never does.
 pub async fn establish_trust(
     session: &Session<'_>,
     args: &LoginArgs,
@@ -41,7 +41,7 @@ pub async fn establish_trust(
 }
 
 fn read_certificates(path: &Path) -> Result<Certificates, Failure> {
-    let bad = |reason: String| Failure::usage(format!("--ca `{}`: {reason}", path.display()));
+    let bad = |reason: String| Failure::usage(format!("--ca-file `{}`: {reason}", path.display()));
     let text = read_text(path).map_err(|error| bad(error.to_string()))?;
     let found: Certificates = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
     if found.is_empty() { Err(bad("it has no PEM certificate".into())) } else { Ok(found) }
@@ -73,7 +73,7 @@ fn with_fingerprint(
     // The last match is the CA. Its key must have signed the server's certificate, or be the server's own.
     chain.into_iter().rfind(|it| CaPin::of(it).is_ok_and(|pin| pin == wanted)).ok_or_else(|| {
         Failure::new(Exit::Forbidden, "cannot log in: no certificate of the server has this fingerprint")
-            .remedy("check the address and the fingerprint; if the server has the operator's own certificate, use --ca")
+            .remedy("check the address and the fingerprint; if the server has the operator's own certificate, use --ca-file")
     })
 }
 
@@ -96,9 +96,7 @@ fn ask(
     {
         Some("y" | "Y" | "yes") => Ok(top),
         Some(_) => Err(Failure::usage("cancelled; nothing was sent")),
-        None => {
-            Err(Failure::usage(unknown)
-                .remedy(format!("{compare}, then give --fingerprint or --ca")))
-        }
+        None => Err(Failure::usage(unknown)
+            .remedy(format!("{compare}, then give --fingerprint or --ca-file"))),
     }
 }
