@@ -24,6 +24,7 @@ mod setup;
 mod shutdown;
 mod site;
 mod storage;
+mod synonyms;
 mod transfer;
 mod vm;
 mod watch;
@@ -32,7 +33,7 @@ mod why;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 
 pub use access::*;
 pub use apply::*;
@@ -73,15 +74,29 @@ use crate::parse;
 /// disaster recovery are tasks too: Ctrl-C cancels them, and --detach leaves them running. See `bell task --help`.
 ///
 /// Commands go to the cluster of the current context (see `bell context list`). To set up a new cluster, start with
-/// `bell setup --help`.
-#[derive(Parser, Debug)]
-#[command(name = "bell", version, after_help = EXIT_CODES, max_term_width = 100)]
+/// `bell setup --help`. You can write ls for list, and rm, delete or remove wherever they mean the same.
+#[derive(Args, Debug)]
+#[command(version, after_help = EXIT_CODES, max_term_width = 100)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
     #[command(subcommand)]
     pub command: Command,
 }
+
+// Not derived, so that parsing, the manual and the completions all get the finished tree of commands.
+impl CommandFactory for Cli {
+    fn command() -> clap::Command {
+        let bell = Self::augment_args(clap::Command::new("bell"));
+        synonyms::add(bell, "bell")
+    }
+
+    fn command_for_update() -> clap::Command {
+        Self::augment_args_for_update(clap::Command::new("bell"))
+    }
+}
+
+impl Parser for Cli {}
 
 /// Options that every command accepts.
 #[derive(Args, Clone, Debug)]
@@ -300,8 +315,6 @@ pub enum Command {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
