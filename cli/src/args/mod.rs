@@ -10,6 +10,7 @@ mod demo;
 mod directory;
 mod disk;
 mod dr;
+mod headings;
 mod identity;
 mod image;
 mod maintain;
@@ -88,7 +89,7 @@ pub struct Cli {
 impl CommandFactory for Cli {
     fn command() -> clap::Command {
         let bell = Self::augment_args(clap::Command::new("bell"));
-        synonyms::add(bell, "bell")
+        headings::add(synonyms::add(bell, "bell"))
     }
 
     fn command_for_update() -> clap::Command {

@@ -11,7 +11,7 @@ fn entries(help: &str) -> Vec<String> {
     for line in help.lines() {
         let (text, indent) = (line.trim_start(), line.len() - line.trim_start().len());
         if indent == 0 {
-            (is_command, is_open) = (line == "Commands:", false);
+            (is_command, is_open) = (line == "Commands:" || line.ends_with(" commands:"), false);
         } else if indent == 2 && (is_command || text.starts_with(['-', '<', '[']))
             || indent == 6 && text.starts_with("--")
         {
