@@ -13,6 +13,16 @@ pub enum DisksCommand {
     /// List the managed disks, and the VMs that use them
     #[command(after_help = "Example:\n  bell disk list")]
     List,
+    /// Show a managed disk: its size, storage, file, origin and the VMs that use it
+    ///
+    /// The size is what a guest sees; the sparse file may take less space. A VM also counts as a user if only one of
+    /// its checkpoints has the disk. For how a VM attaches the disk, and for disks that are not managed, see
+    /// `bell vm show`.
+    #[command(after_help = "Examples:\n  bell disk show data\n  bell disk show data -o json")]
+    Show {
+        /// The disk's name, as listed by `bell disk list`
+        name: String,
+    },
     /// Create a managed disk, empty or as a copy of an image
     ///
     /// A managed disk is a sparse raw file that the cluster keeps on one of its storages. It takes space only as

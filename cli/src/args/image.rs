@@ -33,6 +33,15 @@ pub enum ImageCommand {
     /// List the images
     #[command(after_help = "Example:\n  bell image list")]
     List,
+    /// Show an image: its size, storage, file, and where it was imported from
+    ///
+    /// The size is that of a disk created from the image, unless you ask for a larger one. Such disks are independent
+    /// copies, so their VMs do not count as users of the image.
+    #[command(after_help = "Examples:\n  bell image show debian\n  bell image show debian -o json")]
+    Show {
+        /// The image's name, as listed by `bell image list`
+        name: String,
+    },
     /// Delete an image
     ///
     /// Disks that were created from it are independent copies, and keep working. An ISO cannot be deleted while it is

@@ -18,6 +18,7 @@ use crate::exit::{Failure, Subject};
 pub async fn run(session: &Session<'_>, command: DisksCommand) -> Result<(), Failure> {
     match command {
         DisksCommand::List => volume::list(session, Kind::Disk).await,
+        DisksCommand::Show { name } => volume::show(session, Kind::Disk, &name).await,
         DisksCommand::Create(args) => create(session, args).await,
         DisksCommand::Resize { name, size } => resize(session, name, size).await,
         DisksCommand::Rename { name, new_name } => rename(session, name, new_name).await,

@@ -19,6 +19,7 @@ pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Fai
     match command {
         ImageCommand::Import(args) => import(session, args).await,
         ImageCommand::List => volume::list(session, Kind::Image).await,
+        ImageCommand::Show { name } => volume::show(session, Kind::Image, &name).await,
         ImageCommand::Delete(args) => volume::delete(session, Kind::Image, &args).await,
     }
 }

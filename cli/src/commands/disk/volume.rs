@@ -1,4 +1,4 @@
-//! What managed disks and images have in common: listing, deleting and output.
+//! What managed disks and images have in common: listing, showing, deleting and output.
 
 use std::path::Path;
 
@@ -6,14 +6,14 @@ use bellwether_proto::v1;
 use bellwether_schema::to_json;
 use bellwether_types::disk::raw_disk_argument;
 use bellwether_types::size::describe;
-use bellwether_types::text::shell_word;
+use bellwether_types::text::{excerpt, shell_word};
 use serde_json::json;
 
 use crate::args::DeleteVolumeArgs;
 use crate::client::{Cluster, Storages};
 use crate::commands::Session;
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{Table, escape};
+use crate::output::{Sheet, Table, escape, local};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -61,6 +61,29 @@ pub async fn list(session: &Session<'_>, kind: Kind) -> Result<(), Failure> {
         table.row(row);
     }
     session.output.table(&volumes.iter().map(to_json).collect(), &table, empty)
+}
+
+pub async fn show(session: &Session<'_>, kind: Kind, name: &str) -> Result<(), Failure> {
+    let volumes = all(&session.cluster()?, kind).await?;
+    let volume = volumes.iter().find(|it| it.name == name).ok_or_else(|| {
+        let word = kind.word();
+        Failure::new(Exit::NotFound, format!("there is no {word} `{}`", excerpt(name)))
+            .remedy(format!("`bell {word} list` shows the {word}s"))
+    })?;
+    session.output.result(&to_json(volume), || {
+        let mut sheet = Sheet::new();
+        sheet
+            .add("Name", &volume.name)
+            .add("State", &volume.state)
+            .add("Size", describe(volume.bytes))
+            .add("Storage", &volume.storage)
+            .add("Path", &volume.path)
+            .add("Pool", &volume.pool)
+            .add("Used by", volume.used_by.join(", "))
+            .add("Source", &volume.source)
+            .add("Created", local(volume.created_at_ms));
+        sheet.render()
+    })
 }
 
 pub async fn delete(

@@ -65,6 +65,8 @@ fn an_image_is_uploaded_without_its_zeros_listed_and_deleted() {
     assert!(site.contents("data").starts_with(&sparse));
     assert_eq!(site.state.lock().unwrap().uploaded_bytes, bytes.len() + 512);
     assert_eq!(site.expect("image list -o json", 0, "").json()[0]["source"], "cloud.qcow2");
+    site.expect("image show debian", 0, "Source   cloud.qcow2");
+    site.expect("image show data", 3, "bell image list");
     site.expect("image delete debian", 2, "bell image delete debian --yes");
     site.expect("image delete debian --yes", 0, "image debian deleted");
     assert_eq!(site.names(), ["data"]);
@@ -118,6 +120,10 @@ fn a_disk_is_created_grown_and_deleted() {
     site.expect("disk create data --size 2M", 0, "--disk path=/m/data,format=raw");
     site.expect("disk resize data --size 3M", 0, "disk data resized: 3 MiB");
     site.expect("disk list", 0, "data  3 MiB  default");
+    site.expect("disk show data", 0, "Size     3 MiB");
+    let listed = site.expect("disk list -o json", 0, "").json();
+    assert_eq!(site.expect("disk show data -o json", 0, "").json(), listed[0]);
+    site.expect("disk show other", 3, "there is no disk `other`");
     site.expect("disk delete data --yes", 0, "disk data deleted");
     site.expect("disk delete data --yes", 3, "bell disk list");
 }
