@@ -225,6 +225,7 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     let line = "backup policy add nightly --vm a b --tag t --schedule @daily --keep-last 3";
     let ran = Ran::from(lab.command(line).env("TZ", "Europe/Berlin").output().unwrap());
     expect(&ran, 0, "covers no VM");
+    assert!(ran.stderr.contains("this machine's time zone, Europe/Berlin"), "{ran:?}");
     let policy: BackupPolicy = state.lock().unwrap().last();
     assert_eq!((policy.time_zone.as_str(), policy.vms.len()), ("Europe/Berlin", 2));
     state.lock().unwrap().policies = vec![BackupPolicy { last_error: "full".into(), ..policy }];
@@ -232,6 +233,26 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     assert_eq!(lab.bell("backup policy show nightly -o json").json()["keep"]["last"], 3);
     expect(&lab.bell("backup policy show other"), 3, "policy list");
     expect(&lab.bell(&format!("{line} --time-zone Mars/Base")), 2, "not a time zone");
+    let given = lab.bell(&format!("{line} --time-zone UTC"));
+    assert!(given.code == 0 && !given.stderr.contains("time zone"), "{given:?}");
+}
+
+#[test]
+fn apply_says_which_schedules_it_takes_for_utc() {
+    let (lab, _state) = mock::serve();
+    let policy = |name: &str, rest: &str| {
+        format!("[[backup_policies]]\nname = '{name}'\nvms = ['a']\nschedule = '@daily'\n{rest}\n")
+    };
+    let policies = [
+        policy("plain", ""),
+        policy("zoned", "time_zone = 'UTC'"),
+        policy("gone", "state = 'absent'"),
+    ];
+    let file = lab.file("site.toml", policies.concat());
+    let ran = lab.bell(&format!("apply -f {file} --dry-run -o json"));
+    expect(&ran, 0, "backup policy plain: the schedule uses UTC");
+    assert_eq!(ran.stderr.matches("the schedule uses").count(), 1, "{ran:?}");
+    assert_eq!(ran.json()["changes"][0]["name"], "plain");
 }
 
 #[test]

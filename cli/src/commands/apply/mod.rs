@@ -24,7 +24,9 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     }
     let wanted = file::read(&args.file)?;
     let cluster = session.cluster()?;
+    let notes = policies::time_zone_notes(&wanted);
     let steps = plan(&cluster, wanted).await?;
+    notes.iter().for_each(|note| session.output.note(note));
     let listing = steps.iter().map(Step::describe).collect::<Vec<_>>().join("\n");
     let changes: Vec<_> = steps.iter().map(Step::to_json).collect();
     let json = json!({ "dry_run": args.dry_run, "changes": changes });

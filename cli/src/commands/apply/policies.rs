@@ -10,9 +10,12 @@ use super::step::{Differences, Step, Work};
 use crate::client::Cluster;
 use crate::commands::backup::policy;
 use crate::exit::Failure;
+use crate::output::escape;
 use crate::parse;
 
 const KIND: &str = "backup policy";
+/// Not this machine's zone: a file means the same wherever it is applied.
+const DEFAULT_TIME_ZONE: &str = "UTC";
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
@@ -39,6 +42,18 @@ struct Keep {
     daily: u32,
     weekly: u32,
     monthly: u32,
+}
+
+/// A note for each policy that names no time zone, since `bell backup policy set` has another default.
+pub fn time_zone_notes(wanted: &Wanted) -> Vec<String> {
+    let note = |entry: &PolicyEntry| {
+        let name = escape(&entry.name);
+        format!(
+            "{KIND} {name}: the schedule uses {DEFAULT_TIME_ZONE}; set `time_zone` for another zone"
+        )
+    };
+    let present = wanted.policies.iter().filter(|it| it.state == Presence::Present);
+    present.filter(|it| it.time_zone.is_none()).map(note).collect()
 }
 
 pub async fn plan(cluster: &Cluster, wanted: &Wanted) -> Result<Vec<Step>, Failure> {
@@ -79,8 +94,7 @@ fn step(
         vms: entry.vms.iter().cloned().collect(),
         tags: entry.tags.iter().map(|tag| parse::tag_filter(tag)).collect::<Result<_, _>>()?,
         schedule: entry.schedule.clone(),
-        // Not this machine's zone: a file means the same wherever it is applied.
-        time_zone: parse::time_zone(entry.time_zone.as_deref().unwrap_or("UTC"))?,
+        time_zone: parse::time_zone(entry.time_zone.as_deref().unwrap_or(DEFAULT_TIME_ZONE))?,
         keep: Some(v1::Retention { last, hourly, daily, weekly, monthly }),
         bytes_per_s: entry.bandwidth.as_deref().map_or(Ok(0), parse::bytes_per_s)?,
         verify_schedule: entry.verify_schedule.clone(),

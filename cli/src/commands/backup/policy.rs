@@ -51,6 +51,7 @@ pub async fn all(cluster: &Cluster) -> Result<Vec<v1::BackupPolicy>, Failure> {
 
 async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failure> {
     let what = format!("set policy {}", args.name);
+    let is_zone_assumed = args.time_zone.is_none();
     let request = v1::BackupPolicy {
         name: args.name,
         repository: args.repo.repo.unwrap_or_default(),
@@ -66,7 +67,14 @@ async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failur
         ..Default::default()
     };
     let call = async |mut client: Backups| client.set_backup_policy(request.clone()).await;
-    show(session, &session.cluster()?.change(&what, &Subject::Backup, call).await?)
+    let policy = session.cluster()?.change(&what, &Subject::Backup, call).await?;
+    if is_zone_assumed {
+        session.output.note(&format!(
+            "the schedule uses this machine's time zone, {}; give --time-zone for another",
+            escape(&request.time_zone)
+        ));
+    }
+    show(session, &policy)
 }
 
 fn show(session: &Session<'_>, policy: &v1::BackupPolicy) -> Result<(), Failure> {
