@@ -21,7 +21,11 @@ pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Fail
     match command {
         TaskCommand::List { all } => {
             let tasks = list(&cluster, all).await?;
-            let empty = "no tasks are running; `bell task list --all` includes finished tasks";
+            let empty = if all {
+                "no tasks yet"
+            } else {
+                "no tasks are running; `bell task list --all` includes finished tasks"
+            };
             let table = tasks_table(&tasks, now_ms());
             session.output.table(&tasks.to_json(), &table, empty)
         }

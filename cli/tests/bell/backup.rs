@@ -256,6 +256,14 @@ fn apply_says_which_schedules_it_takes_for_utc() {
 }
 
 #[test]
+fn an_empty_task_list_suggests_all_only_if_it_was_not_given() {
+    let (lab, _state) = mock::serve();
+    expect(&lab.bell("task list"), 0, "--all");
+    let all = lab.bell("task list --all");
+    assert_eq!((all.code, all.stderr.as_str()), (0, "no tasks yet\n"));
+}
+
+#[test]
 fn vms_without_a_backup_stand_out() {
     let (lab, state) = mock::serve();
     let status =

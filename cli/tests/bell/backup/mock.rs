@@ -86,6 +86,7 @@ async fn route(
         "WatchTask" => answer!(server_streaming, TaskRequest, |state, _| {
             tokio_stream::once(Ok::<_, Status>(task(state)))
         }),
+        "ListTasks" => answer!(unary, ListTasksRequest, |_, _| ListTasksReply::default()),
         "GetTask" => answer!(unary, TaskRequest, |state, _| task(state)),
         "CancelTask" if is_committed => Status::failed_precondition("too late").into_http(),
         "CancelTask" => answer!(unary, TaskRequest, |_, _| CancelTaskReply::default()),
