@@ -121,21 +121,30 @@ pub async fn stop(session: &Session<'_>, args: &ConfirmedSelection) -> Result<()
     let cluster = &session.cluster()?;
     let command = format!("vm stop {}", batch::words(&args.vms));
     if let Some(vm) = args.vms.single() {
-        confirm_stop(session, args, &format!("VM {}", shell_word(vm)), &command)?;
+        confirm_stop(session, args, Target::Named(vm), &command)?;
         return finish(session, cluster, Verb::Stop.send(cluster, vm, vm).await?).await;
     }
     let vms = batch::select(cluster, "stop", &args.vms).await?;
-    confirm_stop(session, args, &batch::describe(&vms), &command)?;
+    confirm_stop(session, args, Target::Selected(&vms), &command)?;
     run_all(session, cluster, vms, &[Verb::Stop]).await
+}
+
+/// The VMs that a question is about.
+enum Target<'a> {
+    Named(&'a str),
+    Selected(&'a [v1::Vm]),
 }
 
 fn confirm_stop(
     session: &Session<'_>,
     args: &ConfirmedSelection,
-    vms: &str,
+    target: Target<'_>,
     command: &str,
 ) -> Result<(), Failure> {
-    let them = if vms.starts_with("VM ") { "it" } else { "them" };
+    let (vms, them) = match target {
+        Target::Named(vm) => (format!("VM {}", shell_word(vm)), "it"),
+        Target::Selected(vms) => (batch::describe(vms), if vms.len() == 1 { "it" } else { "them" }),
+    };
     let question =
         format!("Power off {vms} without shutting {them} down? Unsaved data will be lost.");
     let instead =
@@ -156,14 +165,14 @@ pub async fn reboot(
     }
     let command = format!("vm reboot {words} --stop");
     let confirm =
-        |vms: &str| if stop { confirm_stop(session, args, vms, &command) } else { Ok(()) };
+        |vms: Target<'_>| if stop { confirm_stop(session, args, vms, &command) } else { Ok(()) };
     let verbs = [Verb::Reboot { hard: stop, detach }, Verb::Start(None)];
     let Some(vm) = args.vms.single() else {
         let vms = batch::select(cluster, "reboot", &args.vms).await?;
-        confirm(&batch::describe(&vms))?;
+        confirm(Target::Selected(&vms))?;
         return run_all(session, cluster, vms, if detach { &verbs[..1] } else { &verbs }).await;
     };
-    confirm(&format!("VM {words}"))?;
+    confirm(Target::Named(vm))?;
     let reply = verbs[0].send(cluster, vm, vm).await?;
     if detach {
         return finish(session, cluster, reply).await;
