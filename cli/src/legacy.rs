@@ -20,6 +20,15 @@ pub fn keeps_running(vm: &v1::ForecastStuck) -> bool {
     vm.keeps_running.unwrap_or_else(|| vm.reason.starts_with("keeps running on "))
 }
 
+/// The arbiter that a VM has after its next stop.
+pub fn next_arbiter(vm: &v1::Vm) -> &str {
+    if !vm.next_arbiter.is_empty() {
+        return &vm.next_arbiter;
+    }
+    let pending = vm.next_changes.iter().find_map(|change| change.strip_prefix("arbiter "));
+    pending.unwrap_or(vm.arbiter.as_str())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -35,5 +44,11 @@ mod tests {
         let older = v1::Task { log, ..Default::default() };
         assert_eq!(moved_disks(&older), ["disk /a is slow"]);
         assert_eq!(moved_disks(&v1::Task { results: vec!["moved".into()], ..older }), ["moved"]);
+
+        let settled = v1::Vm { arbiter: "storage".into(), ..Default::default() };
+        assert_eq!(next_arbiter(&settled), "storage");
+        let older = v1::Vm { next_changes: vec!["arbiter lease".into()], ..settled };
+        assert_eq!(next_arbiter(&older), "lease");
+        assert_eq!(next_arbiter(&v1::Vm { next_arbiter: "storage".into(), ..older }), "storage");
     }
 }

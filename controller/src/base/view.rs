@@ -138,6 +138,7 @@ pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
     let (seen, reason) = state_by_report(state, vm, report.map(state_and_reason));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);
     let waiting = &vm.changes;
+    let next = (!waiting.is_empty()).then(|| hardware::changed(vm, waiting));
     let barred = if is_up { None } else { state.barred(vm.id) };
     let (node, file) = match &vm.place {
         Place::Runner(runner) => (state.node_name(runner.node), None),
@@ -164,7 +165,8 @@ pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
         }),
         guest_agent: seen == VmState::Running && report.is_some_and(|report| report.guest_agent),
         balloon: report.filter(|_| is_up).and_then(|report| report.balloon).map(Into::into),
-        next_spec: (!waiting.is_empty()).then(|| (&hardware::changed(vm, waiting).spec).into()),
+        next_spec: next.as_ref().map(|next| (&next.spec).into()),
+        next_arbiter: next.map(|next| next.arbiter().to_string()).unwrap_or_default(),
         next_changes: waiting.iter().map(ToString::to_string).collect(),
         checkpoints: vm.checkpoints.iter().map(|it| checkpoint(state, vm, it)).collect(),
         ..Default::default()
@@ -400,5 +402,26 @@ pub fn grant_view(grant: &Grant) -> v1::RoleGrant {
         group,
         role: grant.role.clone(),
         pool: grant.pool.clone().unwrap_or_default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::HardwareChange;
+    use bellwether_types::{Arbiter, VmId};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_pending_arbiter_has_a_field() {
+        let (name, kernel) = ("web".into(), "/boot/kernel".into());
+        let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+        let id = VmId::from_uuid(Uuid::from_u128(1));
+        let mut web = Vm::new(id, spec.try_into().unwrap(), VmRules::default(), 0);
+        assert_eq!(vm(&State::default(), &web, None).next_arbiter, "");
+        web.changes.push(HardwareChange::Arbiter(Arbiter::Lease));
+        let shown = vm(&State::default(), &web, None);
+        assert_eq!((shown.arbiter.as_str(), shown.next_arbiter.as_str()), ("storage", "lease"));
     }
 }

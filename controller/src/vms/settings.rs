@@ -59,7 +59,9 @@ impl AdminApi {
             cpu_limit_percent: Some(shown.cpu_limit_percent),
             ..Default::default()
         };
-        let (spec, rules, arbiter, pool) = (Some(spec), Some(rules), shown.arbiter, shown.pool);
+        let arbiter =
+            if shown.next_arbiter.is_empty() { shown.arbiter } else { shown.next_arbiter };
+        let (spec, rules, pool) = (Some(spec), Some(rules), shown.pool);
         let vm = v1::CreateVmRequest { spec, start: false, rules, arbiter, pool };
         Ok(v1::VmSettings { vm: Some(vm), edit: Some(edit) })
     }

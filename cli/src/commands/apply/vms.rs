@@ -120,10 +120,7 @@ fn change(
     let pc = super::hardware::changes(draft, vm.spec.as_ref().map(|_| &is), known, found)?;
     let wanted = v1::VmSpec::from(&draft.spec);
     let arbiter = draft.arbiter.unwrap_or(Arbiter::Storage).to_string();
-    // A pending change of the arbiter shows only in its description.
-    let is_pending =
-        vm.next_changes.iter().any(|it| it.starts_with("arbiter") && it.ends_with(&arbiter));
-    let has_arbiter = if is_pending { arbiter.clone() } else { vm.arbiter.clone() };
+    let has_arbiter = crate::legacy::next_arbiter(&vm).to_owned();
     let count = |all: &Vec<String>| format!("{} strings", all.len());
     let hardware = v1::HardwareChanges {
         memory_mib: found.of("memory_mib", is.memory_mib, wanted.memory_mib),
