@@ -40,7 +40,7 @@ mod tests {
         assert!(keeps_running(&older));
         assert!(!keeps_running(&v1::ForecastStuck { keeps_running: Some(false), ..older }));
 
-        let log = vec![v1::TaskLine { at_ms: 0, text: "disk /a is slow".into() }];
+        let log = vec![v1::TaskLine { at_ms: 0, text: "disk /a is slow".into(), is_proof: false }];
         let older = v1::Task { log, ..Default::default() };
         assert_eq!(moved_disks(&older), ["disk /a is slow"]);
         assert_eq!(moved_disks(&v1::Task { results: vec!["moved".into()], ..older }), ["moved"]);

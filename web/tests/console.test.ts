@@ -441,7 +441,7 @@ step('the loss of a node is shown, with the failover and its timeline', async ()
     .getByRole('link', { name: `Fail over ${VM}` })
     .click();
   await status(page, 'Done').waitFor();
-  await page.locator('.timeline').getByText('proof:').first().waitFor();
+  await page.locator('.timeline li:has(.tone-ok)').getByText('proof:').first().waitFor();
   assert.deepEqual(await inaccessible(page), []);
   await visit(page, '/');
   await page.getByRole('heading', { name: /your attention/ }).waitFor();

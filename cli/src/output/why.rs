@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn events_and_task_steps_are_merged_in_order() {
-        let line = |at_ms, text: &str| v1::TaskLine { at_ms, text: text.into() };
+        let line = |at_ms, text: &str| v1::TaskLine { at_ms, text: text.into(), is_proof: false };
         let task = v1::Task {
             id: 7,
             kind: "failover".into(),

@@ -56,6 +56,13 @@ pub(crate) fn was_cancelled(error: &str) -> bool {
     error.starts_with(CANCELLED_BY)
 }
 
+/// How a line of a task's log begins that records a fence proof. A log stores only times and texts.
+pub(crate) const PROOF: &str = "proof: ";
+
+pub fn is_proof(line: &str) -> bool {
+    line.starts_with(PROOF)
+}
+
 /// Reads the last line of a task that has stopped a VM: `VM NAME is stopped (REASON)`.
 pub(crate) fn exit_reason(line: &str) -> Option<VmmReason> {
     Some(VmmReason::of(line.split_once(" (")?.1.strip_suffix(')')?))

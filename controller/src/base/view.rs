@@ -329,7 +329,12 @@ fn outcome(outcome: Option<&Result<(), String>>) -> (&'static str, String) {
 }
 
 fn task_log(log: &[(u64, String)]) -> Vec<v1::TaskLine> {
-    log.iter().map(|(at, text)| v1::TaskLine { at_ms: *at, text: text.clone() }).collect()
+    let line = |(at, text): &(u64, String)| v1::TaskLine {
+        at_ms: *at,
+        text: text.clone(),
+        is_proof: bellwether_core::legacy::is_proof(text),
+    };
+    log.iter().map(line).collect()
 }
 
 pub fn task(state: &State, task: &Task) -> v1::Task {
@@ -423,5 +428,12 @@ mod tests {
         web.changes.push(HardwareChange::Arbiter(Arbiter::Lease));
         let shown = vm(&State::default(), &web, None);
         assert_eq!((shown.arbiter.as_str(), shown.next_arbiter.as_str()), ("storage", "lease"));
+    }
+
+    #[test]
+    fn a_line_with_a_fence_proof_is_marked() {
+        let log =
+            task_log(&[(1, "no fence proof: n1 is silent".into()), (2, "proof: power".into())]);
+        assert_eq!((log[0].is_proof, log[1].is_proof), (false, true));
     }
 }

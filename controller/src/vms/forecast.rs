@@ -188,7 +188,11 @@ fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Fore
         moves: moves.collect(),
         stuck: stuck.collect(),
         nodes: nodes.collect(),
-        events: told.events.into_iter().map(|(at_ms, text)| v1::TaskLine { at_ms, text }).collect(),
+        events: told
+            .events
+            .into_iter()
+            .map(|(at_ms, text)| v1::TaskLine { at_ms, text, is_proof: false })
+            .collect(),
         ends_ms: told.ends_ms,
         finished: told.finished,
         refused: told.refused.unwrap_or_default(),

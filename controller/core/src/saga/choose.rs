@@ -104,7 +104,7 @@ impl Transition<'_> {
         if !matches!(self.vm.place, Place::Revoked(_)) {
             return Next::Ignore;
         }
-        self.say(format!("proof: {proof}"));
+        self.say_proof(&proof);
         self.vm.last_proof = Some(proof.clone());
         self.task.proof = Some(proof);
         // The old runner is proven gone, so what follows is an ordinary start.

@@ -66,7 +66,7 @@ impl Transition<'_> {
             return self.held(attempt);
         }
         let proof = FenceProof::HandedOver { node: old.node };
-        self.say(format!("proof: {proof}; the VM's memory is in {}", file.path.display()));
+        self.say_proof(format!("{proof}; the VM's memory is in {}", file.path.display()));
         self.task.proof = Some(proof);
         self.vm.place = Place::Sealed { file, sealer: None };
         if self.state.is_halted_by_recovery(&self.vm) {
@@ -88,8 +88,8 @@ impl Transition<'_> {
         }
         let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
         let (node, path) = (self.state.node_name(old.node), file.path.display());
-        self.say(format!(
-            "proof: {proof}; the guest has not run on {node}, and resumes from {path}"
+        self.say_proof(format!(
+            "{proof}; the guest has not run on {node}, and resumes from {path}"
         ));
         self.task.proof = Some(proof);
         self.vm.place = Place::Sealed { file, sealer: None };

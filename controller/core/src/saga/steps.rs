@@ -160,7 +160,7 @@ impl Transition<'_> {
     /// The attempt holds the locks, and the old runner left nothing but its disks.
     pub(crate) fn held(&mut self, attempt: Attempt) -> Next {
         let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
-        self.say(format!("proof: {proof}"));
+        self.say_proof(&proof);
         self.task.proof = Some(proof);
         if self.comes_back() {
             return self.assign(attempt);
@@ -287,7 +287,7 @@ impl Transition<'_> {
     fn reaped(&mut self, attempt: Attempt, error: String, event: StepEvent) -> Next {
         match event {
             StepEvent::Released { proof, .. } => {
-                self.say(format!("proof: {proof}"));
+                self.say_proof(&proof);
                 self.vm.last_proof = Some(proof);
                 self.vm.place = Place::Stopped;
                 self.task.tried.insert(attempt.node);
@@ -329,7 +329,7 @@ impl Transition<'_> {
                 _ => Next::Ignore,
             };
         };
-        self.say(format!("proof: {proof} ({reason})"));
+        self.say_proof(format!("{proof} ({reason})"));
         if matches!(self.vm.place, Place::Sealed { .. }) {
             return self.saved();
         }

@@ -51,6 +51,11 @@ impl Transition<'_> {
     pub fn say(&mut self, text: impl Into<String>) {
         self.task.say(self.at, text);
     }
+
+    /// Adds a line that records a fence proof.
+    pub fn say_proof(&mut self, text: impl std::fmt::Display) {
+        self.say(format!("{}{text}", crate::legacy::PROOF));
+    }
 }
 
 impl State {

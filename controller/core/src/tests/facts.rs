@@ -80,6 +80,7 @@ fn the_detail_of_an_exit_is_not_taken_for_its_reason() {
         let task = &model.state.tasks[&task];
         assert_eq!(task.exit_reason(), Some(VmmReason::InternalError));
         assert_eq!(task.exit.is_some(), cluster_version == version::FACTS);
+        assert_eq!(task.log.iter().filter(|(_, line)| legacy::is_proof(line)).count(), 1);
     }
 }
 

@@ -12,10 +12,8 @@ interface Moment {
 
 /** The task's log and the events around it, in order. */
 function moments(task: Task, events: ClusterEvent[]): Moment[] {
-  const logged = task.log.map(({ at_ms, text }): Moment =>
-    text.startsWith('proof:')
-      ? { at_ms, text, tone: 'ok', icon: 'protected' }
-      : { at_ms, text, tone: 'neutral', icon: 'right' },
+  const logged = task.log.map(({ at_ms, text, is_proof }): Moment =>
+    is_proof ? { at_ms, text, tone: 'ok', icon: 'protected' } : { at_ms, text, tone: 'neutral', icon: 'right' },
   );
   const around = events
     .filter((event) => !task.log.some((line) => line.text === event.text))
