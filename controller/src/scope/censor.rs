@@ -1,7 +1,9 @@
 //! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, host paths, and other
 //! pools' VMs.
 //!
-//! Reasons, logs and events are stored as finished sentences, so names are found in their text.
+//! Reasons, logs and events are stored as finished sentences, so names are found in their text. That only redacts
+//! text. The caller's rights and the state decide what is hidden, and [`bellwether_core::legacy`] has the fixed phrases
+//! that show where it is in a sentence.
 
 use std::cell::OnceCell;
 use std::collections::HashSet;

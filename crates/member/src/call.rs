@@ -84,7 +84,7 @@ impl CallFailure {
     }
 }
 
-/// Why a call has failed, without HTTP/2 jargon.
+/// Why a call has failed, without HTTP/2 jargon. This is only for display; decide by [`CallFailure`] and the code.
 pub fn reason_of(status: &Status) -> String {
     match CallFailure::of(status) {
         CallFailure::NotConnected(reason)

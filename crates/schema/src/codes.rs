@@ -61,6 +61,8 @@ impl ErrorCode {
 
 /// Splits an error without a [`crate::REMEDY_HEADER`], which has the form `CAUSE` or `CAUSE; REMEDY`. A semicolon
 /// between backticks belongs to a quoted value.
+///
+/// This only lays out text for people. Error codes, HTTP statuses and exit codes never depend on it.
 pub fn split_remedy(text: &str) -> (&str, Option<&str>) {
     let is_quoted =
         |at: usize| text[..at].matches('`').count() % 2 == 1 && text[at..].contains('`');
