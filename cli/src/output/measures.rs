@@ -41,12 +41,17 @@ fn label(name: &str) -> String {
 /// The downtime and all other measurements, to the microsecond.
 pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
     let outage = task.measures.get("outage_us").map(|us| format!("downtime {us} us"));
-    let overlap = |part: String| match part.starts_with("load ") {
-        // Mark it, so that a reader who adds up the phases does not count it twice.
-        true if task.measures.contains_key("commit_us") => format!("{part} (within commit)"),
-        _ => part,
+    let parts = match task.measures.contains_key("commit_us") {
+        true => measures(task, exact_measure_beside_commit),
+        false => measures(task, exact_measure),
     };
-    outage.into_iter().chain(measures(task, exact_measure).into_iter().map(overlap)).collect()
+    outage.into_iter().chain(parts).collect()
+}
+
+/// Marks the load, so that a reader who adds up the phases does not count it twice.
+fn exact_measure_beside_commit(key: &str, value: u64) -> (&str, String) {
+    let (name, shown) = exact_measure(key, value);
+    (name, if key == "load_us" { format!("{shown} (within commit)") } else { shown })
 }
 
 fn exact_measure(key: &str, value: u64) -> (&str, String) {

@@ -271,7 +271,7 @@ fn vm_request(verb: &str, words: &mut Words<'_>, known: &mut Known) -> Result<Re
                 "vcpus" => vm.vcpus = number(words.take("a number")?)?,
                 "start" => vm.start = true,
                 "arbiter" => vm.lease_arbiter = arbiter(words.take("an arbiter")?)?,
-                option => rule(&mut vm.rules, option, words, known)?,
+                option => rule(&mut vm.rules, option, words, known, "")?,
             }
         }
         return Ok(Request::Create { vm });
@@ -283,7 +283,7 @@ fn vm_request(verb: &str, words: &mut Words<'_>, known: &mut Known) -> Result<Re
             match word.trim_start_matches("--") {
                 "memory" => size.memory_mib = Some(memory_mib(words.take("a size")?)?),
                 "vcpus" => size.vcpus = Some(number(words.take("a number")?)?),
-                option => rule(&mut rules, option, words, known)?,
+                option => rule(&mut rules, option, words, known, "")?,
             }
         }
         return Ok(Request::SetVm { vm, rules, size });
@@ -328,7 +328,14 @@ fn arbiter(word: &str) -> Result<bool> {
 }
 
 /// One rule of a VM: an option of `bell vm set` and its value.
-pub fn rule(rules: &mut Rules, option: &str, words: &mut Words<'_>, known: &Known) -> Result<()> {
+/// `also` ends the error for an unknown option, and lists the caller's own options.
+pub fn rule(
+    rules: &mut Rules,
+    option: &str,
+    words: &mut Words<'_>,
+    known: &Known,
+    also: &str,
+) -> Result<()> {
     let value = words.take("a value")?;
     let nodes = || list(value).into_iter().map(|name| known.node(name)).collect::<Result<Vec<_>>>();
     match option {
@@ -365,7 +372,7 @@ pub fn rule(rules: &mut Rules, option: &str, words: &mut Words<'_>, known: &Know
         other => {
             return Err(format!(
                 "`{other}` is not a rule of a VM; supported: priority, restart, owner, prefer, \
-                 failback, apart, affinity, after, restarts, pre-copy"
+                 failback, apart, affinity, after, restarts, pre-copy{also}"
             ));
         }
     }

@@ -238,14 +238,8 @@ impl Reader {
                 "lease" => vm.lease_arbiter = true,
                 "dirties" => vm.dirty_mib_s = memory_mib(words.take("a size")?)?,
                 option => {
-                    rule(&mut vm.rules, option, words, &self.known).map_err(|error| match error
-                        .contains("is not a rule")
-                    {
-                        true => {
-                            format!("{error}; also: memory, vcpus, on, stopped, lease, dirties")
-                        }
-                        false => error,
-                    })?
+                    let also = "; also: memory, vcpus, on, stopped, lease, dirties";
+                    rule(&mut vm.rules, option, words, &self.known, also)?;
                 }
             }
         }
