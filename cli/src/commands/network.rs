@@ -80,6 +80,7 @@ async fn create(
         subnet: args.subnet.map(|subnet| subnet.to_string()).unwrap_or_default(),
         range: args.range.map(|(first, last)| format!("{first}-{last}")).unwrap_or_default(),
         mtu: args.mtu.unwrap_or(0),
+        firewall: Vec::new(),
     };
     let what = format!("create network {}", request.name);
     let call = async |mut client: Networks| client.create_network(request.clone()).await;

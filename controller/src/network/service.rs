@@ -11,7 +11,7 @@ use bellwether_core::vm::profile::{ProfileChange, Quarantine};
 use bellwether_core::{Node, Place, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::NETWORKS;
-use bellwether_types::network::Cidr;
+use bellwether_types::network::{Cidr, RULES_MAX, is_overlay_bridge};
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicOptions, NicSpec};
 use bellwether_types::{Mac, NodeId, VmId};
@@ -115,20 +115,16 @@ impl AdminApi {
         request: v1::CreateNetworkRequest,
     ) -> Result<v1::Network, Status> {
         self.require_catalog()?;
-        let for_bridge = !request.bridge.is_empty() || request.vlan != 0;
-        let for_overlay =
-            !request.subnet.is_empty() || !request.range.is_empty() || request.mtu != 0;
-        let network = match request.kind.as_str() {
-            "bridge" if !for_overlay => bridged(&request)?,
-            "nat" | "isolated" if !for_bridge => {
-                let overlay = Some(self.new_overlay(&request).await?);
-                Network { bridge: String::new(), vlan: 0, overlay, firewall: Vec::new() }
-            }
-            _ => {
-                return Err(Status::invalid_argument(
-                    "give the kind bridge with a bridge and a VLAN, or nat or isolated with a subnet, range and MTU",
-                ));
-            }
+        if request.firewall.len() > RULES_MAX {
+            let text = format!("a network can have at most {RULES_MAX} firewall rules; give fewer");
+            return Err(Status::invalid_argument(text));
+        }
+        let firewall = parse_all(&request.firewall)?;
+        let network = if is_overlay(&request)? {
+            let overlay = Some(self.new_overlay(&request).await?);
+            Network { bridge: String::new(), vlan: 0, overlay, firewall }
+        } else {
+            Network { firewall, ..bridged(&request)? }
         };
         self.change_network(CatalogChange::CreateNetwork { name: request.name.clone(), network })
             .await?;
@@ -330,6 +326,21 @@ fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
     }
 }
 
+/// Whether the request is for an overlay. Fails if it has a field of another kind of network.
+fn is_overlay(request: &v1::CreateNetworkRequest) -> Result<bool, Status> {
+    // An overlay that a client has read has the bridge that the cluster has named.
+    let names_bridge = !request.bridge.is_empty() && !is_overlay_bridge(&request.bridge);
+    let for_bridge = names_bridge || request.vlan != 0;
+    let for_overlay = !request.subnet.is_empty() || !request.range.is_empty() || request.mtu != 0;
+    match request.kind.as_str() {
+        "bridge" if !for_overlay => Ok(false),
+        "nat" | "isolated" if !for_bridge => Ok(true),
+        _ => Err(Status::invalid_argument(
+            "give the kind bridge with a bridge and a VLAN, or nat or isolated with a subnet, range and MTU",
+        )),
+    }
+}
+
 fn bridged(request: &v1::CreateNetworkRequest) -> Result<Network, Status> {
     let vlan = u16::try_from(request.vlan).unwrap_or(u16::MAX);
     let nic = NicSpec {
@@ -398,4 +409,18 @@ fn parse_all<T: FromStr<Err = String>>(texts: &[String]) -> Result<Vec<T>, Statu
 pub fn address(text: &str) -> Result<Mac, Status> {
     text.parse()
         .map_err(|error: bellwether_types::MacError| Status::invalid_argument(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overlay_may_name_only_a_bridge_of_the_cluster() {
+        let nat = |bridge: &str| {
+            let (kind, bridge) = ("nat".into(), bridge.into());
+            is_overlay(&v1::CreateNetworkRequest { kind, bridge, ..Default::default() }).ok()
+        };
+        assert_eq!([nat(""), nat("bwbr7"), nat("br0")], [Some(true), Some(true), None]);
+    }
 }

@@ -80,6 +80,9 @@ impl Scope {
             "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => {
                 self.check_node(&read::<v1::CheckpointRequest>(request)?.node)
             }
+            "CreateNetwork" if !read::<v1::CreateNetworkRequest>(request)?.firewall.is_empty() => {
+                self.require(Permission::NetworkFirewall, "", "setting firewall rules")
+            }
             "RunRecoveryPlan" => {
                 match read::<v1::RunRecoveryPlanRequest>(request)?.mode.as_str() {
                     // The handler refuses a missing mode.

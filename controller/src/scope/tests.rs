@@ -113,6 +113,14 @@ fn a_field_can_need_a_second_permission() {
         let is_allowed = check(restorer.clone(), "Backups/RestoreBackup", restore.encode_to_vec());
         assert_eq!(is_allowed, !start && !replace);
     }
+    let mut rights = Rights::default();
+    rights.add([Permission::NetworkManage], None);
+    let manager = Scope { rights: Arc::new(rights), permission: Permission::NetworkManage };
+    for firewall in [Vec::new(), vec!["in,drop".to_owned()]] {
+        let create = v1::CreateNetworkRequest { firewall, ..Default::default() };
+        let is_allowed = check(manager.clone(), "Networks/CreateNetwork", create.encode_to_vec());
+        assert_eq!(is_allowed, create.firewall.is_empty());
+    }
 }
 
 type Edit = fn(&mut Vm);

@@ -40,7 +40,7 @@ fn route(line: &str) -> Option<Cidr> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
     let (base, prefix) = (Ipv4Addr::from(number(1)?.to_ne_bytes()), number(7)?.count_ones());
-    let is_overlay = fields[0].strip_prefix("bwbr").is_some_and(|id| id.parse::<u32>().is_ok());
+    let is_overlay = bellwether_types::network::is_overlay_bridge(fields[0]);
     format!("{base}/{prefix}").parse().ok().filter(|_| prefix >= ROUTE_PREFIX_MIN && !is_overlay)
 }
 

@@ -16,6 +16,11 @@ pub fn overlay_bridge(id: u32) -> String {
     format!("bwbr{id}")
 }
 
+/// Whether this is the name of an [`overlay_bridge`].
+pub fn is_overlay_bridge(name: &str) -> bool {
+    name.strip_prefix("bwbr").is_some_and(|id| id.parse::<u32>().is_ok())
+}
+
 /// How the name of a NIC's tap device begins. One digit follows, so that two VMMs of a VM can be on one host.
 pub fn tap_prefix(mac: Mac) -> String {
     format!("bw{}", mac.to_string().replace(':', ""))

@@ -89,6 +89,7 @@ async fn a_script_manages_a_vm() -> Result<()> {
     mistakes_in_files_are_reported(&rest).await?;
     one_request_does_what_bell_does(&cluster, &rest).await?;
     settings_are_read_as_they_are_written(&rest).await?;
+    networks_and_disks_can_be_sent_back(&rest).await?;
     cluster.finish()
 }
 
@@ -150,6 +151,23 @@ async fn settings_are_read_as_they_are_written(rest: &Rest) -> Result<()> {
     body(rest.send("DELETE", "/api/v1/vms/kept", None).await?, 200)?;
     body(rest.post("/api/v1/provision", settings.clone()).await?, 200)?;
     ensure!(read().await? == settings.take(), "the VM that was made from them differs");
+    Ok(())
+}
+
+async fn networks_and_disks_can_be_sent_back(rest: &Rest) -> Result<()> {
+    let lan = json!({"name": "lan", "kind": "bridge", "bridge": "br-lan", "firewall": ["in,drop"]});
+    let lan = body(rest.post("/api/v1/networks", lan).await?, 200)?;
+    body(rest.send("DELETE", "/api/v1/networks/lan", None).await?, 200)?;
+    let again = body(rest.post("/api/v1/networks", lan).await?, 200)?;
+    ensure!(again["bridge"] == "br-lan" && again["firewall"] == json!(["in,drop"]), "{again}");
+
+    let blank = json!({"name": "blank", "bytes": 1 << 20});
+    let mut disk = body(rest.post("/api/v1/disks", blank).await?, 200)?["volume"].take();
+    disk["bytes"] = json!(2 << 20);
+    let grown = body(rest.post("/api/v1/disks/blank/resize", disk).await?, 200)?;
+    body(rest.send("DELETE", "/api/v1/volumes/disk/blank", None).await?, 200)?;
+    let again = body(rest.post("/api/v1/disks", grown).await?, 200)?;
+    ensure!(again["volume"]["name"] == "blank" && again["volume"]["bytes"] == 2 << 20, "{again}");
     Ok(())
 }
 

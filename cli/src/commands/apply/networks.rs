@@ -109,6 +109,8 @@ fn request(entry: &NetworkEntry) -> Result<v1::CreateNetworkRequest, String> {
         subnet: subnet.map(|it| it.to_string()).unwrap_or_default(),
         range: entry.range.clone().unwrap_or_default(),
         mtu: entry.mtu.unwrap_or(0),
+        // The rules are a step of their own, which older leaders also carry out.
+        firewall: Vec::new(),
     })
 }
 
