@@ -2,7 +2,7 @@
 
 use bellwether_types::{FenceProof, NodeId, VmState};
 
-use super::model::{Fate, Model, Phase};
+use super::model::{Fate, Model};
 use crate::command::{Change, Registration};
 use crate::members::contact::{Contact, Next};
 use crate::state::Desired;
@@ -290,7 +290,6 @@ fn delete_needs_a_stopped_vm_and_leaves_nothing() {
     model.settle(4);
     assert!(model.state.vms.is_empty());
     assert!(model.hosts.values().all(|host| host.vmms.is_empty()));
-    let _ = Phase::Running;
 }
 
 fn begin_on(model: &mut Model, vm: bellwether_types::VmId, kind: TaskKind, node: u64) -> Outcome {
