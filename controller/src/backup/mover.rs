@@ -226,8 +226,7 @@ pub async fn node_for(controller: &Controller, spec: &VmSpec) -> Result<Node, St
         let state = controller.state();
         spec.disks.iter().map(|it| state.storage_of(&it.path).to_owned()).collect()
     };
-    let owners = &spec.possible_owners;
-    let may_run = |node: &Node| owners.is_empty() || owners.contains(&node.id);
+    let may_run = |node: &Node| spec.may_run_on(node.id);
     node_seeing(controller, &Vec::from_iter(names.iter().map(String::as_str)), may_run).await
 }
 

@@ -47,8 +47,7 @@ impl Worker {
         vm: Option<&VmSpec>,
     ) -> Result<Self, Status> {
         let mut nodes = workers(&controller.state());
-        let owners = vm.map(|spec| &spec.possible_owners).filter(|owners| !owners.is_empty());
-        nodes.retain(|node| owners.is_none_or(|owners| owners.contains(&node.id)));
+        nodes.retain(|node| vm.is_none_or(|spec| spec.may_run_on(node.id)));
         let mut failure = no_worker();
         for node in nodes.iter().take(NODES_TRIED_MAX) {
             let worker = Self::on(controller, node)?;

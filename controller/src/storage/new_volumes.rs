@@ -11,6 +11,7 @@ use bellwether_core::tasks::work;
 use bellwether_core::{Outcome, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::VmSpec;
 use tonic::{Response, Status, Streaming};
 use uuid::Uuid;
@@ -20,8 +21,6 @@ use crate::base::controller::Controller;
 use crate::base::files::{self, Worker};
 use crate::base::inventory::Hold;
 use crate::tasks::{Step, Task};
-
-const SECTOR_BYTES: u64 = 512;
 
 /// The leader cleans up what is left unfinished when the request is dropped, or the task has ended.
 pub struct NewVolumes {

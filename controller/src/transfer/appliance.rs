@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::{Volume, VolumeKind};
 use bellwether_core::tasks::work;
-use bellwether_core::vm::hardware::drives::is_hard_disk;
 use bellwether_core::{RejectionKind, State, Vm};
 use bellwether_import::{Devices, Machine};
 use bellwether_proto::v1;
@@ -187,15 +186,16 @@ impl Import<'_> {
             configuration: options.configuration.clone(),
             ..job
         };
-        let first = plan(self.read(v1::ImportJob { only_describes: true, ..job.clone() }).await?)?;
+        let described = self.read(v1::ImportJob { only_describes: true, ..job.clone() }).await?;
+        let disk_count = described.disk_count;
+        let first = plan(described)?;
         let name = &first.vm.spec.name;
         if self.request.name.is_empty() && task.recall::<()>("name").is_none() {
             let _name = Running::reserve_name(&api.controller, name).await?;
             task.note(Step::new("name", &()).using(work::Target::NewVm(name.clone()))).await?;
         }
         let mut targets = Vec::new();
-        let disks = first.vm.spec.disks.iter().filter(|it| is_hard_disk(it) && !it.read_only);
-        for index in 0..disks.count() {
+        for index in 0..disk_count {
             let volume = self.volume(VolumeKind::Disk, &api.free_disk_name(name));
             let volume = Volume { pool: options.pool.clone(), ..volume };
             targets.push(new.add(&format!("disk {index}"), volume, None).await?);
@@ -218,7 +218,7 @@ impl Import<'_> {
         };
         // Only now is it known whether the ISO is there. If not, the leader removes its volume.
         let whole = task.despite_last_leader(convert).await?;
-        let whole = v1::Appliance { disk_count: targets.len() as u32, ..whole };
+        let whole = v1::Appliance { disk_count, ..whole };
         let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;
         for (disk, target) in
             vm.spec.disks.iter_mut().zip(targets.iter().chain(cd.iter().filter(|_| has_cd)))
@@ -312,7 +312,7 @@ fn choose_within(
         ));
     }
     let disk_bus = DiskBus::from_word(&or(&options.disk_bus, base.disk_bus.to_string()));
-    let disk_bus = disk_bus.filter(|bus| matches!(bus, DiskBus::Virtio | DiskBus::Sata));
+    let disk_bus = disk_bus.filter(|bus| bus.is_hard_disk());
     let nic_model = NicModel::from_word(&or(&options.nic_model, base.nic_model.to_string()));
     let chosen = Devices {
         hardware,

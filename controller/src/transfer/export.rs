@@ -114,7 +114,7 @@ impl AdminApi {
         let shown = self.describe(&state, vm);
         let spec = shown.spec.clone().unwrap_or_default();
         let (mut disks, mut storages) = (Vec::new(), Vec::new());
-        for v1::Disk { path, format, .. } in hard_disks(&shown, &spec) {
+        for v1::Disk { path, format, .. } in shown.hard_disks() {
             self.check_may_read(&state, path)?;
             storages.push(state.storage_of(Path::new(path)).to_owned());
             disks.push(v1::ExportedDisk {
@@ -158,14 +158,6 @@ pub async fn expire(controller: Arc<Controller>) {
         }
         tokio::time::sleep(EXPIRY_INTERVAL).await;
     }
-}
-
-/// The disks without the seed, the CD and the NVRAM.
-fn hard_disks<'a>(vm: &'a v1::Vm, spec: &'a v1::VmSpec) -> impl Iterator<Item = &'a v1::Disk> {
-    let others = [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()];
-    spec.disks
-        .iter()
-        .filter(move |disk| disk.path != vm.seed && !others.contains(&disk.bus.as_str()))
 }
 
 /// A warning for each loss that the guest or its network would notice.
@@ -223,7 +215,7 @@ fn appliance(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::Appliance {
         memory_mib: *memory_mib,
         networks: nics.iter().map(network).collect(),
         hardware: hardware.clone(),
-        disk_bus: hard_disks(vm, spec).next().map(|it| it.bus.clone()).unwrap_or_default(),
+        disk_bus: vm.hard_disks().next().map(|it| it.bus.clone()).unwrap_or_default(),
         nic_model: nics.first().map(|it| it.model.clone()).unwrap_or_default(),
         cloud_init: !vm.seed.is_empty(),
         ..Default::default()
@@ -268,6 +260,7 @@ mod tests {
             ..<_>::default()
         };
         let vm = v1::Vm {
+            spec: Some(spec.clone()),
             seed: "/seed".into(),
             quarantined: true,
             state_file: Some(<_>::default()),
@@ -280,7 +273,7 @@ mod tests {
             Machine::from(&appliance(&vm, &spec)),
             Machine { name, vcpus: 2, memory_mib: 128, networks, devices, cloud_init: true }
         );
-        assert!(hard_disks(&vm, &spec).map(|disk| &disk.path).eq(["/root"]));
+        assert!(vm.hard_disks().map(|disk| &disk.path).eq(["/root"]));
         let warnings = losses(&vm, &spec).join("\n");
         for lost in ["quarantine", "TPM state", "/kernel", "saved memory"] {
             assert!(warnings.contains(lost), "{warnings}");

@@ -7,6 +7,7 @@ use bellwether_core::storage::catalog::{Volume, VolumeKind};
 use bellwether_core::tasks::work;
 use bellwether_import::{Checksum, Format, Location};
 use bellwether_proto::v1;
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::{excerpt, shorten};
 use prost::Message;
 use tonic::Status;
@@ -27,7 +28,6 @@ pub(super) const SOURCE: &str = "the source";
 pub(super) const STORED: &str = "stored";
 pub(super) const SOURCE_CHARS_MAX: usize = 256;
 const URL_BYTES_MAX: usize = 8 << 10;
-const SECTOR_BYTES: u64 = 512;
 
 /// What an import creates.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -42,9 +42,8 @@ pub async fn run(
     (storages, vm): (&[&str], Option<&VmSpec>),
     job: Job,
 ) -> Result<Option<v1::Appliance>, Status> {
-    let owners = vm.map(|spec| &spec.possible_owners).filter(|owners| !owners.is_empty());
     let is_suitable =
-        |node: &Node| can_import(node) && owners.is_none_or(|it| it.contains(&node.id));
+        |node: &Node| can_import(node) && vm.is_none_or(|spec| spec.may_run_on(node.id));
     let work = async {
         let node = mover::node_seeing(&task.controller, storages, is_suitable).await?;
         let job = v1::MoverJob { kind: Some(job), ..Default::default() };

@@ -9,6 +9,7 @@ use bellwether_core::storage::catalog::{VOLUME_BYTES_MAX, Volume, VolumeKind};
 use bellwether_core::tasks::work::{Operation, Work};
 use bellwether_member::not_started;
 use bellwether_proto::v1;
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::{excerpt, shorten};
 use prost::Message;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -29,7 +30,6 @@ pub const UPLOAD: Job = job!(Upload, AdminApi::receive);
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(3_600);
 const KEY_BYTES_MAX: usize = 256;
-const SECTOR_BYTES: u64 = 512;
 const ROLE: &str = "the upload";
 
 /// The data of one request.

@@ -5,11 +5,11 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 
 use bellwether_types::DiskFormat;
+pub use bellwether_types::size::SECTOR_BYTES;
 
 use crate::Foreign;
 
 pub const MAGIC: [u8; 4] = *b"QFI\xfb";
-pub const SECTOR_BYTES: u64 = 512;
 
 /// The size of a version 2 header. That of version 3 is longer.
 const BYTES_V2: usize = 72;

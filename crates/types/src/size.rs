@@ -2,6 +2,8 @@
 
 use crate::text::excerpt;
 
+/// The size of a raw disk is a multiple of this.
+pub const SECTOR_BYTES: u64 = 512;
 /// The largest size in MiB whose number of bytes fits into 64 bits.
 pub const SIZE_MIB_MAX: u64 = u64::MAX >> 20;
 /// Enough for one MiB written in TiB. It also keeps the divisor within 128 bits.

@@ -15,6 +15,7 @@ use bellwether_import::{
 };
 use bellwether_proto::v1::{self, mover_output};
 use bellwether_proxy::{ProxySettings, ProxyUrl};
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_volume::{
     self as volume, Context, Draft, Frame, Progress, Restored, Target, VolumeError,
 };
@@ -24,7 +25,6 @@ use crate::failure::{Failure, Result, cancelled, pass};
 use crate::link::Link;
 use crate::restore::target;
 
-const SECTOR_BYTES: u64 = 512;
 /// An image can unpack to any size, and a full storage pauses its VMs. So a job leaves this much free, or a fiftieth of
 /// a small storage.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;

@@ -1,9 +1,19 @@
 //! Conversions of a VM's hardware.
 
-use bellwether_types::vm::{BootDevice, Display, Firmware, Hardware, MachineType};
+use bellwether_types::vm::{BootDevice, DiskBus, Display, Firmware, Hardware, MachineType};
 
 use super::{ConvertError, word};
 use crate::v1;
+
+impl v1::Vm {
+    /// The disks without the cloud-init seed, the CD and the NVRAM.
+    pub fn hard_disks(&self) -> impl Iterator<Item = &v1::Disk> {
+        self.spec.iter().flat_map(|spec| &spec.disks).filter(move |disk| {
+            disk.path != self.seed
+                && DiskBus::from_word(&disk.bus).unwrap_or_default().is_hard_disk()
+        })
+    }
+}
 
 impl From<&Hardware> for v1::Hardware {
     fn from(hardware: &Hardware) -> Self {

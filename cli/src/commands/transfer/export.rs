@@ -8,7 +8,6 @@ use bellwether_broker::fs::{parent, sync_parent};
 use bellwether_proto::v1;
 use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
-use bellwether_types::vm::DiskBus;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -66,10 +65,7 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     let request = v1::VolumeRequest { kind: "export".into(), name, path: String::new() };
     let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
     let _else_it_expires = cluster.change(&what, &subject, call).await;
-    let others = [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()];
-    let disks =
-        spec.disks.iter().filter(|it| it.path != vm.seed && !others.contains(&it.bus.as_str()));
-    let disks = (!vm.id.is_empty()).then(|| disks.count());
+    let disks = (!vm.id.is_empty()).then(|| vm.hard_disks().count());
     let json = json!({ "vm": spec.name, "path": to, "bytes": bytes, "disks": disks });
     session.output.result(&json, || {
         escape(&format!("VM {} exported to {} ({})", spec.name, to.display(), describe(bytes)))

@@ -102,7 +102,7 @@ impl State {
 impl Vm {
     /// Whether a node is among its possible owners.
     pub fn may_run_on(&self, node: NodeId) -> bool {
-        self.spec.possible_owners.is_empty() || self.spec.possible_owners.contains(&node)
+        self.spec.may_run_on(node)
     }
 
     /// The node of its runner.

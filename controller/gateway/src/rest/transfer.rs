@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bellwether_proto::v1::{DataFrame, UploadFrame, UploadHeader};
 use bellwether_schema::{DynamicMessage, ErrorCode, Operation, pool};
+use bellwether_types::size::SECTOR_BYTES;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::Response;
@@ -25,7 +26,6 @@ use crate::limits::Slot;
 use crate::reply;
 use crate::request::{BODY_TIMEOUT, Head, broken_body, too_slow};
 
-const SECTOR: u64 = 512;
 const FRAME_LEN: usize = 1 << 20;
 /// How long the body of a refused upload is still read, so that the client can see the refusal and stop.
 const LINGER: Duration = Duration::from_secs(2);
@@ -84,7 +84,8 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
     detect_by_default(&mut header);
     if header.bytes == 0 {
-        let unit = if header.format == "raw" && header.checksum.is_empty() { SECTOR } else { 1 };
+        let unit =
+            if header.format == "raw" && header.checksum.is_empty() { SECTOR_BYTES } else { 1 };
         let len = head.header(CONTENT_LENGTH).parse::<u64>().ok();
         let text =
             "the size of the upload is not known; send `Content-Length`, or `bytes` in the query";

@@ -5,12 +5,12 @@
 //! docs/interop/qcow2.rst and of its drivers in block/.
 
 use bellwether_image::{ImageError, Packing, check_complete, unpack_cluster};
+use bellwether_types::size::SECTOR_BYTES;
 
 use super::{Image, big_endian, little_endian};
 use crate::job::length;
 use crate::{Error, Format, Job};
 
-const SECTOR_BYTES: u64 = 512;
 /// No image that `qemu-img` opens has a larger table.
 const TABLE_BYTES_MAX: u64 = 256 << 20;
 

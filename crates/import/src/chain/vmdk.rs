@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::excerpt;
 
 use super::{Backing, Image, complete};
@@ -9,7 +10,6 @@ use crate::{Error, Format, Job};
 
 const DESCRIPTOR_BYTES_MAX: u64 = 1 << 20;
 const EXTENTS_MAX: usize = 400;
-const SECTOR_BYTES: u64 = 512;
 /// The content ID that stands for no parent.
 const NO_CID: u32 = u32::MAX;
 const FLAT_KINDS: [&str; 2] = ["FLAT", "VMFS"];

@@ -61,6 +61,13 @@ pub enum DiskBus {
     Nvram,
 }
 
+impl DiskBus {
+    /// Whether the guest sees a disk on this bus as a hard disk.
+    pub const fn is_hard_disk(self) -> bool {
+        matches!(self, Self::Virtio | Self::Sata)
+    }
+}
+
 /// The network adapter that a guest sees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum NicModel {

@@ -268,6 +268,11 @@ impl VmSpec {
         }
     }
 
+    /// Whether a node is among the possible owners.
+    pub fn may_run_on(&self, node: NodeId) -> bool {
+        self.possible_owners.is_empty() || self.possible_owners.contains(&node)
+    }
+
     /// How much memory the balloon target asks the guest to return, in MiB.
     pub fn asked_back_mib(&self) -> u64 {
         self.memory_mib.saturating_sub(self.options.memory_target_mib.unwrap_or(self.memory_mib))

@@ -26,7 +26,7 @@ pub fn is_cd(disk: &DiskSpec) -> bool {
 
 /// Whether the guest sees it as a hard disk.
 pub fn is_hard_disk(disk: &DiskSpec) -> bool {
-    matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Sata)
+    disk.options.bus.is_hard_disk()
 }
 
 /// Appends a disk, in a free slot unless it names one.
