@@ -173,6 +173,7 @@ fn a_vm_does_not_start_on_partly_reverted_disks() {
     let (epoch, volumes) = (model.state.vms[&vm].epoch, Finished::from([(copy.clone(), 512)]));
     profile(&mut model, ProfileChange::AddCheckpoint { checkpoint, epoch, volumes });
     assert_refused(model.begin(vm, TaskKind::Delete), "it has checkpoints (before)");
+    assert_refused(model.begin(vm, TaskKind::Delete), "--delete-disks");
     profile(&mut model, ProfileChange::BeginRevert { name: name() });
     assert_refused(model.begin(vm, TaskKind::Start), "not fully reverted");
     assert_refused(

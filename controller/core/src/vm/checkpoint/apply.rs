@@ -209,7 +209,7 @@ impl State {
         match (request.kind, reverting) {
             (TaskKind::Delete, _) if !kept.is_empty() => Err(Rejection::conflict(format!(
                 "cannot delete VM {name}: it has checkpoints ({}); delete them first with `bell vm checkpoint \
-                 delete {name} {}`",
+                 delete {name} {}`, or give --delete-disks to delete them with the VM and its disks",
                 kept.join(", "),
                 kept[0]
             ))),
