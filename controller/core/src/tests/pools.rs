@@ -142,6 +142,25 @@ fn a_checkpoint_neither_keeps_a_disk_in_its_pool_nor_takes_it_back() {
 }
 
 #[test]
+fn an_export_leaves_its_pool_when_the_pool_is_deleted() {
+    let mut model = Model::new(2);
+    set_quota(&mut model, Amounts::default());
+    let template = add_volume(&mut model, VolumeKind::Disk, "template");
+    for (kind, name) in [(VolumeKind::Export, "ova"), (VolumeKind::Disk, "data")] {
+        let template = model.state.catalog.volumes[&template].clone();
+        let volume = Volume { name: name.into(), kind, pool: "dev".into(), ..template };
+        let add = CatalogChange::AddVolume { path: format!("/s/{name}"), volume };
+        assert_eq!(model.apply(Change::Catalog(add)), Outcome::Done);
+    }
+    let delete = || Change::Pool(PoolChange::Delete { name: "dev".into() });
+    assert_refused(model.apply(delete()), "it has the disk data");
+    assert_eq!(model.state.catalog.volumes["/s/ova"].pool, "dev");
+    model.apply(Change::Catalog(CatalogChange::DeleteVolume { path: "/s/data".into() }));
+    assert_eq!(model.apply(delete()), Outcome::Done);
+    assert_eq!(model.state.catalog.volumes["/s/ova"].pool, "");
+}
+
+#[test]
 fn history_stays_with_its_pool_until_the_pool_is_deleted() {
     let (mut model, web) = pooled(Amounts::default());
     let delete = || Change::Pool(PoolChange::Delete { name: "dev".into() });

@@ -65,12 +65,19 @@ impl State {
                  `bell vm list --pool {name}` shows them"
             )));
         }
-        if let Some(volume) = self.catalog.volumes.values().find(|volume| volume.pool == name) {
+        let own = self.catalog.volumes.iter().filter(|(_, volume)| volume.pool == name);
+        let (exports, others): (Vec<_>, Vec<_>) =
+            own.partition(|(_, volume)| volume.kind == VolumeKind::Export);
+        if let Some((_, volume)) = others.first() {
             return Err(Rejection::conflict(format!(
                 "cannot delete pool {name}: it has the {} {}; delete that first",
                 volume.kind.as_str(),
                 volume.name
             )));
+        }
+        // Exports stay until they expire, in no pool.
+        for path in Vec::from_iter(exports.into_iter().map(|(path, _)| path.clone())) {
+            self.edit_volume(&path, |volume| volume.pool.clear());
         }
         self.pools.all.remove(name);
         self.auth.forget_pool(name);
