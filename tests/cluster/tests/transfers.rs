@@ -212,6 +212,7 @@ async fn the_cluster_exports_and_imports_ovas() -> Result<()> {
 
     bench.expect("vm export web --to @web.ova", 0, "exported").await?;
     bench.expect("vm export web --to @web.ova", 4, "never overwritten").await?;
+    bench.expect("vm export web --to @no/web.ova", 1, "no/web.ova`: the directory").await?;
     bench.expect("vm import @web.ova", 4, "already exists").await?;
     bench.expect("vm import @web.ova --name copy --network no", 3, "no network `no`").await?;
     bench.expect("vm import @web.ova --name copy", 0, "copy").await?;

@@ -1,7 +1,8 @@
 //! `bell vm export`.
 
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bellwether_broker::fs::{parent, sync_parent};
@@ -27,6 +28,8 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         return Err(Failure::usage("give the file to write with --to"));
     }
     to.iter().try_for_each(|to| check_path("--to", to))?;
+    let partial =
+        to.as_ref().map(|to| create_partial(to).map_err(|it| unwritable(to, &it))).transpose()?;
     let cluster = session.cluster()?;
     let vm = match &from {
         Some(export) => source_of(&cluster, &vm, export).await?,
@@ -34,8 +37,6 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     };
     let spec = vm.spec.clone().unwrap_or_default();
     let (what, subject) = (format!("export VM {}", spec.name), Subject::Vm(spec.name.clone()));
-    let partial =
-        to.as_ref().map(|to| create_partial(to).map_err(|it| unwritable(to, &it))).transpose()?;
     let name = match from {
         Some(name) => name,
         None => {
@@ -135,10 +136,16 @@ async fn download(
 
 /// A file beside the target, which is removed unless it is published.
 pub fn create_partial(target: &Path) -> io::Result<NamedTempFile> {
-    if target.symlink_metadata().is_ok() {
-        return Err(ErrorKind::AlreadyExists.into());
+    let names_directory = target.as_os_str().as_encoded_bytes().ends_with(b"/");
+    match target.symlink_metadata() {
+        Ok(_) => return Err(ErrorKind::AlreadyExists.into()),
+        Err(error) if names_directory || error.kind() != ErrorKind::NotFound => return Err(error),
+        Err(_) => {}
     }
-    tempfile::Builder::new().prefix("bell-").suffix(".exporting").tempfile_in(parent(target))
+    // `tempfile_in` would add the temporary name to its errors.
+    tempfile::Builder::new().prefix("bell-").suffix(".exporting").make_in(parent(target), |path| {
+        File::options().write(true).create_new(true).mode(0o600).open(path)
+    })
 }
 
 /// Renames the file without replacing another, and returns its size.
@@ -156,6 +163,26 @@ pub fn unwritable(target: &Path, error: &io::Error) -> Failure {
             format!("`{target}` already exists and is never overwritten"),
         )
         .remedy("choose another name with --to"),
+        ErrorKind::NotFound => Failure::new(
+            Exit::Refused,
+            format!("cannot write `{target}`: the directory does not exist"),
+        )
+        .remedy("create it, or choose another path with --to"),
         _ => Failure::new(Exit::Refused, format!("cannot write `{target}`: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_directory_is_reported_without_the_temporary_name() {
+        let directory = tempfile::tempdir().unwrap();
+        for target in ["missing/web.ova", "missing/"] {
+            let error = create_partial(&directory.path().join(target)).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::NotFound);
+            assert!(!error.to_string().contains(".exporting"), "{error}");
+        }
     }
 }
