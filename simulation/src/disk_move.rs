@@ -84,6 +84,7 @@ fn add_target(path: String, number: u64) -> Change {
         pool: String::new(),
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     };
     Change::Catalog(CatalogChange::AddVolume { path, volume })
 }

@@ -138,6 +138,7 @@ fn new_volume(rng: &mut Rng) -> CatalogChange {
         pool,
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     };
     CatalogChange::AddVolume { path, volume }
 }

@@ -16,23 +16,35 @@ use super::ImportHardwareArgs;
 /// and placement rules.
 ///
 /// A node writes the OVA on a storage, and this command then downloads and deletes it. The file appears only when it
-/// is complete. With --detach and without --to, the cluster keeps the OVA for a day, and --from downloads it.
+/// is complete. With --detach and without --to, the cluster keeps the OVA for a day: --list shows it,
+/// --from downloads it, and --delete deletes it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell vm export web-1 --to web-1.ova\n  \
     bell vm export web-1 --detach\n  \
-    bell vm export web-1 --from web-1-5f0c3a1e --to web-1.ova")]
+    bell vm export --list\n  \
+    bell vm export --from web-1-5f0c3a1e --to web-1.ova")]
 pub struct ExportArgs {
-    /// The VM's name or ID
-    pub vm: String,
+    /// The VM's name or ID; with --from it is optional, and the export must be of this VM
+    #[arg(required_unless_present_any = ["from", "list", "delete"])]
+    pub vm: Option<String>,
     /// The OVA file to write, which must not exist yet; required without --detach
     #[arg(long, value_name = "FILE")]
     pub to: Option<PathBuf>,
     /// The storage for the OVA and its temporary files [default: that of the VM's first disk]
     #[arg(long, value_name = "NAME")]
     pub storage: Option<String>,
-    /// Download this export, which `bell task wait` has named, instead of writing a new one
+    /// Download this export instead of writing a new one
     #[arg(long, value_name = "EXPORT", conflicts_with = "storage")]
     pub from: Option<String>,
+    /// List the exports that the cluster keeps
+    #[arg(long, conflicts_with_all = ["vm", "to", "storage", "from", "delete"])]
+    pub list: bool,
+    /// Delete this export without downloading it
+    #[arg(long, value_name = "EXPORT", conflicts_with_all = ["vm", "to", "storage", "from"])]
+    pub delete: Option<String>,
+    /// With --delete, do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 /// Create a VM from an OVA file or URL, or from an .ovf file beside its disks

@@ -158,7 +158,9 @@ message!(Catalog => Catalog { storages, low_on_space, volumes, networks, last_ne
 message!(Storage => Storage { path, marker });
 enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel, Nvram, Upload, Export });
 enumeration!(VolumeState { Creating, Ready, Deleting });
-message!(Volume => Volume { name, kind, storage, bytes, state, created_at, source, pool, peak_bytes, is_from_host });
+message!(Volume => Volume {
+    name, kind, storage, bytes, state, created_at, source, pool, peak_bytes, is_from_host, exported_vm,
+});
 message!(CopiedAt => CopiedAt { vm, epoch });
 message!(Network => Network { bridge, vlan, overlay, firewall });
 message!(Overlay => Overlay { id, nat, subnet, first, last, mtu, gateway, nodes, forwards });

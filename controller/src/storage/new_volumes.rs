@@ -52,6 +52,7 @@ pub fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) -> Volu
         pool: String::new(),
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     }
 }
 

@@ -47,11 +47,18 @@ impl AdminApi {
 
     pub async fn download_export(
         &self,
-        v1::DownloadExportRequest { name }: v1::DownloadExportRequest,
+        v1::DownloadExportRequest { name, vm_id }: v1::DownloadExportRequest,
     ) -> Result<BoxStream<v1::DataFrame>, Status> {
         let v1::Volume { path, pool, .. } = self.find_volume(VolumeKind::Export, &name)?;
         self.scope.require(Permission::VmExport, &pool, "this request")?;
-        if self.controller.state().volume_at(Path::new(&path)).is_some_and(|it| it.is_from_host) {
+        let volume = self.controller.state().volume_at(Path::new(&path)).cloned();
+        let exported_vm = volume.as_ref().and_then(|it| it.exported_vm);
+        if !vm_id.is_empty() && exported_vm.is_none_or(|id| id.to_string() != vm_id) {
+            return Err(Status::not_found(format!(
+                "the export {name} was made from another VM; omit the VM to download it anyway"
+            )));
+        }
+        if volume.is_some_and(|it| it.is_from_host) {
             self.scope.require(
                 Permission::HostPaths,
                 "",

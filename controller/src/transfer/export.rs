@@ -64,7 +64,8 @@ impl AdminApi {
             if self.scope.is_delegated() && !task.is_resumed {
                 self.make_room(&pool).await?;
             }
-            let target = new.add("the OVA", Volume { pool, is_from_host, ..volume }, None).await?;
+            let volume = Volume { pool, is_from_host, exported_vm: Some(vm.id), ..volume };
+            let target = new.add("the OVA", volume, None).await?;
             job.target = Some(target.file.clone());
             let storages = Vec::from_iter(storages.iter().map(String::as_str));
             let write = || async {

@@ -250,6 +250,7 @@ fn add_volume(path: &str) -> Change {
         pool: String::new(),
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     };
     Change::Catalog(CatalogChange::AddVolume { path: path.into(), volume })
 }

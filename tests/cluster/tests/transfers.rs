@@ -250,10 +250,15 @@ async fn a_script_exports_and_imports(bench: &Bench, disks: &[Vec<u8>]) -> Resul
     ensure!(
         vm.spec.is_some_and(|it| it.memory_mib == 128) && bench.disks("scripted").await? == disks
     );
-    bench
-        .expect(&format!("vm export scripted --from {name} --to @again.ova"), 2, "is of VM web")
-        .await?;
-    bench.expect(&format!("vm export web --from {name} --to @again.ova"), 0, "exported").await?;
+    let unwanted = bench.rest.post("/api/v1/vms/web/export", json!({})).await?;
+    let unwanted = unwanted.json["volume"]["name"].as_str().context("no export")?;
+    bench.expect("vm export --list", 0, unwanted).await?;
+    bench.expect(&format!("vm export --delete {unwanted} --yes"), 0, "deleted").await?;
+    // The export follows its VM, and not the name.
+    bench.site.bell("vm set web --name former").await?;
+    bench.site.bell("vm set scripted --name web").await?;
+    bench.expect(&format!("vm export web --from {name} --to @again.ova"), 3, "another VM").await?;
+    bench.expect(&format!("vm export former --from {name} --to @again.ova"), 0, "exported").await?;
     ensure!(
         fs::read(bench.directory.join("again.ova"))? == ova
             && bench.names("export").await?.is_empty()

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use bellwether_broker::fs::{parent, sync_parent};
 use bellwether_proto::v1;
+use bellwether_schema::to_json;
 use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use serde_json::json;
@@ -17,10 +18,19 @@ use crate::client::{Cluster, Storages, Transfers};
 use crate::commands::work::{self, Interrupt, Meter};
 use crate::commands::{Session, check_path, vm};
 use crate::exit::{Exit, Failure, Subject, reason_of};
-use crate::output::escape;
+use crate::output::{Table, escape, local};
+
+/// The kind of an export's volume.
+const KIND: &str = "export";
 
 pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failure> {
-    let ExportArgs { vm, to, storage, from } = args;
+    let ExportArgs { vm, to, storage, from, list, delete, yes } = args;
+    if list {
+        return list_exports(session).await;
+    }
+    if let Some(name) = &delete {
+        return delete_export(session, name, yes).await;
+    }
     if to.is_some() {
         let remedy = "omit --to; `bell task wait` then says how to download the OVA";
         session.refuse_detach("the OVA is written on this machine", remedy)?;
@@ -31,15 +41,17 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     let partial =
         to.as_ref().map(|to| create_partial(to).map_err(|it| unwritable(to, &it))).transpose()?;
     let cluster = session.cluster()?;
-    let vm = match &from {
-        Some(export) => source_of(&cluster, &vm, export).await?,
-        None => vm::get(&cluster, &vm).await?,
+    let vm = match &vm {
+        Some(vm) => vm::get(&cluster, vm).await?,
+        None => v1::Vm::default(),
     };
-    let spec = vm.spec.clone().unwrap_or_default();
-    let (what, subject) = (format!("export VM {}", spec.name), Subject::Vm(spec.name.clone()));
+    let vm_name = vm.spec.as_ref().map(|spec| spec.name.clone());
+    let title = vm_name.as_ref().map_or("the VM".to_owned(), |name| format!("VM {name}"));
+    let what = format!("export {title}");
     let name = match from {
         Some(name) => name,
         None => {
+            let subject = Subject::Vm(vm_name.clone().unwrap_or_default());
             let (storage, detach) = (storage.unwrap_or_default(), session.global.detach);
             let request =
                 v1::ExportRequest { vm: vm.id.clone(), storage, keep_running: true, detach };
@@ -51,11 +63,12 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         }
     };
     let Some((to, partial)) = to.zip(partial) else { return Ok(()) };
+    let request = v1::DownloadExportRequest { name: name.clone(), vm_id: vm.id.clone() };
     let mut interrupt = Interrupt::new(session)?;
     let downloaded = tokio::select! {
         biased;
         exit = interrupt.wait() => Err(work::cancelled(&what, exit)),
-        downloaded = download(session, &cluster, (&what, &name), partial, &to) => downloaded,
+        downloaded = download(session, &cluster, (&what, request), partial, &to) => downloaded,
     };
     let again = download_command(&name);
     let bytes = downloaded.map_err(|failure| match failure.exit {
@@ -63,51 +76,56 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         _ => failure
             .details([format!("the cluster keeps the OVA for a day; `{again}` downloads it")]),
     })?;
-    let request = v1::VolumeRequest { kind: "export".into(), name, path: String::new() };
-    let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
-    let _else_it_expires = cluster.change(&what, &subject, call).await;
-    let disks = (!vm.id.is_empty()).then(|| vm.hard_disks().count());
-    let json = json!({ "vm": spec.name, "path": to, "bytes": bytes, "disks": disks });
+    let _else_it_expires = remove(&cluster, &name).await;
+    let disks = vm.spec.is_some().then(|| vm.hard_disks().count());
+    let json = json!({ "vm": vm_name, "path": to, "bytes": bytes, "disks": disks });
     session.output.result(&json, || {
-        escape(&format!("VM {} exported to {} ({})", spec.name, to.display(), describe(bytes)))
+        escape(&format!("{title} exported to {} ({})", to.display(), describe(bytes)))
     })
 }
 
-/// The name that the VM had when it was exported. An export is named `VM-SUFFIX`.
-fn exported_name(export: &str) -> &str {
-    export.rsplit_once('-').map_or(export, |(vm, _)| vm)
+async fn list_exports(session: &Session<'_>) -> Result<(), Failure> {
+    let (cluster, request) = (session.cluster()?, v1::ListVolumesRequest { kind: KIND.into() });
+    let call = async |mut client: Storages| client.list_volumes(request.clone()).await;
+    let exports = cluster.query("list the exports", &Subject::Cluster, call).await?.volumes;
+    let mut table = Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "CREATED"]);
+    for export in &exports {
+        let v1::Volume { name, bytes, storage, state, created_at_ms, .. } = export.clone();
+        table.row(vec![name, describe(bytes), storage, state, local(created_at_ms)]);
+    }
+    session.output.table(&exports.iter().map(to_json).collect(), &table, "no exports")
 }
 
-/// Checks that the export is of the VM that the user has named. A VM that has been renamed or deleted since has no ID.
-async fn source_of(cluster: &Cluster, given: &str, export: &str) -> Result<v1::Vm, Failure> {
-    let name = exported_name(export);
-    let found = vm::get(cluster, given).await.ok();
-    match found.filter(|vm| vm.spec.as_ref().is_some_and(|spec| spec.name == name)) {
-        Some(vm) => Ok(vm),
-        None if given == name => {
-            let spec = v1::VmSpec { name: name.into(), ..Default::default() };
-            Ok(v1::Vm { spec: Some(spec), ..Default::default() })
-        }
-        None => Err(Failure::usage(format!("export {export} is of VM {name}, not of {given}"))
-            .remedy(format!("run `{}`", download_command(export)))),
-    }
+async fn delete_export(session: &Session<'_>, name: &str, yes: bool) -> Result<(), Failure> {
+    let word = shell_word(name);
+    let (command, question) =
+        (format!("vm export --delete {word}"), format!("Delete export {word}?"));
+    session.confirm(yes, &command, &question, "`bell vm export --list` shows the exports")?;
+    remove(&session.cluster()?, name).await?;
+    let json = json!({ "deleted": name });
+    session.output.result(&json, || format!("export {} deleted", escape(name)))
+}
+
+async fn remove(cluster: &Cluster, name: &str) -> Result<(), Failure> {
+    let request = v1::VolumeRequest { kind: KIND.into(), name: name.into(), path: String::new() };
+    let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
+    cluster.change(&format!("delete export {name}"), &Subject::Cluster, call).await?;
+    Ok(())
 }
 
 /// The command that downloads an export which the cluster has written.
 pub fn download_command(export: &str) -> String {
-    let vm = shell_word(exported_name(export));
-    format!("bell vm export {vm} --from {} --to FILE", shell_word(export))
+    format!("bell vm export --from {} --to FILE", shell_word(export))
 }
 
 /// Downloads the file, gives it its final name, and returns its size.
 async fn download(
     session: &Session<'_>,
     cluster: &Cluster,
-    (what, name): (&str, &str),
+    (what, request): (&str, v1::DownloadExportRequest),
     partial: NamedTempFile,
     to: &Path,
 ) -> Result<u64, Failure> {
-    let request = v1::DownloadExportRequest { name: name.to_owned() };
     let call = async |mut client: Transfers| client.download_export(request.clone()).await;
     let mut frames = cluster.query(what, &Subject::Cluster, call).await?;
     let broken = Failure::new(Exit::Refused, format!("cannot {what}: the download broke off"));

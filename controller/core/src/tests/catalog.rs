@@ -37,6 +37,7 @@ pub(super) fn add_volume(model: &mut Model, kind: VolumeKind, name: &str) -> Str
         pool: String::new(),
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     };
     assert_eq!(
         change(model, CatalogChange::AddVolume { path: path.clone(), volume }),

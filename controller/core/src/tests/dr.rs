@@ -220,6 +220,7 @@ fn arriving(vm: &Vm, disk: &str) -> Install {
         pool: String::new(),
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     };
     let memory = match &vm.place {
         Place::Sealed { file, .. } => {

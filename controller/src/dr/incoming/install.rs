@@ -129,6 +129,7 @@ fn volumes(
                 pool: String::new(),
                 peak_bytes: 0,
                 is_from_host: false,
+                exported_vm: None,
             },
             _ => continue,
         };

@@ -102,6 +102,7 @@ fn add_volume(state: &mut State, path: &str) {
         pool: String::new(),
         peak_bytes: 0,
         is_from_host: false,
+        exported_vm: None,
     };
     state.catalog.volumes.insert(path.into(), volume);
 }

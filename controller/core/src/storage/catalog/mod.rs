@@ -134,6 +134,8 @@ pub struct Volume {
     pub peak_bytes: u64,
     /// An export that holds a file which is not a managed disk. Reading it needs the permission for host paths.
     pub is_from_host: bool,
+    /// The VM that an export was made from.
+    pub exported_vm: Option<VmId>,
 }
 
 /// The sizes of volumes whose files are complete, by path.
