@@ -199,12 +199,16 @@ impl Import<'_> {
             Ok(())
         };
         self.task.despite_last_leader(convert).await?;
-        // Uploads are padded instead, as they always were.
-        if upload.is_none() && !stored_bytes(&target).await?.is_multiple_of(SECTOR_BYTES) {
+        let may_pad = upload.is_some_and(|it| it.pad || self.request.format == "raw");
+        if !may_pad && !stored_bytes(&target).await?.is_multiple_of(SECTOR_BYTES) {
+            let remedy = if upload.is_some() {
+                "check the file, or upload it with the format `raw` to have it padded"
+            } else {
+                "check that the URL leads to the file and not to a web page"
+            };
             return Err(Status::invalid_argument(format!(
-                "`{}` is not a disk image: it has no known format, and its size is not a multiple of 512 bytes; check \
-                 that the URL leads to the file and not to a web page",
-                self.source
+                "the file is not a disk image: it has no known format, and its size is not a multiple of 512 bytes; \
+                 {remedy}"
             )));
         }
         self.finish(new, &target).await?;

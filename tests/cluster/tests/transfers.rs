@@ -185,6 +185,8 @@ async fn broken_uploads_are_refused(bench: &Bench) -> Result<()> {
         ("", bench.sh("touch a.ovf; tar -c a.ovf")?, "bell vm import"),
         ("", b"\xbe\xba\xfe\xca\0\0\0\0".repeat(64), "ESXi snapshot"),
         ("&format=vdi", bench.sh("cat a.qcow2")?, "specified as vdi"),
+        ("&format=auto", b"<html>".to_vec(), "not a disk image"),
+        ("&bytes=6", b"<html>".to_vec(), "not a disk image"),
         ("&format=zip", vec![1], "unknown format"),
     ] {
         let reply = bench.upload(&format!("kind=image&name=broken{options}"), body).await?;

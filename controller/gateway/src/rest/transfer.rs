@@ -82,6 +82,8 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     let descriptor = pool().get_message_by_name(&UploadHeader::full_name());
     let header = DynamicMessage::new(descriptor.expect("storage.proto has it"));
     let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
+    // Release 0.2 padded the body of such a request.
+    header.pad |= header.format.is_empty() && header.bytes == 0;
     detect_by_default(&mut header);
     if header.bytes == 0 {
         let unit =

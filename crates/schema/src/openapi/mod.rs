@@ -120,7 +120,7 @@ fn raw_upload(op: &Operation, schemas: &mut Schemas) -> Value {
         "operationId": "UploadRaw",
         "tags": [op.method.parent_service().name()],
         "summary": "Uploads a new disk, image or VM as the body of the request.",
-        "description": "A node converts the file unless `format` is `raw`. Without `bytes`, its size is `offset` plus `Content-Length`. A raw disk is padded to a multiple of 512.",
+        "description": "A node converts the file unless `format` is `raw`. Without `bytes`, its size is `offset` plus `Content-Length`. A raw disk is padded to a multiple of 512 if `format` is `raw`, or if neither `format` nor `bytes` is given.",
         "x-permission": op.permission,
         "x-pooled": op.pooled,
         "parameters": parameters::of_raw_upload(op, schemas),
