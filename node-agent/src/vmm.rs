@@ -12,7 +12,7 @@ use bellwether_proto::v1::vmm_client::VmmClient;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tower::service_fn;
@@ -22,8 +22,9 @@ use bellwether_types::Epoch;
 use crate::process::Process;
 use crate::wire;
 
-/// The interval between attempts to connect to a VMM that is about to open its socket.
-const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
+/// The limits of the pause between attempts to connect to a VMM that is about to open its socket.
+const CONNECT_PAUSE_MIN: Duration = Duration::from_millis(2);
+const CONNECT_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Loading the executable and opening a socket takes milliseconds; a busy host may need longer.
 pub const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// The timeout of a status call. None of a VMM's work delays it.
@@ -79,19 +80,17 @@ impl Vmm {
         timeout: Duration,
     ) -> Result<Self, CallError> {
         let refuse = |source| CallError::Connect { path: socket.into(), source };
-        let deadline = Instant::now() + timeout;
-        let mut tick = interval(CONNECT_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let started = Instant::now();
         let stream = loop {
             match UnixStream::connect(socket).await {
                 Ok(stream) => break stream,
-                Err(error) if Instant::now() >= deadline || !is_early(&error) => {
+                Err(error) if started.elapsed() >= timeout || !is_early(&error) => {
                     return Err(refuse(error));
                 }
                 Err(_) => {}
             }
             tokio::select! {
-                _ = tick.tick() => {}
+                () = sleep(connect_pause(started.elapsed())) => {}
                 _ = process.exited() => {
                     return Err(refuse(io::Error::other("the VMM exited")));
                 }
@@ -128,6 +127,12 @@ impl Vmm {
     pub fn client(&self) -> VmmClient<Channel> {
         self.client.clone()
     }
+}
+
+/// The pause grows with the wait. The agent has real-time priority, so on a slow CPU a short, fixed pause would starve
+/// the VMM that it waits for.
+fn connect_pause(waited: Duration) -> Duration {
+    (waited / 8).clamp(CONNECT_PAUSE_MIN, CONNECT_PAUSE_MAX)
 }
 
 /// The socket is not there yet, or nobody listens on it yet.
@@ -218,6 +223,13 @@ mod tests {
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;
     const SETTINGS: u8 = 4;
+
+    #[test]
+    fn a_slow_vmm_is_polled_rarely_and_a_quick_one_at_once() {
+        let waits = std::iter::successors(Some(Duration::ZERO), |it| Some(*it + connect_pause(*it)));
+        assert!(waits.take_while(|it| *it < Duration::from_secs(3)).count() < 70);
+        assert_eq!(connect_pause(Duration::from_millis(15)), Duration::from_millis(2));
+    }
 
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
         let len = u32::try_from(payload.len()).unwrap().to_be_bytes();
