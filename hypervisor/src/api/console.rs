@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_proto::v1::{ConsoleInput, ConsoleOutput};
-use tokio::sync::mpsc;
+use bellwether_types::backoff::Backoff;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -18,6 +19,8 @@ const QUEUE: usize = 4;
 /// How long to wait for more output before sending. A guest writes to a serial port byte by byte, and each message
 /// costs CPU time that this guest or another could use.
 const OUTPUT_BATCH_DELAY: Duration = Duration::from_millis(2);
+/// A guest that writes one line slowly gets further waits, each twice as long, up to this many in all.
+const LINE_WAITS_MAX: u32 = 5;
 /// The interval and the maximum number of retries for input that the guest has not accepted.
 const INPUT_RETRY: Duration = Duration::from_millis(10);
 const INPUT_RETRIES_MAX: u32 = 500;
@@ -54,11 +57,24 @@ async fn send_output(console: Arc<Console>, to: mpsc::Sender<Result<ConsoleOutpu
                 changed = written.changed() => if changed.is_err() { return },
                 () = to.closed() => return,
             }
-            tokio::time::sleep(OUTPUT_BATCH_DELAY).await;
+            await_batch(&console, &mut written, position).await;
             continue;
         }
         let output = ConsoleOutput { data: chunk.bytes, dropped: chunk.dropped };
         if to.send(Ok(output)).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Waits until the output from `position` on has a complete line, or has stopped growing.
+async fn await_batch(console: &Console, written: &mut watch::Receiver<u64>, position: u64) {
+    let backoff = Backoff::new(OUTPUT_BATCH_DELAY, Duration::MAX);
+    for wait in 0..LINE_WAITS_MAX {
+        written.mark_unchanged();
+        tokio::time::sleep(backoff.after(wait)).await;
+        let is_growing = written.has_changed().unwrap_or(false);
+        if !is_growing || console.read(position, CHUNK_BYTES).bytes.contains(&b'\n') {
             return;
         }
     }
@@ -107,5 +123,19 @@ mod tests {
             messages += 1;
         }
         assert!(messages < BYTES / 10, "{messages} messages");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slowly_written_line_is_sent_whole_and_a_prompt_without_its_end() {
+        let console = Arc::new(Console::new(None));
+        let (to, mut output) = mpsc::channel(QUEUE);
+        tokio::spawn(send_output(Arc::clone(&console), to));
+        for text in ["a slow line\n", "login: "] {
+            for byte in text.bytes() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                console.push(&[byte]);
+            }
+            assert_eq!(output.recv().await.unwrap().unwrap().data, text.as_bytes());
+        }
     }
 }
