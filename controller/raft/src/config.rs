@@ -43,6 +43,7 @@ impl RaftConfig {
         let config = openraft::Config {
             cluster_name: self.cluster_name.clone(),
             heartbeat_interval: millis(self.timers.heartbeat_interval),
+            heartbeat_min_interval: Some(millis(self.timers.heartbeat_suppression())),
             election_timeout_min: millis(self.timers.election_timeout_min),
             election_timeout_max: millis(self.timers.election_timeout_max),
             install_snapshot_timeout: millis(self.timers.snapshot_timeout),
@@ -88,6 +89,16 @@ pub struct Timers {
     pub admin_timeout: Duration,
     /// The minimum time between small log transactions, under a steady load from several proposers.
     pub commit_gap: Duration,
+}
+
+impl Timers {
+    /// How long an answered message replaces the periodic heartbeat. Lease renewals cause such messages several times a
+    /// second. This can double the time between two messages, so it is off if that would use up half of the election
+    /// timeout.
+    fn heartbeat_suppression(&self) -> Duration {
+        let has_room = self.heartbeat_interval.saturating_mul(5) <= self.election_timeout_min;
+        if has_room { self.heartbeat_interval } else { Duration::ZERO }
+    }
 }
 
 impl Default for Timers {
@@ -154,6 +165,14 @@ mod tests {
         let config = RaftConfig::new(1, "/nowhere").openraft().unwrap();
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
+    }
+
+    #[test]
+    fn heartbeats_are_suppressed_only_if_the_election_timeout_has_room() {
+        let mut config = RaftConfig::new(1, "/nowhere");
+        assert_eq!(config.openraft().unwrap().heartbeat_min_interval, Some(200));
+        config.timers.heartbeat_interval = Duration::from_millis(600);
+        assert_eq!(config.openraft().unwrap().heartbeat_min_interval, Some(0));
     }
 
     #[test]
