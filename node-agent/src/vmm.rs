@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn a_slow_vmm_is_polled_rarely_and_a_quick_one_at_once() {
-        let waits = std::iter::successors(Some(Duration::ZERO), |it| Some(*it + connect_pause(*it)));
+        let waits =
+            std::iter::successors(Some(Duration::ZERO), |it| Some(*it + connect_pause(*it)));
         assert!(waits.take_while(|it| *it < Duration::from_secs(3)).count() < 70);
         assert_eq!(connect_pause(Duration::from_millis(15)), Duration::from_millis(2));
     }
