@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bellwether_member::{CallFailure, ELECTION_PATIENCE};
+use bellwether_member::{CallFailure, LEADER_WAIT_MAX};
 use bellwether_pki::{
     ChannelTimes, IdentityFiles, Reloadable, Role, ServerIdentity, connect_channel_with,
     days_to_renewal,
@@ -89,7 +89,7 @@ services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Scree
 /// The default timeout for a reply: long enough for several elections.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The minimum time that a controller gets to answer a query before the next one is tried.
-const QUERY_TIMEOUT_MIN: Duration = ELECTION_PATIENCE.saturating_add(Duration::from_millis(500));
+const QUERY_TIMEOUT_MIN: Duration = LEADER_WAIT_MAX.saturating_add(Duration::from_millis(500));
 /// The delay between two rounds through the endpoints while the cluster elects a leader.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -55,34 +55,34 @@ type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
 
 /// These loops also run while a cluster recovery is still being finished.
 const FIRST_LOOPS: &[Loop] = &[
-    ("voters", |it| Box::pin(voters::keep(it))),
-    ("lost-controllers", |it| Box::pin(recovery::shut_out::tell_lost(it))),
+    ("voters", |it| Box::pin(voters::reconcile_voters(it))),
+    ("lost-controllers", |it| Box::pin(recovery::shut_out::notify_lost(it))),
 ];
 
 /// The loops that run alongside the planning rounds for the whole leadership.
 const LOOPS: &[Loop] = &[
     ("late-nodes", |it| Box::pin(recovery::survey_late_nodes(it))),
-    ("configuration-backups", |it| Box::pin(recovery::keep_backups(it))),
-    ("upgrade", |it| Box::pin(upgrade::keep(it))),
+    ("configuration-backups", |it| Box::pin(recovery::run_backups(it))),
+    ("upgrade", |it| Box::pin(upgrade::raise_cluster_version(it))),
     ("controller-reachability", |it| Box::pin(reachability::watch(it))),
-    ("guests", |it| Box::pin(guests::keep(it))),
-    ("networks", |it| Box::pin(network::nodes::keep(it))),
-    ("ownership-probes", |it| Box::pin(owner_probe::keep(it))),
+    ("guests", |it| Box::pin(guests::reconcile_guests(it))),
+    ("networks", |it| Box::pin(network::nodes::reconcile_networks(it))),
+    ("ownership-probes", |it| Box::pin(owner_probe::run_probes(it))),
     ("volume-clean-up", |it| Box::pin(storage::clean_up::clean_up(it))),
     ("export-expiry", |it| Box::pin(transfer::export::expire(it))),
     ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
     ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),
-    ("backup-policies", |it| Box::pin(backup::policies::keep(it))),
+    ("backup-policies", |it| Box::pin(backup::policies::run_policies(it))),
     ("last-backups", |it| Box::pin(backup::policies::correct_last_backups(it))),
     ("repository-probes", |it| Box::pin(backup::health::probe_regularly(it))),
-    ("instant-restores", |it| Box::pin(backup::restore::feeds::keep(it))),
-    ("disaster-recovery", |it| Box::pin(dr::keep(it))),
-    ("expiry", |it| Box::pin(identity::keep(it))),
-    ("monitoring", |it| Box::pin(monitor::keep(it))),
-    ("notifications", |it| Box::pin(notify::keep(it))),
-    ("certificate-renewal", |it| Box::pin(certificates::renewal::keep(it))),
+    ("instant-restores", |it| Box::pin(backup::restore::feeds::supervise_feeds(it))),
+    ("disaster-recovery", |it| Box::pin(dr::run_loops(it))),
+    ("expiry", |it| Box::pin(identity::expire_credentials(it))),
+    ("monitoring", |it| Box::pin(monitor::run_collectors(it))),
+    ("notifications", |it| Box::pin(notify::supervise_senders(it))),
+    ("certificate-renewal", |it| Box::pin(certificates::renewal::renew_certificates(it))),
     ("certificate-warnings", |it| Box::pin(certificates::watch(it))),
-    ("tasks", |it| Box::pin(tasks::supervisor::keep(it, JOBS))),
+    ("tasks", |it| Box::pin(tasks::supervisor::adopt_orphans(it, JOBS))),
 ];
 
 /// Leads whenever this controller is the leader.

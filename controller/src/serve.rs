@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bellwether_core::Member;
 use bellwether_core::command::Change;
-use bellwether_member::{AddressNews, LiveIdentity, MemberConfig, MemberRole, open_member};
+use bellwether_member::{AddressUpdate, LiveIdentity, MemberConfig, MemberRole, open_member};
 use bellwether_pki::{
     API_PORT_ROLES, CONNECTION_WINDOW_BYTES, ChannelTimes, RAFT_PORT_ROLES,
     SITE_STREAM_WINDOW_BYTES, ServeLimits, StayLimits, TlsConnection, TlsIncoming, caller,
@@ -42,7 +42,7 @@ use crate::{api, audit, lead, web};
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A join takes only one commit, so connections beyond these limits are not legitimate.
-const JOIN_STAY: StayLimits = StayLimits { time: Duration::from_secs(30), connections_max: 256 };
+const JOIN_LIMITS: StayLimits = StayLimits { time: Duration::from_secs(30), connections_max: 256 };
 /// A joining host sends one request. Each further concurrent request could use as much memory again.
 const JOIN_REQUESTS_MAX: u32 = 1;
 /// A site has one stream for each replication.
@@ -85,9 +85,9 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     ports.serve(&controller, api.clone(), &mut tasks)?;
     bootstrap(&controller).await?;
     tasks.spawn(link::watch_quorum(Arc::clone(&controller)));
-    tasks.spawn(crate::members::addresses::keep(Arc::clone(&controller)));
+    tasks.spawn(crate::members::addresses::track_addresses(Arc::clone(&controller)));
     tasks.spawn(lead::run(Arc::clone(&controller)));
-    tasks.spawn(audit::keep(Arc::clone(&controller)));
+    tasks.spawn(audit::run(Arc::clone(&controller)));
     tasks.spawn(web::run(Arc::clone(&controller), config.web, api));
     let member = &controller.member;
     tracing::info!(node_id = member.id.0, name = member.name, api = %member.api_addr(), "serving");
@@ -208,7 +208,7 @@ impl Listeners {
     ) -> anyhow::Result<()> {
         let (identity, links) = (&controller.identity, controller.links.clone());
         let own = identity.server(move |news| {
-            if let AddressNews::Announced { controller, address } = news {
+            if let AddressUpdate::Announced { controller, address } = news {
                 links.note_announced(controller, address);
             }
         });
@@ -255,7 +255,7 @@ fn serve_join_port(
         tasks.spawn(async move { Ok(router.serve_with_incoming(connections).await?) });
         sender
     });
-    let limits = ServeLimits { stay: Some(JOIN_STAY), ..limits() };
+    let limits = ServeLimits { stay: Some(JOIN_LIMITS), ..limits() };
     let (tls, controller) = (controller.identity.tls(join_server_config)?, Arc::clone(controller));
     let mut incoming = TlsIncoming::new(listener, tls, limits)
         .exempting(move |peer| link::admit(&controller, peer));
@@ -277,7 +277,7 @@ fn refuse_removed(controller: Arc<Controller>) -> impl Interceptor + Clone {
         match controller.was_removed(MemberRole::Controller, id) {
             true => Err(shut_out::refusal()),
             false => {
-                shut_out::hear(&controller, &request);
+                shut_out::check_for_notice(&controller, &request);
                 Ok(request)
             }
         }

@@ -95,7 +95,7 @@ impl Hold {
         wait_for(&what, timeout, async || Ok(self.reached())).await
     }
 
-    pub fn let_go(self) {}
+    pub fn release(self) {}
 }
 
 impl Drop for Hold {

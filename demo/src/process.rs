@@ -20,7 +20,7 @@ const PROGRAMS: [&str; 4] = ["bellwether-controller", "bellwether-agent", "bellw
 /// The hidden subcommand of the agent that a jailer runs, and what [`Found::program`] calls it.
 pub const JAILER: &str = "jailer";
 /// A killed process exits within this time, unless the kernel is in trouble.
-const GONE_AFTER: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The search is repeated, because an agent that is being killed may start one more VMM.
 const ROUNDS: usize = 20;
 
@@ -183,7 +183,7 @@ pub fn kill(found: &Found) {
     let jailer = jailer_of(found).filter(|pid| !is_frozen(pid)).and_then(|it| Held::open(it).ok());
     held.signal(Signal::KILL);
     for process in std::iter::once(held).chain(jailer) {
-        process.wait_gone(GONE_AFTER);
+        process.wait_gone(EXIT_TIMEOUT);
     }
 }
 
@@ -218,7 +218,7 @@ pub fn kill_all_of(dir: &Path) {
         }
         let held: Vec<Held> = found.iter().filter_map(hold).collect();
         held.iter().for_each(|process| process.signal(Signal::KILL));
-        let deadline = Instant::now() + GONE_AFTER;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         for process in held {
             process.wait_gone(deadline.saturating_duration_since(Instant::now()));
         }

@@ -14,7 +14,7 @@ pub type Server = Daemon;
 
 impl Cluster {
     /// Starts a program, with its output in `NAME.log` of the cluster's directory.
-    pub fn spawn_beside(&self, name: &str, mut command: Command) -> Result<Server> {
+    pub fn spawn_server(&self, name: &str, mut command: Command) -> Result<Server> {
         Daemon::spawn(&mut command, &self.root().join(format!("{name}.log")))
     }
 

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::lines::Line;
 use crate::wan::{Shape, Wan};
-use crate::watch::{Heard, NODES_PER_SITE};
+use crate::watch::{GuestLine, NODES_PER_SITE};
 use crate::{Cluster, Watch, wait_for};
 
 /// Pairs two clusters under their own names. They are ends 0 and 1 of the link, and have no other route to each other.
@@ -85,7 +85,8 @@ pub async fn caught_up(replica: &Cluster, name: &str, timeout: Duration) -> Resu
 /// Waits until a guest has booted after a mark and has read an undamaged journal. Returns its newest record.
 pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<u64> {
     let is_scan = |line: &Line| matches!(line, Line::Disk { .. });
-    let scan = watch.heard_since(mark, "the guest to read its journal", timeout, is_scan).await?;
+    let scan =
+        watch.await_line_since(mark, "the guest to read its journal", timeout, is_scan).await?;
     match scan.line {
         Line::Disk { last, bad: 0, .. } => Ok(last),
         damaged => anyhow::bail!("broken promise: the guest found {damaged:?}"),
@@ -96,7 +97,7 @@ pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<
 /// record to the newest that was acknowledged. `None` if that record was not seen.
 pub fn lost_time(watch: &Watch, mark: usize, last: u64) -> Option<Duration> {
     let record = watch.record();
-    let is_record = |heard: &&Heard| matches!(heard.line, Line::Journal(_));
+    let is_record = |heard: &&GuestLine| matches!(heard.line, Line::Journal(_));
     let mut records = record.lines[..mark].iter().rev().filter(is_record).peekable();
     let newest = records.peek()?.at;
     let kept = records.find(|heard| matches!(heard.line, Line::Journal(seq) if seq <= last))?;

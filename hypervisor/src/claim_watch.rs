@@ -32,7 +32,7 @@ use bellwether_types::{FencingMethod, VmmReason};
 use self::luns::LunWatch;
 use self::promise::Promise;
 use crate::gate::{Gate, Hold};
-use crate::silence::{Heard, Silence};
+use crate::silence::{ServerContact, Silence};
 use crate::status_cache::StatusCache;
 
 /// The pause between two renewals: a third of the default lease.
@@ -129,10 +129,10 @@ impl WatchedClaim {
         let begin = |claim: &mut Claim| {
             claim.consume_handover()?;
             let Some(silence) = &self.0.silence else { return Ok(()) };
-            silence.hear(claim.written_ns(), |_| {});
+            silence.record_write(claim.written_ns(), |_| {});
             if !silence.is_fresh() {
                 claim.renew()?;
-                silence.hear(claim.written_ns(), |_| {});
+                silence.record_write(claim.written_ns(), |_| {});
             }
             Ok(())
         };
@@ -219,18 +219,18 @@ impl Shared {
                 tracing::info!(lease_s = lease.as_secs(), "using the NFS server's current lease");
             }
             if self.has_guest()
-                && let Heard::For(left) = silence.check(|heard| self.hold_if_silent(heard))
+                && let ServerContact::For(left) = silence.check(|heard| self.hold_if_silent(heard))
             {
                 pause = left.min(PERIOD);
             }
         }
     }
 
-    fn hold_if_silent(&self, heard: Heard) {
+    fn hold_if_silent(&self, heard: ServerContact) {
         // Check and hold under this lock. The owner releases the hold after ending the watch, so none may be set
         // later.
         let is_over = lock(&self.is_over);
-        if heard == Heard::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
+        if heard == ServerContact::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
             let why =
                 "the shared storage is not responding, and its server may have revoked the locks";
             self.hold(format!("storage-silent: {why}"));
@@ -244,10 +244,12 @@ impl Shared {
         self.is_revoked.store(is_revoked, Ordering::SeqCst);
         match (renewed, &self.silence) {
             (Ok(_), None) => self.release(),
-            (Ok(written_ns), Some(silence)) => silence.hear(written_ns, |heard| match heard {
-                Heard::For(_) => self.release(),
-                Heard::TooLongAgo => next = Next::AtOnce,
-            }),
+            (Ok(written_ns), Some(silence)) => {
+                silence.record_write(written_ns, |heard| match heard {
+                    ServerContact::For(_) => self.release(),
+                    ServerContact::TooLongAgo => next = Next::AtOnce,
+                })
+            }
             (Err(error), _) => {
                 let is_final = error.is_final();
                 self.hold(claim_lost(&error, is_final));
@@ -349,7 +351,7 @@ mod tests {
         let shared = shared(Some(Duration::from_secs(3)));
         for is_over in [true, false] {
             *lock(&shared.is_over) = is_over;
-            shared.hold_if_silent(Heard::TooLongAgo);
+            shared.hold_if_silent(ServerContact::TooLongAgo);
             assert_eq!(shared.gate.is_held(Hold::Claim), !is_over);
         }
     }
@@ -397,7 +399,7 @@ mod tests {
     #[test]
     fn stale_renewal_does_not_resume_the_guest() {
         let shared = shared(Some(Duration::from_secs(3)));
-        shared.hold_if_silent(Heard::TooLongAgo);
+        shared.hold_if_silent(ServerContact::TooLongAgo);
         assert!(shared.status_cache.view().claim_fault.starts_with("storage-silent: "));
         let long_ago = boottime_ns().saturating_sub(Duration::from_secs(4).as_nanos() as u64);
         assert_eq!(shared.judge(Ok(long_ago)), Next::AtOnce);

@@ -61,7 +61,7 @@ pub type Kick = Box<dyn Fn() + Send + Sync>;
 pub type Wake = Box<dyn Fn() + Send + Sync>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
+enum Entrant {
     Vcpu,
     Disk,
 }
@@ -90,7 +90,7 @@ pub struct Gate {
 /// A guard for being inside the gate. Dropping it leaves the gate.
 pub struct Pass<'a> {
     gate: &'a Gate,
-    who: Who,
+    who: Entrant,
     /// The gate's `opening` count at the time of entry.
     pub opening: u64,
 }
@@ -224,7 +224,7 @@ impl Gate {
         let opening = inside.opening;
         drop(inside);
         // Wake the devices from inside the gate, so that no device acts for a guest that is fully paused.
-        let pass = Pass { gate: self, who: Who::Vcpu, opening };
+        let pass = Pass { gate: self, who: Entrant::Vcpu, opening };
         self.wake_devices(opening);
         self.lock().first_entry_ns.get_or_insert_with(clock::boottime_ns);
         self.changed.notify_all();
@@ -247,7 +247,7 @@ impl Gate {
             return None;
         }
         inside.disks += 1;
-        Some(Pass { gate: self, who: Who::Disk, opening: inside.opening })
+        Some(Pass { gate: self, who: Entrant::Disk, opening: inside.opening })
     }
 
     /// Waits until the gate is open.
@@ -318,8 +318,8 @@ impl Drop for Pass<'_> {
     fn drop(&mut self) {
         let mut inside = self.gate.lock();
         match self.who {
-            Who::Vcpu => inside.vcpus -= 1,
-            Who::Disk => inside.disks -= 1,
+            Entrant::Vcpu => inside.vcpus -= 1,
+            Entrant::Disk => inside.disks -= 1,
         }
         drop(inside);
         self.gate.changed.notify_all();

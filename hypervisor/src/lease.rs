@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-pub use bellwether_lease::{Arbiter, Verdict, judge};
+pub use bellwether_lease::{Arbiter, LeaseValidity, judge};
 use bellwether_lease::{LeasePage, LeaseView, promise};
 use bellwether_schedule::be_prompt;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
@@ -138,11 +138,11 @@ impl LeaseGuard {
     }
 
     /// Acknowledges a `changed` notification, so that the next change sends a new one.
-    pub fn heard(&self) {
+    pub fn acknowledge_change(&self) {
         self.is_told.store(false, Ordering::SeqCst);
     }
 
-    fn tell_owner(&self) {
+    fn notify_owner(&self) {
         if !self.is_told.swap(true, Ordering::SeqCst) {
             (self.changed)();
         }
@@ -155,7 +155,8 @@ impl LeaseGuard {
 
     /// Whether disk I/O is allowed now. If not, it also pauses the guest.
     fn permits(&self) -> bool {
-        let permitted = matches!(self.judge(), Verdict::Valid { .. }) && !self.is_promise_due();
+        let permitted =
+            matches!(self.judge(), LeaseValidity::Valid { .. }) && !self.is_promise_due();
         if !permitted {
             self.enforce();
             // Wake the lease thread, which may have read the page before this hold was set.
@@ -164,7 +165,7 @@ impl LeaseGuard {
         permitted
     }
 
-    fn judge(&self) -> Verdict {
+    fn judge(&self) -> LeaseValidity {
         judge(self.arbiter, self.epoch.load(Ordering::SeqCst), self.view(), clock::boottime_ns())
     }
 
@@ -173,11 +174,11 @@ impl LeaseGuard {
     }
 
     /// Sets or releases the gate's lease, superseded and promise holds.
-    fn enforce(&self) -> Verdict {
+    fn enforce(&self) -> LeaseValidity {
         let verdict = self.judge();
         for (reason, held) in [
-            (Hold::Lease, verdict == Verdict::Expired),
-            (Hold::Superseded, verdict == Verdict::Superseded),
+            (Hold::Lease, verdict == LeaseValidity::Expired),
+            (Hold::Superseded, verdict == LeaseValidity::Superseded),
             (Hold::Promise, self.is_promise_due()),
         ] {
             self.set_hold(reason, held);
@@ -211,12 +212,12 @@ impl LeaseGuard {
 
     /// Tells the fencer that it need not kill this VMM, once no vCPU is in the guest and no disk request is
     /// outstanding. Neither restarts until the page's flag has been cleared again.
-    fn tell_if_stopped(&self) {
+    fn report_if_stopped(&self) {
         let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_held(Hold::Lease) && self.gate.is_still() {
             self.tell(true);
             if !self.gate.is_held(Hold::NotStarted) && !self.gate.is_held(Hold::Unlocked) {
-                self.tell_owner();
+                self.notify_owner();
             }
         }
     }
@@ -242,15 +243,15 @@ impl LeaseGuard {
         be_prompt();
         loop {
             let verdict = self.enforce();
-            if verdict == Verdict::Expired {
-                self.tell_if_stopped();
+            if verdict == LeaseValidity::Expired {
+                self.report_if_stopped();
             }
             let wake_at = match verdict {
-                Verdict::Valid { until_ns } => {
+                LeaseValidity::Valid { until_ns } => {
                     let is_review_due =
                         self.gate.is_held(Hold::Unlocked) || self.gate.is_held(Hold::Claim);
                     if is_review_due {
-                        self.tell_owner();
+                        self.notify_owner();
                     }
                     let soon = clock::boottime_ns() + EPOCH_POLL.as_nanos() as u64;
                     match until_ns {

@@ -222,7 +222,7 @@ impl Locks {
 
     /// Stores a lock, and releases the one on the file that had this path before.
     pub fn replace(&mut self, (path, lock): (PathBuf, DiskLock)) {
-        self.let_go(&path);
+        self.release_disk(&path);
         self.disks.push((path, lock));
     }
 
@@ -234,7 +234,7 @@ impl Locks {
     }
 
     /// Releases a disk's lock. All writes to the disk must have finished.
-    pub fn let_go(&mut self, path: &Path) {
+    pub fn release_disk(&mut self, path: &Path) {
         self.disks.retain(|(held, _)| held != path);
     }
 

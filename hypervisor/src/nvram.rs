@@ -167,7 +167,7 @@ impl Nvram {
             this.is_probing.store(false, Ordering::SeqCst);
             // Resume only after clearing the flag, because the retried access may fail and need a new probe.
             if let Some(block) = (this.find)().filter(|it| this.may_repeat(it)) {
-                this.faults.mended(block.disk().index());
+                this.faults.clear_fault(block.disk().index());
             }
         };
         if let Err(error) = thread::Builder::new().name("nvram".into()).spawn(probing) {
@@ -182,10 +182,10 @@ impl Nvram {
 
     /// Reads a range, writes it back if a write has failed, and flushes. Returns whether all of that worked.
     fn probe(&self, offset: u64, bytes: usize, is_write: bool) -> bool {
-        const DESPITE: Option<Hold> = Some(Hold::DiskError);
-        let Some(_pass) = self.faults.gate().try_enter(DESPITE) else { return false };
+        const IGNORED_HOLD: Option<Hold> = Some(Hold::DiskError);
+        let Some(_pass) = self.faults.gate().try_enter(IGNORED_HOLD) else { return false };
         let Some(block) = (self.find)().filter(|it| self.may_repeat(it)) else { return false };
-        block.probe(offset, AlignedBuf::new(bytes).as_mut_slice(), is_write, DESPITE).is_ok()
+        block.probe(offset, AlignedBuf::new(bytes).as_mut_slice(), is_write, IGNORED_HOLD).is_ok()
     }
 }
 

@@ -41,18 +41,18 @@ struct State {
 }
 
 impl State {
-    fn judge(&self) -> Heard {
+    fn judge(&self) -> ServerContact {
         let silent = Duration::from_nanos(clock::boottime_ns().saturating_sub(self.heard_ns));
         match self.longest.checked_sub(silent) {
-            Some(left) if !left.is_zero() => Heard::For(left),
-            _ => Heard::TooLongAgo,
+            Some(left) if !left.is_zero() => ServerContact::For(left),
+            _ => ServerContact::TooLongAgo,
         }
     }
 }
 
 /// Whether the server's lease may have expired, so that another host could hold the locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum ServerContact {
     /// The lease is certain to last at least this much longer.
     For(Duration),
     TooLongAgo,
@@ -72,7 +72,7 @@ impl Silence {
 
     /// Records a successful write that began at `begun_ns`. `then` receives the result and runs under the lock, so
     /// no other check can come in between.
-    pub fn hear(&self, begun_ns: u64, then: impl FnOnce(Heard)) {
+    pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
         let mut state = self.lock();
         if begun_ns > state.heard_ns {
             (state.heard_ns, state.longest) = (begun_ns, longest(state.lease));
@@ -80,8 +80,8 @@ impl Silence {
         then(state.judge());
     }
 
-    /// Like `hear`, without recording a write.
-    pub fn check(&self, then: impl FnOnce(Heard)) -> Heard {
+    /// Like `record_write`, without recording a write.
+    pub fn check(&self, then: impl FnOnce(ServerContact)) -> ServerContact {
         let state = self.lock();
         let heard = state.judge();
         then(heard);
@@ -91,7 +91,7 @@ impl Silence {
     /// Whether the last write is recent enough to start a guest: at least half of the tolerated silence must remain.
     pub fn is_fresh(&self) -> bool {
         let state = self.lock();
-        matches!(state.judge(), Heard::For(left) if left >= state.longest / 2)
+        matches!(state.judge(), ServerContact::For(left) if left >= state.longest / 2)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -126,12 +126,13 @@ mod tests {
     fn a_shorter_lease_applies_at_once_and_a_longer_one_after_the_next_write() {
         let written_ns = clock::boottime_ns() - Duration::from_secs(4).as_nanos() as u64;
         let silence = Silence::new(Duration::from_secs(90), written_ns);
-        assert!(matches!(silence.check(|_| {}), Heard::For(_)));
+        assert!(matches!(silence.check(|_| {}), ServerContact::For(_)));
         for seconds in [3, 90] {
             assert!(silence.set_lease(Duration::from_secs(seconds)));
-            assert_eq!(silence.check(|_| {}), Heard::TooLongAgo, "{seconds}");
+            assert_eq!(silence.check(|_| {}), ServerContact::TooLongAgo, "{seconds}");
         }
-        silence.hear(written_ns + 1, |heard| assert!(matches!(heard, Heard::For(_))));
+        silence
+            .record_write(written_ns + 1, |heard| assert!(matches!(heard, ServerContact::For(_))));
     }
 
     #[test]
@@ -140,10 +141,11 @@ mod tests {
         let silence = Silence::new(Duration::from_secs(3), 0);
         assert!(!silence.is_fresh());
         let long_ago = now.saturating_sub(Duration::from_secs(4).as_nanos() as u64);
-        silence.hear(long_ago, |heard| assert_eq!(heard, Heard::TooLongAgo));
-        silence.hear(now, |heard| assert!(matches!(heard, Heard::For(_))));
+        silence.record_write(long_ago, |heard| assert_eq!(heard, ServerContact::TooLongAgo));
+        silence.record_write(now, |heard| assert!(matches!(heard, ServerContact::For(_))));
         assert!(silence.is_fresh());
-        silence
-            .hear(long_ago, |heard| assert!(matches!(heard, Heard::For(_)), "went back in time"));
+        silence.record_write(long_ago, |heard| {
+            assert!(matches!(heard, ServerContact::For(_)), "went back in time")
+        });
     }
 }

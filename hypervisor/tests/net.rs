@@ -136,13 +136,13 @@ fn a_tap_that_is_there_is_taken_by_one() {
     });
 }
 
-struct Card {
+struct TestNic {
     net: Net,
     ram: Arc<GuestRam>,
     _vm: Vm,
 }
 
-impl Card {
+impl TestNic {
     fn new(options: &NicOptions) -> Self {
         Self::with_pairs(1, options)
     }
@@ -211,7 +211,7 @@ fn what_comes_from_a_false_address_goes_nowhere() {
     in_a_network_of_its_own("what_comes_from_a_false_address_goes_nowhere", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
-        let card = Card::new(&NicOptions::default());
+        let card = TestNic::new(&NicOptions::default());
         let begun = Instant::now();
         let heard = loop {
             card.send(&[packet(mac(5), 1), packet(mac(9), 2), vec![0; 13]]);
@@ -222,7 +222,7 @@ fn what_comes_from_a_false_address_goes_nowhere() {
         };
         assert_eq!(heard, 2);
         let options: NicOptions = "bridge=br0,spoofing=allow".parse::<NicSpec>().unwrap().options;
-        let card = Card::new(&options);
+        let card = TestNic::new(&options);
         while next_mark(&listener, Instant::now() + Duration::from_millis(10)) != Some(1) {
             assert!(begun.elapsed() < LONG, "a NIC that may spoof cannot");
             card.send(&[packet(mac(5), 1)]);
@@ -235,7 +235,7 @@ fn a_cable_is_pulled_and_plugged_in_again() {
     in_a_network_of_its_own("a_cable_is_pulled_and_plugged_in_again", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
-        let card = Card::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
+        let card = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
         card.send(&[packet(mac(9), 1)]);
         assert_eq!((card.status(), next_mark(&listener, Instant::now() + SOON)), (0, None));
         card.net.set_link(LinkState::Up);
@@ -289,7 +289,7 @@ fn a_jumbo_frame_arrives_whole_or_not_at_all() {
         ip("link set br0 mtu 9000");
         let peer = Tap::plug("br0", 0).unwrap();
         peer.set_up(true).unwrap();
-        let card = Card::new(&NicOptions::default());
+        let card = TestNic::new(&NicOptions::default());
         let begun = Instant::now();
         while !peer.is_forwarding() || next_mark(&peer, Instant::now() + SOON) != Some(3) {
             assert!(begun.elapsed() < LONG, "the bridge does not forward");
@@ -321,7 +321,7 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
         ip("link set br0 type bridge forward_delay 3000 stp_state 1");
-        let card = Card::new(&NicOptions::default());
+        let card = TestNic::new(&NicOptions::default());
         card.net.activate(1 << 32, vec![None, None, None]);
         assert_ne!(sysfs("bw1", "brport/state"), "3", "STP holds a new port");
         // This stands in for the end of the forward delay.
@@ -339,7 +339,7 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
 fn a_limited_card_takes_its_time() {
     in_a_network_of_its_own("a_limited_card_takes_its_time", || {
         // The limit is 125,000 bytes per second, with a burst of a tenth of that.
-        let card = Card::new(&NicOptions { mbit_s: 1, ..NicOptions::default() });
+        let card = TestNic::new(&NicOptions { mbit_s: 1, ..NicOptions::default() });
         let begun = Instant::now();
         let large: Vec<u8> = packet(mac(9), 1).into_iter().chain([0; 1400]).collect();
         for _ in 0..3 {
@@ -351,7 +351,7 @@ fn a_limited_card_takes_its_time() {
 }
 
 /// Sets the number of queue pairs through the control queue. Returns whether the NIC accepted it.
-fn command(card: &Card, pairs: u16) -> bool {
+fn command(card: &TestNic, pairs: u16) -> bool {
     let [low, high] = pairs.to_le_bytes();
     card.ram.memory().write_slice(&[4, 0, low, high, 0xff], GuestAddress(DATA)).unwrap();
     card.serve(4, &[at(DATA, 4, NEXT, 1), at(DATA + 4, 1, WRITE, 0)]);
@@ -363,7 +363,7 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
     in_a_network_of_its_own("a_connection_is_answered_by_the_pair_that_it_has_sent_by", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
-        let card = Card::with_pairs(2, &NicOptions::default());
+        let card = TestNic::with_pairs(2, &NicOptions::default());
         assert_eq!(
             (card.net.queue_sizes().len(), command(&card, 0), command(&card, 3)),
             (5, false, false)
@@ -409,18 +409,18 @@ fn acknowledge(ram: &GuestRam) {
 #[test]
 fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
     in_a_network_of_its_own("a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself", || {
-        let source = Card::new(&NicOptions::default());
+        let source = TestNic::new(&NicOptions::default());
         source.net.activate(CAN_ANNOUNCE, vec![None, None, Some(queue())]);
         assert_eq!(source.status(), UP, "a booting guest announces itself");
         let state = source.net.save();
-        let target = Card::new(&NicOptions::default());
+        let target = TestNic::new(&NicOptions::default());
         target.net.restore(&state).unwrap();
         target.net.connect();
         target.wait_status(UP | ANNOUNCE);
 
         // If the NIC is saved before the driver acknowledges, the request stays pending.
         let state = target.net.save();
-        let third = Card::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
+        let third = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
         third.net.restore(&state).unwrap();
         assert_eq!(third.status(), ANNOUNCE);
         acknowledge(&third.ram);
@@ -429,7 +429,7 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
         assert_eq!(third.ram.memory().read_obj::<u8>(GuestAddress(DATA + 2)).unwrap(), 0);
 
         // An acknowledgement that was queued before the restore belongs to the previous host's request.
-        let fourth = Card::new(&NicOptions::default());
+        let fourth = TestNic::new(&NicOptions::default());
         acknowledge(&fourth.ram);
         fourth.net.restore(&state).unwrap();
         fourth.net.connect();

@@ -18,7 +18,7 @@ use tonic::Code;
 const MIB: u64 = 1 << 20;
 
 /// Registers of [`PlugPorts`], and of [`AcpiPm`].
-const COME: u16 = 0;
+const INSERTED: u16 = 0;
 const LEAVING: u16 = 4;
 const EJECT: u16 = 8;
 const STATUS: u16 = 8;
@@ -220,7 +220,7 @@ fn a_guest_reads_each_change_once() {
     let (_, ports) = ports();
     ports.announce(3);
     ports.ask(4);
-    assert_eq!([read(&ports, COME), read(&ports, COME)], [1 << 3, 0]);
+    assert_eq!([read(&ports, INSERTED), read(&ports, INSERTED)], [1 << 3, 0]);
     assert_eq!([read(&ports, LEAVING), read(&ports, LEAVING)], [1 << 4, 0]);
     ports.ask(4);
     assert_eq!(read(&ports, LEAVING), 0, "a repeated request is not signalled");

@@ -18,13 +18,13 @@ const VCPUS: u8 = 2;
 /// The end of the x87 and SSE registers in an XSAVE area.
 const XMM_END: usize = 416;
 
-struct Processors {
+struct Cpus {
     vm: Vm,
     vcpus: Vec<Vcpu>,
     msrs: Vec<u32>,
 }
 
-impl Processors {
+impl Cpus {
     fn new() -> Self {
         Self::with(&Arc::new(GuestRam::new(2 << 20).unwrap()))
     }
@@ -64,7 +64,7 @@ fn stands(msr: &&kvm_msr_entry) -> bool {
 
 #[test]
 fn saved_registers_read_back_unchanged_after_a_restore() {
-    let mut states = Processors::new().save();
+    let mut states = Cpus::new().save();
     states[0].regs.rbx = 0x1234_5678_9abc_def0;
     states[0].debug.db[0] = 0x1000;
     states[0].sregs.cr2 = 0x7000;
@@ -73,7 +73,7 @@ fn saved_registers_read_back_unchanged_after_a_restore() {
     states[0].xsave[512] |= 3;
     // The second vCPU is halted, as on an idle system.
     states[1].mp_state.mp_state = KVM_MP_STATE_HALTED;
-    let mut other = Processors::new();
+    let mut other = Cpus::new();
     other.restore(&states).unwrap();
     for (before, after) in states.iter().zip(other.save()) {
         assert_eq!(after.regs, before.regs);
@@ -95,13 +95,13 @@ fn saved_registers_read_back_unchanged_after_a_restore() {
 
 #[test]
 fn a_rejected_register_is_named_with_its_value() {
-    let mut good = Processors::new().save();
+    let mut good = Cpus::new().save();
     // A register that this host does not know, and that its guest has not used.
     good[1].msrs.insert(5, kvm_msr_entry { index: 0x1234_5678, ..Default::default() });
     let refused = |change: &dyn Fn(&mut VcpuStateV1), words: &[&str]| {
         let mut states = good.clone();
         change(&mut states[1]);
-        let error = Processors::new().restore(&states).unwrap_err();
+        let error = Cpus::new().restore(&states).unwrap_err();
         for word in [&["vCPU 1"], words].concat() {
             assert!(error.contains(word), "`{word}` is not in: {error}");
         }
@@ -122,21 +122,21 @@ fn a_rejected_register_is_named_with_its_value() {
         },
         &["XCR0 0x4000000000000000"],
     );
-    Processors::new().restore(&good).unwrap();
+    Cpus::new().restore(&good).unwrap();
 }
 
 #[test]
 fn a_host_without_sregs2_restores_a_guest_with_pae() {
     const CR0_PE_PG: u64 = 1 | 1 << 31;
     const CR4_PAE: u64 = 1 << 5;
-    let mut states = Processors::new().save();
+    let mut states = Cpus::new().save();
     states[0].sregs.cr0 |= CR0_PE_PG;
     states[0].sregs.cr4 |= CR4_PAE;
     states[0].sregs.cr3 = 0x1020;
     states[0].pdptrs = Some([0; 4]);
     assert_eq!(states[0].touched_pages().collect::<Vec<_>>(), [0x1000]);
     let restore = |states: &[VcpuStateV1], sregs2| {
-        let mut host = Processors::new();
+        let mut host = Cpus::new();
         host.vm.caps.sregs2 = sregs2;
         host.restore(states)
     };
@@ -149,7 +149,7 @@ fn a_host_without_sregs2_restores_a_guest_with_pae() {
 
 #[test]
 fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
-    let mut guest = Processors::new();
+    let mut guest = Cpus::new();
     guest.vm.caps.tsc_control = false;
     let host = guest.vm.processor(&guest.vcpus[0]).unwrap();
     let mut states = guest.save();
@@ -166,7 +166,7 @@ fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
 #[test]
 fn synchronised_tscs_are_aligned_to_the_latest_value() {
     const LATEST: u64 = 1 << 40;
-    let saved = Processors::new().save().remove(0);
+    let saved = Cpus::new().save().remove(0);
     let mut states = [LATEST - 9_000, LATEST, 7].map(|data| {
         let msrs = vec![kvm_msr_entry { index: MSR_IA32_TSC, data, ..Default::default() }];
         VcpuStateV1 { msrs, ..saved.clone() }
@@ -185,12 +185,12 @@ fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
     const DEADLINE_MODE: u8 = 0b100;
     const MASKED: u8 = 1;
     let fires = |mode: u8, in_service: u8| {
-        let mut states = Processors::new().save();
+        let mut states = Cpus::new().save();
         // The APIC is enabled in software, and its timer has no deadline.
         for (offset, byte) in [(0xf1, 1), (0x320, VECTOR), (0x322, mode), (ISR, in_service)] {
             states[0].lapic.regs[offset] = byte as _;
         }
-        let mut restored = Processors::new();
+        let mut restored = Cpus::new();
         restored.restore(&states).unwrap();
         let after = restored.save().remove(0);
         after.msr(MSR_IA32_TSC_DEADLINE).unwrap() != 0 || after.lapic.regs[IRR] as u8 & BIT != 0
@@ -203,7 +203,7 @@ fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
 /// With reinjection, KVM holds each tick back until the guest has acknowledged the one before.
 #[test]
 fn the_pit_ticks_without_acknowledgements() {
-    let mut guest = Processors::new();
+    let mut guest = Cpus::new();
     let mut states = guest.save();
     // An enabled APIC whose LINT0 turns each tick into an NMI, which stays pending.
     (states[0].lapic.regs[0xf1], states[0].lapic.regs[0x351]) = (1, 4);
@@ -265,7 +265,7 @@ fn kvmclock_reports_every_kind_of_pause_to_the_guest() {
     let memory = ram.memory();
     // `jmp $`: an endless loop.
     memory.write_slice(&[0xeb, 0xfe], GuestAddress(CODE.into())).unwrap();
-    let mut guest = Processors::with(&ram);
+    let mut guest = Cpus::with(&ram);
     let mut states = guest.save();
     let clock = states[0].msrs.iter_mut().find(|msr| msr.index == MSR_CLOCK).unwrap();
     clock.data = CLOCK | 1;

@@ -10,7 +10,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 /// Several times the size of each side's stream buffer.
-const MUCH: usize = 300_000;
+const BULK: usize = 300_000;
 
 /// A guest that echoes on every port, and connects to port 5000 of its host.
 fn config() -> Config {
@@ -33,9 +33,9 @@ async fn connect(vmm: &Vmm, port: u32) -> BufReader<UnixStream> {
     client
 }
 
-/// Sends `MUCH` bytes and shuts down the write side. Asserts that all of them come back, followed by end of file.
+/// Sends `BULK` bytes and shuts down the write side. Asserts that all of them come back, followed by end of file.
 async fn assert_echoes(client: BufReader<UnixStream>) {
-    let sent: Vec<u8> = (0..MUCH).map(|at| (at * 7 + at / 251) as u8).collect();
+    let sent: Vec<u8> = (0..BULK).map(|at| (at * 7 + at / 251) as u8).collect();
     let (mut from, mut to) = tokio::io::split(client);
     let mut heard = Vec::new();
     let send = async {
@@ -44,7 +44,7 @@ async fn assert_echoes(client: BufReader<UnixStream>) {
     };
     let both = async { tokio::join!(send, from.read_to_end(&mut heard)).1 };
     soon("an echo", both).await.unwrap();
-    assert!(heard == sent, "{} bytes of {MUCH} came back", heard.len());
+    assert!(heard == sent, "{} bytes of {BULK} came back", heard.len());
 }
 
 /// Accepts the guest's connection, and reads its first line.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use bellwether_member::{AddressNews, LiveIdentity, MemberConfig, MemberRole};
+use bellwether_member::{AddressUpdate, LiveIdentity, MemberConfig, MemberRole};
 use bellwether_pki::{
     AGENT_PORT_ROLES, CONNECTION_WINDOW_BYTES, IdentityFiles, RequireRole, Role, ServeLimits,
     client_config, serve_tls, server_config,
@@ -83,7 +83,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let tls = identity.tls(|files| server_config(files, AGENT_PORT_ROLES)).context("set up TLS")?;
     let (tell, told) = tokio::sync::watch::channel(Vec::new());
     let own_identity = identity.server(move |news| {
-        if let AddressNews::Controllers(controllers) = news {
+        if let AddressUpdate::Controllers(controllers) = news {
             tell.send_replace(controllers);
         }
     });
@@ -109,7 +109,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let packages_interval = capacity::PACKAGES_INTERVAL.saturating_mul(config.patience);
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
-        .with_told_controllers(told)
+        .with_reported_controllers(told)
         .with_ceph(Arc::clone(&ceph))
         .with_capabilities(capabilities);
     tokio::select! {

@@ -2,10 +2,10 @@
 //! first is reached before the command is examined, the second when the work is done and only the reply is left to
 //! send.
 
-use bellwether_agent_core::Order;
+use bellwether_agent_core::AgentCommand;
 use bellwether_failpoint::{active, hold};
 
-pub async fn pass(order: &Order, when: &str) {
+pub async fn pass(order: &AgentCommand, when: &str) {
     if active() {
         hold(&format!("agent.{}.{when}", order.word())).await;
     }

@@ -22,7 +22,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_agent_core::{Isolation, Observation, Order, Pulse, Stamp, Stamped, Verdict};
+use bellwether_agent_core::{
+    AgentCommand, Connectivity, Isolation, Observation, Pulse, Stamp, Stamped,
+};
 use bellwether_claim::{Open, open_undelegated};
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId, VmId, VmState};
@@ -77,7 +79,7 @@ pub struct HeartbeatTask {
     /// How long the node must be cut off before it hands its VMs over; `None` for never.
     handover_after: Option<Duration>,
     isolation: Isolation,
-    verdict: Verdict,
+    verdict: Connectivity,
     beat: u64,
     /// The VMs that were handed over since this node last reached a controller.
     done: BTreeSet<(VmId, Epoch)>,
@@ -118,7 +120,7 @@ impl HeartbeatTask {
             registry,
             handover_after,
             isolation: Isolation::default(),
-            verdict: Verdict::InTouch,
+            verdict: Connectivity::InTouch,
             // Start above the count of any earlier agent of this boot, which also started at the uptime in
             // milliseconds, and added at most one per second.
             beat: clock::now().boot_ns / 1_000_000,
@@ -140,7 +142,7 @@ impl HeartbeatTask {
             let Some(storage) = self.node.session.storage() else { continue };
             let verdict = self.look(&storage).await;
             self.tell(verdict);
-            if let (Verdict::CutOff { for_ns }, Some(after)) = (verdict, self.handover_after)
+            if let (Connectivity::CutOff { for_ns }, Some(after)) = (verdict, self.handover_after)
                 && Duration::from_nanos(for_ns) >= after
             {
                 self.hand_over(&storage).await;
@@ -148,7 +150,7 @@ impl HeartbeatTask {
         }
     }
 
-    async fn look(&mut self, storage: &Path) -> Verdict {
+    async fn look(&mut self, storage: &Path) -> Connectivity {
         let (begun, mut writing) = match self.pending.take() {
             Some(pending) => pending,
             None => (clock::now(), self.begin(storage)),
@@ -209,22 +211,22 @@ impl HeartbeatTask {
     }
 
     /// Records the verdict, and logs it if it has changed.
-    fn tell(&mut self, verdict: Verdict) {
+    fn tell(&mut self, verdict: Connectivity) {
         let old = std::mem::replace(&mut self.verdict, verdict);
         if std::mem::discriminant(&old) == std::mem::discriminant(&verdict) {
             return;
         }
         let after = self.handover_after.map(|after| after.as_secs());
         match verdict {
-            Verdict::InTouch => tracing::info!("a controller is reachable again"),
-            Verdict::Blind => {
+            Connectivity::InTouch => tracing::info!("a controller is reachable again"),
+            Connectivity::Blind => {
                 tracing::warn!("the controllers and the shared storage are both unreachable")
             }
-            Verdict::NoQuorum => tracing::warn!(
+            Connectivity::NoQuorum => tracing::warn!(
                 "no controller is reachable, and storage heartbeats show no sign of a quorum; VMs keep \
                  running"
             ),
-            Verdict::CutOff { .. } => tracing::warn!(
+            Connectivity::CutOff { .. } => tracing::warn!(
                 handover_after_s = after,
                 "node is isolated: only other nodes reach the controllers; if this persists, its VMs \
                  will be handed over with their memory, unless failover is suspended"
@@ -296,8 +298,9 @@ async fn hand_over(
         registry.order(vm, Command { stamped, details })
     };
     tracing::warn!(vm_id = %vm, %epoch, "VM handover started");
-    give(Order::Seal, Details::Seal { storage: storage.to_owned(), compress: false }).await?;
-    give(Order::HandOver, Details::Plain).await?;
+    give(AgentCommand::Seal, Details::Seal { storage: storage.to_owned(), compress: false })
+        .await?;
+    give(AgentCommand::HandOver, Details::Plain).await?;
     tracing::warn!(vm_id = %vm, %epoch, "VM handover complete: state sealed, locks released");
     Ok(())
 }
@@ -422,19 +425,19 @@ mod tests {
         assert_eq!(read(&path).unwrap(), None);
     }
 
-    const PATIENT: Duration = Duration::from_secs(30);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test]
     async fn the_highest_pulse_of_the_others_counts() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, mut peers) = (dir.path(), Peers::new());
         write(&dir.join("1"), &heartbeat(1, 1, 99)).unwrap();
-        let sight = peers.look(dir, NodeId(1), &Readers::All, PATIENT).await;
+        let sight = peers.look(dir, NodeId(1), &Readers::All, LONG_TIMEOUT).await;
         assert_eq!(sight, PeerHeartbeats::default(), "only our own");
         write(&dir.join("2"), &heartbeat(2, 1, 5)).unwrap();
         write(&dir.join("3"), &heartbeat(3, 1, 6)).unwrap();
         std::fs::write(dir.join("4"), "damaged").unwrap();
-        let sight = peers.look(dir, NodeId(1), &Readers::All, PATIENT).await;
+        let sight = peers.look(dir, NodeId(1), &Readers::All, LONG_TIMEOUT).await;
         assert_eq!(sight.pulse, Some(Pulse { term: u64::MAX, ms: 6 }));
         write(&dir.join("unmounted/1"), &heartbeat(1, 3, 1)).unwrap_err();
     }
@@ -446,7 +449,7 @@ mod tests {
         write(&dir.join("2"), &heartbeat(2, 7, 5)).unwrap();
         write(&dir.join("3"), &heartbeat(3, 8, 6)).unwrap();
         let asked = Readers::Watched(vec![NodeId(3), NodeId(9)]);
-        let sight = Peers::new().look(dir, NodeId(1), &asked, PATIENT).await;
+        let sight = Peers::new().look(dir, NodeId(1), &asked, LONG_TIMEOUT).await;
         assert_eq!(sight.beats, [told(heartbeat(3, 8, 6))], "9 has never written any");
     }
 }

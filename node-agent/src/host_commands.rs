@@ -60,8 +60,11 @@ impl CommandsService {
 
     async fn run(&self, request: v1::RunCommandRequest) -> Result<v1::RunCommandReply, Status> {
         let _turn = self.turn.lock().await;
-        let seen =
-            self.node.terms.hear(request.term).map_err(|it| Status::unavailable(it.to_string()))?;
+        let seen = self
+            .node
+            .terms
+            .record_term(request.term)
+            .map_err(|it| Status::unavailable(it.to_string()))?;
         if request.term < seen {
             return Err(Status::failed_precondition(format!(
                 "the node has seen the newer term {seen}"

@@ -65,7 +65,7 @@ impl HostNetworks for NetworksService {
         let config = config(&request).map_err(Status::invalid_argument)?;
         let mut applier = Arc::clone(&self.applier).lock_owned().await;
         let (term, index) = (request.term, request.index);
-        let seen = self.node.terms.hear(term);
+        let seen = self.node.terms.record_term(term);
         let seen =
             seen.map_err(|error| Status::unavailable(format!("{error}; nothing was done")))?;
         if term < seen {

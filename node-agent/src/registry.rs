@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bellwether_agent_core::{Durable, Leftover, Order, Refusal, Stamped};
+use bellwether_agent_core::{AgentCommand, Durable, Leftover, Refusal, Stamped};
 use bellwether_types::{BootId, ClusterId, Epoch, VmId};
 use futures::StreamExt;
 use tokio::sync::mpsc::error::TrySendError;
@@ -148,7 +148,7 @@ impl Registry {
         self.check_term(vm, &command.stamped)?;
         let Stamped { term, epoch, .. } = command.stamped;
         let release =
-            (command.stamped.order == Order::Release).then_some(LastRelease { term, epoch });
+            (command.stamped.order == AgentCommand::Release).then_some(LastRelease { term, epoch });
         let handle = self.handle(vm).map_err(|error| {
             tracing::error!(vm_id = %vm, %error, "cannot read the VM's released epochs");
             Status::unavailable(format!("{error}; nothing was done, retry"))
@@ -175,7 +175,7 @@ impl Registry {
     /// executes the command.
     fn check_term(&self, vm: VmId, stamped: &Stamped) -> Result<(), Status> {
         let (term, order) = (stamped.term, stamped.order.word());
-        let seen = self.node.terms.hear(term).map_err(|error| {
+        let seen = self.node.terms.record_term(term).map_err(|error| {
             tracing::error!(vm_id = %vm, term, %error, "cannot persist the leader's term");
             Status::unavailable(format!("{error}; nothing was done, retry"))
         })?;

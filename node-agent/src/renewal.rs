@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_agent_core::{LeaseAnswer, LeaseRequest, Pulse, Rotation, TRIAL_TIMEOUT_DIVISOR};
+use bellwether_agent_core::{LeaseAnswer, LeaseRequest, PROBE_TIMEOUT_DIVISOR, Pulse, Rotation};
 use bellwether_failpoint::hold;
 use bellwether_member::{KnownController, MemberConfig, Ports};
 use bellwether_pki::{Reloadable, ServerIdentity, connect_channel, refusal_by_peer};
@@ -120,7 +120,7 @@ impl Renewal {
         Self { processor, ..self }
     }
 
-    pub fn with_told_controllers(self, told: watch::Receiver<Vec<KnownController>>) -> Self {
+    pub fn with_reported_controllers(self, told: watch::Receiver<Vec<KnownController>>) -> Self {
         Self { told, ..self }
     }
 
@@ -177,7 +177,7 @@ impl Renewal {
         let Some(home) = self.rotation.begin_trial() else { return Ok(()) };
         let (address, tls) = (home.api_addr(), self.tls.current());
         let client = connect(home, &tls);
-        let at_most = self.answer_max() / TRIAL_TIMEOUT_DIVISOR;
+        let at_most = self.answer_max() / PROBE_TIMEOUT_DIVISOR;
         let (stamped, reply) = self.ask_for_renewal(client.clone(), at_most).await?;
         if reply.register {
             return Err(Status::failed_precondition("it asks for a registration"));
@@ -236,13 +236,13 @@ impl Renewal {
             }
         }
         self.client = None;
-        self.add_told_controllers();
+        self.add_reported_controllers();
         self.rotation.failed()
     }
 
     /// Finds the controllers again after all their addresses have changed. The leader that named them may have been
     /// deposed, so they are only added.
-    fn add_told_controllers(&mut self) {
+    fn add_reported_controllers(&mut self) {
         if !self.told.has_changed().unwrap_or(false) {
             return;
         }
@@ -354,7 +354,7 @@ impl Renewal {
         stamped: LeaseRequest,
         reply: v1::RenewReply,
     ) -> Result<bool, Status> {
-        if let Err(error) = self.node.terms.hear(reply.term) {
+        if let Err(error) = self.node.terms.record_term(reply.term) {
             tracing::error!(node_id = %self.node.id, %error, "cannot persist the leader's term");
         }
         if reply.register {
@@ -377,9 +377,9 @@ impl Renewal {
         if matches!(answer, LeaseAnswer::Granted { .. }) {
             self.node.fencing.granted(reply.term, stamped.stamp);
         }
-        self.ceph.hear(&reply);
-        self.node.session.hear_handover_hold(&reply);
-        self.node.session.hear_pulse(Pulse { term: reply.term, ms: reply.pulse_ms });
+        self.ceph.update_storages(&reply);
+        self.node.session.record_handover_hold(&reply);
+        self.node.session.record_pulse(Pulse { term: reply.term, ms: reply.pulse_ms });
         self.node.session.watch(reply.watch.into_iter().map(NodeId).collect());
         self.learn(&reply.controllers);
         Ok(false)

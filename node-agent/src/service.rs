@@ -7,7 +7,7 @@ mod pre_copy;
 mod readiness;
 mod screen;
 mod selftest;
-mod trial;
+mod storage_probe;
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bellwether_agent_core::{Answer, Order};
+use bellwether_agent_core::{AgentCommand, Answer};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_server::Agent;
 use bellwether_types::ClusterId;
@@ -51,14 +51,14 @@ impl AgentService {
     async fn order(
         &self,
         order: Option<v1::Order>,
-        what: Order,
+        what: AgentCommand,
         details: Details,
     ) -> Result<Reply, Status> {
         let (vm, stamped) = wire::stamped(order, what)?;
         self.registry.order(vm, Command { stamped, details }).await
     }
 
-    async fn plain(&self, order: Option<v1::Order>, what: Order) -> Result<Answer, Status> {
+    async fn plain(&self, order: Option<v1::Order>, what: AgentCommand) -> Result<Answer, Status> {
         match self.order(order, what, Details::Plain).await? {
             Reply::Answer(answer) => Ok(answer),
             other => Err(unexpected(&other)),
@@ -167,7 +167,7 @@ impl Agent for AgentService {
             has_shut_out: Arc::clone(&has_shut_out),
         };
         let details = Details::Prepare(Box::new(prepare));
-        match self.order(request.order, Order::Prepare { arbiter }, details).await? {
+        match self.order(request.order, AgentCommand::Prepare { arbiter }, details).await? {
             Reply::Answer(Answer::Prepared { prepare_us }) => {
                 let shut_out = has_shut_out.load(Ordering::Relaxed);
                 Ok(Response::new(v1::PrepareReply { prepare_us, shut_out }))
@@ -182,7 +182,7 @@ impl Agent for AgentService {
     ) -> Answered<v1::TakeOverReply> {
         let request = request.into_inner();
         let details = Details::TakeOver { wait: wait_of(request.wait_ms) };
-        let reply = match self.order(request.order, Order::TakeOver, details).await? {
+        let reply = match self.order(request.order, AgentCommand::TakeOver, details).await? {
             Reply::Answer(Answer::TakenOver { handover, predecessor }) => v1::TakeOverReply {
                 held: true,
                 handover: handover.map(v1::Handover::from),
@@ -203,7 +203,7 @@ impl Agent for AgentService {
     ) -> Answered<v1::LoadStateReply> {
         let request = request.into_inner();
         let file = wire::state_file(request.file)?;
-        let what = Order::LoadState { hash: file.hash };
+        let what = AgentCommand::LoadState { hash: file.hash };
         match self.order(request.order, what, Details::LoadState { file }).await? {
             Reply::Answer(Answer::Loaded { load_us }) => {
                 Ok(Response::new(v1::LoadStateReply { load_us }))
@@ -216,7 +216,7 @@ impl Agent for AgentService {
         let request = request.into_inner();
         let details =
             Details::Activate { lock_wait: wait_of(request.lock_wait_ms), paused: request.paused };
-        let what = Order::Activate { hash: wire::state_hash(&request.state_hash)? };
+        let what = AgentCommand::Activate { hash: wire::state_hash(&request.state_hash)? };
         match self.order(request.order, what, details).await? {
             Reply::Answer(Answer::Activated(timings)) => {
                 let timings = Some(wire::activate_timings_out(&timings));
@@ -240,7 +240,7 @@ impl Agent for AgentService {
         &self,
         request: Request<v1::EndPreCopyRequest>,
     ) -> Answered<v1::EndPreCopyReply> {
-        self.plain(request.into_inner().order, Order::EndPreCopy).await?;
+        self.plain(request.into_inner().order, AgentCommand::EndPreCopy).await?;
         Ok(Response::new(v1::EndPreCopyReply {}))
     }
 
@@ -269,7 +269,7 @@ impl Agent for AgentService {
         let request = request.into_inner();
         let v1::SealRequest { storage, compress, .. } = request;
         let details = Details::Seal { storage: storage.into(), compress };
-        match self.order(request.order, Order::Seal, details).await? {
+        match self.order(request.order, AgentCommand::Seal, details).await? {
             Reply::Answer(Answer::Sealed(sealed)) => Ok(Response::new(v1::SealReply {
                 file: Some(v1::StateFile::from(&sealed.file)),
                 timings: Some(wire::save_timings_out(&sealed.timings)),
@@ -284,7 +284,8 @@ impl Agent for AgentService {
     ) -> Answered<v1::ClaimBackReply> {
         let request = request.into_inner();
         let file = request.file.map(|file| wire::state_file(Some(file))).transpose()?;
-        let what = Order::ClaimBack { sealed_epoch: bellwether_types::Epoch(request.sealed_epoch) };
+        let what =
+            AgentCommand::ClaimBack { sealed_epoch: bellwether_types::Epoch(request.sealed_epoch) };
         match self.order(request.order, what, Details::ClaimBack { file }).await? {
             Reply::Answer(Answer::ClaimedBack(timings)) => {
                 let timings = Some(wire::activate_timings_out(&timings));
@@ -295,7 +296,7 @@ impl Agent for AgentService {
     }
 
     async fn release(&self, request: Request<v1::ReleaseRequest>) -> Answered<v1::ReleaseReply> {
-        match self.plain(request.into_inner().order, Order::Release).await? {
+        match self.plain(request.into_inner().order, AgentCommand::Release).await? {
             Answer::Released { reason } => {
                 let boot_id = self.registry.boot_id().to_string();
                 Ok(Response::new(v1::ReleaseReply { boot_id, reason }))
@@ -305,7 +306,7 @@ impl Agent for AgentService {
     }
 
     async fn pause_vm(&self, request: Request<v1::PauseVmRequest>) -> Answered<v1::PauseVmReply> {
-        self.plain(request.into_inner().order, Order::Pause).await?;
+        self.plain(request.into_inner().order, AgentCommand::Pause).await?;
         Ok(Response::new(v1::PauseVmReply {}))
     }
 
@@ -313,7 +314,7 @@ impl Agent for AgentService {
         &self,
         request: Request<v1::ResumeVmRequest>,
     ) -> Answered<v1::ResumeVmReply> {
-        self.plain(request.into_inner().order, Order::Resume).await?;
+        self.plain(request.into_inner().order, AgentCommand::Resume).await?;
         Ok(Response::new(v1::ResumeVmReply {}))
     }
 
@@ -321,7 +322,7 @@ impl Agent for AgentService {
         &self,
         request: Request<v1::ShutdownVmRequest>,
     ) -> Answered<v1::ShutdownVmReply> {
-        self.plain(request.into_inner().order, Order::Shutdown).await?;
+        self.plain(request.into_inner().order, AgentCommand::Shutdown).await?;
         Ok(Response::new(v1::ShutdownVmReply {}))
     }
 
@@ -331,13 +332,13 @@ impl Agent for AgentService {
     ) -> Answered<v1::AdjustVmReply> {
         let v1::AdjustVmRequest { order, spec, disk } = request.into_inner();
         let details = Details::Adjust(Box::new(v1::AdjustRequest { spec, disk }));
-        self.order(order, Order::Adjust, details).await?;
+        self.order(order, AgentCommand::Adjust, details).await?;
         Ok(Response::new(v1::AdjustVmReply {}))
     }
 
     async fn plug_vm(&self, request: Request<v1::PlugVmRequest>) -> Answered<v1::PlugReply> {
         let v1::PlugVmRequest { order, wanted } = request.into_inner();
-        match self.order(order, Order::Adjust, Details::Plug { wanted }).await? {
+        match self.order(order, AgentCommand::Adjust, Details::Plug { wanted }).await? {
             Reply::Plugged(has) => Ok(Response::new(has)),
             other => Err(unexpected(&other)),
         }
@@ -348,7 +349,7 @@ impl Agent for AgentService {
         request: Request<v1::ReopenVmDiskRequest>,
     ) -> Answered<v1::ReopenVmDiskReply> {
         let v1::ReopenVmDiskRequest { order, path } = request.into_inner();
-        self.order(order, Order::Adjust, Details::ReopenDisk { path }).await?;
+        self.order(order, AgentCommand::Adjust, Details::ReopenDisk { path }).await?;
         Ok(Response::new(v1::ReopenVmDiskReply {}))
     }
 
@@ -358,7 +359,7 @@ impl Agent for AgentService {
     ) -> Answered<v1::MirrorDiskReply> {
         let v1::MirrorVmDiskRequest { order, mirror } = request.into_inner();
         let mirror = mirror.ok_or_else(|| Status::invalid_argument("`mirror` is missing"))?;
-        match self.order(order, Order::Adjust, Details::MirrorDisk(mirror)).await? {
+        match self.order(order, AgentCommand::Adjust, Details::MirrorDisk(mirror)).await? {
             Reply::Mirrored(reply) => Ok(Response::new(reply)),
             other => Err(unexpected(&other)),
         }
@@ -407,7 +408,7 @@ impl Agent for AgentService {
         &self,
         request: Request<v1::BringBackVmRequest>,
     ) -> Answered<v1::CopyProgress> {
-        self.bring_disks_back(request.into_inner()).await.map(Response::new)
+        self.revert_disks(request.into_inner()).await.map(Response::new)
     }
 
     async fn remove_state(
@@ -418,7 +419,7 @@ impl Agent for AgentService {
         let v1::RemoveStateRequest { storage, purge, checkpoints, .. } = request;
         let kept = checkpoints.map(|kept| kept.tasks);
         let details = Details::RemoveState { storage: storage.into(), purge, kept };
-        match self.order(request.order, Order::RemoveState, details).await? {
+        match self.order(request.order, AgentCommand::RemoveState, details).await? {
             Reply::Removed { files } => {
                 Ok(Response::new(v1::RemoveStateReply { files_removed: files }))
             }
@@ -432,12 +433,14 @@ impl Agent for AgentService {
         &self,
         request: Request<v1::TrialRequest>,
     ) -> Answered<Self::HoldTrialStream> {
-        let held = trial::hold(request.into_inner(), self.registry.cluster()).await?;
+        let held = storage_probe::hold(request.into_inner(), self.registry.cluster()).await?;
         Ok(Response::new(Box::pin(held)))
     }
 
     async fn look_at_trial(&self, request: Request<v1::TrialRequest>) -> Answered<v1::TrialSight> {
-        trial::look(request.into_inner(), self.registry.cluster()).await.map(Response::new)
+        storage_probe::read_probe(request.into_inner(), self.registry.cluster())
+            .await
+            .map(Response::new)
     }
 
     async fn begin_owner_probe(
@@ -471,7 +474,7 @@ impl Agent for AgentService {
     ) -> Answered<Self::ConsoleStream> {
         let mut up = request.into_inner();
         let hello = first_message(&mut up).await?;
-        let vmm = match self.order(hello.order, Order::Console, Details::Plain).await? {
+        let vmm = match self.order(hello.order, AgentCommand::Console, Details::Plain).await? {
             Reply::Connection(vmm) => vmm,
             other => return Err(unexpected(&other)),
         };

@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_agent_core::{
-    HandoverHold, Lease, LeaseAnswer, LeaseRequest, LeaseState, Pulse, Stamp, Standing, is_recent,
+    AdmissionState, HandoverHold, Lease, LeaseAnswer, LeaseRequest, LeaseState, Pulse, Stamp,
+    is_recent,
 };
 use bellwether_lease::{LeaseError, LeasePage};
 use bellwether_proto::v1;
@@ -92,7 +93,7 @@ impl NodeSession {
     }
 
     /// Records the pulse of a reply that a quorum has confirmed.
-    pub fn hear_pulse(&self, pulse: Pulse) {
+    pub fn record_pulse(&self, pulse: Pulse) {
         let mut inner = self.lock();
         inner.pulse = inner.pulse.max(Some(pulse));
     }
@@ -103,7 +104,7 @@ impl NodeSession {
     }
 
     /// Records the handover holds in the reply to a renewal, which last while failover is suspended.
-    pub fn hear_handover_hold(&self, reply: &v1::RenewReply) {
+    pub fn record_handover_hold(&self, reply: &v1::RenewReply) {
         let vms = reply.vm_handover_holds_ms.iter();
         let vms_ms = vms.filter_map(|(vm, ms)| Some((vm.parse().ok()?, *ms))).collect();
         self.lock().handover_hold =
@@ -182,10 +183,10 @@ impl NodeSession {
     }
 
     /// The node's lease and contact state for admitting a command, given the highest known term.
-    pub fn standing(&self, term: u64) -> Standing {
+    pub fn admission_state(&self, term: u64) -> AdmissionState {
         let inner = self.lock();
         let now = clock::now();
-        Standing {
+        AdmissionState {
             term,
             lease_live: inner.lease.is_live(now),
             contact_recent: is_recent(inner.last_contact, now, inner.lease_ms),

@@ -34,9 +34,9 @@ impl Terms {
 
     /// Records a term, and returns the highest one once that is durable. If the write fails, the term still applies for
     /// as long as this agent lives, and the next call writes it again.
-    pub fn hear(&self, term: u64) -> Result<u64, RuntimeError> {
+    pub fn record_term(&self, term: u64) -> Result<u64, RuntimeError> {
         let mut known = self.lock();
-        if let Some(highest) = known.hear(term) {
+        if let Some(highest) = known.record_term(term) {
             self.runtime.save_term(self.cluster, highest)?;
             known.note(highest);
         }
@@ -54,13 +54,13 @@ impl Terms {
     }
 
     /// Records a recovery. Returns false if it is not newer than the known one.
-    pub(crate) fn hear_recovery(&self, notice: &Notice) -> bool {
+    pub(crate) fn record_recovery(&self, notice: &Notice) -> bool {
         let mut known = self.recovery();
-        let is_news = notice.term > known.term;
-        if is_news {
+        let is_new = notice.term > known.term;
+        if is_new {
             known.clone_from(notice);
         }
-        is_news
+        is_new
     }
 
     /// The highest term seen.
@@ -85,12 +85,12 @@ mod tests {
             Terms::open(runtime, cluster(number)).unwrap()
         };
         let terms = open(1);
-        assert_eq!(terms.hear(5).unwrap(), 5);
+        assert_eq!(terms.record_term(5).unwrap(), 5);
         let file = dir.path().join(format!("term.{}.json", cluster(1)));
         std::fs::remove_file(&file).unwrap();
-        assert_eq!(terms.hear(4).unwrap(), 5);
+        assert_eq!(terms.record_term(4).unwrap(), 5);
         assert!(!file.exists(), "written only when it grows");
-        assert_eq!(terms.hear(6).unwrap(), 6);
+        assert_eq!(terms.record_term(6).unwrap(), 6);
         drop(terms);
         assert_eq!(open(1).highest(), 6);
         assert_eq!(open(2).highest(), 0, "another cluster has terms of its own");
@@ -103,10 +103,10 @@ mod tests {
         let terms = Terms::open(runtime, cluster(1)).unwrap();
         let file = dir.path().join(format!("term.{}.json", cluster(1)));
         std::fs::create_dir(&file).unwrap();
-        terms.hear(5).unwrap_err();
+        terms.record_term(5).unwrap_err();
         assert_eq!(terms.highest(), 5);
         std::fs::remove_dir(&file).unwrap();
-        assert_eq!(terms.hear(1).unwrap(), 5);
+        assert_eq!(terms.record_term(1).unwrap(), 5);
         assert!(file.is_file());
     }
 }

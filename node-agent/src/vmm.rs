@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bellwether_agent_core::VmmSight;
+use bellwether_agent_core::VmmReport;
 use bellwether_agent_steps::{Failure, VmmError};
 use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_client::VmmClient;
@@ -115,11 +115,11 @@ impl Vmm {
     }
 
     /// Queries the VMM's status.
-    pub async fn status(&self) -> Result<(v1::VmmStatus, VmmSight), CallError> {
+    pub async fn status(&self) -> Result<(v1::VmmStatus, VmmReport), CallError> {
         let mut client = self.client();
         let call = client.status(v1::StatusRequest {});
         let status = bounded("status", STATUS_MAX, None, call).await?;
-        let sight = wire::sight(&status)
+        let sight = wire::vmm_report(&status)
             .map_err(|error| CallError::Lost { what: "status", detail: error.to_string() })?;
         Ok((status, sight))
     }

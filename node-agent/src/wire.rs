@@ -1,7 +1,8 @@
 //! Conversions between protobuf messages and the core's types.
 
 use bellwether_agent_core::{
-    ActivateTimings, Observation, Order, SaveTimings, SealedState, Stamped, VmmSight, VmmState,
+    ActivateTimings, AgentCommand, Observation, SaveTimings, SealedState, Stamped, VmmReport,
+    VmmState,
 };
 use bellwether_agent_steps as steps;
 use bellwether_proto::{ConvertError, v1};
@@ -33,7 +34,10 @@ pub fn plugged(reply: v1::PlugReply) -> v1::PlugReply {
 }
 
 /// The VM that a command is about, and the command itself.
-pub fn stamped(order: Option<v1::Order>, what: Order) -> Result<(VmId, Stamped), ConvertError> {
+pub fn stamped(
+    order: Option<v1::Order>,
+    what: AgentCommand,
+) -> Result<(VmId, Stamped), ConvertError> {
     let order = order.ok_or(ConvertError::Missing("order"))?;
     let vm = vm_id(&order.vm_id)?;
     let boot = boot_id(&order.boot_id)?;
@@ -87,13 +91,13 @@ pub fn state_file(file: Option<v1::StateFile>) -> Result<StateFileRef, ConvertEr
 }
 
 /// Converts a VMM's status.
-pub fn sight(status: &v1::VmmStatus) -> Result<VmmSight, ConvertError> {
+pub fn vmm_report(status: &v1::VmmStatus) -> Result<VmmReport, ConvertError> {
     let state = VmmState::from_word(&status.state).ok_or_else(|| ConvertError::Invalid {
         field: "state",
         value: cut(&status.state),
         expected: "expected a state listed in vmm.proto",
     })?;
-    Ok(VmmSight {
+    Ok(VmmReport {
         state,
         epoch: Epoch(status.epoch),
         locked: status.locked,
@@ -188,7 +192,7 @@ mod tests {
         let short = "€".repeat(TEXT_BYTES_MAX / 3);
         let status =
             v1::VmmStatus { state: "running".into(), reason: long.clone(), ..<_>::default() };
-        assert_eq!(sight(&status).unwrap().reason, short);
+        assert_eq!(vmm_report(&status).unwrap().reason, short);
         assert_eq!(status_in(&tonic::Status::internal(long.clone())).message, short);
 
         let disks = [vec![long.clone()], vec!["/disk".to_owned(); 100]].concat();

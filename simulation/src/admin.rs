@@ -27,7 +27,7 @@ const CONNECT_MAX: Nanos = SECOND;
 
 /// The reply that the administrator received.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Told {
+pub enum AdminReply {
     Done(Outcome),
     Refused(String),
     /// The request may have been carried out.
@@ -35,19 +35,19 @@ pub enum Told {
 }
 
 /// Retries the call until a controller has started it. The oracle counts each attempt as a separate operation.
-pub async fn ask(world: &Shared, call: ApiCall) -> Told {
+pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
     if let ApiCall::Change(change) = &call
         && world.committed(|state| state.version < change.min_version())
     {
-        return Told::Refused("this request needs a higher cluster version".into());
+        return AdminReply::Refused("this request needs a higher cluster version".into());
     }
     for _ in 0..TRIES {
-        let controller = world.chance.borrow_mut().within(1, world.cluster.controllers);
+        let controller = world.shared_rng.borrow_mut().within(1, world.cluster.controllers);
         let operation = world.oracle.borrow_mut().order.called();
         let api = Api { forwarded: false, operation: Some(operation), call: call.clone() };
         let request = crate::wire::Request::Api(Box::new(api));
         let to = Address::Controller(controller);
-        if !world.net.hears(HOST, to) {
+        if !world.net.can_reach(HOST, to) {
             // The connection fails, so the request is never sent.
             let checked = world.oracle.borrow_mut().order.undone(operation);
             world.oracle.borrow_mut().in_order(checked);
@@ -59,13 +59,13 @@ pub async fn ask(world: &Shared, call: ApiCall) -> Told {
             Ok(Response::Api(ApiReply::Done { outcome, index })) => {
                 acknowledged(world, &call, operation, index, &outcome);
                 return match outcome {
-                    Outcome::Rejected(rejection) => Told::Refused(rejection.text),
-                    outcome => Told::Done(outcome),
+                    Outcome::Rejected(rejection) => AdminReply::Refused(rejection.text),
+                    outcome => AdminReply::Done(outcome),
                 };
             }
             Ok(Response::Api(ApiReply::Shown { vm, index })) => {
                 shown(world, &call, operation, index, vm.as_deref());
-                return Told::Done(Outcome::Unchanged);
+                return AdminReply::Done(Outcome::Unchanged);
             }
             // The controller says that nothing was done.
             Err(CallError::Status(status)) if status.code == Code::Unavailable => {
@@ -74,12 +74,12 @@ pub async fn ask(world: &Shared, call: ApiCall) -> Told {
                 world.sleep(HOST, 500 * MS).await;
             }
             Err(CallError::Status(status)) if status.code != Code::Unknown => {
-                return Told::Refused(status.message);
+                return AdminReply::Refused(status.message);
             }
-            _ => return Told::Unknown,
+            _ => return AdminReply::Unknown,
         }
     }
-    Told::Unknown
+    AdminReply::Unknown
 }
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
@@ -103,7 +103,7 @@ fn shown(world: &Shared, call: &ApiCall, operation: u64, index: u64, vm: Option<
 /// Creates the cluster, its nodes and its VMs. With `wait`, waits for the nodes first, and after each VM until its task
 /// has ended or the VM is pending.
 pub async fn found(world: &Shared, wait: bool) {
-    let id = ClusterId::from_uuid(world.chance.borrow_mut().uuid());
+    let id = ClusterId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let first =
         Member { id: 1, name: "n1".into(), address: "127.0.0.1".into(), ports: Ports::default() };
     insist(world, Change::InitCluster { id, name: "sim".into(), storage: "/s".into(), first })
@@ -165,14 +165,14 @@ async fn settle_nodes(world: &Shared) {
 async fn insist(world: &Shared, change: Change) {
     while !matches!(
         ask(world, ApiCall::Change(change.clone())).await,
-        Told::Done(_) | Told::Refused(_)
+        AdminReply::Done(_) | AdminReply::Refused(_)
     ) {
         world.sleep(HOST, 300 * MS).await;
     }
 }
 
-async fn create(world: &Shared, setup: &VmSetup) -> Told {
-    let id = VmId::from_uuid(world.chance.borrow_mut().uuid());
+async fn create(world: &Shared, setup: &VmSetup) -> AdminReply {
+    let id = VmId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let patch = setup.rules.patch(|name| world.find_vm(name));
     let mut spec = VmSpec {
         name: setup.name.clone(),
@@ -200,7 +200,7 @@ async fn create(world: &Shared, setup: &VmSetup) -> Told {
         }
     };
     let created = ask(world, ApiCall::Change(change)).await;
-    if setup.start && matches!(created, Told::Done(_)) {
+    if setup.start && matches!(created, AdminReply::Done(_)) {
         return ask(
             world,
             ApiCall::Begin { vm: id, kind: TaskKind::Start, node: setup.on.map(NodeId) },
@@ -222,17 +222,17 @@ pub async fn request(world: Shared, request: Request) {
             Request::Balance => crate::availability::balance(&world).await,
             Request::MoveDisk { vm } => crate::disk_move::move_disk(&world, vm).await,
             Request::Create { vm } => create(&world, vm).await,
-            _ => Told::Refused("there is no such VM".into()),
+            _ => AdminReply::Refused("there is no such VM".into()),
         },
     };
     if reads {
         return;
     }
     let (word, answer) = match &told {
-        Told::Done(Outcome::Unchanged) => ("done", Some("nothing to do".to_owned())),
-        Told::Done(_) => ("done", None),
-        Told::Refused(text) => ("refused", Some(format!("refused: {text}"))),
-        Told::Unknown => ("unknown", Some("outcome unknown".to_owned())),
+        AdminReply::Done(Outcome::Unchanged) => ("done", Some("nothing to do".to_owned())),
+        AdminReply::Done(_) => ("done", None),
+        AdminReply::Refused(text) => ("refused", Some(format!("refused: {text}"))),
+        AdminReply::Unknown => ("unknown", Some("outcome unknown".to_owned())),
     };
     world.hit("admin", word);
     if let Some(answer) = answer {
@@ -321,7 +321,7 @@ fn call(world: &Shared, request: &Request) -> Option<ApiCall> {
 }
 
 /// Restarts VMs one by one: each is stopped and started, or restored.
-pub async fn start_anew(world: Shared, vms: Vec<VmId>) {
+pub async fn restart_vms(world: Shared, vms: Vec<VmId>) {
     for vm in vms {
         let place = world.committed(|state| state.vms.get(&vm).map(|vm| vm.place.clone()));
         match place {
@@ -338,7 +338,8 @@ pub async fn start_anew(world: Shared, vms: Vec<VmId>) {
 
 /// Requests a task until it has started, then waits for it to end.
 async fn until_done(world: &Shared, vm: VmId, kind: TaskKind) {
-    while !matches!(ask(world, ApiCall::Begin { vm, kind, node: None }).await, Told::Done(_)) {
+    while !matches!(ask(world, ApiCall::Begin { vm, kind, node: None }).await, AdminReply::Done(_))
+    {
         world.sleep(HOST, 500 * MS).await;
     }
     while world.committed(|state| state.vms.get(&vm).is_some_and(|vm| vm.task.is_some())) {

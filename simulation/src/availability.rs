@@ -6,7 +6,7 @@ use bellwether_core::placement::balance::{self, Loads, Mode, Plan, Usage};
 use bellwether_core::{Liveness, Outcome, Place, Runner, State, Step, Vm};
 use bellwether_types::VmId;
 
-use crate::admin::{self, HOST, Told};
+use crate::admin::{self, AdminReply, HOST};
 use crate::kernel::MS;
 use crate::rng::Rng;
 use crate::wire::ApiCall;
@@ -38,22 +38,22 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
 }
 
 /// `bell cluster balance`, with guests that use all their vCPUs and memory. It migrates one VM at a time.
-pub async fn balance(world: &Shared) -> Told {
-    let mut told = Told::Done(Outcome::Unchanged);
+pub async fn balance(world: &Shared) -> AdminReply {
+    let mut told = AdminReply::Done(Outcome::Unchanged);
     for _ in 0..balance::MOVES_MAX {
         let plan = world.committed(|state| plan(state, |_| 100));
         if let Some(why) = plan.obstacle {
-            return Told::Refused(why);
+            return AdminReply::Refused(why);
         }
         let Some(next) = plan.moves.first() else { break };
         told = admin::ask(world, ApiCall::Change(next.begin(Some(BY)))).await;
-        let Told::Done(Outcome::Task(id)) = told else { break };
+        let AdminReply::Done(Outcome::Task(id)) = told else { break };
         let outcome = || world.committed(|state| state.tasks.get(&id)?.outcome.clone());
         while outcome().is_none() {
             world.sleep(HOST, 100 * MS).await;
         }
         if let Some(Err(why)) = outcome() {
-            return Told::Refused(why);
+            return AdminReply::Refused(why);
         }
     }
     told
@@ -68,7 +68,7 @@ fn plan(state: &State, mut busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
             let cpu_us = u64::from(vm.spec.vcpus) * busy_percent(vm) * 10_000;
             (vm.id, Usage { cpu_us, memory_kib: vm.spec.memory_mib << 10 })
         });
-        loads.hear(node.id, node.vcpus.min(8), used, (now, 0));
+        loads.record_report(node.id, node.vcpus.min(8), used, (now, 0));
     }
     balance::plan(state, &loads, Mode::Requested, now)
 }

@@ -10,7 +10,7 @@ use bellwether_core::storage::catalog::{
 use bellwether_core::storage::disk_move::{DiskMoveChange, Relocation};
 use bellwether_core::{State, StepEvent, TaskKind, Vm, version};
 
-use crate::admin::{self, Told};
+use crate::admin::{self, AdminReply};
 use crate::provisioning;
 use crate::rng::Rng;
 use crate::wire::ApiCall;
@@ -30,16 +30,18 @@ pub async fn run(world: Shared, until_ms: u64) {
 }
 
 /// Carries out `bell vm disk move` of a scenario.
-pub async fn move_disk(world: &Shared, name: &str) -> Told {
+pub async fn move_disk(world: &Shared, name: &str) -> AdminReply {
     let number = world.kernel.now();
     let changes = world.committed(|state| {
         let vm = state.find_vm(name)?;
         let to = target_path(vm, number);
         Some([add_target(to.clone(), number), begin(vm, to, false)?])
     });
-    let Some([add, begin]) = changes else { return Told::Refused("there is no such VM".into()) };
+    let Some([add, begin]) = changes else {
+        return AdminReply::Refused("there is no such VM".into());
+    };
     match admin::ask(world, ApiCall::Change(add)).await {
-        Told::Done(_) => admin::ask(world, ApiCall::Change(begin)).await,
+        AdminReply::Done(_) => admin::ask(world, ApiCall::Change(begin)).await,
         other => other,
     }
 }
@@ -112,7 +114,7 @@ pub fn count(world: &World, after: &State, change: &Change) {
 }
 
 /// Describes an unfinished disk move, if there is one.
-pub fn unrest(state: &State) -> Option<String> {
+pub fn why_not_converged(state: &State) -> Option<String> {
     let vm = state.vms.values().find(|vm| vm.profile.disk_move.is_some())?;
     Some(format!("the disk move of {} is undecided", vm.spec.name))
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bellwether_types::{BootId, NodeId};
 
 use crate::kernel::{HostId, MS, ProcId};
-use crate::net::Weather;
+use crate::net::NetworkFaults;
 use crate::scenario::Fault;
 use crate::world::Shared;
 use crate::{agent, controller, fencer, vmm};
@@ -104,12 +104,12 @@ fn inject_further(world: &Shared, fault: Fault) {
         }
         Fault::CutStorage { node, for_ms } => {
             world.storage.cut(HostId(node));
-            later(world, for_ms, move |world| world.storage.mend(HostId(node)));
+            later(world, for_ms, move |world| world.storage.heal(HostId(node)));
         }
         Fault::Weather { loss_permille, repeat_permille, extra_ms, for_ms } => {
             let extra_ns = extra_ms * MS;
-            world.net.set_weather(Weather { loss_permille, repeat_permille, extra_ns });
-            later(world, for_ms, |world| world.net.set_weather(Weather::default()));
+            world.net.set_weather(NetworkFaults { loss_permille, repeat_permille, extra_ns });
+            later(world, for_ms, |world| world.net.set_weather(NetworkFaults::default()));
         }
         Fault::LoseAnswers { node, for_ms } => {
             world.net.lose_answers(HostId(node), true);
@@ -137,11 +137,11 @@ fn later(world: &Shared, for_ms: u64, undo: impl FnOnce(&Shared) + 'static) {
 pub fn heal(world: &Shared) {
     world.say("heal", "all faults end");
     world.healed.set(true);
-    world.net.mend_all();
+    world.net.heal_all();
     world.storage.server(|server| (server.full, server.failing) = (false, false));
     for node in 1..=world.cluster.nodes.max(world.cluster.controllers) {
         let host = HostId(node);
-        world.storage.mend(host);
+        world.storage.heal(host);
         world.disk(node).borrow_mut().fault = None;
         if world.kernel.is_frozen(host) {
             thaw(world, node);
@@ -183,7 +183,7 @@ pub fn power_on(world: &Shared, node: u64) {
     if world.kernel.is_up(host) {
         return;
     }
-    let boot_id = BootId::from_uuid(world.chance.borrow_mut().uuid());
+    let boot_id = BootId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let now = world.kernel.now();
     world.kernel.change_host(host, |host| {
         (host.up, host.boot_id, host.booted_at, host.suspended_ns) = (true, boot_id, now, 0);
@@ -241,7 +241,7 @@ fn stop(world: &Shared, process: Option<ProcId>, for_ms: u64) {
 
 fn cut(world: &Shared, from: u64, to: u64, for_ms: u64) {
     world.net.cut(HostId(from), HostId(to));
-    later(world, for_ms, move |world| world.net.mend(HostId(from), HostId(to)));
+    later(world, for_ms, move |world| world.net.heal(HostId(from), HostId(to)));
 }
 
 fn end_guest(world: &Shared, vm: &str, reason: Option<&str>) {

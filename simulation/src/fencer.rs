@@ -10,7 +10,7 @@
 
 use std::rc::Rc;
 
-use bellwether_agent_core::fencing::{self, Dependents, Grant, Petting, Verdict, Vmm};
+use bellwether_agent_core::fencing::{self, Dependents, FencerDecision, Grant, Petting, Vmm};
 use bellwether_types::{Arbiter, NodeId, WatchdogBound, WatchdogTiming};
 
 use crate::faults;
@@ -147,7 +147,7 @@ fn look(world: &Shared, node: NodeId, stop_ns: Nanos) -> Dependents {
             Some(process) if world.has_ended(process) => Dependents::None,
             Some(process) => {
                 let verdict = fencing::verdict(vmm, now, stop_ns);
-                if verdict == Verdict::Kill && world.kernel.lives(process) {
+                if verdict == FencerDecision::Kill && world.kernel.lives(process) {
                     world.hit("fencer", "kills a VMM");
                     let name = world.kernel.name_of(process);
                     world.say(
@@ -172,7 +172,7 @@ fn arm(world: &Shared, node: NodeId, watchdog: Watchdog) {
     if world.watchdogs.borrow().contains_key(&node) {
         return pet(world, node);
     }
-    let late = world.chance.borrow_mut().below(100);
+    let late = world.shared_rng.borrow_mut().below(100);
     let (now, serial) = (world.kernel.now(), world.kernel.events());
     let period = watchdog.period_ms() * MS / 1_000 * (1_000 + late);
     let hardware = matches!(watchdog, Watchdog::Hardware { .. });
@@ -209,8 +209,8 @@ fn fire(world: &Shared, node: NodeId, kernel: &Kernel) {
     world.watchdogs.borrow_mut().remove(&node);
     let boot = world.boot(node);
     let (last, boots) = {
-        let mut chance = world.chance.borrow_mut();
-        (chance.below(RESET_MAX), chance.within(BOOT.0, BOOT.1))
+        let mut shared_rng = world.shared_rng.borrow_mut();
+        (shared_rng.below(RESET_MAX), shared_rng.within(BOOT.0, BOOT.1))
     };
     let there = Rc::clone(world);
     kernel.after(last, move |kernel| {

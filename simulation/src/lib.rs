@@ -11,7 +11,7 @@
 //!
 //! A [`Scenario`] is data: a [`Cluster`], and [`Timed`] events, which are an administrator's [`Request`]s or
 //! [`Fault`]s with their durations. [`run`] executes it and returns a [`Run`]: the decision log with virtual times,
-//! a hash over every event, the coverage, and the [`Verdict`]. The same scenario gives the same run, bit for bit.
+//! a hash over every event, the coverage, and the [`RunResult`]. The same scenario gives the same run, bit for bit.
 //!
 //! ```
 //! use bellwether_simulation::{Cluster, Event, Fault, Scenario, Timed, Verdict, run};
@@ -80,10 +80,10 @@ mod world;
 pub use coverage::Coverage;
 pub use maintain::Maintain;
 pub use raft::DiskFault;
-pub use run::{Line, Run, Verdict, run};
+pub use run::{Line, Run, RunResult, run};
 pub use scenario::{
-    Cluster, Equipment, Event, Fault, NodeSize, Opening, PowerSwitch, Request, Rules, Scenario,
-    Timed, VmSetup, Watchdog,
+    Cluster, Equipment, Event, Fault, FenceDeviceBehaviour, NodeSize, Opening, Request, Rules,
+    Scenario, Timed, VmSetup, Watchdog,
 };
 pub use storage::StorageKind;
 pub use upgrade::Install;

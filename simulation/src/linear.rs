@@ -34,7 +34,7 @@ struct Operation {
 
 /// The linearizability checker; see the module documentation. A failed check describes the violation.
 #[derive(Default)]
-pub struct Order {
+pub struct Linearizability {
     operations: BTreeMap<u64, Operation>,
     told: u64,
     last: u64,
@@ -45,7 +45,7 @@ pub struct Order {
 
 pub type Checked = Result<(), String>;
 
-impl Order {
+impl Linearizability {
     /// Records the start of an operation, and returns its number.
     pub fn called(&mut self) -> u64 {
         let number = self.operations.len() as u64 + 1;
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn later_calls_must_see_acknowledged_writes() {
-        let mut order = Order::default();
+        let mut order = Linearizability::default();
         let write = order.called();
         order.entered(1, Some(write)).unwrap();
         let beside = order.called();
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn refused_operation_must_never_be_committed() {
-        let mut order = Order::default();
+        let mut order = Linearizability::default();
         let (refused, unknown, lost) = (order.called(), order.called(), order.called());
         order.undone(refused).unwrap();
         assert!(order.entered(1, Some(refused)).unwrap_err().contains("nothing was done"));

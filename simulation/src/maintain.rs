@@ -110,8 +110,8 @@ impl std::fmt::Display for Maintain {
 
 pub fn controllers(world: &World, leader: u64) -> Controllers {
     let ids = || 1..=world.cluster.controllers;
-    let hears = |id| world.net.hears(HostId(leader), Address::Controller(id));
-    let voters = Voters(ids().map(|id| (id, id == leader || hears(id))).collect());
+    let can_reach = |id| world.net.can_reach(HostId(leader), Address::Controller(id));
+    let voters = Voters(ids().map(|id| (id, id == leader || can_reach(id))).collect());
     Controllers { leader, voters, by_node: ids().map(|id| (NodeId(id), id)).collect() }
 }
 
@@ -231,7 +231,7 @@ fn wind_up(state: &State, _: &mut Rng) -> Option<(&'static str, Change)> {
 }
 
 /// Describes the maintenance that keeps the cluster from converging, if any.
-pub fn unrest(state: &State) -> Option<String> {
+pub fn why_not_converged(state: &State) -> Option<String> {
     let it = state.running_maintenance()?;
     Some(format!("the maintenance is stuck at {}", it.step.as_str()))
 }

@@ -21,7 +21,7 @@ use crate::wire::{CallError, Request, Response, Status};
 /// The time after which a silent connection is closed.
 const KEEP_ALIVE: Nanos = 5 * SECOND;
 /// The maximum delay, after a partition heals, of a message that it held up.
-const HELD_UP_MAX: Nanos = 2 * SECOND;
+const HEAL_DELAY_MAX: Nanos = 2 * SECOND;
 /// The maximum delay of a duplicated message.
 const REPEAT_MAX: Nanos = 8 * SECOND;
 
@@ -39,7 +39,7 @@ pub type Handler = Rc<dyn Fn(Request, Responder)>;
 
 /// Faults that affect the whole network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Weather {
+pub struct NetworkFaults {
     pub loss_permille: u32,
     pub repeat_permille: u32,
     /// The maximum extra delay, which applies to one message in eight.
@@ -53,7 +53,7 @@ struct State {
     cut: BTreeSet<(HostId, HostId)>,
     /// Messages held up inside the network. They outlive their senders.
     held_up: Vec<(HostId, HostId, Delivery)>,
-    weather: Weather,
+    weather: NetworkFaults,
     /// Hosts whose replies to commands are lost.
     broken: BTreeSet<HostId>,
 }
@@ -74,7 +74,7 @@ impl Net {
             listening: BTreeMap::new(),
             cut: BTreeSet::new(),
             held_up: Vec::new(),
-            weather: Weather::default(),
+            weather: NetworkFaults::default(),
             broken: BTreeSet::new(),
         };
         Self { kernel: kernel.clone(), state: Rc::new(RefCell::new(state)) }
@@ -92,7 +92,7 @@ impl Net {
         drop(gone);
     }
 
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_weather(&self, weather: NetworkFaults) {
         self.state.borrow_mut().weather = weather;
     }
 
@@ -112,7 +112,7 @@ impl Net {
     }
 
     /// Restores the link, and delivers some of the messages that were held up.
-    pub fn mend(&self, from: HostId, to: HostId) {
+    pub fn heal(&self, from: HostId, to: HostId) {
         let mut state = self.state.borrow_mut();
         state.cut.remove(&(from, to));
         let held = std::mem::take(&mut state.held_up);
@@ -120,15 +120,15 @@ impl Net {
         let (open, still): (Vec<_>, Vec<_>) = held.into_iter().partition(is_open);
         state.held_up = still;
         for (.., delivery) in open {
-            let delay = state.rng.below(HELD_UP_MAX);
+            let delay = state.rng.below(HEAL_DELAY_MAX);
             self.kernel.after(delay, move |_| delivery(false));
         }
     }
 
-    pub fn mend_all(&self) {
+    pub fn heal_all(&self) {
         let cut: Vec<_> = self.state.borrow().cut.iter().copied().collect();
-        cut.into_iter().for_each(|(from, to)| self.mend(from, to));
-        self.set_weather(Weather::default());
+        cut.into_iter().for_each(|(from, to)| self.heal(from, to));
+        self.set_weather(NetworkFaults::default());
         self.state.borrow_mut().broken.clear();
     }
 
@@ -152,7 +152,7 @@ impl Net {
             }
             return held;
         }
-        let Weather { loss_permille, repeat_permille, extra_ns } = state.weather;
+        let NetworkFaults { loss_permille, repeat_permille, extra_ns } = state.weather;
         if state.rng.permille(loss_permille) {
             return false;
         }
@@ -221,14 +221,14 @@ impl Net {
             if left == 0 {
                 return Err(CallError::Timeout);
             }
-            if from != target && !self.hears(from, to) {
+            if from != target && !self.can_reach(from, to) {
                 return Err(CallError::Lost);
             }
         }
     }
 
     /// Whether the other side's program would answer a ping.
-    pub fn hears(&self, from: HostId, to: Address) -> bool {
+    pub fn can_reach(&self, from: HostId, to: Address) -> bool {
         let target = self.host_of(to);
         let process = self.state.borrow().listening.get(&to).map(|(process, _)| *process);
         let runs = process.is_some_and(|it| self.kernel.lives(it) && !self.kernel.is_standing(it));

@@ -14,7 +14,7 @@ use bellwether_core::{Attempt, Desired, Outcome, Place, State, Step, StepEvent, 
 use bellwether_types::{BootId, Epoch, FenceProof, NodeId, VmId};
 
 use crate::kernel::{HostId, Kernel, MS, Nanos, ProcId, SECOND};
-use crate::linear::{Checked, Order};
+use crate::linear::{Checked, Linearizability};
 use crate::raft::Applied;
 use crate::storage::{DiskRecord, Storage};
 use crate::wire::{claim_path, disk_of, disk_path};
@@ -77,7 +77,7 @@ pub struct Oracle {
     /// When each term had its first entry.
     leaders: BTreeMap<u64, Nanos>,
     /// The linearizability checker for the API's replies.
-    pub order: Order,
+    pub order: Linearizability,
     /// A recovery has lost a part of the log, and with it the order of the API.
     is_recovered: bool,
 }
@@ -101,7 +101,7 @@ impl Oracle {
             handed_over: BTreeSet::new(),
             begun: Vec::new(),
             leaders: BTreeMap::new(),
-            order: Order::default(),
+            order: Linearizability::default(),
             is_recovered: false,
         }
     }
@@ -159,7 +159,7 @@ impl Oracle {
     }
 
     /// Checks that a recovery keeps every running guest, and never records a place that could start a second copy.
-    fn check_verdict(&mut self, verdict: &bellwether_core::recovery::Verdict) {
+    fn check_verdict(&mut self, verdict: &bellwether_core::recovery::ReconstructedVm) {
         let runs = |(process, fact): (&ProcId, &Fact)| {
             let is_it = fact.vm == verdict.vm && fact.open && self.kernel.lives(*process);
             (is_it && self.writes(verdict.vm, *process)).then_some(fact.epoch)
@@ -568,7 +568,7 @@ impl Oracle {
     }
 
     /// Records that an agent has accepted a leader of this term.
-    pub fn heard(&mut self, node: NodeId, boot: BootId, term: u64) {
+    pub fn record_term(&mut self, node: NodeId, boot: BootId, term: u64) {
         let highest = self.terms.entry((node, boot)).or_default();
         *highest = term.max(*highest);
     }
@@ -576,7 +576,7 @@ impl Oracle {
     /// Checks a command of this term that an agent executes. `kept` is the term that a restarted agent would know.
     pub fn obeyed(&mut self, node: NodeId, boot: BootId, (term, kept): (u64, u64), what: &str) {
         let heard = self.terms.get(&(node, boot)).copied().unwrap_or(0);
-        self.heard(node, boot, term);
+        self.record_term(node, boot, term);
         self.check(term >= heard, || {
             format!("1: node {node} executes {what} of term {term} after it has seen term {heard}")
         });

@@ -78,7 +78,7 @@ pub fn count(world: &World, change: &Change) {
 
 /// Describes outstanding placement work: a return, a migration that follows a group, or the correction of a hard
 /// affinity group.
-pub fn unrest(state: &State) -> Option<String> {
+pub fn why_not_converged(state: &State) -> Option<String> {
     let placement = &state.placement;
     let returning = placement.origins.keys().filter(|vm| state.return_due(**vm).is_some());
     if let Some(vm) = returning.chain(placement.followers.keys()).next() {

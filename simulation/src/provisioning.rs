@@ -15,7 +15,7 @@ use bellwether_core::{Outcome, State, TaskKind, Vm, version};
 use bellwether_types::vm::{DiskSpec, NicSpec, VmOptions, VmSpec};
 use bellwether_types::{Arbiter, RestartPolicy, VmId, VmRules};
 
-use crate::admin::{self, HOST, Told};
+use crate::admin::{self, AdminReply, HOST};
 use crate::kernel::MS;
 use crate::rng::Rng;
 use crate::wire::ApiCall;
@@ -51,7 +51,7 @@ pub async fn send(
         });
         if let Some((name, change)) = next.flatten() {
             let told = admin::ask(&world, ApiCall::Change(change)).await;
-            if matches!(told, Told::Done(outcome) if outcome != Outcome::Unchanged) {
+            if matches!(told, AdminReply::Done(outcome) if outcome != Outcome::Unchanged) {
                 world.hit(group, name);
             }
         }
@@ -60,7 +60,7 @@ pub async fn send(
 }
 
 /// Describes a network or disk that has not converged, if any.
-pub fn unrest(state: &State) -> Option<String> {
+pub fn why_not_converged(state: &State) -> Option<String> {
     let is_served = |overlay: &Overlay| {
         overlay.gateway.and_then(|node| state.nodes.get(&node)).is_some_and(|node| node.is_online())
     };
@@ -68,7 +68,7 @@ pub fn unrest(state: &State) -> Option<String> {
     let unserved = networks.find(|(_, network)| !network.overlay.as_ref().is_none_or(is_served));
     unserved
         .map(|(name, _)| format!("network {name} has no gateway"))
-        .or_else(|| crate::disk_move::unrest(state))
+        .or_else(|| crate::disk_move::why_not_converged(state))
 }
 
 pub fn any_volume(state: &State, rng: &mut Rng) -> Option<String> {

@@ -7,8 +7,8 @@ use bellwether_types::{ClusterPatch, Failback, PreCopy, RestartPolicy, Strength}
 use crate::raft::DiskFault;
 use crate::rng::Rng;
 use crate::scenario::{
-    Cluster, Equipment, Event, Fault, NodeSize, Opening, PowerSwitch, Request, Resize, Rules,
-    Scenario, Timed, VmSetup, Watchdog,
+    Cluster, Equipment, Event, Fault, FenceDeviceBehaviour, NodeSize, Opening, Request, Resize,
+    Rules, Scenario, Timed, VmSetup, Watchdog,
 };
 use crate::storage::StorageKind;
 
@@ -266,12 +266,12 @@ fn watchdog(rng: &mut Rng) -> Option<Watchdog> {
     }
 }
 
-fn switch(rng: &mut Rng) -> Option<PowerSwitch> {
+fn switch(rng: &mut Rng) -> Option<FenceDeviceBehaviour> {
     match rng.below(10) {
-        0 | 1 => Some(PowerSwitch::Works),
-        2 => Some(PowerSwitch::Fails),
-        3 => Some(PowerSwitch::Hangs),
-        4 => Some(PowerSwitch::Lies),
+        0 | 1 => Some(FenceDeviceBehaviour::Works),
+        2 => Some(FenceDeviceBehaviour::Fails),
+        3 => Some(FenceDeviceBehaviour::Hangs),
+        4 => Some(FenceDeviceBehaviour::Lies),
         _ => None,
     }
 }

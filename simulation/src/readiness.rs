@@ -8,7 +8,7 @@ use std::time::Duration;
 use bellwether_controller_steps::Leader;
 use bellwether_core::command::Change;
 use bellwether_core::members::voters::Voters;
-use bellwether_core::readiness::{Host, Probe, ProbeResult, Status, Survey, Visit};
+use bellwether_core::readiness::{Host, NodeLossPlan, Probe, ProbeResult, Status, Survey};
 use bellwether_types::{NodeId, RestartLimit, Strength};
 
 use crate::controller::Leadership;
@@ -16,7 +16,8 @@ use crate::kernel::ProcId;
 use crate::rng::Rng;
 use crate::run::{Run, run_in};
 use crate::scenario::{
-    Cluster, Event, Fault, NodeSize, Opening, PowerSwitch, Request, Scenario, Timed, VmSetup,
+    Cluster, Event, Fault, FenceDeviceBehaviour, NodeSize, Opening, Request, Scenario, Timed,
+    VmSetup,
 };
 use crate::world::{Shared, World};
 
@@ -34,7 +35,7 @@ pub(crate) struct Readiness {
 }
 
 /// A run, and the readiness that the leader reported when the host was lost.
-pub struct Trial {
+pub struct HostLossRun {
     pub run: Run,
     pub statuses: BTreeMap<String, Status>,
     /// The VMs of the lost host, and whether each one runs at the end.
@@ -50,19 +51,19 @@ impl World {
 }
 
 /// Loses a host of a cluster with spare capacity and no faults.
-pub fn healthy(seed: u64) -> Trial {
+pub fn healthy(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "readiness");
     let cluster = Cluster::of(rng.within(3, 5), &["a", "b", "c", "d", "e"]);
     trial(seed, cluster, Vec::new(), BTreeSet::new())
 }
 
 /// Loses a host of the seed's cluster, which also gets less capacity, more rules, missing disks and other faults.
-pub fn impaired(seed: u64) -> Trial {
+pub fn impaired(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "impairments");
     let mut cluster = Scenario::random(seed).cluster;
     // A fence device that passes its test and then fails would be a second fault, which readiness does not promise.
     for equipment in cluster.other_equipment.values_mut().chain([&mut cluster.equipment]) {
-        equipment.switch = equipment.switch.filter(|it| *it == PowerSwitch::Works);
+        equipment.switch = equipment.switch.filter(|it| *it == FenceDeviceBehaviour::Works);
     }
     for number in 0..rng.below(5) {
         let mut vm = VmSetup::new(format!("extra{number}"));
@@ -102,7 +103,7 @@ fn trial(
     cluster: Cluster,
     mut events: Vec<Timed>,
     missing: BTreeSet<(NodeId, String)>,
-) -> Trial {
+) -> HostLossRun {
     let lost = Rng::of(seed, "lost host").within(1, cluster.nodes);
     let loss = Event::Fault(Fault::Power { node: lost, for_ms: END_MS });
     events.push(Timed { at_ms: LOSS_AT_MS, event: loss });
@@ -121,7 +122,7 @@ fn trial(
     let displaced = statuses.iter().filter(|(_, (node, _))| *node == Some(NodeId(lost)));
     let displaced = displaced.map(|(vm, _)| (vm.clone(), is_up(vm))).collect();
     let statuses = statuses.into_iter().map(|(vm, (_, status))| (vm, status)).collect();
-    Trial { run, statuses, displaced }
+    HostLossRun { run, statuses, displaced }
 }
 
 /// In these runs, surveys the nodes for as long as the leadership lasts.
@@ -142,7 +143,7 @@ async fn survey(world: Shared, leader: Leadership) {
             let change = {
                 let (state, now) = (leader.state(), leader.now_ms());
                 let host = host(node);
-                let mut visit = Visit::plan(&state, &leader.observed(), node, host);
+                let mut visit = NodeLossPlan::plan(&state, &leader.observed(), node, host);
                 survey.add_probes(&state, &mut visit, now - Survey::retest_ms(&state), now);
                 let results = visit.probes.iter().map(|it| (*it, probe(&world, *it))).collect();
                 survey.record(&state, visit, &results)

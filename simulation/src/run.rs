@@ -18,7 +18,7 @@ use crate::{access, admin, agent, backups, controller, faults, fencer, provision
 /// How often a run checks for a violation or for convergence.
 const CHECK_INTERVAL: Nanos = 100 * MS;
 /// How long the cluster must stay converged.
-const REST_MS: u64 = 5_000;
+const CONVERGED_MS_MIN: u64 = 5_000;
 /// The timeout for the cluster's startup.
 const OPENING_MS_MAX: u64 = 120_000;
 
@@ -40,7 +40,7 @@ impl std::fmt::Display for Line {
 
 /// How a run ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum RunResult {
     /// All invariants held, and the cluster converged.
     Held,
     Broken {
@@ -52,7 +52,7 @@ pub enum Verdict {
 /// The result of a run.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Run {
-    pub verdict: Verdict,
+    pub verdict: RunResult,
     pub log: Vec<Line>,
     /// A hash of all events in order. The same scenario always gives the same hash.
     pub trace_hash: u64,
@@ -76,8 +76,8 @@ pub(crate) fn run_in(world: Shared, scenario: &Scenario, plan: impl FnOnce(&Shar
     let broken = opened.and_then(|()| drive(&world, scenario, &mut timeline)).err();
     timeline.begun = begun(&world);
     let verdict = match broken {
-        None => Verdict::Held,
-        Some(what) => Verdict::Broken { at_ms: world.kernel.now() / MS, what },
+        None => RunResult::Held,
+        Some(what) => RunResult::Broken { at_ms: world.kernel.now() / MS, what },
     };
     let (revoked, late, torn) =
         world.storage.server(|server| (server.revoked, server.late_refused, server.torn));
@@ -223,7 +223,7 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
         timeline.look(world);
     }
     let Some(settle_ms_max) = scenario.settle_ms_max else { return Ok(()) };
-    come_to_rest(world, settle_ms_max)?;
+    await_convergence(world, settle_ms_max)?;
     // Files left by an earlier fault are deleted at the VM's next start. That start can unblock a VM that depends on
     // this one, whose stale files then count too.
     let mut restarted = BTreeSet::new();
@@ -244,7 +244,7 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
 /// Restarts VMs that have stale state files, and waits for the cluster to converge.
 fn restart(world: &Shared, vms: &BTreeSet<VmId>, settle_ms_max: u64) -> Result<(), String> {
     world.say("heal", "VMs with old state files are restarted");
-    let anew = admin::start_anew(Rc::clone(world), vms.iter().copied().collect());
+    let anew = admin::restart_vms(Rc::clone(world), vms.iter().copied().collect());
     let done = Rc::new(Cell::new(false));
     let told = Rc::clone(&done);
     spawn_admin(world, async move {
@@ -255,18 +255,19 @@ fn restart(world: &Shared, vms: &BTreeSet<VmId>, settle_ms_max: u64) -> Result<(
     while !done.get() && world.kernel.now() < end {
         step(world)?;
     }
-    come_to_rest(world, settle_ms_max)
+    await_convergence(world, settle_ms_max)
 }
 
 /// Advances time until the cluster has stayed converged for a while.
-fn come_to_rest(world: &Shared, ms_max: u64) -> Result<(), String> {
+fn await_convergence(world: &Shared, ms_max: u64) -> Result<(), String> {
     let end = world.kernel.now() + ms_max * MS;
     let mut rests_since = None;
     loop {
         step(world)?;
         let now = world.kernel.now();
-        match unrest(world).or_else(|| world.committed(provisioning::unrest)) {
-            None if now - *rests_since.get_or_insert(now) >= REST_MS * MS => return Ok(()),
+        match why_not_converged(world).or_else(|| world.committed(provisioning::why_not_converged))
+        {
+            None if now - *rests_since.get_or_insert(now) >= CONVERGED_MS_MIN * MS => return Ok(()),
             None => {}
             Some(why) if now >= end => {
                 let waited = ms_max / 1_000;
@@ -303,7 +304,7 @@ fn step(world: &Shared) -> Result<(), String> {
 }
 
 /// The reason why the cluster has not converged, if any.
-pub(crate) fn unrest(world: &Shared) -> Option<String> {
+pub(crate) fn why_not_converged(world: &Shared) -> Option<String> {
     let oracle = world.oracle.borrow();
     let state = oracle.reference();
     if state.is_recovering() || world.recovery.borrow().has_two_clusters() {
@@ -320,7 +321,7 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
             task.log.last()
         ));
     }
-    if let Some(why) = crate::maintain::unrest(state) {
+    if let Some(why) = crate::maintain::why_not_converged(state) {
         return Some(why);
     }
     if let Some(node) = state.nodes.values().find(|node| !node.is_online()) {
@@ -330,10 +331,10 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
     vms.filter_map(|vm| unrest_of(world, &oracle, vm))
         .next()
         .or_else(|| together(state))
-        .or_else(|| crate::placement::unrest(state))
-        .or_else(|| crate::shutdown::unrest(state))
-        .or_else(|| crate::rotation::unrest(world, state))
-        .or_else(|| crate::work::unrest(world, state))
+        .or_else(|| crate::placement::why_not_converged(state))
+        .or_else(|| crate::shutdown::why_not_converged(state))
+        .or_else(|| crate::rotation::why_not_converged(world, state))
+        .or_else(|| crate::work::why_not_converged(world, state))
         .or_else(|| leftovers(world, &oracle))
 }
 

@@ -80,7 +80,7 @@ pub struct Equipment {
     /// The watchdog that its fencer arms; without one no fencer runs.
     pub watchdog: Option<Watchdog>,
     /// The fence device that the controllers are configured with.
-    pub switch: Option<PowerSwitch>,
+    pub switch: Option<FenceDeviceBehaviour>,
 }
 
 /// A device that resets its host unless it is petted within its period.
@@ -105,7 +105,7 @@ impl Watchdog {
 
 /// How a fence device responds to `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PowerSwitch {
+pub enum FenceDeviceBehaviour {
     Works,
     /// It reports a failure, and does nothing.
     Fails,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crate::coverage::Coverage;
-use crate::run::{Run, Verdict, run};
+use crate::run::{Run, RunResult, run};
 use crate::scenario::{Scenario, Timed};
 use crate::{rotation, sites, work};
 
@@ -37,7 +37,7 @@ pub(crate) fn caught(class: &str, run: impl FnOnce() -> Run) -> Run {
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
         let what = format!("{class}: {}", text.unwrap_or_default());
         Run {
-            verdict: Verdict::Broken { at_ms: 0, what },
+            verdict: RunResult::Broken { at_ms: 0, what },
             log: Vec::new(),
             trace_hash: 0,
             coverage: Coverage::default(),
@@ -49,10 +49,10 @@ pub(crate) fn caught(class: &str, run: impl FnOnce() -> Run) -> Run {
 }
 
 /// The invariant that a verdict names: what comes before the first colon.
-fn class(verdict: &Verdict) -> Option<&str> {
+fn class(verdict: &RunResult) -> Option<&str> {
     match verdict {
-        Verdict::Held => None,
-        Verdict::Broken { what, .. } => what.split(':').next(),
+        RunResult::Held => None,
+        RunResult::Broken { what, .. } => what.split(':').next(),
     }
 }
 
@@ -126,7 +126,7 @@ impl Report {
         self.events += result.events;
         self.trace_hash ^= result.trace_hash.rotate_left(u32::try_from(seed % 64).unwrap_or(0));
         self.coverage.merge(&result.coverage);
-        if let Verdict::Broken { what, .. } = &result.verdict {
+        if let RunResult::Broken { what, .. } = &result.verdict {
             self.failures.push((seed, what.clone()));
         }
     }
@@ -166,9 +166,9 @@ pub fn run_set(set: &Set) -> Report {
                 && run_caught(&scenario).trace_hash != result.trace_hash
             {
                 let what = "determinism: the same seed gave two different runs".to_owned();
-                result.verdict = Verdict::Broken { at_ms: 0, what };
+                result.verdict = RunResult::Broken { at_ms: 0, what };
             }
-            if result.verdict == Verdict::Held
+            if result.verdict == RunResult::Held
                 && let Some((_, second)) = run_second_caught(seed)
             {
                 result.coverage.merge(&second.coverage);

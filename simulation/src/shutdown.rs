@@ -10,7 +10,7 @@ use bellwether_core::placement::policy::{HostShutdown, PolicyPatch};
 use bellwether_core::{Command, Outcome, State, Step, TaskKind};
 use bellwether_types::{BootId, NodeId};
 
-use crate::admin::{self, HOST, Told};
+use crate::admin::{self, AdminReply, HOST};
 use crate::faults;
 use crate::kernel::{HostId, MS};
 use crate::raft::Applied;
@@ -77,7 +77,7 @@ async fn await_departure(world: &Shared, node: NodeId, boot_id: BootId) {
             Some(Departure::Unannounced) => {
                 let leave = ShutdownChange::Leave { node, boot_id, timeout_ms: LEAVE_TIMEOUT_MS };
                 let told = admin::ask(world, ApiCall::Change(Change::Shutdown(leave))).await;
-                if !matches!(told, Told::Done(_)) {
+                if !matches!(told, AdminReply::Done(_)) {
                     return;
                 }
             }
@@ -130,7 +130,7 @@ pub fn start_if_down(world: &Shared) {
     }
 }
 
-pub fn unrest(state: &State) -> Option<String> {
+pub fn why_not_converged(state: &State) -> Option<String> {
     let shutdown = &state.shutdown;
     let is_over = shutdown.cluster.is_none() && shutdown.leaving.is_empty();
     (!is_over).then(|| format!("a shutdown is not over: {shutdown:?}"))

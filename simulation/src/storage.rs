@@ -191,7 +191,7 @@ impl Storage {
         }
     }
 
-    pub fn mend(&self, host: HostId) {
+    pub fn heal(&self, host: HostId) {
         self.state.borrow_mut().cut.remove(&host);
         self.speak(host);
     }

@@ -47,7 +47,7 @@ impl World {
 
     /// The supported versions that the leader would learn from the controllers it can reach now.
     pub fn support(&self, leader: u64) -> Support {
-        let answers = |id: &u64| self.net.hears(HostId(leader), Address::Controller(*id));
+        let answers = |id: &u64| self.net.can_reach(HostId(leader), Address::Controller(*id));
         (1..=self.cluster.controllers)
             .filter(answers)
             .map(|id| (id, self.installed_on(id)))

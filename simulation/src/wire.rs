@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bellwether_agent_core::{Answer, Stamped, VmmSight};
+use bellwether_agent_core::{Answer, Stamped, VmmReport};
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::fencing::shut_out::Terms;
 use bellwether_core::fencing::watchdog::Promise;
@@ -41,7 +41,7 @@ impl CallError {
 pub enum Request {
     Raft(raft::Message),
     Api(Box<Api>),
-    Order(Box<Order>),
+    Order(Box<AgentCommand>),
     Vmm(VmmCall),
     Recovery(crate::recovery::agent::Call),
     Identity(crate::rotation::member::Call),
@@ -60,7 +60,7 @@ impl Request {
 #[derive(Clone, Debug)]
 pub enum Response {
     Api(ApiReply),
-    Order(OrderReply),
+    Order(CommandReply),
     Vmm(VmmReply),
     Recovery(crate::recovery::agent::Reply),
     Identity(crate::rotation::member::Identity),
@@ -146,13 +146,13 @@ pub enum ApiReply {
 
 /// A command to an agent.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Order {
+pub struct AgentCommand {
     pub vm: VmId,
     pub stamped: Stamped,
     pub details: Details,
 }
 
-impl bellwether_agent_steps::Command for Order {
+impl bellwether_agent_steps::Command for AgentCommand {
     fn stamped(&self) -> &Stamped {
         &self.stamped
     }
@@ -219,7 +219,7 @@ impl Details {
 }
 
 #[derive(Clone, Debug)]
-pub enum OrderReply {
+pub enum CommandReply {
     Answer(Answer),
     /// The reply to a release, with the agent's boot ID.
     Released {
@@ -292,7 +292,7 @@ pub enum VmmCall {
 #[expect(clippy::large_enum_variant, reason = "few are under way at a time")]
 pub enum VmmReply {
     Done,
-    Status(VmmSight),
+    Status(VmmReport),
     Saved { file: StateFileRef },
     Copied(Copied),
     DiskReady,

@@ -2,7 +2,7 @@
 
 use bellwether_simulation::crashes::sweep;
 use bellwether_simulation::script::Script;
-use bellwether_simulation::{Event, Request, Scenario, Verdict, run};
+use bellwether_simulation::{Event, Request, RunResult, Scenario, run};
 
 #[test]
 fn a_direct_migration_survives_each_crash_at_each_step() {
@@ -22,7 +22,7 @@ fn direct_migrations_under_random_faults() {
     let mut received = 0;
     for scenario in (1..).map(Scenario::random).filter(is_direct).take(30) {
         let result = run(&scenario);
-        assert_eq!(result.verdict, Verdict::Held, "seed {}", scenario.seed);
+        assert_eq!(result.verdict, RunResult::Held, "seed {}", scenario.seed);
         received += result.coverage.count("direct", "received");
     }
     assert!(received > 0);

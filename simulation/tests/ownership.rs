@@ -1,7 +1,7 @@
 //! Failover on a storage that keeps a dead host's locks for 90 s, and fences by ownership or by eviction.
 
 use bellwether_simulation::{
-    Cluster, Event, Fault, Request, Run, Scenario, StorageKind, Timed, Verdict, run,
+    Cluster, Event, Fault, Request, Run, RunResult, Scenario, StorageKind, Timed, run,
 };
 
 const FAULT_AT_MS: u64 = 15_000;
@@ -25,7 +25,7 @@ fn after_on(cluster: Cluster, faults: Vec<Fault>) -> Run {
     scenario.events.extend(faults.into_iter().map(timed));
     scenario.heal_at_ms = 80_000;
     let result = run(&scenario);
-    assert_eq!(result.verdict, Verdict::Held);
+    assert_eq!(result.verdict, RunResult::Held);
     assert!(result.log.iter().any(|line| line.text.contains("VM web runs on n4")));
     result
 }

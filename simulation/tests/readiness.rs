@@ -3,17 +3,17 @@
 use std::ops::RangeInclusive;
 
 use bellwether_core::readiness::Status;
-use bellwether_simulation::Verdict;
-use bellwether_simulation::readiness::{Trial, healthy, impaired};
+use bellwether_simulation::RunResult;
+use bellwether_simulation::readiness::{HostLossRun, healthy, impaired};
 
 fn seeds(usual: RangeInclusive<u64>) -> RangeInclusive<u64> {
     let chosen = std::env::var("BELLWETHER_SEED").ok().and_then(|seed| seed.parse().ok());
     chosen.map_or(usual, |seed| seed..=seed)
 }
 
-fn check(seed: u64, Trial { run, statuses, displaced }: &Trial) {
+fn check(seed: u64, HostLossRun { run, statuses, displaced }: &HostLossRun) {
     let log = || run.log.iter().map(|line| format!("{line}\n")).collect::<String>();
-    assert_eq!(run.verdict, Verdict::Held, "BELLWETHER_SEED={seed}\n{}", log());
+    assert_eq!(run.verdict, RunResult::Held, "BELLWETHER_SEED={seed}\n{}", log());
     for (vm, runs) in displaced {
         assert!(
             *runs || !statuses[vm].is_ready(),

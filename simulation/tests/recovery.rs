@@ -2,7 +2,7 @@
 
 use bellwether_simulation::recovery::{self, QuorumLoss};
 use bellwether_simulation::{
-    Cluster, Coverage, Event, Fault, Opening, Request, Scenario, Timed, Verdict,
+    Cluster, Coverage, Event, Fault, Opening, Request, RunResult, Scenario, Timed,
 };
 
 #[test]
@@ -11,7 +11,7 @@ fn under_any_faults_a_recovery_keeps_the_invariants() {
     for seed in 1..=40 {
         let (scenario, loss) = recovery::random(seed);
         let result = recovery::run(&scenario, loss);
-        assert_eq!(result.verdict, Verdict::Held, "replay: cargo xtask sim --recover {seed}");
+        assert_eq!(result.verdict, RunResult::Held, "replay: cargo xtask sim --recover {seed}");
         coverage.merge(&result.coverage);
     }
     for point in ["as recorded", "running", "revoked", "stopped", "late node", "lost leader"] {
@@ -41,7 +41,7 @@ fn recovery_finds_changes_the_survivor_missed_and_restarts_no_guest() {
         others_return_at_ms: 20_000,
     };
     let result = recovery::run(&scenario, loss);
-    assert_eq!(result.verdict, Verdict::Held);
+    assert_eq!(result.verdict, RunResult::Held);
     for text in ["moved may be running on n4", "saved was found saved", "stopped was found stopped"]
     {
         assert!(result.log.iter().any(|line| line.text.contains(text)), "{text}");

@@ -2,7 +2,7 @@
 
 use bellwether_simulation::search::{Set, minimise, run_caught, run_set};
 use bellwether_simulation::{
-    Cluster, Event, Fault, Request, Run, Scenario, StorageKind, Timed, Verdict, run,
+    Cluster, Event, Fault, Request, Run, RunResult, Scenario, StorageKind, Timed, run,
 };
 
 fn happens(at_ms: u64, event: Event) -> Timed {
@@ -27,7 +27,7 @@ fn one_seed_is_one_run_bit_for_bit() {
         let scenario = Scenario::random(seed);
         let (one, other) = (run(&scenario), run(&scenario));
         assert_eq!(one, other, "seed {seed}");
-        assert_eq!(one.verdict, Verdict::Held, "seed {seed}");
+        assert_eq!(one.verdict, RunResult::Held, "seed {seed}");
     }
     assert_ne!(run(&Scenario::random(1)).trace_hash, run(&Scenario::random(2)).trace_hash);
 }
@@ -35,7 +35,7 @@ fn one_seed_is_one_run_bit_for_bit() {
 #[test]
 fn regression_seeds_pass() {
     for seed in [2854, 4593, 4806, 6044, 7740, 9832, 10309, 10482, 16081] {
-        assert_eq!(run(&Scenario::random(seed)).verdict, Verdict::Held, "seed {seed}");
+        assert_eq!(run(&Scenario::random(seed)).verdict, RunResult::Held, "seed {seed}");
     }
 }
 
@@ -53,7 +53,7 @@ fn a_lost_host_is_proven_gone_by_the_storage() {
     scenario.cluster.storage = StorageKind::Network { lease_ms: 5_000 };
     scenario.events = vec![fault(6_000, Fault::Power { node: 1, for_ms: 40_000 })];
     let result = run(&scenario);
-    assert_eq!(result.verdict, Verdict::Held);
+    assert_eq!(result.verdict, RunResult::Held);
     assert!(said(&result, "n1 is unreachable"));
     assert!(result.coverage.count("proof", "storage") > 0);
     assert_eq!(result.coverage.count("proof", "rebooted"), 0);
@@ -65,7 +65,7 @@ fn a_node_that_is_cut_off_keeps_its_vm() {
     let mut scenario = Scenario::calm(Cluster::of(3, &["web"]));
     scenario.events = vec![fault(6_000, Fault::Split { side: vec![1], for_ms: 15_000 })];
     let result = run(&scenario);
-    assert_eq!(result.verdict, Verdict::Held);
+    assert_eq!(result.verdict, RunResult::Held);
     assert!(said(&result, "false alarm: VM web never stopped running"));
 }
 
@@ -74,7 +74,7 @@ fn a_migration_seals_loads_and_leaves_no_file() {
     let mut scenario = Scenario::calm(Cluster::of(3, &["web"]));
     scenario.events = vec![ask(6_000, Request::Migrate { vm: "web".into(), node: Some(3) })];
     let result = run(&scenario);
-    assert_eq!(result.verdict, Verdict::Held);
+    assert_eq!(result.verdict, RunResult::Held);
     assert!(said(&result, "VM web runs on n3, epoch 2"));
     assert_eq!(result.coverage.count("place", "runner -> runner"), 1);
 }
@@ -93,9 +93,9 @@ fn failure_is_reported_and_minimised() {
         ask(12_000, Request::Undrain { node: 2 }),
     ];
     let broken = run_caught(&scenario);
-    let Verdict::Broken { what, .. } = &broken.verdict else { panic!("{:?}", broken.verdict) };
+    let RunResult::Broken { what, .. } = &broken.verdict else { panic!("{:?}", broken.verdict) };
     assert!(what.starts_with("liveness: 1 s after all faults ended"), "{what}");
     let small = minimise(&scenario);
     assert!(small.events.len() <= 1, "{:?}", small.events);
-    assert!(matches!(run_caught(&small).verdict, Verdict::Broken { .. }));
+    assert!(matches!(run_caught(&small).verdict, RunResult::Broken { .. }));
 }

@@ -1,6 +1,6 @@
 //! Two sites under random faults. `cargo xtask sim` runs many more seeds.
 
-use bellwether_simulation::{Coverage, Verdict, sites};
+use bellwether_simulation::{Coverage, RunResult, sites};
 
 #[test]
 fn two_sites_never_run_a_vm_twice_and_converge() {
@@ -8,7 +8,7 @@ fn two_sites_never_run_a_vm_twice_and_converge() {
     for seed in (1..).filter(|seed| sites::takes_part(*seed)).take(6) {
         let run = sites::run(seed);
         let log: Vec<String> = run.log.iter().map(ToString::to_string).collect();
-        assert_eq!(run.verdict, Verdict::Held, "seed {seed}\n{}", log.join("\n"));
+        assert_eq!(run.verdict, RunResult::Held, "seed {seed}\n{}", log.join("\n"));
         coverage.merge(&run.coverage);
     }
     for case in ["arrived with memory", "switchover aborted", "owner superseded", "VM added"] {

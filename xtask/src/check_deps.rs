@@ -74,7 +74,7 @@ const CLUSTER_CRATES: &[&str] = &[
 ];
 
 /// Crates, each with the crates that it must not depend on.
-const STRANGERS: [(&str, &[&str]); 6] = [
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 6] = [
     ("bellwether-replica", CLUSTER_CRATES),
     ("bellwether-mover", CLUSTER_CRATES),
     (
@@ -177,7 +177,8 @@ impl Workspace {
         for member in &self.members {
             let name = member.name.as_str();
             let allowed = PURE.iter().find(|(pure, _)| *pure == name).map(|(_, allowed)| allowed);
-            let strangers = STRANGERS.iter().find(|(who, _)| *who == name).map(|(_, whom)| whom);
+            let strangers =
+                FORBIDDEN_DEPENDENCIES.iter().find(|(who, _)| *who == name).map(|(_, whom)| whom);
             for dependency in &member.dependencies {
                 if allowed.is_some_and(|allowed| !allowed.contains(&dependency.as_str())) {
                     problems.push(format!("{name} is pure and depends on {dependency}"));

@@ -181,7 +181,7 @@ impl Run {
         let line = format!("backup restore {vm} --latest --as instant --start --no-wait");
         let boots = async {
             let restored = Subject::restored(&self.site, "instant").await?;
-            restored.watch.heard_since(0, "the boot", SOON, |line| *line == Line::Boot).await
+            restored.watch.await_line_since(0, "the boot", SOON, |line| *line == Line::Boot).await
         };
         let (_, boot) = tokio::try_join!(self.site.bell(&line), boots)?;
         self.report.add(name, (boot.at - started).as_secs_f64(), Goal::AtMost(2.0), json!({}));

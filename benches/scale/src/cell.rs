@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use bellwether_core::TaskKind;
 use bellwether_core::command::Change;
-use bellwether_core::readiness::{Host, ProbeResult, Survey, Visit};
+use bellwether_core::readiness::{Host, NodeLossPlan, ProbeResult, Survey};
 use bellwether_encoding::{decode_state, encode_state};
 use bellwether_types::NodeId;
 use rustix::time::{ClockId, clock_gettime};
@@ -80,7 +80,7 @@ fn readiness(cluster: &Cluster) -> Result<(f64, f64)> {
     let (mut survey, host) = (Survey::default(), Host::default());
     let ((), plan_ms) = timed(|| {
         for node in state.nodes.keys() {
-            let mut visit = Visit::plan(state, observed, *node, host);
+            let mut visit = NodeLossPlan::plan(state, observed, *node, host);
             survey.add_probes(state, &mut visit, *now, *now);
             let passed = visit.probes.iter().map(|probe| (*probe, ProbeResult::Passed)).collect();
             survey.record(state, visit, &passed);

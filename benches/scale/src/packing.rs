@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use bellwether_core::placement::planner::{Planner, Wish, urgency};
+use bellwether_core::placement::planner::{PlacementRequest, Planner, urgency};
 use bellwether_core::{State, Vm};
 use serde_json::{Value, json};
 
@@ -74,8 +74,9 @@ fn filled(state: &State, vms: &[&Vm]) -> f64 {
     let (mut memory, mut vcpus) = (0, 0);
     let tried = BTreeSet::new();
     for vm in vms {
-        let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
-        if let Ok(choice) = planner.choose(&wish) {
+        let request =
+            PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
+        if let Ok(choice) = planner.choose(&request) {
             planner.take(choice.node, vm);
             memory += vm.spec.memory_mib;
             vcpus += vm.spec.vcpus;

@@ -2,7 +2,7 @@
 
 use bellwether_proto::v1;
 
-use super::node::look;
+use super::node::query_node;
 use super::vm::{act, finish, finish_with, get, get_to, if_implemented, wait_for};
 use super::{Session, work};
 use crate::args::{CheckpointCommand, ConfirmArgs, RestoreCheckpoint};
@@ -125,7 +125,7 @@ async fn restore(
     }
     // Check the node's name first. Otherwise a typo would be reported only after the VM has stopped.
     if let Some(node) = args.on.as_ref().filter(|_| args.stop) {
-        look(cluster, node).await?;
+        query_node(cluster, node).await?;
     }
     let known = get(cluster, &args.vm.vm).await?;
     // If the checkpoint does not exist, the cluster reports that, and nothing is lost.

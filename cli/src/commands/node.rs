@@ -105,11 +105,11 @@ async fn set(session: &Session<'_>, cluster: &Cluster, args: NodeSet) -> Result<
 }
 
 async fn get(cluster: &Cluster, node: &str) -> Result<v1::Node, Failure> {
-    Ok(look(cluster, node).await?.node.unwrap_or_default())
+    Ok(query_node(cluster, node).await?.node.unwrap_or_default())
 }
 
 /// The node, and the tasks that are migrating its VMs.
-pub(super) async fn look(cluster: &Cluster, node: &str) -> Result<v1::NodeReply, Failure> {
+pub(super) async fn query_node(cluster: &Cluster, node: &str) -> Result<v1::NodeReply, Failure> {
     let request = v1::NodeRequest { node: node.to_owned(), ..Default::default() };
     cluster
         .ask(&format!("show node {node}"), &Subject::Node(node.to_owned()), async |mut client| {

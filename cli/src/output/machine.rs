@@ -289,7 +289,7 @@ fn default_mac(vm_id: &str, index: u8) -> String {
 
 /// A NIC's network, bridge or tap, its addresses and its non-default options.
 fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
-    let note = |is_news: bool, text: String| is_news.then_some(text);
+    let note = |is_new: bool, text: String| is_new.then_some(text);
     let notes = [
         note(!mac.is_empty(), mac),
         note(!attached.address.is_empty(), attached.address.clone()),
@@ -311,7 +311,7 @@ fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
 
 /// A disk's format and its non-default options.
 fn disk_notes(disk: &v1::Disk) -> String {
-    let note = |is_news: bool, text: String| is_news.then_some(text);
+    let note = |is_new: bool, text: String| is_new.then_some(text);
     let limit = |most: u32, unit| note(most > 0, format!("{most} {unit}"));
     let notes = [
         Some(disk.format.clone()),

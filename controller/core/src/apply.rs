@@ -3,7 +3,7 @@
 use bellwether_types::{TaskId, VmId};
 
 use crate::command::{Change, Command, Outcome, Rejection};
-use crate::members::apply::Newcomer;
+use crate::members::apply::NewMember;
 use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Index, Level, State, Vm};
 use crate::storage::catalog::VolumeState;
 
@@ -100,11 +100,11 @@ impl State {
                 self.create_token(at, hash, None, expires_at)
             }
             Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash } => {
-                let newcomer = Newcomer { name, address, ports };
+                let newcomer = NewMember { name, address, ports };
                 self.redeem_token_for_both(at, hash, host_secret_hash, newcomer)
             }
             Change::RedeemToken { hash, role, name, address, ports } => {
-                self.redeem_token(at, hash, role, Newcomer { name, address, ports })
+                self.redeem_token(at, hash, role, NewMember { name, address, ports })
             }
             Change::RegisterNode(registration) => {
                 self.register_node(at, registration).inspect(|_| self.assign_node_addresses())
@@ -249,7 +249,7 @@ impl State {
         &mut self,
         at: u64,
         level: Level,
-        about: About<'_>,
+        about: EventSubject<'_>,
         text: impl Into<String>,
     ) {
         let vm = about.vm.and_then(|id| self.vms.get(&id));
@@ -282,13 +282,13 @@ impl State {
 
 /// What an event is about.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct About<'a> {
+pub(crate) struct EventSubject<'a> {
     pub vm: Option<VmId>,
     pub node: Option<&'a str>,
     pub task: Option<TaskId>,
 }
 
-impl<'a> About<'a> {
+impl<'a> EventSubject<'a> {
     pub fn vm(vm: VmId) -> Self {
         Self { vm: Some(vm), ..Self::default() }
     }

@@ -18,7 +18,7 @@ use crate::backup::BackupChange;
 use crate::dr::DrChange;
 use crate::fencing::eviction::CephChange;
 use crate::fencing::ha::HaChange;
-use crate::fencing::storage_access::AccessNews;
+use crate::fencing::storage_access::AccessUpdate;
 use crate::fencing::watchdog::NodeWatchdog;
 use crate::maintenance::rolling::MaintainChange;
 use crate::maintenance::shutdown::ShutdownChange;
@@ -163,7 +163,7 @@ pub enum Change {
     NoteAccess {
         node: NodeId,
         boot_id: BootId,
-        news: AccessNews,
+        news: AccessUpdate,
     },
     /// Changes a VM's name, rules and hardware atomically.
     Reconfigure {

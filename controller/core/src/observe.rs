@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState, VmmReason};
 
 use crate::fencing::eviction::Evictions;
-use crate::fencing::power::{Holders, PowerSwitch};
+use crate::fencing::power::{FenceDeviceStatus, Holders};
 use crate::fencing::shut_out::Methods;
 use crate::fencing::storage_access::Witness;
 use crate::fencing::watchdog::{self, LeaderTiming, NodeWatchdog};
@@ -58,9 +58,9 @@ pub struct Observed {
     /// The timing on which the time-based fence proofs depend. `None` on a controller that has never led.
     pub leader_timing: Option<LeaderTiming>,
     /// The fence devices that this leader can use.
-    pub switches: BTreeMap<NodeId, PowerSwitch>,
+    pub fence_devices: BTreeMap<NodeId, FenceDeviceStatus>,
     /// The storage fence agents that this leader can use. *On* means that the node may write to the storage.
-    pub gates: BTreeMap<NodeId, PowerSwitch>,
+    pub gates: BTreeMap<NodeId, FenceDeviceStatus>,
     /// The voting controllers, and which of them are reachable.
     pub voters: Voters,
     /// Whether takeovers have seen the VMMs of unreachable hosts write their claims.
@@ -76,14 +76,14 @@ pub struct Observed {
     /// By node, the watchdog promise that this leader last began to commit.
     promises: BTreeMap<NodeId, NodeWatchdog>,
     /// By node, the differences between its last report and the state at that time.
-    doubts: BTreeMap<NodeId, Doubts>,
+    doubts: BTreeMap<NodeId, Discrepancies>,
 }
 
 /// The differences between a node's report and the state. Planning reads only these, not the reports, so a round is
 /// cheap when there are none. The next report, which follows soon, picks up later changes of the state. They are only
 /// hints: the code that acts on one checks it again.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Doubts {
+struct Discrepancies {
     /// VMs that should run on the node, but are not reported as running.
     missing: BTreeSet<VmId>,
     /// VMMs that the state does not expect on the node.
@@ -107,15 +107,15 @@ impl Observed {
                 && known.vms.len() == report.vms.len()
                 && pairs.all(|(new, known)| new.repeats(known))
         };
-        let is_news = !known.is_some_and(same);
-        let doubts = Doubts::of(node, &report, state);
+        let is_new = !known.is_some_and(same);
+        let doubts = Discrepancies::of(node, &report, state);
         let doubted = self.doubts.get(&node).is_some_and(|known| *known != doubts);
-        match doubts == Doubts::default() {
+        match doubts == Discrepancies::default() {
             true => drop(self.doubts.remove(&node)),
             false => drop(self.doubts.insert(node, doubts)),
         }
         self.nodes.insert(node, report);
-        is_news || doubted
+        is_new || doubted
     }
 
     /// Whether a newer report of the same boot is known. A nonce of 0 cannot be compared, and is never stale.
@@ -172,7 +172,7 @@ impl Observed {
 
     /// VMMs that the state may not expect, as of the last reports.
     pub(crate) fn surplus(&self) -> impl Iterator<Item = (NodeId, VmId, Epoch)> {
-        let of_node = |(node, doubts): (&NodeId, &Doubts)| {
+        let of_node = |(node, doubts): (&NodeId, &Discrepancies)| {
             let node = *node;
             doubts.surplus.iter().map(move |(vm, epoch)| (node, *vm, *epoch)).collect::<Vec<_>>()
         };
@@ -180,7 +180,7 @@ impl Observed {
     }
 }
 
-impl Doubts {
+impl Discrepancies {
     fn of(node: NodeId, report: &NodeReport, state: &State) -> Self {
         let (mut doubts, mut alive) = (Self::default(), Vec::with_capacity(report.vms.len()));
         // Every running VM is reported twice a second, so one that matches the state is looked up only in the index.

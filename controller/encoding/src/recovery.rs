@@ -1,6 +1,6 @@
 //! Maps a recovery to the messages of `recovery.proto` and `recovery_change.proto`.
 
-use bellwether_core::recovery::{Recovery, RecoveryChange, Verdict};
+use bellwether_core::recovery::{ReconstructedVm, Recovery, RecoveryChange};
 use bellwether_types::{TaskId, VmId};
 
 use crate::{Convert, DecodeError, pb};
@@ -11,7 +11,7 @@ message!(Recovery => RecoveryState {
 });
 pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });
-message!(Verdict => RecoveryVerdict {
+message!(ReconstructedVm => RecoveryVerdict {
     vm, epoch, place, desired, paused, arbiter, spec, has_run, checkpoints, note, disk_move, halts,
 });
 oneof!(RecoveryChange => RecoveryChange in recovery_change {
@@ -21,12 +21,12 @@ oneof!(RecoveryChange => RecoveryChange in recovery_change {
     Surveyed { nodes, spared, arrived, next_task, summary },
 });
 
-impl Convert<pb::RecoveryVerdict> for Box<Verdict> {
+impl Convert<pb::RecoveryVerdict> for Box<ReconstructedVm> {
     fn to_wire(&self) -> pb::RecoveryVerdict {
         Convert::<pb::RecoveryVerdict>::to_wire(&**self)
     }
 
     fn from_wire(wire: pb::RecoveryVerdict) -> Result<Self, DecodeError> {
-        <Verdict as Convert<pb::RecoveryVerdict>>::from_wire(wire).map(Box::new)
+        <ReconstructedVm as Convert<pb::RecoveryVerdict>>::from_wire(wire).map(Box::new)
     }
 }

@@ -7,7 +7,7 @@ use bellwether_core::backup::{
     PolicySettings, Replacement, Repository, Restoring, Retention, RunStep, Runs, Secrets,
 };
 use bellwether_core::command::{Change, Registration};
-use bellwether_core::fencing::storage_access::{AccessNews, StorageAccess};
+use bellwether_core::fencing::storage_access::{AccessUpdate, StorageAccess};
 use bellwether_core::fencing::watchdog::{NodeWatchdog, Promise};
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::placement::topology::{DomainKind, Labels, Topology, TopologyChange};
@@ -343,7 +343,7 @@ message!(VmPatch => VmPatch {
 message!(ClusterPatch => ClusterPatch {
     reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s,
 });
-oneof!(AccessNews => AccessNews in access_news { Lost(why), Back, Beats, BeatsNoMore, Tried(result) });
+oneof!(AccessUpdate => AccessNews in access_news { Lost(why), Back, Beats, BeatsNoMore, Tried(result) });
 enumeration!(Retry { OtherNode, Never });
 message!(Plugged => Devices { disks, nics });
 oneof!(StepEvent => StepEvent in step_event {

@@ -29,7 +29,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection without a request for this long is closed. That includes the time for a request's headers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection without a valid secret is closed at this age, because its client may never read the responses.
-const STRANGER_AGE_MAX: Duration = Duration::from_secs(90);
+const UNAUTHENTICATED_AGE_MAX: Duration = Duration::from_secs(90);
 const HEADER_LEN_MAX: u32 = 32 * 1024;
 const STREAMS_PER_CONNECTION_MAX: u32 = 100;
 /// How long to pause accepting after an error, such as running out of file descriptors.
@@ -99,7 +99,7 @@ impl Gateway {
         tokio::select! {
             _ = connection.as_mut() => return,
             () = idle(&activity) => connection.as_mut().graceful_shutdown(),
-            () = visitor.still_unknown(STRANGER_AGE_MAX) => connection.as_mut().graceful_shutdown(),
+            () = visitor.still_unknown(UNAUTHENTICATED_AGE_MAX) => connection.as_mut().graceful_shutdown(),
         }
         // A request may have been on its way, or the end of a response may still be in a buffer.
         tokio::select! {

@@ -18,7 +18,7 @@ use crate::error::ApiError;
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit of a body or message from a caller whom this controller cannot authenticate. The leader decides about
 /// smaller ones.
-pub const STRANGER_LEN_MAX: usize = 32 << 10;
+pub const UNAUTHENTICATED_LEN_MAX: usize = 32 << 10;
 
 /// A request without its body.
 pub struct Head {
@@ -90,7 +90,7 @@ impl Head {
 /// Reads a whole body, within the limits of size and time. Only an authenticated caller may send a large one.
 pub async fn read_body(mut body: Body, len_max: usize, is_known: bool) -> Result<Bytes, ApiError> {
     let check = |len: u64| {
-        if !is_known && len > STRANGER_LEN_MAX as u64 {
+        if !is_known && len > UNAUTHENTICATED_LEN_MAX as u64 {
             return Err(large_from_stranger());
         }
         if len > len_max as u64 {
@@ -115,7 +115,7 @@ pub async fn read_body(mut body: Body, len_max: usize, is_known: bool) -> Result
 
 pub fn large_from_stranger() -> ApiError {
     let text = format!(
-        "a request of more than {STRANGER_LEN_MAX} bytes needs a token or session that this controller knows; \
+        "a request of more than {UNAUTHENTICATED_LEN_MAX} bytes needs a token or session that this controller knows; \
          log in, or try again if the token is new"
     );
     ApiError::new(ErrorCode::Unauthenticated, text)

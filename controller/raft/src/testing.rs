@@ -15,7 +15,7 @@ use crate::store::{Store, StoreOptions};
 use crate::types::{Entry, LogId, Proposal};
 
 /// No test waits longer than this for anything.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A command that leaves a trace in the state.
 pub fn command(number: u64) -> Command {
@@ -70,8 +70,8 @@ pub fn open_store(dir: &Path) -> Store {
 
 /// Waits for a future, and panics if it times out.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(WAIT_MAX, future).await {
         Ok(value) => value,
-        Err(_) => panic!("{what} did not happen within {PATIENCE:?}"),
+        Err(_) => panic!("{what} did not happen within {WAIT_MAX:?}"),
     }
 }

@@ -37,7 +37,7 @@ struct Tail {
 }
 
 /// A failure to write stops nothing else: the entries stay in the state, and the other controllers have files too.
-pub async fn keep(controller: &Controller) -> anyhow::Result<()> {
+pub async fn run(controller: &Controller) -> anyhow::Result<()> {
     let archive = Archive::new(&controller.data_dir);
     let mut tail: Option<Tail> = None;
     let mut changes = Changes::of(controller);

@@ -19,9 +19,9 @@ pub use recorder::{commit, defer, flush, is_kept, refusal};
 pub use service::add_routes;
 
 /// Commits what is queued, and copies what is committed to this controller's files.
-pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {
+pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
     tokio::select! {
-        never = recorder::keep(&controller) => match never {},
-        ended = archive::keep(&controller) => ended,
+        never = recorder::run(&controller) => match never {},
+        ended = archive::run(&controller) => ended,
     }
 }

@@ -152,7 +152,7 @@ pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Sta
     controller.part::<Recorder>().push_and_wait(Item::default()).await.map(drop)
 }
 
-pub(super) async fn keep(controller: &Controller) -> Infallible {
+pub(super) async fn run(controller: &Controller) -> Infallible {
     let recorder = &controller.part::<Recorder>();
     loop {
         let lingered = async {

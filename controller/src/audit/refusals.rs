@@ -11,7 +11,7 @@ use crate::base::caller::CallerKind;
 
 const WINDOW_MS: u64 = 60_000;
 /// Limits on distinct refusals per window: per caller or anonymous address, for all anonymous callers, and in total.
-const OF_SOURCE_MAX: usize = 30;
+const PER_SOURCE_MAX: usize = 30;
 const ANONYMOUS_MAX: usize = 60;
 const ALL_MAX: usize = 600;
 
@@ -65,7 +65,7 @@ impl Refusals {
     fn has_room_for(&self, entry: &Entry) -> bool {
         let of_source = self.seen.iter().filter(|seen| source(seen) == source(entry)).count();
         let anonymous = self.seen.iter().filter(|seen| is_anonymous(seen)).count();
-        of_source < OF_SOURCE_MAX
+        of_source < PER_SOURCE_MAX
             && self.seen.len() < ALL_MAX
             && (anonymous < ANONYMOUS_MAX || !is_anonymous(entry))
     }

@@ -37,7 +37,7 @@ const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type Key = (String, PolicyJob);
 
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn run_policies(controller: Arc<Controller>) {
     let (mut runs, slots) = (JoinSet::new(), Arc::new(Semaphore::new(JOBS_MAX)));
     let mut under_way = BTreeMap::<Key, AbortHandle>::new();
     let mut changes = Changes::of(&controller);

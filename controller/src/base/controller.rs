@@ -55,7 +55,7 @@ pub struct Controller {
     volatile_changes: watch::Sender<u64>,
     observed: Mutex<Observed>,
     /// Changes queued for the leader to commit, so that lease renewals do not wait for the commit.
-    capability_news: watch::Sender<BTreeMap<NodeId, Change>>,
+    capability_update: watch::Sender<BTreeMap<NodeId, Change>>,
     /// The progress of the pre-copies that this leader monitors.
     progress: watch::Sender<BTreeMap<TaskId, Measures>>,
     /// Counts reports, to wake the tasks that wait for one.
@@ -103,7 +103,7 @@ impl Controller {
             volatile_changes: watch::Sender::new(0),
             version_turn: tokio::sync::Mutex::default(),
             observed: Mutex::default(),
-            capability_news: watch::Sender::default(),
+            capability_update: watch::Sender::default(),
             progress: watch::Sender::default(),
             reports: watch::Sender::new(0),
         }
@@ -200,16 +200,16 @@ impl Controller {
         self.reports.subscribe()
     }
 
-    pub fn note_capability_news(&self, node: NodeId, change: Change) {
-        self.capability_news.send_modify(|news| drop(news.insert(node, change)));
+    pub fn note_capability_update(&self, node: NodeId, change: Change) {
+        self.capability_update.send_modify(|news| drop(news.insert(node, change)));
     }
 
-    pub fn take_capability_news(&self) -> Vec<Change> {
-        self.capability_news.send_replace(BTreeMap::new()).into_values().collect()
+    pub fn take_capability_updates(&self) -> Vec<Change> {
+        self.capability_update.send_replace(BTreeMap::new()).into_values().collect()
     }
 
-    pub async fn await_capability_news(&self) {
-        let mut news = self.capability_news.subscribe();
+    pub async fn await_capability_updates(&self) {
+        let mut news = self.capability_update.subscribe();
         let _never_closed = news.wait_for(|news| !news.is_empty()).await.map(drop);
     }
 

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
 
 /// An announced address is valid for this long. A controller repeats it until the cluster has recorded it.
-const ANNOUNCED_FOR: Duration = Duration::from_secs(5);
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(5);
 
 /// The kind of traffic on a connection. Bulk data gets its own connection, to avoid TCP head-of-line blocking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +61,7 @@ impl Links {
 
     pub fn announced(&self, controller: u64) -> Option<IpAddr> {
         let announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
-        announced.get(&controller).filter(|(_, at)| at.elapsed() < ANNOUNCED_FOR).map(|it| it.0)
+        announced.get(&controller).filter(|(_, at)| at.elapsed() < ANNOUNCEMENT_TTL).map(|it| it.0)
     }
 
     fn locate(&self, id: u64, node: &ControllerNode, port: u16) -> Result<SocketAddr, String> {

@@ -25,7 +25,7 @@ pub fn between_rounds(state: &State) -> Duration {
 }
 
 /// The minimum interval between two checks by a waiting executor.
-pub fn between_looks(state: &State) -> Duration {
+pub fn between_checks(state: &State) -> Duration {
     pause(state.active_task_count())
 }
 

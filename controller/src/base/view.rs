@@ -95,8 +95,8 @@ fn fencing(
     outlooks.collect()
 }
 
-fn proof(outlook: watchdog::Yield) -> v1::ProofOutlook {
-    let watchdog::Yield { proof, arbiter, after_ms, text } = outlook;
+fn proof(outlook: watchdog::ProofAvailability) -> v1::ProofOutlook {
+    let watchdog::ProofAvailability { proof, arbiter, after_ms, text } = outlook;
     v1::ProofOutlook { proof: proof.into(), arbiter: arbiter.to_string(), after_ms, text }
 }
 
@@ -127,8 +127,9 @@ fn held_up(state: &State, node: &Node) -> String {
             ));
         }
         let leaving = Some(node.id);
-        let wish = planner::Wish { vm, wanted: None, tried: &tried, leaving, task: None };
-        planner::choose(state, &wish).err().map(|none| none.to_string())
+        let request =
+            planner::PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: None };
+        planner::choose(state, &request).err().map(|none| none.to_string())
     });
     stuck.unwrap_or_else(|| "its VMs are migrating to other nodes".into())
 }

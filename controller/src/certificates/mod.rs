@@ -49,7 +49,7 @@ pub(crate) fn five_years() -> Validity {
 }
 
 /// How many members are queried concurrently. A member that is down takes a while to time out.
-const ASKED_MAX: usize = 64;
+const CONCURRENT_CALLS_MAX: usize = 64;
 
 /// A member whose certificate expires soon or has expired.
 pub struct Expiring {
@@ -64,7 +64,7 @@ pub async fn expiring(controller: &Controller) -> Vec<Expiring> {
     let now = UNIX_EPOCH + Duration::from_millis(controller.clock.now_ms());
     let members = members(&controller.state());
     let asked = members.into_iter().map(|member| ask(controller, member, now));
-    stream::iter(asked).buffered(ASKED_MAX).filter_map(future::ready).collect().await
+    stream::iter(asked).buffered(CONCURRENT_CALLS_MAX).filter_map(future::ready).collect().await
 }
 
 async fn ask(controller: &Controller, member: Member, now: SystemTime) -> Option<Expiring> {

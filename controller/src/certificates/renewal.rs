@@ -36,9 +36,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many members are queried concurrently.
-const ASKED_MAX: usize = 32;
+const CONCURRENT_CALLS_MAX: usize = 32;
 
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn renew_certificates(controller: Arc<Controller>) {
     let mut schedule = Schedule::default();
     let mut changes = Changes::of(&controller);
     loop {
@@ -56,7 +56,8 @@ pub async fn keep(controller: Arc<Controller>) {
                 (member, checked.await.unwrap_or_else(|late| Err(late.into())))
             }
         });
-        let results: Vec<_> = stream::iter(checks).buffer_unordered(ASKED_MAX).collect().await;
+        let results: Vec<_> =
+            stream::iter(checks).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await;
         let was_asked = !results.is_empty();
         let done = schedule.record(results);
         let change = confirmation(&controller.state(), stage, &done, was_asked);

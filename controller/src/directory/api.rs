@@ -13,7 +13,7 @@ use bellwether_proxy::ProxySettings;
 use tonic::Status;
 use tonic::service::Routes;
 
-use super::{Person, convert};
+use super::{DirectoryUser, convert};
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::base::rpc::serve;
@@ -83,7 +83,7 @@ impl DirectoriesApi {
         if request.user.is_empty() {
             return Ok(v1::DirectoryTest { server, ..v1::DirectoryTest::default() });
         }
-        let person = Person::new(&request.name, &name, &groups).map_err(outbound_status)?;
+        let person = DirectoryUser::new(&request.name, &name, &groups).map_err(outbound_status)?;
         let grants =
             crate::base::view::grants_of(&self.controller.state(), &person.name, &person.groups);
         Ok(v1::DirectoryTest { server, dn, groups: person.groups, grants })

@@ -29,7 +29,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A user whom a directory has authenticated.
 #[derive(Clone, Debug)]
-pub struct Person {
+pub struct DirectoryUser {
     /// `USER@DIRECTORY`, in lower case.
     pub name: String,
     /// Each is `GROUP@DIRECTORY`, in lower case.
@@ -38,7 +38,7 @@ pub struct Person {
     pub lacks_groups: bool,
 }
 
-impl Person {
+impl DirectoryUser {
     fn new(directory: &str, name: &str, groups: &[String]) -> Result<Self, Error> {
         // The Kelvin sign would become the letter k, and so part of someone else's name.
         let is_odd = |it: char| needs_escape(it) || it == '\u{212a}';
@@ -105,13 +105,14 @@ pub async fn check_password(
     directory: &str,
     user: &str,
     password: &str,
-) -> Result<Option<Person>, Status> {
+) -> Result<Option<DirectoryUser>, Status> {
     let Some(client) = Client::of(controller, directory)? else { return Ok(None) };
     let Source::Ldap(settings) = &client.directory.source else { return Ok(None) };
     let _permit = client.admit().await?;
     let account =
         ldap::log_in(&convert::ldap(settings), &client.directory.ca_pem, user, password).await;
-    match account.and_then(|account| Person::new(directory, &account.name, &account.groups)) {
+    match account.and_then(|account| DirectoryUser::new(directory, &account.name, &account.groups))
+    {
         Ok(person) => Ok(Some(person)),
         Err(Error::Refused(_)) => Ok(None),
         Err(error) => Err(cannot_ask(directory, &error)),
@@ -137,7 +138,7 @@ pub async fn begin_oidc(
 pub async fn finish_oidc(
     controller: &Arc<Controller>,
     request: &v1::FinishOidcLoginRequest,
-) -> Result<Person, Status> {
+) -> Result<DirectoryUser, Status> {
     let key = controller.state_key().map_err(Status::failed_precondition)?;
     let attempt =
         Attempt::open(&request.attempt, &request.state, &key, crate::base::clock::wall_ms());
@@ -148,8 +149,8 @@ pub async fn finish_oidc(
     let _permit = client.admit().await?;
     let identity = provider.finish(&attempt, &request.code).await;
     let person = identity.and_then(|identity| {
-        let person = Person::new(name, &identity.name, &identity.groups)?;
-        Ok(Person { lacks_groups: identity.lacks_groups, ..person })
+        let person = DirectoryUser::new(name, &identity.name, &identity.groups)?;
+        Ok(DirectoryUser { lacks_groups: identity.lacks_groups, ..person })
     });
     person.map_err(|error| oidc_status(name, error))
 }
@@ -198,11 +199,11 @@ mod tests {
     #[test]
     fn names_are_in_lower_case_and_cannot_pose_as_others() {
         let groups = ["Ops", "", "a\nb", "\u{212a}ey"].map(str::to_owned);
-        let person = Person::new("corp", "Ann", &groups).unwrap();
+        let person = DirectoryUser::new("corp", "Ann", &groups).unwrap();
         assert_eq!(
             (person.name.as_str(), person.groups),
             ("ann@corp", vec!["ops@corp".to_owned()])
         );
-        assert!(Person::new("corp", "\u{212a}im", &[]).is_err());
+        assert!(DirectoryUser::new("corp", "\u{212a}im", &[]).is_err());
     }
 }

@@ -14,15 +14,15 @@ use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
 
 /// Runs while this controller leads. It returns if one of its loops ends, so that all of them are started again.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn run_loops(controller: Arc<Controller>) {
     controller.part::<Problems>().clear_all();
     controller.part::<Outgoing>().forget();
     controller.part::<Incoming>().forget();
     let (mut loops, mut tasks) = (JoinSet::new(), JoinSet::new());
-    loops.spawn(link::keep(Arc::clone(&controller)));
+    loops.spawn(link::supervise_links(Arc::clone(&controller)));
     loops.spawn(outgoing::watch_rpo(Arc::clone(&controller)));
     loops.spawn(incoming::rehearse(Arc::clone(&controller)));
-    loops.spawn(plans::keep(Arc::clone(&controller)));
+    loops.spawn(plans::supervise_runs(Arc::clone(&controller)));
     let mut followed: BTreeMap<ReplicationId, tokio::task::AbortHandle> = BTreeMap::new();
     let mut states = controller.raft.watch_state();
     loop {

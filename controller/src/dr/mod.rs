@@ -30,7 +30,7 @@ use tonic::Status;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::tasks::Task;
-pub use duties::keep;
+pub use duties::run_loops;
 pub use readiness::{failover_readiness, refresh_readiness};
 
 pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome, Status> {

@@ -31,7 +31,7 @@ impl Evictor {
     pub fn poll(&mut self, controller: &Arc<Controller>) {
         while self.running.try_join_next().is_some() {}
         let (state, now) = (controller.state(), controller.clock.now_ms());
-        let news = controller.observed().evictions.news(&state);
+        let news = controller.observed().evictions.client_updates(&state);
         self.recording.run((!news.is_empty()).then_some(()), |()| {
             let (controller, news) = (Arc::clone(controller), news.clone());
             async move { commit(&controller, news).await }

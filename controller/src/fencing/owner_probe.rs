@@ -45,13 +45,13 @@ pub struct Subject {
 type Key = (NodeId, Option<BootId>, String);
 
 #[derive(Clone, Copy)]
-struct Tried {
+struct LastProbe {
     at_ms: u64,
     has_result: bool,
 }
 
 /// Runs for as long as the leadership.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn run_probes(controller: Arc<Controller>) {
     let since = controller.clock.now_ms();
     let mut tried = BTreeMap::new();
     let mut changes = Changes::of(&controller);
@@ -70,7 +70,7 @@ pub async fn keep(controller: Arc<Controller>) {
             tracing::debug!(node, storage, reason, "the ownership probe did not complete");
         }
         tried.retain(|(node, boot_id, _), _| *node != holder.id || *boot_id == holder.boot_id);
-        let outcome = Tried { at_ms: controller.clock.now_ms(), has_result: found.is_ok() };
+        let outcome = LastProbe { at_ms: controller.clock.now_ms(), has_result: found.is_ok() };
         tried.insert((holder.id, holder.boot_id, storage_name), outcome);
     }
 }
@@ -87,7 +87,7 @@ fn method(observed: &Observed, node: &Node, storage: &Storage) -> Option<Fencing
 fn due(
     state: &State,
     observed: &Observed,
-    tried: &BTreeMap<Key, Tried>,
+    tried: &BTreeMap<Key, LastProbe>,
     repeats: bool,
     now: u64,
 ) -> Option<Subject> {
@@ -211,10 +211,10 @@ mod tests {
 
         let (state, method) = (cluster(2), Some(FencingMethod::Ownership));
         let passed = StorageMethod { path: "/nfs".into(), method, reason: String::new() };
-        observed.fencing.hear(NodeId(1), vec![passed], BTreeMap::new());
+        observed.fencing.record_report(NodeId(1), vec![passed], BTreeMap::new());
         let mut next = |repeats, now| {
             let holder = due(&state, &observed, &tried, repeats, now)?.holder.id;
-            let outcome = Tried { at_ms: now, has_result: holder == NodeId(1) };
+            let outcome = LastProbe { at_ms: now, has_result: holder == NodeId(1) };
             tried.insert((holder, None, "nfs".to_owned()), outcome);
             Some(holder.0)
         };

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use bellwether_core::version;
-use bellwether_member::{ELECTION_PATIENCE, not_started};
+use bellwether_member::{LEADER_WAIT_MAX, not_started};
 use bellwether_pki::ConnectInfo;
 use bellwether_proto::v1::{
     audit_server, backups_server, monitoring_server, nodes_server, screens_server, storages_server,
@@ -34,7 +34,7 @@ pub use origin::Origin;
 
 /// For this long after a quorum has confirmed this leader, unauthenticated requests cannot trigger another
 /// confirmation.
-const STRANGER_CONFIRM_INTERVAL_MS: u64 = 250;
+const UNAUTHENTICATED_CONFIRM_INTERVAL_MS: u64 = 250;
 
 #[derive(Clone)]
 pub struct ForwardLayer {
@@ -108,7 +108,7 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
     if usage != Use::Leases && matches!(route, Route::Here) {
         let now_ms = controller.clock.now_ms();
         let is_recent =
-            now_ms < confirmed_ms.load(Ordering::Relaxed) + STRANGER_CONFIRM_INTERVAL_MS;
+            now_ms < confirmed_ms.load(Ordering::Relaxed) + UNAUTHENTICATED_CONFIRM_INTERVAL_MS;
         if !(is_recent && is_stranger(controller, request)) {
             confirm(controller).await?;
             confirmed_ms.store(now_ms, Ordering::Relaxed);
@@ -161,7 +161,7 @@ async fn find_leader(
 ) -> Result<Route, Status> {
     let mut watch = controller.raft.watch_status();
     let known = watch.wait_for(|status| status.leader.is_some() || status.stopped.is_some());
-    let status = match tokio::time::timeout(ELECTION_PATIENCE, known).await {
+    let status = match tokio::time::timeout(LEADER_WAIT_MAX, known).await {
         Ok(Ok(status)) => status,
         Ok(Err(stopped)) => return Err(Status::unavailable(stopped.to_string())),
         Err(_) => {

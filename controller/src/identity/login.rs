@@ -17,7 +17,7 @@ use super::{IdentityApi, commit, totp};
 use crate::base::caller::{Caller, CallerKind};
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
-use crate::directory::{self, Person};
+use crate::directory::{self, DirectoryUser};
 use crate::identity::Logins;
 
 /// How long the only LDAP directory may take for a name without `@`. Every failure of such a name takes this long,
@@ -25,11 +25,11 @@ use crate::identity::Logins;
 const FALLBACK_TIME: Duration = Duration::from_secs(2);
 
 /// The result of checking a password and a code.
-enum Verdict {
+enum LoginResult {
     Wrong,
     CodeRequired,
     Local(PasswordProof),
-    Directory(Person),
+    Directory(DirectoryUser),
 }
 
 impl IdentityApi {
@@ -62,14 +62,14 @@ impl IdentityApi {
         let attempt =
             controller.part::<Logins>().throttle.begin(Some(&account), caller.address, now_ms)?;
         let reply = match self.check(&name, &ldap, &request).await {
-            Ok(Verdict::Wrong) => return Err(wrong_login(&ldap)),
-            Ok(Verdict::Local(proof)) => {
+            Ok(LoginResult::Wrong) => return Err(wrong_login(&ldap)),
+            Ok(LoginResult::Local(proof)) => {
                 open(controller, name, LoginMethod::Local, Vec::new(), Some(proof)).await
             }
-            Ok(Verdict::Directory(person)) => {
+            Ok(LoginResult::Directory(person)) => {
                 open_session(controller, &person.name, CallerKind::Ldap, person.groups).await
             }
-            Ok(Verdict::CodeRequired) => {
+            Ok(LoginResult::CodeRequired) => {
                 Ok(v1::LoginReply { code_required: true, ..Default::default() })
             }
             Err(status) => Err(status),
@@ -88,13 +88,13 @@ impl IdentityApi {
         name: &str,
         ldap: &[String],
         request: &v1::LoginRequest,
-    ) -> Result<Verdict, Status> {
+    ) -> Result<LoginResult, Status> {
         let (controller, password) = (&self.controller, request.password.as_str());
         if let Some((user, wanted)) = name.rsplit_once('@') {
             let found = ldap.iter().find(|it| it.eq_ignore_ascii_case(wanted));
-            let Some(found) = found else { return Ok(Verdict::Wrong) };
+            let Some(found) = found else { return Ok(LoginResult::Wrong) };
             let person = directory::check_password(controller, found, user, password).await?;
-            return Ok(person.map_or(Verdict::Wrong, Verdict::Directory));
+            return Ok(person.map_or(LoginResult::Wrong, LoginResult::Directory));
         }
         let user = controller.state().auth.users.get(name).cloned();
         let stored = user.as_ref().map(|user| &user.password);
@@ -105,14 +105,14 @@ impl IdentityApi {
             (None, [only]) => {
                 let asked = directory::check_password(controller, only, name, password);
                 match timeout_at(deadline, asked).await {
-                    Ok(Ok(Some(person))) => Verdict::Directory(person),
+                    Ok(Ok(Some(person))) => LoginResult::Directory(person),
                     // The directory's error would reveal that there is no such local user.
-                    _ => Verdict::Wrong,
+                    _ => LoginResult::Wrong,
                 }
             }
-            _ => Verdict::Wrong,
+            _ => LoginResult::Wrong,
         };
-        if matches!(verdict, Verdict::Wrong) && ldap.len() == 1 {
+        if matches!(verdict, LoginResult::Wrong) && ldap.len() == 1 {
             sleep_until(deadline).await;
         }
         Ok(verdict)
@@ -154,16 +154,16 @@ impl IdentityApi {
     }
 }
 
-fn check_code(user: User, code: &str) -> Verdict {
+fn check_code(user: User, code: &str) -> LoginResult {
     let totp_step = match &user.totp {
         None => None,
-        Some(_) if code.is_empty() => return Verdict::CodeRequired,
+        Some(_) if code.is_empty() => return LoginResult::CodeRequired,
         Some(secret) => match totp::matching_step(secret, code, wall_ms()) {
-            None => return Verdict::Wrong,
+            None => return LoginResult::Wrong,
             step => step,
         },
     };
-    Verdict::Local(PasswordProof { salt: user.password.salt, totp_step })
+    LoginResult::Local(PasswordProof { salt: user.password.salt, totp_step })
 }
 
 /// The name under which attempts are counted. All spellings that reach the same account map to one name.

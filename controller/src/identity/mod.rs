@@ -115,7 +115,7 @@ pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
 }
 
 /// Announces and removes what expires, while this controller leads. Authentication checks the times itself.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn expire_credentials(controller: Arc<Controller>) {
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
         let due = due_changes(&controller.state(), controller.clock.now_ms());

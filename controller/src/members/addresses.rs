@@ -24,7 +24,7 @@ use crate::dr::link;
 const INTERVAL: Duration = Duration::from_millis(500);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {
+pub async fn track_addresses(controller: Arc<Controller>) -> anyhow::Result<()> {
     // Both timers tick at the same instants, so that they wake the process only once.
     let start = Instant::now();
     let [mut announcements, mut records] = [(); 2].map(|()| {
@@ -110,12 +110,12 @@ async fn record(controller: &Controller) -> anyhow::Result<()> {
         let announced =
             if id == own.id.0 { Some(own.address) } else { controller.links.announced(id) };
         let Some(address) = announced.map(|ip| ip.to_string()) else { continue };
-        let is_news = {
+        let is_new = {
             let state = controller.state();
             let differs = state.controllers.get(&id).is_some_and(|it| it.address != address);
             differs && state.version >= version::MAINTENANCE
         };
-        if is_news {
+        if is_new {
             let change = IdentityChange::SetAddress { controller: id, address: address.clone() };
             controller.propose(Change::Identity(change)).await?;
         }

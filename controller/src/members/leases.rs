@@ -177,7 +177,7 @@ impl Nodes for NodesApi {
         let processor = message.processor.map(Processor::try_from).transpose()?;
         // Record the capabilities first, or the planner would refuse migrations to a new node until its first renewal.
         let capabilities = capabilities(message.capabilities);
-        let news = self.controller.state().capability_news(node, boot_id, capabilities);
+        let news = self.controller.state().capability_update(node, boot_id, capabilities);
         if let Some(change) = news {
             commit(&self.controller, change).await?;
         }
@@ -213,19 +213,19 @@ impl Nodes for NodesApi {
         // Only now has a quorum confirmed the leadership, which a report needs in order to count.
         if let Some(storage) = message.storage.filter(|_| !answer.register) {
             let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
-            self.controller.observed().fencing.hear(node, methods, vm_methods);
+            self.controller.observed().fencing.record_report(node, methods, vm_methods);
             let (own, beats) = access(storage)?;
             let now = self.controller.clock.now_ms();
-            self.controller.observed().witness.hear(node, own, beats, now);
+            self.controller.observed().witness.record_report(node, own, beats, now);
         }
         if !answer.register {
             let report = message.ceph.and_then(|said| ceph_report(boot_id, said));
-            self.controller.observed().evictions.hear(node, report);
+            self.controller.observed().evictions.record_report(node, report);
         }
         let capabilities = capabilities(message.capabilities);
-        let news = self.controller.state().capability_news(node, boot_id, capabilities);
+        let news = self.controller.state().capability_update(node, boot_id, capabilities);
         if let Some(change) = news.filter(|_| !answer.register) {
-            self.controller.note_capability_news(node, change);
+            self.controller.note_capability_update(node, change);
         }
         let jail = message.jail.chars().take(JAIL_CHARS_MAX).collect();
         self.controller.inventory.lock().jails.insert(node, jail);

@@ -18,7 +18,7 @@ pub async fn watch(controller: Arc<Controller>) {
     let leading_since = Instant::now();
     loop {
         sleep(INTERVAL).await;
-        for change in news(&controller, leading_since) {
+        for change in reachability_changes(&controller, leading_since) {
             if let Err(error) = controller.propose(Change::Notification(change)).await {
                 tracing::debug!(%error, "cannot record whether a controller is reachable");
             }
@@ -26,7 +26,10 @@ pub async fn watch(controller: Arc<Controller>) {
     }
 }
 
-fn news(controller: &Controller, leading_since: Instant) -> Vec<NotificationChange> {
+fn reachability_changes(
+    controller: &Controller,
+    leading_since: Instant,
+) -> Vec<NotificationChange> {
     let (status, state) = (controller.raft.status(), controller.state());
     if state.version < version::ACCESS {
         return Vec::new();

@@ -15,16 +15,16 @@ const PERIOD: Duration = Duration::from_millis(250);
 const ANSWERS_MAX: Duration = Duration::from_secs(5);
 
 /// Runs for as long as the leadership.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn raise_cluster_version(controller: Arc<Controller>) {
     let mut tick = tokio::time::interval(PERIOD);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut ready_since: Option<Instant> = None;
     loop {
         if controller.state().version >= version::LATEST {
-            controller.await_capability_news().await;
+            controller.await_capability_updates().await;
         }
         tick.tick().await;
-        for change in controller.take_capability_news() {
+        for change in controller.take_capability_updates() {
             commit(&controller, change).await;
         }
         let _no_join_meanwhile = controller.version_turn.lock().await;

@@ -23,7 +23,7 @@ enum PendingChange {
 
 /// Makes Raft's membership match the controllers in the state, one change at a time. A new controller is a learner
 /// until it has caught up, so that the quorum never waits for one with an empty log.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn reconcile_voters(controller: Arc<Controller>) {
     let mut states = controller.raft.watch_state();
     let mut last = 0;
     loop {

@@ -16,7 +16,7 @@ use crate::vms::readiness;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// After each scan of the VMs, sleep at least this many times as long as the scan took.
-const REST_PER_WORK: u32 = 50;
+const SLEEP_FACTOR: u32 = 50;
 /// Longer than a migration or the restart of a controller keeps a VM from being ready.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
@@ -28,7 +28,7 @@ fn unknown_max(state: &State) -> Duration {
     Duration::from_secs(100) + Duration::from_millis(Survey::retest_ms(state))
 }
 
-pub async fn keep(controller: &Arc<Controller>) {
+pub async fn watch_protections(controller: &Arc<Controller>) {
     let mut failing: BTreeMap<Protection, Failing> = BTreeMap::new();
     let mut rest = INTERVAL;
     loop {
@@ -41,7 +41,7 @@ pub async fn keep(controller: &Arc<Controller>) {
             let before = failing.remove(&protection).unwrap_or_default();
             let scanned = blocking(move || compare(&scanner, protection, &before)).await;
             let Ok((still, change)) = scanned else { continue };
-            rest += begun.elapsed() * REST_PER_WORK;
+            rest += begun.elapsed() * SLEEP_FACTOR;
             failing.insert(protection, still);
             if let Some(change) = change {
                 readiness::commit(controller, change).await;

@@ -22,7 +22,7 @@ pub async fn plan(controller: &Controller, mode: Mode) -> Result<Plan, Status> {
 }
 
 /// Runs the balancer's automatic mode.
-pub(super) async fn keep(controller: &Controller) {
+pub(super) async fn run_automatic(controller: &Controller) {
     loop {
         tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
         controller.observed().loads.prune(controller.clock.now_ms());

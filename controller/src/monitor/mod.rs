@@ -77,17 +77,17 @@ impl Usage {
 }
 
 /// Collects while this controller leads.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn run_collectors(controller: Arc<Controller>) {
     // Reset the counters of an earlier leadership, because scrapers have seen another leader's counters since.
     *lock(&controller.part::<Usage>().history) = history::History::default();
     *lock(&controller.part::<Usage>().tally) = tally::Tally::new(&controller.state());
     *lock(&controller.part::<Readiness>().survey) = Survey::default();
     tokio::join!(
-        poll::keep(&controller),
-        balancer::keep(&controller),
-        tally::keep(&controller),
-        readiness::keep(&controller),
-        announce::keep(&controller),
+        poll::poll_nodes(&controller),
+        balancer::run_automatic(&controller),
+        tally::count_ended_tasks(&controller),
+        readiness::run_tests(&controller),
+        announce::watch_protections(&controller),
         overview::watch(&controller),
         watch_certificates(&controller),
     );

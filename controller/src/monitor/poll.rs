@@ -36,7 +36,7 @@ pub fn interval_ms(state: &State) -> u64 {
     INTERVAL_MS_MIN.max(vms / VMS_PER_MS).max(nodes * MS_PER_NODE)
 }
 
-pub async fn keep(controller: &Controller) {
+pub async fn poll_nodes(controller: &Controller) {
     for round in 1_u64.. {
         let (nodes, interval) = {
             let state = controller.state();
@@ -92,7 +92,7 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     let (cpus, valid_ms) = (host.cpus, MISSED_POLLS_MAX * interval_ms(&state));
     drop(state);
     let used = lock(&controller.part::<Usage>().history).record(node, at_ms, host, readings);
-    controller.observed().loads.hear(node, cpus, used, (at_ms, valid_ms));
+    controller.observed().loads.record_report(node, cpus, used, (at_ms, valid_ms));
 }
 
 async fn prune(controller: &Controller) {

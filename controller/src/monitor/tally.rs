@@ -89,7 +89,7 @@ impl Tally {
     }
 }
 
-pub async fn keep(controller: &Controller) {
+pub async fn count_ended_tasks(controller: &Controller) {
     let mut changes = Changes::of(controller);
     loop {
         changes.rest(true, INTERVAL).await;

@@ -79,7 +79,7 @@ impl NetworkCache {
     }
 }
 
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn reconcile_networks(controller: Arc<Controller>) {
     controller.part::<NetworkCache>().forget_sent();
     let mut jobs = BackgroundJobs::default();
     let mut changes = Changes::of(&controller);

@@ -15,7 +15,7 @@ use tonic::Status;
 use crate::base::controller::Controller;
 
 pub use self::api::add_routes;
-pub use self::sender::keep;
+pub use self::sender::supervise_senders;
 
 /// The latest error of each failing target. Only the first one of an outage is committed.
 #[derive(Default)]

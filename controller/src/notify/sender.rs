@@ -35,7 +35,7 @@ const BATCH_EVENTS_MAX: usize = 500;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// Runs a sender for each target, and replaces it when the target's settings change.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn supervise_senders(controller: Arc<Controller>) {
     // Dropping a `JoinSet` ends its task.
     let mut senders: BTreeMap<String, (TargetSettings, JoinSet<()>)> = BTreeMap::new();
     let mut changes = Changes::of(&controller);

@@ -87,7 +87,7 @@ impl BackupsApi {
 }
 
 /// Runs for as long as the leadership.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn back_up_changes(controller: Arc<Controller>) {
     let (mut saved_changes, mut last): (_, Option<(Instant, _)>) = (None, None);
     loop {
         sleep(POLL_INTERVAL).await;

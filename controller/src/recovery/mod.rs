@@ -23,7 +23,7 @@ use tonic::service::Routes;
 
 use crate::base::controller::Controller;
 
-pub use backups::keep as keep_backups;
+pub use backups::back_up_changes as run_backups;
 pub use reconcile::{finish, survey_late_nodes};
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {

@@ -89,7 +89,7 @@ fn mark(data_dir: &Path) {
 }
 
 /// Checks another controller's Raft call for notice of a recovery that has replaced this controller.
-pub fn hear(controller: &Controller, request: &Request<()>) {
+pub fn check_for_notice(controller: &Controller, request: &Request<()>) {
     if recovery_term(request).is_some_and(|term| term > controller.raft.status().term) {
         mark(&controller.data_dir);
     }
@@ -97,7 +97,7 @@ pub fn hear(controller: &Controller, request: &Request<()>) {
 
 /// Notifies the lost controllers when they return, because they do not know a restored controller. Otherwise they would
 /// consider every node dead and use its fence device.
-pub async fn tell_lost(controller: Arc<Controller>) {
+pub async fn notify_lost(controller: Arc<Controller>) {
     loop {
         let (term, pause, lost): (_, _, Vec<_>) = {
             let state = controller.state();

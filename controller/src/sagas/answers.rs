@@ -5,7 +5,7 @@ use bellwether_core::saga::answer::{self, Failure, Kind};
 use bellwether_core::tasks::task::Retry;
 use tonic::{Code, Response, Status};
 
-use super::orders::Result;
+use super::commands::Result;
 use crate::base::agents::kind;
 
 pub fn refused(error: String) -> Failure {

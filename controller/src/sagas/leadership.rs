@@ -14,7 +14,7 @@ use bellwether_types::TaskId;
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::Status;
 
-use super::orders::Orders;
+use super::commands::Commands;
 use crate::base::agents::address;
 use crate::base::agents::{SHORT, storage, within};
 use crate::base::controller::Controller;
@@ -31,7 +31,7 @@ pub struct Leadership {
 }
 
 impl Leader for Leadership {
-    type Agents = Orders;
+    type Agents = Commands;
 
     fn term(&self) -> u64 {
         self.term
@@ -61,11 +61,12 @@ impl Leader for Leadership {
         self.controller.note(change);
     }
 
-    fn news(&self) -> impl Future<Output = ()> + use<> {
+    fn next_change(&self) -> impl Future<Output = ()> + use<> {
         let mut states = self.controller.raft.watch_state();
         let mut reports = self.controller.watch_reports();
         states.mark_unchanged();
-        let next_look = tokio::time::Instant::now() + pace::between_looks(&self.controller.state());
+        let next_look =
+            tokio::time::Instant::now() + pace::between_checks(&self.controller.state());
         async move {
             pace::wait_until(next_look).await;
             tokio::select! {
@@ -96,8 +97,8 @@ impl Leader for Leadership {
         stream::iter(proposals).buffered(PROPOSALS_MAX).try_collect().await
     }
 
-    fn agents(&self, task: &Task) -> Orders {
-        Orders::new(self, task)
+    fn agents(&self, task: &Task) -> Commands {
+        Commands::new(self, task)
     }
 
     async fn release_stray(&self, stray: Stray) -> Result<(), String> {

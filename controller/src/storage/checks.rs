@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bellwether_core::command::Change;
-use bellwether_core::fencing::storage_access::AccessNews;
+use bellwether_core::fencing::storage_access::AccessUpdate;
 use bellwether_core::state::{Node, State};
 use bellwether_types::{BootId, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
@@ -106,7 +106,7 @@ async fn check_node(
         }
     }
     let Some(found) = found else { return };
-    let news = AccessNews::Tried(found);
+    let news = AccessUpdate::Tried(found);
     if let Err(error) =
         controller.propose(Change::NoteAccess { node: holder.id, boot_id, news }).await
     {

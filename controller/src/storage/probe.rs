@@ -57,14 +57,14 @@ pub async fn run(
     let (storage, id) = (storage.to_owned(), Uuid::new_v4().to_string());
     let request = v1::TrialRequest { storage, trial: id, remove: false };
     let probe = Probe { controller, holder, reader };
-    let result = probe.hold_and_look(&request).await;
+    let result = probe.hold_and_read(&request).await;
     // Remove the file whatever the result. If that fails too, a later probe cleans it up.
     let _swept_later = probe.look(holder, v1::TrialRequest { remove: true, ..request }).await;
     result
 }
 
 impl Probe<'_> {
-    async fn hold_and_look(&self, request: &v1::TrialRequest) -> Result<ProbeReport, Fault> {
+    async fn hold_and_read(&self, request: &v1::TrialRequest) -> Result<ProbeReport, Fault> {
         let Self { holder, reader, .. } = self;
         let mut agent = self.controller.links.agent(holder).map_err(Fault::Unfinished)?;
         let by = |node: &Node| {

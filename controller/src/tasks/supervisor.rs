@@ -18,7 +18,7 @@ use crate::scope::handler::AdminApi;
 const NODES_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Runs while this controller leads.
-pub async fn keep(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
+pub async fn adopt_orphans(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
     if controller.state().running_work().any(|work| work.request.is_some()) {
         let _resumed_all_the_same = timeout(NODES_WAIT_MAX, await_nodes(&controller)).await;
     }

@@ -153,7 +153,7 @@ impl Validation {
         }
     }
 
-    async fn report(&self, node: &str, check: &str, verdict: Verdict) {
+    async fn report(&self, node: &str, check: &str, verdict: CheckResult) {
         let (verdict, text) = match verdict {
             Ok(text) => ("ok", text),
             Err(Fault::Failed(text)) => ("failed", text),
@@ -216,7 +216,7 @@ impl Validation {
     }
 }
 
-type Verdict = Result<String, Fault>;
+type CheckResult = Result<String, Fault>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Fault {
@@ -227,17 +227,17 @@ enum Fault {
     Off(String),
 }
 
-fn failed(text: &str) -> Verdict {
+fn failed(text: &str) -> CheckResult {
     Err(Fault::Failed(text.to_owned()))
 }
 
-fn off(text: &str) -> Verdict {
+fn off(text: &str) -> CheckResult {
     Err(Fault::Off(text.to_owned()))
 }
 
 /// Checks that the leader can reach a controller. Otherwise a failed controller goes unnoticed until the next one
 /// fails.
-fn heard(controller: &v1::ControllerStatus) -> Verdict {
+fn heard(controller: &v1::ControllerStatus) -> CheckResult {
     match (controller.silent, controller.heard_ms_ago) {
         (false, _) if controller.leader => Ok("leader".to_owned()),
         (false, _) => Ok("reachable from the leader".to_owned()),
@@ -253,7 +253,7 @@ fn heard(controller: &v1::ControllerStatus) -> Verdict {
 }
 
 /// Judges the leader's background loops, given each one's name, whether it is running, and how often it has failed.
-fn loops(all: &[(&str, bool, u64)]) -> Verdict {
+fn loops(all: &[(&str, bool, u64)]) -> CheckResult {
     let broken = all.iter().filter(|(.., failures)| *failures > 0);
     let names = Vec::from_iter(broken.map(|(name, _, failures)| format!("{name} ({failures})")));
     if names.is_empty() {
@@ -269,7 +269,7 @@ fn loops(all: &[(&str, bool, u64)]) -> Verdict {
 }
 
 /// Each node's wall clock against the median of all.
-fn clocks(offsets: &[(String, i128)]) -> Vec<(String, Verdict)> {
+fn clocks(offsets: &[(String, i128)]) -> Vec<(String, CheckResult)> {
     let mut sorted: Vec<i128> = offsets.iter().map(|(_, offset)| *offset).collect();
     sorted.sort_unstable();
     let Some(median) = sorted.get((sorted.len().saturating_sub(1)) / 2) else { return Vec::new() };

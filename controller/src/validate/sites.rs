@@ -6,7 +6,7 @@ use bellwether_core::State;
 use bellwether_core::members::voters::{Quorum, Voters};
 use bellwether_core::placement::topology::{DomainKind, Labels};
 
-use super::{Fault, Validation, Verdict};
+use super::{CheckResult, Fault, Validation};
 
 impl Validation {
     pub(super) async fn check_sites(&self) {
@@ -20,7 +20,7 @@ impl Validation {
     }
 }
 
-fn verdicts(state: &State, voters: &Voters) -> Vec<Verdict> {
+fn verdicts(state: &State, voters: &Voters) -> Vec<CheckResult> {
     let sites = state.topology.domains(DomainKind::Site);
     let nodes = state.nodes.values().map(|node| node.name.as_str()).collect();
     let missing = [
@@ -31,7 +31,7 @@ fn verdicts(state: &State, voters: &Voters) -> Vec<Verdict> {
     losses.chain(missing.into_iter().flatten().map(|text| Err(Fault::Warning(text)))).collect()
 }
 
-fn loss(state: &State, voters: &Voters, site: &Labels) -> Verdict {
+fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
     let mut lost = state.controllers_in(site);
     let quorum = voters.without(&lost);
     let Quorum { left, voters: all } = quorum;
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     /// Three hosts at these sites, each a controller and a node.
-    fn check(sites: [&str; 3]) -> Vec<Verdict> {
+    fn check(sites: [&str; 3]) -> Vec<CheckResult> {
         let mut state = State::default();
         for (id, site) in (1..).zip(sites) {
             let name = format!("n{id}");

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps a call below gRPC's limit of 4 MiB, even if each VM has as many values as it may.
 const VMS_PER_CALL: usize = 32;
 
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn reconcile_guests(controller: Arc<Controller>) {
     let mut jobs = BackgroundJobs::default();
     loop {
         jobs.run(nodes_with_guests(&controller), |node| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bellwether_core::placement::forecast::{DirtyRate, Effort, Pace, Plan, migration};
+use bellwether_core::placement::forecast::{DirtyRate, MigrationCost, Pace, Plan, migration};
 use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::{State, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -78,7 +78,7 @@ fn to_message(state: &State, vm: &Vm, plan: &Plan) -> v1::MigrationPlan {
     }
 }
 
-fn effort(effort: Effort) -> v1::MigrationEffort {
+fn effort(effort: MigrationCost) -> v1::MigrationEffort {
     v1::MigrationEffort {
         converges: effort.converges,
         rounds: effort.rounds,

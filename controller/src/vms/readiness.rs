@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::readiness::{Host, Probe, ProbeResult, ReadinessChange, Survey, Visit};
+use bellwether_core::readiness::{Host, NodeLossPlan, Probe, ProbeResult, ReadinessChange, Survey};
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_types::NodeId;
 use futures::{StreamExt, stream};
@@ -23,10 +23,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// While nothing changes, the nodes are visited only for the tests that have become due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// After planning, sleep this many times as long as the planning took.
-const REST_PER_WORK: u32 = 50;
-const REST_PER_PROBE: Duration = Duration::from_millis(10);
+const SLEEP_FACTOR: u32 = 50;
+const SLEEP_PER_PROBE: Duration = Duration::from_millis(10);
 /// Shorter sleeps are accumulated, because timers are not that precise.
-const REST_MIN: Duration = Duration::from_millis(20);
+const SLEEP_MIN: Duration = Duration::from_millis(20);
 const PROBES_AT_ONCE: usize = 4;
 /// How often one visit plans again after new findings. The next visit continues.
 const PLANS_MAX: usize = 4;
@@ -67,7 +67,7 @@ impl HungTests {
     }
 }
 
-pub async fn keep(controller: &Controller) {
+pub async fn run_tests(controller: &Controller) {
     let mut last: Option<(u64, Instant)> = None;
     let mut changes = Changes::of(controller);
     loop {
@@ -117,7 +117,7 @@ async fn visit_all_paced(controller: &Controller) {
     for node in nodes(controller) {
         let retest_ms = Survey::retest_ms(&controller.state());
         rest += visit(controller, node, controller.clock.now_ms().saturating_sub(retest_ms)).await;
-        if rest >= REST_MIN {
+        if rest >= SLEEP_MIN {
             sleep(std::mem::take(&mut rest)).await;
         }
     }
@@ -139,7 +139,7 @@ async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
     for _ in 0..PLANS_MAX {
         let begun = Instant::now();
         let visit = plan(controller, node, since);
-        rest += begun.elapsed() * REST_PER_WORK + REST_PER_PROBE * visit.probes.len() as u32;
+        rest += begun.elapsed() * SLEEP_FACTOR + SLEEP_PER_PROBE * visit.probes.len() as u32;
         let probes = stream::iter(visit.probes.clone()).map(|it| probe(controller, it));
         let results = probes.buffer_unordered(PROBES_AT_ONCE).collect().await;
         let change = {
@@ -157,10 +157,10 @@ async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
     rest
 }
 
-fn plan(controller: &Controller, node: NodeId, since: u64) -> Visit {
+fn plan(controller: &Controller, node: NodeId, since: u64) -> NodeLossPlan {
     let (state, now) = (controller.state(), controller.clock.now_ms());
     let host = host(controller, &state, node);
-    let mut visit = Visit::plan(&state, &controller.observed(), node, host);
+    let mut visit = NodeLossPlan::plan(&state, &controller.observed(), node, host);
     lock(&controller.part::<Readiness>().survey).add_probes(&state, &mut visit, since, now);
     visit
 }

@@ -12,7 +12,7 @@ use bellwether_core::{Attempt, Step, StepEvent, Task};
 use bellwether_types::{StateFileRef, TaskId};
 use futures::future::{Either, join, select};
 
-use crate::orders::Orders;
+use crate::commands::Commands;
 use crate::{Agents, Leader, Progress, Result, Sealed};
 
 /// The pause before a command with an unknown outcome is sent again.
@@ -46,7 +46,7 @@ impl<'a, L: Leader> Executor<'a, L> {
     pub async fn run(mut self) {
         loop {
             // Subscribe before reading the state, so that no change is missed.
-            let news = self.leader.news();
+            let news = self.leader.next_change();
             let Some((task, action)) = self.next() else { return };
             if let Some(loaded) = self.take_claim(&task) {
                 self.resume(&task, loaded).await;
@@ -83,20 +83,21 @@ impl<'a, L: Leader> Executor<'a, L> {
     /// Sends the commands of a step, and commits the result.
     async fn carry_out(&mut self, task: &Task, mut action: Action) {
         let (leader, progress) = (self.leader, Progress::default());
-        let orders = Orders::new(leader, task);
+        let commands = Commands::new(leader, task);
         leader.failpoint(task, task.step.name(), "before").await;
         if let Action::Activate { attempt, file: Some(file), release } = &mut action
             && self.loaded != Some(*attempt)
         {
             // Load first, because the leader that claimed the file may have died before loading it. `Activate` is sent
             // even if the load fails: the agent refuses it unless the VMM has loaded this file.
-            let loaded = unless_overtaken(leader, task, orders.agents.load(*attempt, file)).await;
+            let loaded = unless_overtaken(leader, task, commands.agents.load(*attempt, file)).await;
             if loaded.is_err() && file.is_direct() {
                 // Do not release the source, which may have the only copy of the memory.
                 *release = None;
             }
         }
-        let result = unless_overtaken(leader, task, orders.give(action, &progress)).await;
+        let result =
+            unless_overtaken(leader, task, commands.execute_action(action, &progress)).await;
         if progress.latest().is_some() {
             // The step made progress, so restart the reply timeout.
             self.reply_timer = StepTimer::default();
@@ -109,7 +110,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         self.conclude(task, result).await;
         leader.forget_progress(task.id);
         if let (true, Step::Activate { attempt, file, .. }) = (runs, &task.step) {
-            orders.sweep_behind(*attempt, file.as_ref()).await;
+            commands.sweep_behind(*attempt, file.as_ref()).await;
         }
     }
 
@@ -193,11 +194,11 @@ impl<'a, L: Leader> Executor<'a, L> {
     async fn resume(&mut self, task: &Task, loaded: Result<StepEvent>) {
         let Step::Resume { attempt, from, file, .. } = &task.step else { return };
         let leader = self.leader;
-        let orders = Orders::new(leader, task);
+        let commands = Commands::new(leader, task);
         let (event, branch) = match loaded {
             Ok(loaded) => {
                 leader.failpoint(task, "activate", "before").await;
-                let order = orders.activate(*attempt, Some(from), Some(file));
+                let order = commands.activate(*attempt, Some(from), Some(file));
                 let activated = unless_overtaken(leader, task, order).await;
                 leader.failpoint(task, "activate", "after").await;
                 activated_after(loaded, activated)
@@ -209,7 +210,7 @@ impl<'a, L: Leader> Executor<'a, L> {
                 Some(event) => (event, "given up"),
                 None => {
                     leader.sleep(RETRY_DELAY).await;
-                    self.claimed = Some(load(leader, &orders.agents, task, *attempt, file).await);
+                    self.claimed = Some(load(leader, &commands.agents, task, *attempt, file).await);
                     return;
                 }
             },
@@ -218,7 +219,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         let runs = matches!(event, StepEvent::Activated { .. });
         advance(leader, task, event).await;
         if runs {
-            orders.sweep_behind(*attempt, Some(file)).await;
+            commands.sweep_behind(*attempt, Some(file)).await;
         }
     }
 
@@ -249,7 +250,7 @@ async fn advance(leader: &impl Leader, task: &Task, event: StepEvent) {
         tracing::warn!(task = task.id.0, %error, "cannot commit the step");
         leader.sleep(RETRY_DELAY).await;
     } else if leaves_pre_copy {
-        Orders::new(leader, task).end_pre_copy().await;
+        Commands::new(leader, task).end_pre_copy().await;
     }
 }
 

@@ -32,7 +32,7 @@ pub trait Leader {
     /// Updates the agents' reports, and wakes the tasks that wait for a change.
     fn note(&self, change: impl FnOnce(&mut Observed));
     /// Completes when the state or a report has changed since this call.
-    fn news(&self) -> impl Future<Output = ()> + use<Self>;
+    fn next_change(&self) -> impl Future<Output = ()> + use<Self>;
 
     fn still_leads(&self) -> bool;
     /// Asks a quorum whether this controller leads.
@@ -105,17 +105,17 @@ pub trait Agents {
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent>;
     async fn checkpoint(&self, runner: &Runner, progress: &Progress) -> Result<StepEvent>;
     /// The simulator's checkpoints have no files, so it keeps this default implementation.
-    async fn bring_back(
+    async fn revert_disks(
         &self,
         _attempt: Attempt,
         _checkpoint: (TaskId, &StateFileRef),
         _progress: &Progress,
     ) -> Result<StepEvent> {
-        no_such_order()
+        unsupported_command()
     }
 }
 
-pub(crate) fn no_such_order<T>() -> Result<T> {
+pub(crate) fn unsupported_command<T>() -> Result<T> {
     Err(Failure::Unknown("this step has no agent command".into()))
 }
 

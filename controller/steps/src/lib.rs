@@ -9,12 +9,12 @@
     reason = "the futures are Send in the controller, and not in the simulator"
 )]
 
+mod commands;
 pub mod dr;
 mod executor;
 mod io;
 mod log;
 mod maintain;
-mod orders;
 mod progress;
 mod rounds;
 mod strays;

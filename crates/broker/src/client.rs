@@ -101,7 +101,7 @@ pub fn call<Request: Serialize, Reply: DeserializeOwned>(
     let channel = client.take().map_err(lost)?;
     let exchanged = wire::send_bytes(&channel, &request, fds)
         .and_then(|()| wire::receive_bytes(&channel, usize::MAX));
-    client.give_back(exchanged.is_ok().then_some(channel));
+    client.return_to_pool(exchanged.is_ok().then_some(channel));
     let (reply, fds) = exchanged.map_err(lost)?;
     Ok((wire::decode::<Result<Reply, WireError>>(&reply)??, fds))
 }
@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// Returns a channel to the pool. A channel that failed is not reused.
-    fn give_back(&self, channel: Option<UnixStream>) {
+    fn return_to_pool(&self, channel: Option<UnixStream>) {
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         match channel {
             Some(channel) => pool.idle.push(channel),

@@ -65,7 +65,7 @@ mod reservation;
 mod retry;
 mod server_lease;
 mod service;
-pub mod trial;
+pub mod storage_probe;
 
 pub use bellwether_broker::fs::Open;
 pub use bellwether_broker::fs::may_be_cephfs;

@@ -46,7 +46,7 @@ pub(crate) const OWNER_CHANGED: &str =
 
 /// The claim of a holder that can be shut out, as another node reads it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sighting {
+pub struct ObservedClaim {
     pub epoch: Epoch,
     pub serial: u64,
     /// None if the holder has not written the claim yet, and its predecessor promised nothing.
@@ -54,7 +54,7 @@ pub struct Sighting {
 }
 
 /// Reads a claim from the server. None unless it exists, and its holder uses ownership.
-pub fn look(claim: &Path) -> Result<Option<Sighting>, ClaimError> {
+pub fn observe_claim(claim: &Path) -> Result<Option<ObservedClaim>, ClaimError> {
     let file = match open_for_reading(claim) {
         Err(ClaimError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             return Ok(None);
@@ -67,7 +67,7 @@ pub fn look(claim: &Path) -> Result<Option<Sighting>, ClaimError> {
     }
     let (slot, _) = read_current(claim, &file)?;
     let (epoch, serial) = (slot.record.epoch, slot.serial);
-    Ok(Some(Sighting { epoch, serial, promise: slot.promise }))
+    Ok(Some(ObservedClaim { epoch, serial, promise: slot.promise }))
 }
 
 /// Makes a durable write, as a claim's holder does. A read would not detect a server whose disk has stalled, because

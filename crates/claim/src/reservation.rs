@@ -203,7 +203,7 @@ pub(crate) fn raise(
 }
 
 /// Releases the LUN if we still hold it and it was free before we reserved it.
-pub(crate) fn give_back(device: &impl Device, ours: Reservation) -> io::Result<()> {
+pub(crate) fn release_if_taken(device: &impl Device, ours: Reservation) -> io::Result<()> {
     if !ours.was_free {
         return Ok(());
     }

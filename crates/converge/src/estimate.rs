@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::{Convergence, LastRounds, Limits, Round, Verdict, predicted_downtime};
+use crate::{Convergence, LastRounds, Limits, Round, RoundDecision, predicted_downtime};
 
 /// A guest's measured dirty rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub struct Measured {
 /// The predicted result of a pre-copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
-    /// [`Verdict::Converged`] or [`Verdict::Stuck`].
-    pub verdict: Verdict,
+    /// [`RoundDecision::Converged`] or [`RoundDecision::Stuck`].
+    pub verdict: RoundDecision,
     /// Rounds in which memory is written while the guest runs, the first one included.
     pub rounds: u32,
     /// The bytes that those rounds write.
@@ -51,11 +51,11 @@ impl Measured {
         let mut convergence = Convergence::new(limits, self.memory_bytes);
         let next = |so_far: &Convergence| self.round(so_far.residue, so_far.brake());
         let mut verdict = convergence.after_round_zero(&self.round(self.memory_bytes, 0));
-        while verdict == Verdict::GoOn {
+        while verdict == RoundDecision::Continue {
             verdict = convergence.after_round(&next(&convergence));
         }
         let mut last = LastRounds::default();
-        while verdict == Verdict::Converged && last.go_on(convergence.residue) {
+        while verdict == RoundDecision::Converged && last.wants_another_round(convergence.residue) {
             convergence.after_round(&next(&convergence));
         }
         Estimate {
@@ -73,7 +73,7 @@ impl Measured {
         let outage =
             predicted_downtime(self.memory_bytes, self.bandwidth_bytes_per_s as f64, self.sync);
         let (rounds, bytes, took) = (0, 0, Duration::ZERO);
-        Estimate { verdict: Verdict::Converged, rounds, bytes, took, outage, brake: 0 }
+        Estimate { verdict: RoundDecision::Converged, rounds, bytes, took, outage, brake: 0 }
     }
 
     fn round(&self, bytes: u64, brake: u8) -> Round {
@@ -111,15 +111,18 @@ mod tests {
     fn higher_dirty_rate_lengthens_the_pre_copy_and_then_the_downtime() {
         let limits = Limits::usual(Duration::from_millis(50));
         let (calm, busy) = (guest(0).pre_copy(limits), guest(500).pre_copy(limits));
-        assert_eq!((calm.verdict, calm.rounds, calm.bytes), (Verdict::Converged, 1, 1_000 * MIB));
-        assert_eq!(busy.verdict, Verdict::Converged);
+        assert_eq!(
+            (calm.verdict, calm.rounds, calm.bytes),
+            (RoundDecision::Converged, 1, 1_000 * MIB)
+        );
+        assert_eq!(busy.verdict, RoundDecision::Converged);
         assert!(busy.rounds > 4 && busy.took > calm.took * 18 / 10, "{busy:?}");
         assert!(busy.outage <= limits.downtime && busy.outage > calm.outage);
         let wild = guest(2_000).pre_copy(limits);
-        assert_eq!(wild.verdict, Verdict::Stuck);
+        assert_eq!(wild.verdict, RoundDecision::Stuck);
         assert!(wild.outage >= guest(0).stop_and_copy().outage, "{wild:?}");
         let slowed = guest(2_000).pre_copy(limits.slowing());
-        assert_eq!((slowed.verdict, slowed.brake), (Verdict::Converged, 75), "{slowed:?}");
+        assert_eq!((slowed.verdict, slowed.brake), (RoundDecision::Converged, 75), "{slowed:?}");
     }
 
     #[test]

@@ -32,7 +32,7 @@ impl Default for LastRounds {
 
 impl LastRounds {
     /// Whether to write the remaining `residue` bytes in another round before the guest is paused.
-    pub fn go_on(&mut self, residue: u64) -> bool {
+    pub fn wants_another_round(&mut self, residue: u64) -> bool {
         let has_shrunk = residue as f64 <= self.least as f64 * PROGRESS_RATIO;
         self.missed = if has_shrunk { 0 } else { self.missed + 1 };
         self.least = self.least.min(residue);
@@ -51,7 +51,7 @@ mod tests {
     /// The number of rounds that run if they leave these amounts of dirty memory, in KiB.
     fn rounds(residues: &[u64]) -> usize {
         let mut last = LastRounds::default();
-        residues.iter().take_while(|residue| last.go_on(**residue << 10)).count()
+        residues.iter().take_while(|residue| last.wants_another_round(**residue << 10)).count()
     }
 
     #[test]

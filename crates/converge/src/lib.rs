@@ -87,8 +87,8 @@ pub struct Round {
 
 /// The decision after a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    GoOn,
+pub enum RoundDecision {
+    Continue,
     Converged,
     Stuck,
 }
@@ -144,9 +144,9 @@ const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
 /// window grows with the destination's mean speed, so that a fast one has enough to read.
 pub fn window_in_round_zero(read: u64, elapsed: Duration) -> u64 {
     /// Enough for two of the leader's prefetch commands: one is read while the next is written.
-    const LEAST: u64 = 64 << 20;
+    const BYTES_MIN: u64 = 64 << 20;
     let lead = 3 * WINDOW;
-    LEAST.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
+    BYTES_MIN.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
 }
 
 impl Convergence {
@@ -170,14 +170,14 @@ impl Convergence {
     }
 
     /// Round 0 is the initial copy of the memory, so it counts towards neither the round limit nor the byte limit.
-    pub fn after_round_zero(&mut self, round: &Round) -> Verdict {
+    pub fn after_round_zero(&mut self, round: &Round) -> RoundDecision {
         let Limits { time_max, time_factor, .. } = &mut self.limits;
         *time_max = round.took.saturating_mul(*time_factor).max(*time_max);
         self.measure(round);
         self.verdict()
     }
 
-    pub fn after_round(&mut self, round: &Round) -> Verdict {
+    pub fn after_round(&mut self, round: &Round) -> RoundDecision {
         self.rounds += 1;
         self.bytes += round.bytes;
         self.measure(round);
@@ -213,21 +213,21 @@ impl Convergence {
         self.before = std::mem::replace(&mut self.residue, round.residue);
     }
 
-    fn verdict(&self) -> Verdict {
+    fn verdict(&self) -> RoundDecision {
         let Limits { downtime, rounds_max, time_max, .. } = self.limits;
         let fits = self.outage(self.residue) <= downtime;
         if fits
             && (self.is_small(self.residue)
                 || self.residue as f64 > self.before as f64 * WORTHWHILE_RATIO)
         {
-            return Verdict::Converged;
+            return RoundDecision::Converged;
         }
         let is_over =
             self.rounds >= rounds_max || !self.has_room(self.residue) || self.elapsed >= time_max;
         match is_over || self.stalled >= STALLED_MAX {
-            true if fits => Verdict::Converged,
-            true => Verdict::Stuck,
-            false => Verdict::GoOn,
+            true if fits => RoundDecision::Converged,
+            true => RoundDecision::Stuck,
+            false => RoundDecision::Continue,
         }
     }
 
@@ -344,7 +344,13 @@ mod tests {
     }
 
     /// The rounds after the first that are needed, and the verdict.
-    fn simulate(limits: Limits, memory: u64, dirty: u64, set: u64, disk: u64) -> (u32, Verdict) {
+    fn simulate(
+        limits: Limits,
+        memory: u64,
+        dirty: u64,
+        set: u64,
+        disk: u64,
+    ) -> (u32, RoundDecision) {
         let Estimate { verdict, rounds, .. } = measured(memory, dirty, set, disk).pre_copy(limits);
         (rounds - 1, verdict)
     }
@@ -354,7 +360,7 @@ mod tests {
         for memory in [256, 4096, 65536] {
             let (rounds, verdict) =
                 simulate(limits(), memory * MIB, 500 * MIB, memory * MIB, 1000 * MIB);
-            assert_eq!(verdict, Verdict::Converged);
+            assert_eq!(verdict, RoundDecision::Converged);
             assert!(rounds <= 18, "{rounds} rounds for {memory} MiB");
         }
     }
@@ -362,16 +368,19 @@ mod tests {
     #[test]
     fn memory_that_takes_an_hour_to_write_converges_as_well() {
         let (usual, memory) = (Limits::usual(50 * MS), MIB << 20);
-        assert_eq!(simulate(usual, memory, 125 * MIB, memory, 250 * MIB).1, Verdict::Converged);
+        assert_eq!(
+            simulate(usual, memory, 125 * MIB, memory, 250 * MIB).1,
+            RoundDecision::Converged
+        );
     }
 
     #[test]
     fn more_than_the_bandwidth_is_stuck_soon_unless_the_working_set_is_small() {
         let (rounds, verdict) = simulate(limits(), 1024 * MIB, 2000 * MIB, 800 * MIB, 1000 * MIB);
-        assert_eq!(verdict, Verdict::Stuck);
+        assert_eq!(verdict, RoundDecision::Stuck);
         assert!(rounds <= 4, "{rounds}");
         let (_, verdict) = simulate(limits(), 1024 * MIB, 2000 * MIB, 16 * MIB, 1000 * MIB);
-        assert_eq!(verdict, Verdict::Converged);
+        assert_eq!(verdict, RoundDecision::Converged);
     }
 
     #[test]
@@ -385,11 +394,11 @@ mod tests {
         };
         let mut verdict = convergence.after_round_zero(&round(1024 * MIB, 600));
         let mut slow = [300; 3].into_iter();
-        while verdict == Verdict::GoOn {
+        while verdict == RoundDecision::Continue {
             let next = round(convergence.residue, slow.next().unwrap_or(600));
             verdict = convergence.after_round(&next);
         }
-        assert_eq!(verdict, Verdict::Converged);
+        assert_eq!(verdict, RoundDecision::Converged);
     }
 
     #[test]
@@ -399,10 +408,10 @@ mod tests {
             let Estimate { verdict, brake, .. } = measured.pre_copy(limits().slowing());
             (verdict, brake)
         };
-        assert_eq!(slowed(500), (Verdict::Converged, 0));
-        assert_eq!(slowed(1500), (Verdict::Converged, 50));
-        assert_eq!(slowed(3000), (Verdict::Converged, 75));
-        assert_eq!(slowed(100_000), (Verdict::Stuck, 90));
+        assert_eq!(slowed(500), (RoundDecision::Converged, 0));
+        assert_eq!(slowed(1500), (RoundDecision::Converged, 50));
+        assert_eq!(slowed(3000), (RoundDecision::Converged, 75));
+        assert_eq!(slowed(100_000), (RoundDecision::Stuck, 90));
     }
 
     #[test]
@@ -416,7 +425,7 @@ mod tests {
             sync: MS,
         };
         convergence.after_round_zero(&round(800 * MIB));
-        assert_eq!(convergence.after_round(&round(800 * MIB)), Verdict::GoOn);
+        assert_eq!(convergence.after_round(&round(800 * MIB)), RoundDecision::Continue);
         assert_eq!(convergence.brake(), 25);
         convergence.after_round(&round(600 * MIB));
         assert_eq!((convergence.brake(), convergence.dirty_rate()), (25, 800 * MIB));
@@ -425,13 +434,13 @@ mod tests {
     #[test]
     fn limits_end_a_pre_copy_that_converges_too_slowly() {
         let slow = |limits| simulate(limits, 4096 * MIB, 850 * MIB, 4096 * MIB, 1000 * MIB);
-        assert_eq!(slow(Limits { rounds_max: 4, ..limits() }), (4, Verdict::Stuck));
+        assert_eq!(slow(Limits { rounds_max: 4, ..limits() }), (4, RoundDecision::Stuck));
         assert_eq!(
             slow(Limits { append_factor: 0, append_bytes_min: 5000 * MIB, ..limits() }).1,
-            Verdict::Stuck
+            RoundDecision::Stuck
         );
         let hurried = Limits { time_max: Duration::from_secs(6), ..limits() };
-        assert_eq!(slow(hurried).1, Verdict::Stuck);
+        assert_eq!(slow(hurried).1, RoundDecision::Stuck);
     }
 
     #[test]
@@ -444,7 +453,7 @@ mod tests {
             residue: 30 * MIB,
             sync: 4 * MS,
         };
-        assert_eq!(convergence.after_round_zero(&round), Verdict::GoOn);
+        assert_eq!(convergence.after_round_zero(&round), RoundDecision::Continue);
         assert_eq!(convergence.outage(30 * MIB), 5 * MS + 8 * MS + 30 * MS);
         assert_eq!((convergence.bandwidth(), convergence.dirty_rate()), (1000 * MIB, 75 * MIB));
         // The downtime fits the budget. The next round converges if it leaves little, or shows that the dirty memory
@@ -453,9 +462,9 @@ mod tests {
             let mut next = convergence;
             next.after_round(&Round { residue, ..round })
         };
-        assert_eq!(next(4 * MIB), Verdict::Converged);
-        assert_eq!(next(20 * MIB), Verdict::GoOn);
-        assert_eq!(next(25 * MIB), Verdict::Converged);
+        assert_eq!(next(4 * MIB), RoundDecision::Converged);
+        assert_eq!(next(20 * MIB), RoundDecision::Continue);
+        assert_eq!(next(25 * MIB), RoundDecision::Converged);
     }
 
     #[test]
@@ -484,11 +493,11 @@ mod tests {
             Round { bytes, took: busy * 10 / 3, busy, residue: bytes / 100 * 85, sync: MS }
         };
         let mut verdict = convergence.after_round_zero(&round(10_000 * MIB));
-        while verdict == Verdict::GoOn {
+        while verdict == RoundDecision::Continue {
             verdict = convergence.after_round(&round(convergence.residue));
         }
         let residue = convergence.residue;
-        assert!(verdict == Verdict::Stuck && convergence.exceeds_budget(residue));
+        assert!(verdict == RoundDecision::Stuck && convergence.exceeds_budget(residue));
         assert!(!convergence.has_room(residue));
         assert!(convergence.is_worth_a_round(residue) && convergence.has_room_at_last(2 * residue));
     }
@@ -500,7 +509,7 @@ mod tests {
         ) {
             let (rounds, verdict) = simulate(limits(), memory, dirty, set, disk);
             let most = limits().rounds_max + last::ROUNDS_MAX;
-            prop_assert!(rounds <= most && verdict != Verdict::GoOn);
+            prop_assert!(rounds <= most && verdict != RoundDecision::Continue);
         }
     }
 }

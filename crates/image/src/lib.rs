@@ -2,7 +2,7 @@
 //!
 //! A VM writes only to raw disks. This crate reads qcow2, the format of most distributions' cloud images: for a VMM
 //! as a read-only disk, and for `bell disk import`, which converts it to a raw disk ([ADR
-//! 0026](../../../docs/dev/adr/0026-qcow2-is-read-and-never-written.md)).
+//! 0026](../../../docs/dev/adr/0026-read-only-qcow2.md)).
 //!
 //! ```text
 //! foreign  files that are not raw disks, by their signatures

@@ -22,7 +22,7 @@ pub enum Arbiter {
 
 /// Whether the VM may run now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LeaseValidity {
     /// The VM may run until this time in CLOCK_BOOTTIME nanoseconds, or indefinitely if it is `None`.
     Valid {
         until_ns: Option<u64>,
@@ -32,17 +32,17 @@ pub enum Verdict {
 }
 
 /// Decides whether the VM may run. A `page` of `None` is corrupt.
-pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64) -> Verdict {
+pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64) -> LeaseValidity {
     match (arbiter, page) {
-        (Arbiter::None, _) => Verdict::Valid { until_ns: None },
-        (_, Some(view)) if epoch != 0 && view.epoch > epoch => Verdict::Superseded,
-        (Arbiter::Storage, _) => Verdict::Valid { until_ns: None },
+        (Arbiter::None, _) => LeaseValidity::Valid { until_ns: None },
+        (_, Some(view)) if epoch != 0 && view.epoch > epoch => LeaseValidity::Superseded,
+        (Arbiter::Storage, _) => LeaseValidity::Valid { until_ns: None },
         (Arbiter::Lease, Some(LeaseView { epoch: granted, deadline_ns }))
             if granted == epoch && deadline_ns > now_ns =>
         {
-            Verdict::Valid { until_ns: Some(deadline_ns) }
+            LeaseValidity::Valid { until_ns: Some(deadline_ns) }
         }
-        (Arbiter::Lease, _) => Verdict::Expired,
+        (Arbiter::Lease, _) => LeaseValidity::Expired,
     }
 }
 
@@ -75,21 +75,21 @@ mod tests {
     #[test]
     fn a_lease_arbiter_needs_a_grant_of_its_own_epoch() {
         let lease = |epoch, page, now| judge(Arbiter::Lease, epoch, page, now);
-        assert_eq!(lease(7, Some(PAGE), 999), Verdict::Valid { until_ns: Some(1000) });
-        assert_eq!(lease(7, Some(PAGE), 1000), Verdict::Expired);
-        assert_eq!(lease(8, Some(PAGE), 0), Verdict::Expired);
-        assert_eq!(lease(6, Some(PAGE), 0), Verdict::Superseded);
-        assert_eq!(lease(7, None, 0), Verdict::Expired);
-        assert_eq!(lease(0, Some(PAGE), 0), Verdict::Expired);
+        assert_eq!(lease(7, Some(PAGE), 999), LeaseValidity::Valid { until_ns: Some(1000) });
+        assert_eq!(lease(7, Some(PAGE), 1000), LeaseValidity::Expired);
+        assert_eq!(lease(8, Some(PAGE), 0), LeaseValidity::Expired);
+        assert_eq!(lease(6, Some(PAGE), 0), LeaseValidity::Superseded);
+        assert_eq!(lease(7, None, 0), LeaseValidity::Expired);
+        assert_eq!(lease(0, Some(PAGE), 0), LeaseValidity::Expired);
     }
 
     #[test]
     fn a_storage_arbiter_stops_for_a_higher_epoch_only() {
         let storage = |epoch, page, now| judge(Arbiter::Storage, epoch, page, now);
-        let on = Verdict::Valid { until_ns: None };
+        let on = LeaseValidity::Valid { until_ns: None };
         assert_eq!(storage(7, Some(PAGE), 5000), on);
         assert_eq!(storage(8, Some(PAGE), 5000), on);
         assert_eq!(storage(7, None, 0), on);
-        assert_eq!(storage(6, Some(PAGE), 0), Verdict::Superseded);
+        assert_eq!(storage(6, Some(PAGE), 0), LeaseValidity::Superseded);
     }
 }

@@ -28,7 +28,7 @@ mod page;
 pub mod promise;
 mod service;
 
-pub use judge::{Arbiter, Grant, Verdict, grant, judge};
+pub use judge::{Arbiter, Grant, LeaseValidity, grant, judge};
 pub use service::PageService;
 
 use std::fs::{self, File, OpenOptions};

@@ -26,7 +26,7 @@ const NOT_STARTED: &str = "not-started";
 
 /// How long a controller waits for an election to end before it answers that there is no leader. A client's timeout
 /// must be longer, or it never receives that reason.
-pub const ELECTION_PATIENCE: Duration = Duration::from_millis(2_500);
+pub const LEADER_WAIT_MAX: Duration = Duration::from_millis(2_500);
 
 /// The status of a controller that cannot serve a request now and has not begun it, so another may be asked.
 ///

@@ -32,7 +32,7 @@ mod wire;
 
 pub use address::ControllerAddress;
 pub use bellwether_types::{MemberRole, Ports};
-pub use call::{CallFailure, ELECTION_PATIENCE, not_started, reason_of};
+pub use call::{CallFailure, LEADER_WAIT_MAX, not_started, reason_of};
 pub use config::{
     KnownController, MEMBER_FILE, MemberConfig, check_name, check_place, open_member,
 };
@@ -45,7 +45,7 @@ pub use init::{
 };
 pub use join::{JoinOptions, OtherRole, join, join_host};
 pub use legacy::reports_full_storage;
-pub use live::{AddressNews, IdentityService, LiveIdentity};
+pub use live::{AddressUpdate, IdentityService, LiveIdentity};
 pub use restore::restore_controller;
 pub use runtime::start_runtime;
 pub use storage::{STORAGE_DIRS, STORAGE_MARK, storage_owner};

@@ -80,13 +80,13 @@ impl LiveIdentity {
     /// The service for controllers. `hear` is called with the addresses that they announce.
     pub fn server(
         self: &Arc<Self>,
-        hear: impl Fn(AddressNews) + Send + Sync + 'static,
+        hear: impl Fn(AddressUpdate) + Send + Sync + 'static,
     ) -> MemberIdentityServer<IdentityService> {
         MemberIdentityServer::new(IdentityService { live: Arc::clone(self), hear: Box::new(hear) })
     }
 }
 
-pub enum AddressNews {
+pub enum AddressUpdate {
     /// The controllers, as the leader knows them.
     Controllers(Vec<KnownController>),
     /// The calling controller listens here.
@@ -95,7 +95,7 @@ pub enum AddressNews {
 
 pub struct IdentityService {
     live: Arc<LiveIdentity>,
-    hear: Box<dyn Fn(AddressNews) + Send + Sync>,
+    hear: Box<dyn Fn(AddressUpdate) + Send + Sync>,
 }
 
 fn calling_controller<T>(request: &Request<T>) -> Result<u64, Status> {
@@ -116,7 +116,7 @@ impl MemberIdentity for IdentityService {
     ) -> Result<Response<v1::IdentityInUse>, Status> {
         calling_controller(&request)?;
         let members = request.into_inner().controllers.into_iter().take(CONTROLLERS_MAX);
-        (self.hear)(AddressNews::Controllers(
+        (self.hear)(AddressUpdate::Controllers(
             members.filter_map(|it| it.try_into().ok()).collect(),
         ));
         Ok(Response::new(self.live.in_use()))
@@ -138,7 +138,7 @@ impl MemberIdentity for IdentityService {
         let controller = calling_controller(&request)?;
         let address = request.get_ref().address.parse();
         let address = address.map_err(|_| Status::invalid_argument("this is not an IP address"))?;
-        (self.hear)(AddressNews::Announced { controller, address });
+        (self.hear)(AddressUpdate::Announced { controller, address });
         Ok(Response::new(v1::Done {}))
     }
 }

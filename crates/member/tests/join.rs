@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status};
 
 /// How the server treats a request.
 #[derive(Clone)]
-enum Conduct {
+enum JoinBehaviour {
     Admit,
     Refuse(fn() -> Status),
     /// Admits, but the reply is changed on its way.
@@ -34,16 +34,16 @@ enum Conduct {
     Break,
 }
 
-struct Desk {
+struct MockJoinServer {
     files: IdentityFiles,
     config: MemberConfig,
     secret: String,
-    conduct: Conduct,
+    conduct: JoinBehaviour,
     asked: Arc<AtomicUsize>,
     down: Arc<Notify>,
 }
 
-impl Desk {
+impl MockJoinServer {
     fn reply(&self, request: &v1::JoinRequest, peer: &ConnectInfo) -> v1::JoinReply {
         let csr = VerifiedCsr::parse(&request.certificate_request).unwrap();
         csr.check_peer(peer).unwrap();
@@ -74,7 +74,7 @@ impl Desk {
 }
 
 #[tonic::async_trait]
-impl Join for Desk {
+impl Join for MockJoinServer {
     async fn join(
         &self,
         request: Request<v1::JoinRequest>,
@@ -84,14 +84,14 @@ impl Join for Desk {
         let request = request.into_inner();
         assert_eq!(request.secret, self.secret);
         match &self.conduct {
-            Conduct::Admit => Ok(Response::new(self.reply(&request, &peer))),
-            Conduct::Refuse(status) => Err(status()),
-            Conduct::Falsify(change) => {
+            JoinBehaviour::Admit => Ok(Response::new(self.reply(&request, &peer))),
+            JoinBehaviour::Refuse(status) => Err(status()),
+            JoinBehaviour::Falsify(change) => {
                 let mut reply = self.reply(&request, &peer);
                 change(&mut reply);
                 Ok(Response::new(reply))
             }
-            Conduct::Break => {
+            JoinBehaviour::Break => {
                 self.down.notify_one();
                 std::future::pending().await
             }
@@ -130,14 +130,14 @@ impl Cluster {
     }
 
     /// Starts a mock Join server that knows the token, and adds its address to the token.
-    fn desk(&mut self, token: &mut JoinToken, conduct: Conduct) -> Arc<AtomicUsize> {
+    fn desk(&mut self, token: &mut JoinToken, conduct: JoinBehaviour) -> Arc<AtomicUsize> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap();
         let files = IdentityFiles::load(&self.report.data_dir).unwrap();
         let tls = join_server_config(&files).unwrap();
         let (asked, down) = (Arc::default(), Arc::new(Notify::new()));
         self.servers.push(Arc::clone(&down));
-        let desk = Desk {
+        let desk = MockJoinServer {
             files,
             config: self.report.config.clone(),
             secret: token.secret.to_wire().to_string(),
@@ -204,7 +204,7 @@ fn entries(dir: &Path) -> Vec<String> {
 async fn an_agent_joins_and_never_sees_the_key_of_the_ca() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
-    cluster.desk(&mut token, Conduct::Admit);
+    cluster.desk(&mut token, JoinBehaviour::Admit);
     let config = cluster.join(&token, MemberRole::Agent).await.unwrap();
     assert_eq!(entries(&cluster.data_dir()), ["ca.pem", "cert.pem", "key.pem", "member.toml"]);
     assert_eq!(MemberConfig::load(&cluster.data_dir()).unwrap(), config);
@@ -220,7 +220,7 @@ async fn an_agent_joins_and_never_sees_the_key_of_the_ca() {
 async fn a_controller_joins_with_the_key_of_the_ca() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Controller);
-    cluster.desk(&mut token, Conduct::Admit);
+    cluster.desk(&mut token, JoinBehaviour::Admit);
     cluster.join(&token, MemberRole::Controller).await.unwrap();
     assert!(IdentityFiles::load(&cluster.data_dir()).unwrap().ca().is_some());
 }
@@ -229,8 +229,8 @@ async fn a_controller_joins_with_the_key_of_the_ca() {
 async fn a_controller_that_cannot_serve_is_passed_over() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
-    cluster.desk(&mut token, Conduct::Refuse(|| Status::unavailable("no leader")));
-    cluster.desk(&mut token, Conduct::Admit);
+    cluster.desk(&mut token, JoinBehaviour::Refuse(|| Status::unavailable("no leader")));
+    cluster.desk(&mut token, JoinBehaviour::Admit);
     token.endpoints.insert(0, "127.0.0.1:1".parse().unwrap());
     cluster.join(&token, MemberRole::Agent).await.unwrap();
 }
@@ -248,8 +248,8 @@ async fn a_refusal_is_reported_with_the_controllers_message() {
     ] {
         let mut cluster = Cluster::new();
         let mut token = cluster.token(MemberRole::Agent);
-        cluster.desk(&mut token, Conduct::Refuse(status));
-        let second = cluster.desk(&mut token, Conduct::Admit);
+        cluster.desk(&mut token, JoinBehaviour::Refuse(status));
+        let second = cluster.desk(&mut token, JoinBehaviour::Admit);
         let error = cluster.join(&token, MemberRole::Agent).await.unwrap_err();
         assert!(matches!(error, MemberError::Declined { .. }), "{error}");
         assert!(error.to_string().contains(word), "{error}");
@@ -263,7 +263,7 @@ async fn a_refusal_is_reported_with_the_controllers_message() {
 async fn a_foreign_controller_never_learns_the_secret() {
     let (mut ours, mut theirs) = (Cluster::new(), Cluster::new());
     let mut token = ours.token(MemberRole::Agent);
-    let asked = theirs.desk(&mut token, Conduct::Admit);
+    let asked = theirs.desk(&mut token, JoinBehaviour::Admit);
     let endpoint = token.endpoints[0];
     let error = ours.join(&token, MemberRole::Agent).await.unwrap_err();
     assert!(error.to_string().contains(&format!(
@@ -274,7 +274,7 @@ async fn a_foreign_controller_never_learns_the_secret() {
     ours.assert_nothing_left();
 
     // One stale address does not prevent the join.
-    ours.desk(&mut token, Conduct::Admit);
+    ours.desk(&mut token, JoinBehaviour::Admit);
     ours.join(&token, MemberRole::Agent).await.unwrap();
 }
 
@@ -282,12 +282,12 @@ async fn a_foreign_controller_never_learns_the_secret() {
 async fn a_lost_answer_is_unknown_and_not_a_refusal() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
-    cluster.desk(&mut token, Conduct::Break);
+    cluster.desk(&mut token, JoinBehaviour::Break);
     let error = cluster.join(&token, MemberRole::Agent).await.unwrap_err();
     assert!(matches!(error, MemberError::OutcomeUnknown { .. }), "{error:?}");
-    cluster.desk(&mut token, Conduct::Refuse(|| Status::failed_precondition("used")));
+    cluster.desk(&mut token, JoinBehaviour::Refuse(|| Status::failed_precondition("used")));
     token.endpoints.remove(0);
-    cluster.desk(&mut token, Conduct::Break);
+    cluster.desk(&mut token, JoinBehaviour::Break);
     token.endpoints.reverse();
     let error = cluster.join(&token, MemberRole::Agent).await.unwrap_err();
     assert!(matches!(error, MemberError::OutcomeUnknown { .. }), "{error:?}");
@@ -307,7 +307,7 @@ async fn an_invalid_reply_is_not_stored() {
     ] {
         let mut cluster = Cluster::new();
         let mut token = cluster.token(MemberRole::Agent);
-        cluster.desk(&mut token, Conduct::Falsify(change));
+        cluster.desk(&mut token, JoinBehaviour::Falsify(change));
         let error = cluster.join(&token, MemberRole::Agent).await.unwrap_err();
         assert!(matches!(error, MemberError::BadReply { .. }), "{error:?}");
         assert!(error.to_string().contains(word), "{word}: {error}");
@@ -319,7 +319,7 @@ async fn an_invalid_reply_is_not_stored() {
 async fn local_errors_are_detected_before_any_request_is_sent() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
-    let asked = cluster.desk(&mut token, Conduct::Admit);
+    let asked = cluster.desk(&mut token, JoinBehaviour::Admit);
     let wrong_role = cluster.join(&token, MemberRole::Controller).await.unwrap_err();
     assert!(wrong_role.to_string().contains("issued for the role agent"), "{wrong_role}");
 

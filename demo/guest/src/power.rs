@@ -10,7 +10,7 @@ const POWER_BUTTON: u16 = 1 << 8;
 /// The value read from a port without a device.
 const NO_DEVICE: u16 = 0xffff;
 /// The button's polling interval. A port access costs as much as a small interrupt.
-const LOOK_NS: u64 = 100_000_000;
+const POLL_INTERVAL_NS: u64 = 100_000_000;
 
 /// The ACPI power button, polled.
 pub struct PowerButton {
@@ -35,7 +35,7 @@ impl PowerButton {
         if now_ns < self.next_look_ns {
             return false;
         }
-        self.next_look_ns = now_ns + LOOK_NS;
+        self.next_look_ns = now_ns + POLL_INTERVAL_NS;
         // SAFETY: reading the status has no effect.
         unsafe { inw(PM1A_STATUS) & POWER_BUTTON != 0 }
     }

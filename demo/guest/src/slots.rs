@@ -7,11 +7,11 @@ const EVENT_STATUS: u16 = 0x608;
 const EVENT_ENABLE: u16 = 0x60a;
 const EVENT: u16 = 1 << 1;
 /// Registers with one bit per slot: a device was added, its removal is requested, and it is ejected.
-const COME: u16 = 0x610;
+const INSERTED: u16 = 0x610;
 const LEAVING: u16 = 0x614;
 const EJECT: u16 = 0x618;
 /// The polling interval. A port access costs as much as a small interrupt.
-const LOOK_NS: u64 = 100_000_000;
+const POLL_INTERVAL_NS: u64 = 100_000_000;
 
 pub struct Slots {
     next_look_ns: u64,
@@ -39,14 +39,14 @@ impl Slots {
         if now_ns < self.next_look_ns {
             return News::default();
         }
-        self.next_look_ns = now_ns + LOOK_NS;
+        self.next_look_ns = now_ns + POLL_INTERVAL_NS;
         // SAFETY: only this module reads these registers, and it returns what it reads.
         unsafe {
             if inw(EVENT_STATUS) & EVENT == 0 {
                 return News::default();
             }
             outw(EVENT_STATUS, EVENT);
-            News { come: inl(COME), leaving: inl(LEAVING) }
+            News { come: inl(INSERTED), leaving: inl(LEAVING) }
         }
     }
 

@@ -91,7 +91,7 @@ impl Reader {
             match byte {
                 b'\n' => {
                     let text = String::from_utf8_lossy(&self.line);
-                    lock(record).hear(self.who, text.trim_end_matches('\r'));
+                    lock(record).record_line(self.who, text.trim_end_matches('\r'));
                     self.line.clear();
                 }
                 byte => self.line.push(byte),

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use crate::lines::Line;
 use crate::wait::wait_for;
-pub use record::{Gap, Heard, NODES_PER_SITE, Pause, Record, Tick};
+pub use record::{Gap, GuestLine, NODES_PER_SITE, Pause, Record, Tick};
 
 type Shared = Arc<Mutex<Record>>;
 
@@ -55,13 +55,13 @@ impl Watch {
     }
 
     /// Waits for a line that comes (or came) after a mark.
-    pub async fn heard_since(
+    pub async fn await_line_since(
         &self,
         mark: usize,
         what: &str,
         timeout: Duration,
         wanted: impl Fn(&Line) -> bool,
-    ) -> Result<Heard> {
+    ) -> Result<GuestLine> {
         let seen = wait_for(what, timeout, async || {
             let record = self.record();
             Ok(record.lines[mark..].iter().find(|heard| wanted(&heard.line)).cloned())
@@ -70,9 +70,9 @@ impl Watch {
     }
 
     /// Waits until the guest has printed one more tick.
-    pub async fn ticks_on(&self, timeout: Duration) -> Result<Heard> {
+    pub async fn ticks_on(&self, timeout: Duration) -> Result<GuestLine> {
         let is_tick = |line: &Line| matches!(line, Line::Tick { .. });
-        self.heard_since(self.mark(), "the guest's next tick", timeout, is_tick).await
+        self.await_line_since(self.mark(), "the guest's next tick", timeout, is_tick).await
     }
 
     /// Waits until the guest has verified all its memory once more, from beginning to end.
@@ -80,7 +80,7 @@ impl Watch {
         let mark = self.mark();
         wait_for("the guest to verify its memory", timeout, async || {
             let record = self.record();
-            let is_pass = |heard: &&Heard| matches!(heard.line, Line::Pattern { .. });
+            let is_pass = |heard: &&GuestLine| matches!(heard.line, Line::Pattern { .. });
             // The first line may be about a pass that had begun before.
             Ok((record.lines[mark..].iter().filter(is_pass).count() >= 2).then_some(()))
         })
@@ -109,10 +109,16 @@ impl Watch {
     }
 
     /// The first tick that arrived after a time.
-    pub async fn tick_after(&self, time: Instant, mark: usize, timeout: Duration) -> Result<Heard> {
+    pub async fn tick_after(
+        &self,
+        time: Instant,
+        mark: usize,
+        timeout: Duration,
+    ) -> Result<GuestLine> {
         wait_for("the guest's next tick", timeout, async || {
             let record = self.record();
-            let is_it = |heard: &&Heard| heard.at > time && matches!(heard.line, Line::Tick { .. });
+            let is_it =
+                |heard: &&GuestLine| heard.at > time && matches!(heard.line, Line::Tick { .. });
             Ok(record.lines[mark..].iter().find(is_it).cloned())
         })
         .await

@@ -17,7 +17,7 @@ pub const NODES_PER_SITE: usize = 100;
 
 /// One line of the guest.
 #[derive(Clone, Debug)]
-pub struct Heard {
+pub struct GuestLine {
     /// When the line arrived at the host.
     pub at: Instant,
     /// The index of the incarnation that printed it.
@@ -87,7 +87,7 @@ impl Seen {
 #[derive(Default, Debug)]
 pub struct Record {
     pub incarnations: Vec<Seen>,
-    pub lines: Vec<Heard>,
+    pub lines: Vec<GuestLine>,
 }
 
 impl Record {
@@ -111,8 +111,8 @@ impl Record {
         self.incarnations.iter_mut().for_each(|seen| seen.failovers_since += 1);
     }
 
-    pub(super) fn hear(&mut self, who: usize, text: &str) {
-        self.lines.push(Heard { at: Instant::now(), who, line: Line::parse(text) });
+    pub(super) fn record_line(&mut self, who: usize, text: &str) {
+        self.lines.push(GuestLine { at: Instant::now(), who, line: Line::parse(text) });
     }
 
     /// Records that the vCPUs ran at some moment between the query and its reply.
@@ -150,7 +150,7 @@ impl Record {
     pub fn pauses(&self, mark: usize) -> Vec<Pause> {
         // The tick with the lowest latency gives the best estimate of the guest's clock.
         let Some(zero) = self.ticks(mark).map(|tick| tick.zero()).min() else { return Vec::new() };
-        let pause = |heard: &Heard| match heard.line {
+        let pause = |heard: &GuestLine| match heard.line {
             Line::Pause { from_ns, to_ns } => Some(Pause {
                 inside: Duration::from_nanos(to_ns.saturating_sub(from_ns)),
                 from: zero + Duration::from_nanos(from_ns),
@@ -212,7 +212,7 @@ impl Record {
     /// Checks that an incarnation never runs again once its successor has: in epoch order, their running times must not
     /// overlap.
     fn check_one_runner(&self) -> Result<()> {
-        let heard = self.heard_of_each();
+        let heard = self.output_of_each();
         let order = self.order(&heard);
         for (position, &later) in order.iter().enumerate() {
             // A cold boot between the two restarts the tick count at 1.
@@ -227,7 +227,7 @@ impl Record {
 
     /// Orders incarnations by epoch within a site. The epochs of two sites are unrelated, so the sites are interleaved
     /// by their first signs of life.
-    fn order(&self, heard: &[HeardOf]) -> Vec<usize> {
+    fn order(&self, heard: &[IncarnationOutput]) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.incarnations.len()).collect();
         order.sort_by_key(|who| self.incarnations[*who].incarnation.home);
         let (never, mut earliest) = (Instant::now(), BTreeMap::new());
@@ -244,8 +244,8 @@ impl Record {
     }
 
     /// In one pass, because a long test has hundreds of incarnations and their lines.
-    fn heard_of_each(&self) -> Vec<HeardOf> {
-        let mut all = vec![HeardOf::default(); self.incarnations.len()];
+    fn output_of_each(&self) -> Vec<IncarnationOutput> {
+        let mut all = vec![IncarnationOutput::default(); self.incarnations.len()];
         for tick in self.ticks(0) {
             all[tick.who].first.get_or_insert(tick);
             all[tick.who].last = Some(tick);
@@ -260,7 +260,7 @@ impl Record {
         &self,
         earlier: usize,
         later: usize,
-        heard: &[HeardOf],
+        heard: &[IncarnationOutput],
         booted: bool,
     ) -> Result<()> {
         let (one, two) = (&self.incarnations[earlier], &self.incarnations[later]);
@@ -298,7 +298,7 @@ impl Record {
 
 /// What one incarnation has printed.
 #[derive(Clone, Default)]
-struct HeardOf {
+struct IncarnationOutput {
     first: Option<Tick>,
     last: Option<Tick>,
     booted: bool,
@@ -324,7 +324,7 @@ mod tests {
         for (who, text, at_ms) in
             [(0, "tick 1 0 1", 0), (1, "tick 2 5000000 1", 100), (1, "tick 3 101000000 1", 101)]
         {
-            record.hear(who, text);
+            record.record_line(who, text);
             record.lines.last_mut().unwrap().at = start + Duration::from_millis(at_ms);
         }
         let gap = record.gap_at_move(0).unwrap();
@@ -341,7 +341,7 @@ mod tests {
             (2, "boot x"),
             (2, "tick 1 9 1"),
         ];
-        said.iter().for_each(|(who, text)| record.hear(*who, text));
+        said.iter().for_each(|(who, text)| record.record_line(*who, text));
         record.check().unwrap();
         assert_eq!(record.boots(), 2);
         let gap = record.largest_gap(1).unwrap();
@@ -353,7 +353,7 @@ mod tests {
         let mut record = record(&[(1, 1), (2, 2)]);
         let said = ["tick 1 1000000 1", "pause 3000000 9000000", "tick 9 9000000 1"];
         let before = Instant::now();
-        said.iter().for_each(|text| record.hear(1, text));
+        said.iter().for_each(|text| record.record_line(1, text));
         let pauses = record.pauses(0);
         let ms = Duration::from_millis;
         assert_eq!((pauses.len(), pauses[0].inside, pauses[0].who), (1, ms(6), 1));
@@ -368,7 +368,7 @@ mod tests {
         for (who, text) in
             [(0, "boot x"), (0, "tick 1 10 1"), (0, "tick 2 20 1"), (1, "tick 2 20 1")]
         {
-            record.hear(who, text);
+            record.record_line(who, text);
         }
         let wrong = record.check().unwrap_err().to_string();
         assert!(wrong.contains("same time twice"), "{wrong}");
@@ -415,7 +415,7 @@ mod tests {
     #[test]
     fn errors_found_by_the_guest_are_reported() {
         let mut record = record(&[(1, 1)]);
-        record.hear(0, "FATAL memory address=0x1");
+        record.record_line(0, "FATAL memory address=0x1");
         assert!(record.check().unwrap_err().to_string().contains("FATAL memory"));
     }
 }

@@ -47,7 +47,7 @@ pub enum Verb {
     Plug,
     Resize,
     Checkpoint,
-    BringBack,
+    Revert,
     Stop,
 }
 
@@ -65,7 +65,7 @@ pub fn next(phase: Phase, verb: Verb) -> Result<Phase, Refused> {
     Ok(match (phase, verb) {
         (Empty, V::Create) => Created,
         (Created | Loaded, V::Lock) => phase,
-        (Created, V::LoadAhead | V::BringBack) => Created,
+        (Created, V::LoadAhead | V::Revert) => Created,
         (Created, V::Load) => Loaded,
         (Created | Loaded | Sealed, V::Start) => Running,
         (Running, V::Pause | V::Resume | V::PreCopy | V::Checkpoint) => Running,
@@ -85,7 +85,7 @@ fn hint(verb: Verb) -> &'static str {
         Verb::LoadAhead => "prefetch right after create",
         Verb::Load => "load right after create, into a machine that has not run",
         Verb::Start => "start after create or load, or to claim a sealed VM back",
-        Verb::BringBack => "revert disks after lock and before load",
+        Verb::Revert => "revert disks after lock and before load",
         Verb::Pause
         | Verb::Resume
         | Verb::Save
@@ -118,7 +118,7 @@ impl fmt::Display for Verb {
             Self::LoadAhead => f.write_str("prefetch"),
             Self::PreCopy => f.write_str("pre-copy"),
             Self::HandOver => f.write_str("hand over"),
-            Self::BringBack => f.write_str("revert"),
+            Self::Revert => f.write_str("revert"),
             other => f.write_str(&format!("{other:?}").to_lowercase()),
         }
     }
@@ -144,7 +144,7 @@ mod tests {
         Verb::Plug,
         Verb::Resize,
         Verb::Checkpoint,
-        Verb::BringBack,
+        Verb::Revert,
         Verb::Stop,
     ];
 
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(allowed(Empty), [Verb::Create, Verb::Stop]);
         assert_eq!(
             allowed(Created),
-            [Verb::Lock, Verb::LoadAhead, Verb::Load, Verb::Start, Verb::BringBack, Verb::Stop]
+            [Verb::Lock, Verb::LoadAhead, Verb::Load, Verb::Start, Verb::Revert, Verb::Stop]
         );
         assert_eq!(allowed(Loaded), [Verb::Lock, Verb::Start, Verb::Stop]);
         assert_eq!(

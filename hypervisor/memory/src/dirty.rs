@@ -171,9 +171,9 @@ mod tests {
 
     /// A fake log that reports page 3 of each region as dirty, and records the calls to `clear`.
     #[derive(Default)]
-    struct Third(Mutex<Vec<(usize, usize, Vec<u64>)>>);
+    struct FakeDirtyLog(Mutex<Vec<(usize, usize, Vec<u64>)>>);
 
-    impl DirtyLog for Third {
+    impl DirtyLog for FakeDirtyLog {
         fn collect(&self, _: usize) -> io::Result<DirtyWords> {
             Ok(vec![(0, 8)])
         }
@@ -190,18 +190,18 @@ mod tests {
         ram.memory().write_slice(&[1; 5000], GuestAddress(4000)).unwrap();
         ram.memory().write_obj(1u8, GuestAddress((1 << 32) + 129 * PAGE_SIZE)).unwrap();
         let mut set = PageSet::empty(&ram);
-        collect_dirty(&ram, &Third::default(), &mut set).unwrap();
+        collect_dirty(&ram, &FakeDirtyLog::default(), &mut set).unwrap();
         assert_eq!(set.pages().collect::<Vec<_>>(), [0, 1, 2, 3, 70 + 3, 70 + 129]);
         assert_eq!(set.count(), 6);
         let mut again = PageSet::empty(&ram);
-        collect_dirty(&ram, &Third::default(), &mut again).unwrap();
+        collect_dirty(&ram, &FakeDirtyLog::default(), &mut again).unwrap();
         assert_eq!(again.pages().collect::<Vec<_>>(), [3, 73]);
     }
 
     #[test]
     fn the_log_is_cleared_by_regions_and_not_between_distant_pages() {
         let cleared = |ram: &GuestRam, pages: &[u64]| {
-            let log = Third::default();
+            let log = FakeDirtyLog::default();
             PageSet::of(ram, pages).clear_in(&log, &StopSignal::default()).unwrap();
             log.0.into_inner().unwrap()
         };

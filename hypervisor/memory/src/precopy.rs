@@ -142,7 +142,7 @@ impl<'a> Copier<'a> {
 
     /// Clears the dirty log for a range that round 0 is about to copy, and returns the bitmap of its pages that are
     /// not free. Returns `None` if all pages are free or the range was never touched.
-    pub(crate) fn watch_anew(
+    pub(crate) fn reset_dirty_log(
         &self,
         region: usize,
         offset: u64,
@@ -176,7 +176,7 @@ impl<'a> Copier<'a> {
             let mut buffer = AlignedBuf::for_bulk((GROUP_CHUNKS * CHUNK_SIZE) as usize);
             self.take_each(&next, &groups, |group| {
                 let written = self.copy_group(writer, group, &mut buffer)?;
-                self.tell_group(writer, group, written.is_none())?;
+                self.announce_group(writer, group, written.is_none())?;
                 let written = written.unwrap_or(0);
                 pages.fetch_add(written, Ordering::Relaxed);
                 Ok(written * PAGE_SIZE)
@@ -256,7 +256,7 @@ impl<'a> Copier<'a> {
         group: &Group,
         buffer: &mut AlignedBuf,
     ) -> Result<Option<u64>, PreCopyError> {
-        let Some(words) = self.watch_anew(group.region, group.offset, group.length)? else {
+        let Some(words) = self.reset_dirty_log(group.region, group.offset, group.length)? else {
             return Ok(None);
         };
         let bytes = &mut buffer.as_mut_slice()[..group.length as usize];
@@ -322,7 +322,7 @@ impl<'a> Copier<'a> {
 
     /// Announces a group. Skipped groups are not announced, except for the last group, which tells the reader that
     /// round 0 is ending.
-    fn tell_group(
+    fn announce_group(
         &self,
         writer: &StateFileWriter,
         group: &Group,

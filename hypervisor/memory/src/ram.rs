@@ -263,7 +263,7 @@ impl GuestRam {
 
     /// Frees the whole pages within a range that the guest has released. They read as zeros afterwards, and state
     /// files omit them. Does nothing during an on-demand restore, when a hole means a page that is not loaded yet.
-    pub fn give_back(&self, address: u64, length: u64) -> Result<(), RamError> {
+    pub fn free_pages(&self, address: u64, length: u64) -> Result<(), RamError> {
         let Some((region, range)) = self.whole_pages(address, length)? else { return Ok(()) };
         match self.content() {
             Content::Whole => self.punch(region, range.start, range.end - range.start),
@@ -440,13 +440,13 @@ mod tests {
         for page in 0..4u64 {
             ram.memory().write_obj(7u64, GuestAddress(4 * GIB + page * 4096)).unwrap();
         }
-        ram.give_back(4 * GIB + 1, 3 * 4096).unwrap();
+        ram.free_pages(4 * GIB + 1, 3 * 4096).unwrap();
         assert_eq!(ram.resident_bytes().unwrap(), 2 * 4096);
         assert_eq!(ram.memory().read_obj::<u64>(GuestAddress(4 * GIB)).unwrap(), 7);
         assert_eq!(ram.memory().read_obj::<u64>(GuestAddress(4 * GIB + 4096)).unwrap(), 0);
-        ram.give_back(u64::MAX, u64::MAX).unwrap();
+        ram.free_pages(u64::MAX, u64::MAX).unwrap();
         for (address, length) in [(3 * GIB - 4096, 8192), (5 * GIB, 4096), (4096, u64::MAX)] {
-            assert!(ram.give_back(address, length).is_err(), "{address:#x}");
+            assert!(ram.free_pages(address, length).is_err(), "{address:#x}");
         }
     }
 

@@ -104,7 +104,9 @@ impl<S: BatchSink> BatchSender<S> {
                     return Ok(stats);
                 }
                 let length = BATCH_BYTES.min(place.guest.length - offset);
-                let Some(in_use) = copier.watch_anew(region, offset, length)? else { continue };
+                let Some(in_use) = copier.reset_dirty_log(region, offset, length)? else {
+                    continue;
+                };
                 let mut pages = all_pages(length);
                 pages.iter_mut().zip(in_use).for_each(|(word, in_use)| *word &= in_use);
                 self.send(copier, (region, offset), pages, true, &mut stats)?;

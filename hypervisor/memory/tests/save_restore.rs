@@ -286,7 +286,7 @@ fn corrupt_chunk_is_reported_and_blocks_its_reader() {
     assert!(matches!(refused, Err(SaveError::LoadFailed)));
 }
 
-/// Saves memory, then truncates the file to simulate failing reads. Also returns the original bytes, for `mend`.
+/// Saves memory, then truncates the file to simulate failing reads. Also returns the original bytes, for `repair`.
 fn cut(directory: &Path) -> (SealedFile, Pages, Vec<MemoryRegion>, StateFile, Vec<u8>) {
     let regions = vec![region(0, 32 * MIB)];
     let ram = GuestRam::with_regions(&regions).unwrap();
@@ -299,7 +299,7 @@ fn cut(directory: &Path) -> (SealedFile, Pages, Vec<MemoryRegion>, StateFile, Ve
     (sealed, pages, regions, file, whole)
 }
 
-fn mend(sealed: &SealedFile, whole: &[u8]) {
+fn repair(sealed: &SealedFile, whole: &[u8]) {
     let file = OpenOptions::new().write(true).open(&sealed.path).unwrap();
     file.write_all_at(whole, 0).unwrap();
 }
@@ -313,7 +313,7 @@ fn transient_read_errors_are_retried() {
     let restore = LazyRestore::start(Arc::clone(&target), file, options).unwrap();
     // The load reads the part that exists, and keeps retrying the rest.
     assert!(restore.wait_done_for(Duration::from_millis(100)).is_none());
-    mend(&sealed, &whole);
+    repair(&sealed, &whole);
     restore.wait_done().unwrap();
     assert_same(&target, &pages);
 }
@@ -339,7 +339,7 @@ fn failed_load_can_be_retried() {
     };
     assert!(restore.retry(|| {}).unwrap(), "the retry must be accepted");
     assert!(matches!(told.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
-    mend(&sealed, &whole);
+    repair(&sealed, &whole);
     let mut accepted = false;
     assert!(restore.retry(|| accepted = true).unwrap() && accepted);
     assert_eq!(told.recv_timeout(LONG).unwrap(), LazyEvent::Complete);

@@ -138,7 +138,7 @@ pub async fn send_progress(
             return;
         }
         tokio::select! {
-            is_open = next_news(&mut changes, &progress, pace) => if !is_open { return },
+            is_open = next_update(&mut changes, &progress, pace) => if !is_open { return },
             () = to.closed() => return,
         }
     }
@@ -147,7 +147,7 @@ pub async fn send_progress(
 /// Waits for the next change. While copying, it waits at least `pace`, to batch the pieces: the peer would reject a
 /// flood of small messages. A phase change is reported immediately, and so are the few pieces of the last rounds,
 /// which affect the downtime. Returns false if no more updates will come.
-async fn next_news(
+async fn next_update(
     changes: &mut watch::Receiver<Progress>,
     told: &Progress,
     pace: Duration,

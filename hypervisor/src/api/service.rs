@@ -345,7 +345,7 @@ impl Vmm for Service {
         let BringBackRequest { from, to, hash } = request.into_inner();
         let (from, to) = (PathBuf::from(from), PathBuf::from(to));
         let hash = convert::bytes_32("hash", &hash)?;
-        let copied = self.handle.call(move |driver| driver.bring_back(&from, hash, &to)).await?;
+        let copied = self.handle.call(move |driver| driver.revert_disks(&from, hash, &to)).await?;
         Ok(Response::new(convert::to_copied(copied)))
     }
 

@@ -7,19 +7,19 @@
 //!
 //! | | the driver | a background thread |
 //! |---|---|---|
-//! | take | pauses the guest, saves it, resumes it | copies the disks as of that instant ([`Taking`]) |
-//! | revert | holds the locks, starts no guest | restores the content of the disks ([`BringingBack`]) |
+//! | take | pauses the guest, saves it, resumes it | copies the disks as of that instant ([`RunningCheckpoint`]) |
+//! | revert | holds the locks, starts no guest | restores the content of the disks ([`RunningRevert`]) |
 //!
 //! Neither operation is valid until it is complete, and dropping either cancels it. A crash leaves an incomplete
 //! directory, or disks that must be reverted again; the caller keeps track of that.
 
-mod back;
-mod beside;
+mod background;
+mod revert;
 mod take;
 
-pub use back::BringingBack;
-pub use beside::Copied;
-pub use take::{Copies, Taking, check_room};
+pub use background::Copied;
+pub use revert::RunningRevert;
+pub use take::{Copies, RunningCheckpoint, check_free_space};
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_broker::fs::{Open, open, remove_dir, remove_file, sync_dir};
-use bellwether_statefile::Room;
+use bellwether_statefile::SpaceReserve;
 
-use super::beside::{Beside, Copied, Pace};
+use super::background::{BackgroundCopy, Copied, Pace};
 use super::{about, disk_path};
 use crate::devices::block::{Disk, DiskError, OldContent, SECTOR_BYTES};
 use crate::machine::Machine;
@@ -22,10 +22,10 @@ fn allocated(disk: &Disk) -> u64 {
 }
 
 /// Fails, before anything is written, if the checkpoint would use the free space that is reserved for VM disks.
-pub fn check_room(machine: &Machine, directory: &Path) -> io::Result<()> {
+pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
     let disks: u64 =
         machine.writable_disks().iter().map(|unit| allocated(unit.device.disk())).sum();
-    Room::check(directory, disks + machine.ram.size()).map_err(about(directory))
+    SpaceReserve::check(directory, disks + machine.ram.size()).map_err(about(directory))
 }
 
 /// The checkpoint's copies of a machine's disks. If they are incomplete when this is dropped, they are removed
@@ -100,14 +100,14 @@ impl Drop for Copies {
 }
 
 /// A checkpoint whose guest has resumed, and whose disks are copied in the background.
-pub struct Taking {
+pub struct RunningCheckpoint {
     pub generation: u64,
     /// The sealed memory and device state, with the timings of the guest's pause.
     pub saved: Sealed,
-    copy: Beside<u64>,
+    copy: BackgroundCopy<u64>,
 }
 
-impl Taking {
+impl RunningCheckpoint {
     pub fn start(
         mut copies: Copies,
         saved: Sealed,
@@ -116,7 +116,7 @@ impl Taking {
         copies.state_file = Some(saved.file.path.clone());
         let disks = copies.disks.iter();
         let of_bytes = disks.map(|(unit, _)| allocated(unit.device.disk())).sum();
-        let copy = Beside::start(of_bytes, rate_bytes_per_s, |pace| copies.complete(pace))?;
+        let copy = BackgroundCopy::start(of_bytes, rate_bytes_per_s, |pace| copies.complete(pace))?;
         Ok(Self { generation: saved.generation, saved, copy })
     }
 

@@ -124,7 +124,7 @@ impl<L: Luns> Watcher<L> {
     }
 
     fn resume(&self) {
-        self.faults.mended(FAULT_SLOT);
+        self.faults.clear_fault(FAULT_SLOT);
         self.gate().release(Hold::LunPaths);
     }
 

@@ -56,7 +56,7 @@ fn print_capabilities() -> anyhow::Result<ExitCode> {
 }
 
 fn print_processor() -> anyhow::Result<ExitCode> {
-    let processor = crate::kvm::processor::probe()?;
+    let processor = crate::kvm::cpu_model::probe()?;
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&processor)?)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -102,7 +102,7 @@ fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
         let mut source = client::client(&socket).await?;
         let stream = source.pre_copy(request).await.map_err(client::explain)?.into_inner();
         let save = SaveRequest { directory, generation, compress: false };
-        let reply = load_along(&args, &handle, &source, stream, save).await?;
+        let reply = prefetch_until_saved(&args, &handle, &source, stream, save).await?;
         let file =
             StateFileRef::try_from(reply.file.context("the source VMM returned no state file")?)?;
         let epoch = file.epoch;
@@ -115,7 +115,7 @@ fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
 
 /// Prefetches the pieces that the source announces, requests the save once the pre-copy is ready, and keeps
 /// prefetching until the save has finished.
-async fn load_along(
+async fn prefetch_until_saved(
     args: &RestoreArgs,
     handle: &Handle,
     source: &VmmClient<Channel>,

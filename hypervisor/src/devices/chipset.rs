@@ -49,7 +49,7 @@ impl Chipset {
     }
 
     /// Notifies the guest that it was restored. Call it before the guest resumes.
-    pub fn tell_of_restore(&self) {
+    pub fn notify_restored(&self) {
         self.clock.disrupt();
         self.generation.renew();
     }

@@ -8,7 +8,7 @@ use bellwether_statefile::{Form, StateFileError};
 use bellwether_types::VmId;
 
 use super::{Driver, VmmError};
-use crate::checkpoint::{BringingBack, Copied, Copies, Taking, check_room};
+use crate::checkpoint::{Copied, Copies, RunningCheckpoint, RunningRevert, check_free_space};
 use crate::clock;
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
@@ -58,7 +58,7 @@ impl Driver {
         self.taking = None;
     }
 
-    fn take(&mut self, options: &CheckpointOptions) -> Result<Taking, VmmError> {
+    fn take(&mut self, options: &CheckpointOptions) -> Result<RunningCheckpoint, VmmError> {
         let CheckpointOptions { directory, generation, rate_bytes_per_s } = options;
         let machine = self.savable()?;
         let identity = self.save_identity(*generation)?;
@@ -68,12 +68,12 @@ impl Driver {
             Some(warm) => {
                 machine.sync_disks()?;
                 let ((saved, spent), keep_us) =
-                    held(&machine, &copies, || machine.save_residue(warm))?;
+                    held(&machine, &copies, || machine.save_remainder(warm))?;
                 self.spent = Some(spent);
                 (saved, keep_us)
             }
             None => {
-                check_room(&machine, directory).map_err(host("checkpoint"))?;
+                check_free_space(&machine, directory).map_err(host("checkpoint"))?;
                 let writer = machine.create_state_file(directory, identity, Form::default())?;
                 held(&machine, &copies, || machine.save_into(writer))?
             }
@@ -81,18 +81,18 @@ impl Driver {
         saved.times.keep_us = keep_us;
         let saved = Sealed::of(saved, identity);
         tracing::info!(path = %saved.file.path.display(), times = ?saved.times, "guest resumed after the checkpoint");
-        Taking::start(copies, saved, *rate_bytes_per_s).map_err(host("checkpoint"))
+        RunningCheckpoint::start(copies, saved, *rate_bytes_per_s).map_err(host("checkpoint"))
     }
 
     /// Starts to revert the disks to a checkpoint, and makes its state file `from` available as `to`. A repeated
     /// call reports the progress. Until the revert is done, the only other command allowed is a stop.
-    pub(crate) fn bring_back(
+    pub(crate) fn revert_disks(
         &mut self,
         from: &Path,
         hash: Option<[u8; 32]>,
         to: &Path,
     ) -> Result<Copied, VmmError> {
-        self.next(Verb::BringBack)?;
+        self.next(Verb::Revert)?;
         if !self.coming_back.as_ref().is_some_and(|it| it.is_from(from)) {
             // Confirm the claim: another runner may have started and stopped between taking it and locking a disk.
             self.locks.as_ref().ok_or(VmmError::NotLocked)?.renew()?;
@@ -100,7 +100,7 @@ impl Driver {
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
             let machine = self.machine()?;
             let begun = check_file(machine, vm_id, from, hash)
-                .and_then(|()| BringingBack::start(machine, from, to));
+                .and_then(|()| RunningRevert::start(machine, from, to));
             self.coming_back = Some(begun.or_else(|error| self.not_begun(error))?);
         }
         let coming_back = self.coming_back.as_ref().ok_or(VmmError::NoMachine)?;
@@ -121,7 +121,7 @@ impl Driver {
 
     /// Whether a revert has started but not completed, which leaves the disks inconsistent.
     pub(super) fn is_half_back(&self) -> bool {
-        let is_done = |it: &BringingBack| it.copied().is_ok_and(|copied| copied.is_done);
+        let is_done = |it: &RunningRevert| it.copied().is_ok_and(|copied| copied.is_done);
         self.coming_back.as_ref().is_some_and(|it| !is_done(it))
     }
 }

@@ -12,7 +12,7 @@ use super::{Driver, VmmError};
 use crate::direct::{DirectError, Incoming, Received, Ticket};
 use crate::lifecycle::Verb;
 use crate::machine::Machine;
-use crate::precopy::Warm;
+use crate::precopy::UnsealedPreCopy;
 use crate::snapshot::SaveError;
 use crate::status_cache::Sealed;
 
@@ -53,7 +53,7 @@ impl Driver {
         let Some(warm) = self.unsent.take() else { return };
         let sealed = self.status_cache.view().sealed.clone();
         let (Some(machine), Some(sealed)) = (&self.machine, sealed) else { return };
-        self.spent = Some(machine.send_residue(warm, sealed.file.hash));
+        self.spent = Some(machine.send_remainder(warm, sealed.file.hash));
     }
 
     /// Writes a state file for a VM that was sealed for the network, so that any node can resume it.
@@ -71,7 +71,7 @@ impl Driver {
 /// Seals a paused VM without writing a file. The reference carries a random token instead of a hash.
 pub(super) fn seal_for_network(
     machine: &Machine,
-    warm: &mut Warm,
+    warm: &mut UnsealedPreCopy,
     directory: &Path,
     identity: Identity,
 ) -> Result<Sealed, SaveError> {

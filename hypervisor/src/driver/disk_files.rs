@@ -183,7 +183,7 @@ impl Driver {
         replace_unit(&machine, &old, new, spec).inspect_err(|_| self.is_spoiled = true)?;
         locks.replace(lock);
         self.own_disks();
-        machine.disk_faults.mended(known.index());
+        machine.disk_faults.clear_fault(known.index());
         machine.gate.release(Hold::Save);
         update_warning(&machine, &self.status_cache);
         tracing::warn!(disk = %path.display(), "reopened the disk file");

@@ -186,9 +186,9 @@ impl Driver {
         // Tracking is bound to the path and the inode, so the next backup compares the disk.
         old.tracker().forget(Doubt::Replaced);
         self.own_disks();
-        machine.disk_faults.mended(old.index());
+        machine.disk_faults.clear_fault(old.index());
         machine.gate.release(Hold::Save);
-        self.locks.iter_mut().for_each(|locks| locks.let_go(old.path()));
+        self.locks.iter_mut().for_each(|locks| locks.release_disk(old.path()));
         tracing::info!(disk = %to.display(), "switched to the moved disk");
         Ok(())
     }

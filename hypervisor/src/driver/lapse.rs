@@ -32,9 +32,9 @@ impl Driver {
     /// Releases or reacquires the locks, if the current state of the lease and the locks requires it.
     pub(super) fn review_locks(&mut self) {
         let Some(lease) = self.lease.clone() else { return };
-        lease.heard();
-        if let Some(why) = self.why_let_go() {
-            self.let_go(why);
+        lease.acknowledge_change();
+        if let Some(why) = self.release_reason() {
+            self.release_lapsed_locks(why);
         } else if self.unlocked.is_some() && !self.is_lapsed() {
             // The reason is in the status cache, and the lease thread triggers a retry.
             let _not_yet = self.take_back();
@@ -45,7 +45,7 @@ impl Driver {
         self.machine.as_ref().is_some_and(|machine| machine.gate.is_held(Hold::Lease))
     }
 
-    fn why_let_go(&self) -> Option<&'static str> {
+    fn release_reason(&self) -> Option<&'static str> {
         let locks = self.locks.as_ref()?;
         match (self.is_lapsed(), locks.are_revoked()) {
             (true, _) => Some("the lease expired"),
@@ -54,12 +54,12 @@ impl Driver {
         }
     }
 
-    fn let_go(&mut self, why: &str) {
+    fn release_lapsed_locks(&mut self, why: &str) {
         let (Some(machine), Phase::Running) = (self.machine.clone(), self.phase) else { return };
         machine.gate.hold(Hold::Unlocked);
         // The hold keeps new threads from entering the gate. Check again, because one may have entered on a lease
         // renewal just before the hold.
-        if self.why_let_go().is_none() || !machine.gate.is_still() {
+        if self.release_reason().is_none() || !machine.gate.is_still() {
             machine.gate.release(Hold::Unlocked);
             return;
         }

@@ -40,7 +40,7 @@ use consume::Consumption;
 use sample::Sample;
 use tokio::sync::Notify;
 
-use crate::checkpoint::{BringingBack, Taking};
+use crate::checkpoint::{RunningCheckpoint, RunningRevert};
 use crate::console_log;
 use crate::devices::vsock::Listener;
 use crate::direct::Incoming;
@@ -53,7 +53,7 @@ use crate::locks::{Claimant, Locks};
 use crate::machine::Machine;
 use crate::periodic::Periodic;
 use crate::point::Budget;
-use crate::precopy::{Job, Spent, Warm};
+use crate::precopy::{Job, SpentResources, UnsealedPreCopy};
 use crate::snapshot::DiskFilesV1;
 use crate::status_cache::{Sealed, StatusCache};
 
@@ -88,18 +88,18 @@ pub struct Driver {
     /// Memory that is arriving over the network.
     incoming: Option<Incoming>,
     /// The remaining state of a VM that was sealed for the network. It is sent after the reply to the save.
-    unsent: Option<Warm>,
+    unsent: Option<UnsealedPreCopy>,
     /// A pre-copy under way.
     job: Option<Job>,
     /// The leftovers of a pre-copy after a save or checkpoint. Dropping them is slow, so it waits until the guest
     /// runs again and the reply has been sent.
-    spent: Option<Spent>,
+    spent: Option<SpentResources>,
     /// The last dirty rate sample, which may still be running.
     sample: Option<Sample>,
     /// The last checkpoint, which may still be in progress.
-    taking: Option<Taking>,
+    taking: Option<RunningCheckpoint>,
     /// A revert of the disks to a checkpoint.
-    coming_back: Option<BringingBack>,
+    coming_back: Option<RunningRevert>,
     /// Handles for aborting the points that still exist.
     points: Vec<Weak<Budget>>,
     moves: disk_move::Moves,
@@ -271,7 +271,7 @@ impl Driver {
         if self.is_spoiled && verb != Verb::Stop {
             return Err(VmmError::Spoiled);
         }
-        if self.is_half_back() && !matches!(verb, Verb::BringBack | Verb::Stop) {
+        if self.is_half_back() && !matches!(verb, Verb::Revert | Verb::Stop) {
             return Err(VmmError::HalfBack);
         }
         let needs_disks = [Verb::Save, Verb::PreCopy, Verb::Checkpoint, Verb::Plug, Verb::Resize];

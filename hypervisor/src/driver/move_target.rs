@@ -24,7 +24,7 @@ type Locked = Result<(), DiskLockError>;
 
 /// The driver's handle. Dropping it does not wait for the thread.
 pub(super) struct Target {
-    orders: Sender<Order>,
+    orders: Sender<LockCommand>,
     /// The pending reply to a `Lock` request that has timed out.
     locking: Option<Receiver<Locked>>,
     /// Disconnects when the thread has closed the file.
@@ -32,7 +32,7 @@ pub(super) struct Target {
     thread: JoinHandle<Option<(Backend, DiskLock)>>,
 }
 
-enum Order {
+enum LockCommand {
     Lock(Sender<Locked>),
     Unlock,
     HandOver,
@@ -59,7 +59,7 @@ impl Target {
     pub fn lock(&mut self, timeout: Duration) -> Option<Locked> {
         let locking = self.locking.take().unwrap_or_else(|| {
             let (reply, locking) = channel();
-            self.order(Order::Lock(reply));
+            self.order(LockCommand::Lock(reply));
             locking
         });
         let locked = locking.recv_timeout(timeout).ok();
@@ -70,12 +70,12 @@ impl Target {
     /// Tells the thread to release the lock, without waiting for it.
     pub fn unlock(&mut self) {
         self.locking = None;
-        self.order(Order::Unlock);
+        self.order(LockCommand::Unlock);
     }
 
     /// Call this only after [`Self::lock`] has succeeded: the thread is then idle.
     pub fn hand_over(self) -> Option<(Backend, DiskLock)> {
-        self.order(Order::HandOver);
+        self.order(LockCommand::HandOver);
         self.thread.join().ok().flatten()
     }
 
@@ -85,7 +85,7 @@ impl Target {
         let _closed_or_hung = self.closed.recv_timeout(timeout);
     }
 
-    fn order(&self, order: Order) {
+    fn order(&self, order: LockCommand) {
         let _ended_after_a_failure = self.orders.send(order);
     }
 }
@@ -109,17 +109,17 @@ fn acquire(disk: &Disk) -> Result<DiskLock, DiskLockError> {
 fn serve(
     backend: Backend,
     lock: DiskLock,
-    orders: &Receiver<Order>,
+    orders: &Receiver<LockCommand>,
 ) -> Option<(Backend, DiskLock)> {
     let mut lock = Some(lock);
     loop {
         match orders.recv().ok()? {
-            Order::Lock(reply) => {
+            LockCommand::Lock(reply) => {
                 let held = lock.take().map_or_else(|| acquire(backend.disk()), Ok);
                 let _no_longer_awaited = reply.send(held.map(|held| lock = Some(held)));
             }
-            Order::Unlock => lock = None,
-            Order::HandOver => return Some((backend, lock?)),
+            LockCommand::Unlock => lock = None,
+            LockCommand::HandOver => return Some((backend, lock?)),
         }
     }
 }

@@ -145,7 +145,7 @@ impl Change<'_> {
     /// Attaches a locked disk. On failure, releases its lock.
     fn attach_disk(&mut self, disk: Disk, spec: &DiskSpec) -> Result<Arc<DiskUnit>, VmmError> {
         let added = self.machine.plugs.add_disk(disk, spec.clone());
-        Ok(added.inspect_err(|_| self.locks.let_go(&spec.path))?)
+        Ok(added.inspect_err(|_| self.locks.release_disk(&spec.path))?)
     }
 
     fn add_nic(&mut self, spec: &NicSpec) -> Result<(), VmmError> {
@@ -179,7 +179,7 @@ impl Change<'_> {
             self.remove(virtio, || if disk.is_read_only() { Ok(()) } else { disk.sync() });
         if !self.machine.plugs.devices().has_disk(disk.path()) {
             disk.tracker().forget(Doubt::NotTracked);
-            self.locks.let_go(disk.path());
+            self.locks.release_disk(disk.path());
         }
         removed
     }

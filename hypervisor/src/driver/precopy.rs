@@ -11,10 +11,10 @@ use bellwether_types::Epoch;
 use super::disk_files::check_named;
 use super::save::CANCEL_POLL_INTERVAL;
 use super::{Driver, VmmError};
-use crate::checkpoint::check_room;
+use crate::checkpoint::check_free_space;
 use crate::lifecycle::Verb;
 use crate::locks::Locks;
-use crate::precopy::{Job, Options, Warm, Watched};
+use crate::precopy::{Job, Options, UnsealedPreCopy, Watched};
 
 /// How long an abort waits for writes that are under way.
 const ABORT_WAIT: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ impl Driver {
         self.take_back()?;
         self.abort_pre_copy();
         if options.with_disks {
-            let checked = check_room(&machine, &options.directory);
+            let checked = check_free_space(&machine, &options.directory);
             checked.map_err(|source| VmmError::Host { what: "checkpoint", source })?;
         } else {
             // The save would refuse too, but only after all memory has been written.
@@ -65,7 +65,7 @@ impl Driver {
         &mut self,
         directory: &Path,
         identity: Identity,
-    ) -> Result<Option<Warm>, VmmError> {
+    ) -> Result<Option<UnsealedPreCopy>, VmmError> {
         let is_ours = |job: &&Job| job.identity == identity && job.options.directory == directory;
         let Some(job) = self.job.as_ref().filter(is_ours) else {
             self.abort_pre_copy();

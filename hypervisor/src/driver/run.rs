@@ -317,7 +317,7 @@ impl Driver {
                     machine.guest.restored(Duration::from_nanos(gap_ns));
                 }
                 self.loaded = None;
-                machine.chipset.tell_of_restore();
+                machine.chipset.notify_restored();
             }
             _ => {}
         }

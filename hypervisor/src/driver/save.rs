@@ -48,7 +48,7 @@ impl Driver {
                 sealed
             }
             Some(warm) => {
-                let (saved, spent) = stopped(&machine, || machine.save_residue(warm))?;
+                let (saved, spent) = stopped(&machine, || machine.save_remainder(warm))?;
                 self.spent = Some(spent);
                 Sealed::of(saved, identity)
             }

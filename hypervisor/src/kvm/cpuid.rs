@@ -17,7 +17,7 @@ use kvm_bindings::{
 };
 use kvm_ioctls::Kvm;
 
-use super::{Capabilities, KvmError, Vm, allow_list, call, processor};
+use super::{Capabilities, KvmError, Vm, allow_list, call, cpu_model};
 
 /// Performance counters.
 pub(super) const PERFORMANCE: u32 = 0xa;
@@ -78,7 +78,7 @@ pub(super) fn adapt(
 /// The CPUID of a booting guest: the host's table, limited to the VM's CPU model and to the allow-list.
 pub fn for_boot(mut entries: Vec<kvm_cpuid_entry2>, model: &Processor) -> Vec<kvm_cpuid_entry2> {
     limit(&mut entries, model);
-    let limited = processor::shown(&entries, 0);
+    let limited = cpu_model::shown(&entries, 0);
     let allowed = Processor { features: allow_list::features(&limited.features), ..limited };
     limit(&mut entries, &allowed);
     allow_list::leaves(&mut entries, &allowed);
@@ -237,7 +237,7 @@ mod tests {
             part(5, 64, 1_088),
             kvm_cpuid_entry2 { eax: 0x3034, ..leaf(0x8000_0008, 0) },
         ];
-        let mut shown = crate::kvm::processor::shown(&host, 0);
+        let mut shown = crate::kvm::cpu_model::shown(&host, 0);
         shown.address_bits = 46;
         shown.features.0[Word::Leaf1Ecx as usize] = 1 << 25;
         shown.features.0[Word::Xcr0 as usize] = 0x7;

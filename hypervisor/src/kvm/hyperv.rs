@@ -205,7 +205,7 @@ mod tests {
 
     use super::*;
     use crate::devices::saved::{decode, encode};
-    use crate::kvm::processor;
+    use crate::kvm::cpu_model;
 
     fn example() -> HypervV1 {
         let mut state = HypervV1 { reference_time: 1 << 40, ..HypervV1::default() };
@@ -222,7 +222,7 @@ mod tests {
         assert!(!is_shown(&cpuid) && msr::is_shown(TSC_PAGE, &cpuid));
         show(&mut cpuid);
         assert!(is_shown(&cpuid) && !msr::is_shown(TSC_PAGE, &cpuid));
-        assert_eq!(processor::shown(&cpuid, 0).features.word(Word::KvmEax), 0);
+        assert_eq!(cpu_model::shown(&cpuid, 0).features.word(Word::KvmEax), 0);
 
         // A released machine type never changes these.
         let leaves: Vec<_> =

@@ -8,6 +8,7 @@
 
 mod allow_list;
 pub mod caps;
+pub mod cpu_model;
 pub mod cpuid;
 pub mod dirty;
 mod entry;
@@ -17,7 +18,6 @@ pub mod irq;
 pub mod kick;
 pub mod msr;
 pub mod platform;
-pub mod processor;
 #[cfg(test)]
 mod server_cpus;
 mod slots;

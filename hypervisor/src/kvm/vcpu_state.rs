@@ -18,7 +18,7 @@ use kvm_bindings::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Capabilities, KvmError, Vcpu, allow_list, cpuid, ioctl, msr, processor};
+use super::{Capabilities, KvmError, Vcpu, allow_list, cpu_model, cpuid, ioctl, msr};
 
 /// One vCPU, stopped. Saved as kind `vcpu`, version 1.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl VcpuStateV1 {
     /// The CPU that the saved guest has seen.
     pub fn processor(&self) -> Processor {
         let promises = self.msr(msr::MSR_ARCH_CAPABILITIES).unwrap_or(0);
-        Processor { tsc_khz: self.tsc_khz.unwrap_or(0), ..processor::shown(&self.cpuid, promises) }
+        Processor { tsc_khz: self.tsc_khz.unwrap_or(0), ..cpu_model::shown(&self.cpuid, promises) }
     }
 
     /// The guest addresses that KVM itself may read or write when this is restored.

@@ -41,7 +41,7 @@ impl Budget {
         Err(io::Error::new(ErrorKind::StorageFull, text))
     }
 
-    pub fn give_back(&self, bytes: u64) {
+    pub fn refund(&self, bytes: u64) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 

@@ -17,7 +17,7 @@ use bellwether_memory::{
 use bellwether_statefile::{Form, Identity, PAGE_SIZE, StateFileError};
 
 use super::progress::{Phase, Watched};
-use super::{Convergence, LastRounds, Limits, Output, Round, Verdict, window_in_round_zero};
+use super::{Convergence, LastRounds, Limits, Output, Round, RoundDecision, window_in_round_zero};
 use crate::devices::balloon::Hinting;
 use crate::direct::{DirectError, Outgoing, Target};
 use crate::kvm::KvmError;
@@ -123,7 +123,7 @@ impl fmt::Display for HeldBack {
 }
 
 /// A state file that lacks only the remaining dirty memory, and what is needed to write that.
-pub struct Warm {
+pub struct UnsealedPreCopy {
     pub output: Output,
     /// The bytes of memory copied in all rounds so far.
     pub sent_bytes: u64,
@@ -135,11 +135,11 @@ pub struct Warm {
     pub throttle_guard: Option<ThrottleGuard>,
     /// The guest gets its hinted free pages back when this is dropped, once it is paused.
     pub hinting: Option<Hinting>,
-    pub spent: Spent,
+    pub spent: SpentResources,
 }
 
 /// Resources that are no longer needed after the seal. Freeing them is slow, so it happens after the reply.
-pub struct Spent {
+pub struct SpentResources {
     pub buffers: Buffers,
     pub outgoing: Option<Box<Outgoing>>,
     // Dropped last, because the next pre-copy can start as soon as the log is released.
@@ -152,7 +152,7 @@ pub struct Job {
     pub options: Options,
     pub watched: Arc<Watched>,
     signals: Arc<Signals>,
-    result: Receiver<Result<Warm, JobError>>,
+    result: Receiver<Result<UnsealedPreCopy, JobError>>,
 }
 
 #[derive(Default)]
@@ -199,7 +199,7 @@ impl Job {
             signals: Arc::clone(&signals),
             convergence: Convergence::new(options.limits, machine.ram.size()),
             output,
-            spent: Spent { buffers: Buffers::default(), outgoing: None, log },
+            spent: SpentResources { buffers: Buffers::default(), outgoing: None, log },
             rest: PageSet::empty(&machine.ram),
             throttle_guard: None,
             hinting: None,
@@ -239,7 +239,7 @@ impl Job {
         &self,
         slice: Duration,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<Warm, JobError> {
+    ) -> Result<UnsealedPreCopy, JobError> {
         self.signals.finish.set();
         loop {
             match self.result.recv_timeout(slice) {
@@ -296,7 +296,7 @@ struct Run {
     rest: PageSet,
     throttle_guard: Option<ThrottleGuard>,
     hinting: Option<Hinting>,
-    spent: Spent,
+    spent: SpentResources,
     /// The round that is being written.
     round: u32,
     begun: Instant,
@@ -326,20 +326,20 @@ impl Run {
         Ok(())
     }
 
-    fn run(mut self) -> Result<Warm, JobError> {
+    fn run(mut self) -> Result<UnsealedPreCopy, JobError> {
         let rate = self.options.rate_bytes_per_s.map(RateLimit::new);
         let signals = Arc::clone(&self.signals);
         let mut verdict = self.round_zero(rate.as_ref())?;
         if self.options.is_distant {
             self.follow_distant(rate.as_ref())?;
         }
-        while verdict == Verdict::GoOn && !self.signals.is_to_end()? {
+        while verdict == RoundDecision::Continue && !self.signals.is_to_end()? {
             verdict = self.next_round(rate.as_ref(), &signals.finish)?;
         }
         if !self.signals.is_to_end()? {
             self.decide(verdict)?;
             self.wait_ready(rate.as_ref())?;
-            self.last_rounds(verdict == Verdict::Converged)?;
+            self.last_rounds(verdict == RoundDecision::Converged)?;
             // The dirty rate may have risen since the decision.
             if self.convergence.exceeds_budget(self.residue()) {
                 self.accept_longer_outage()?;
@@ -347,10 +347,18 @@ impl Run {
         }
         let Self { output, rest, round, throttle_guard, hinting, spent, watched, .. } = self;
         let sent_bytes = watched.now().bytes_written;
-        Ok(Warm { output, sent_bytes, rest, round: round + 1, throttle_guard, hinting, spent })
+        Ok(UnsealedPreCopy {
+            output,
+            sent_bytes,
+            rest,
+            round: round + 1,
+            throttle_guard,
+            hinting,
+            spent,
+        })
     }
 
-    fn round_zero(&mut self, rate: Option<&RateLimit>) -> Result<Verdict, JobError> {
+    fn round_zero(&mut self, rate: Option<&RateLimit>) -> Result<RoundDecision, JobError> {
         let begun = Instant::now();
         let balloon = &self.machine.balloon.device;
         self.hinting = balloon.ask_for_hints(&self.spent.log).map_err(JobError::Log)?;
@@ -372,7 +380,7 @@ impl Run {
         &mut self,
         rate: Option<&RateLimit>,
         stop: &StopSignal,
-    ) -> Result<Verdict, JobError> {
+    ) -> Result<RoundDecision, JobError> {
         let begun = Instant::now();
         self.round += 1;
         let number = self.round;
@@ -470,8 +478,8 @@ impl Run {
     }
 
     /// Reports the pre-copy as ready, or fails if it has not converged and may not finish anyway.
-    fn decide(&self, verdict: Verdict) -> Result<(), JobError> {
-        let converged = verdict == Verdict::Converged;
+    fn decide(&self, verdict: RoundDecision) -> Result<(), JobError> {
+        let converged = verdict == RoundDecision::Converged;
         if !converged {
             self.accept_longer_outage()?;
         }
@@ -525,7 +533,10 @@ impl Run {
         }
         let mut residue = self.collect()?;
         let is_hopeless = !converged && !self.convergence.is_worth_a_round(residue);
-        while !is_hopeless && self.convergence.has_room_at_last(residue) && last.go_on(residue) {
+        while !is_hopeless
+            && self.convergence.has_room_at_last(residue)
+            && last.wants_another_round(residue)
+        {
             self.signals.is_to_end()?;
             self.next_round(None, &signals.abort)?;
             residue = self.residue();

@@ -15,15 +15,15 @@
 //! | who | owns | on failure |
 //! |---|---|---|
 //! | the job's thread | file and log, until it hands them over | an error ends the job: file removed, log off |
-//! | the driver | the job; then [`Warm`] | the process ends; the file is unsealed |
+//! | the driver | the job; then [`UnsealedPreCopy`] | the process ends; the file is unsealed |
 
 mod job;
 mod output;
 mod progress;
 
 pub use bellwether_converge::{
-    Convergence, LastRounds, Limits, Round, Verdict, window_in_round_zero,
+    Convergence, LastRounds, Limits, Round, RoundDecision, window_in_round_zero,
 };
-pub use job::{Job, JobError, Options, Spent, Warm};
+pub use job::{Job, JobError, Options, SpentResources, UnsealedPreCopy};
 pub use output::Output;
 pub use progress::{Phase, Progress, Watched};

@@ -5,7 +5,7 @@ use bellwether_types::Processor;
 
 use super::Finding;
 use crate::devices::block::probe_io_uring;
-use crate::kvm::{KvmError, processor};
+use crate::kvm::{KvmError, cpu_model};
 
 /// The module parameters that turn hardware-assisted paging on and off.
 const NESTED_PAGING: [(&str, &str); 2] = [("kvm_intel", "ept"), ("kvm_amd", "npt")];
@@ -15,7 +15,7 @@ pub fn kvm() -> Finding {
         let value = std::fs::read_to_string(format!("/sys/module/{module}/parameters/{parameter}"));
         value.is_ok_and(|value| matches!(value.trim(), "N" | "0"))
     });
-    judge_kvm(processor::probe(), disabled)
+    judge_kvm(cpu_model::probe(), disabled)
 }
 
 fn judge_kvm(cpu: Result<Processor, KvmError>, disabled_paging: Option<(&str, &str)>) -> Finding {
@@ -94,19 +94,19 @@ pub fn huge_pages() -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::CheckStatus;
     use super::*;
 
     #[test]
     fn shadow_paging_is_a_warning_and_a_missing_capability_is_a_failure() {
         let slow = judge_kvm(Ok(Processor::default()), Some(NESTED_PAGING[1]));
-        assert_eq!(slow.verdict, Verdict::Warning);
+        assert_eq!(slow.verdict, CheckStatus::Warning);
         assert!(slow.text.contains("kvm_amd with npt=1"), "{slow:?}");
         let old = judge_kvm(Err(KvmError::Missing("KVM_CAP_IRQFD")), None);
-        assert_eq!(old.verdict, Verdict::Failed);
+        assert_eq!(old.verdict, CheckStatus::Failed);
         assert!(old.text.contains("KVM_CAP_IRQFD"), "{old:?}");
         let unscaled = judge_kvm(Ok(Processor::default()), None);
-        assert_eq!(unscaled.verdict, Verdict::Ok);
+        assert_eq!(unscaled.verdict, CheckStatus::Ok);
         assert!(unscaled.text.contains("without TSC scaling"), "{unscaled:?}");
     }
 }

@@ -15,7 +15,7 @@ use serde::Serialize;
 /// The result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum CheckStatus {
     Ok,
     /// VMs run, but more slowly or with fewer features.
     Warning,
@@ -26,21 +26,21 @@ pub enum Verdict {
 /// A verdict and one sentence, which includes the remedy unless the verdict is ok.
 #[derive(Debug, Serialize)]
 pub struct Finding {
-    pub verdict: Verdict,
+    pub verdict: CheckStatus,
     pub text: String,
 }
 
 impl Finding {
     fn ok(text: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Ok, text: text.into() }
+        Self { verdict: CheckStatus::Ok, text: text.into() }
     }
 
     fn warning(text: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Warning, text: text.into() }
+        Self { verdict: CheckStatus::Warning, text: text.into() }
     }
 
     fn failed(text: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Failed, text: text.into() }
+        Self { verdict: CheckStatus::Failed, text: text.into() }
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Report {
 pub fn run(directory: Option<&Path>) -> Report {
     let kvm = host::kvm();
     let guest = match kvm.verdict {
-        Verdict::Failed => {
+        CheckStatus::Failed => {
             Finding::failed("no guest can boot without KVM; fix the kvm check first")
         }
         _ => guest::check(),
@@ -79,7 +79,7 @@ pub fn run(directory: Option<&Path>) -> Report {
         ("huge-pages", host::huge_pages()),
     ];
     findings.extend(directory.map(|directory| ("direct-io", storage::direct_io(directory))));
-    let ok = findings.iter().all(|(_, finding)| finding.verdict != Verdict::Failed);
+    let ok = findings.iter().all(|(_, finding)| finding.verdict != CheckStatus::Failed);
     let checks = findings.into_iter().map(|(check, finding)| Check { check, finding });
     Report { ok, checks: checks.collect() }
 }
@@ -89,9 +89,9 @@ impl fmt::Display for Report {
         writeln!(f, "{:<13}{:<9}DETAILS", "CHECK", "VERDICT")?;
         self.checks.iter().try_for_each(|Check { check, finding }| {
             let verdict = match finding.verdict {
-                Verdict::Ok => "ok",
-                Verdict::Warning => "warning",
-                Verdict::Failed => "failed",
+                CheckStatus::Ok => "ok",
+                CheckStatus::Warning => "warning",
+                CheckStatus::Failed => "failed",
             };
             writeln!(f, "{check:<13}{verdict:<9}{}", finding.text)
         })

@@ -30,7 +30,7 @@ use crate::direct::DirectError;
 use crate::gate::Hold;
 use crate::kvm::KvmError;
 use crate::machine::Machine;
-use crate::precopy::{Output, Spent, Warm};
+use crate::precopy::{Output, SpentResources, UnsealedPreCopy};
 
 /// A vCPU exits from the guest within microseconds, so this limit should never be reached.
 const VCPU_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,12 +118,15 @@ impl Machine {
     }
 
     /// Completes and seals the file of a pre-copy. The caller must have closed the gate. Dirty logging stays on
-    /// until the returned `Spent` is dropped, which the caller can defer until after the downtime.
-    pub fn save_residue(&self, warm: Warm) -> Result<(Saved, Spent), SaveError> {
-        let Warm { output, mut rest, round, throttle_guard, hinting, spent, .. } = warm;
+    /// until the returned `SpentResources` is dropped, which the caller can defer until after the downtime.
+    pub fn save_remainder(
+        &self,
+        warm: UnsealedPreCopy,
+    ) -> Result<(Saved, SpentResources), SaveError> {
+        let UnsealedPreCopy { output, mut rest, round, throttle_guard, hinting, spent, .. } = warm;
         let Output::File(mut writer) = output else { return Err(SaveError::NoFile) };
         let begun = clock::boottime_ns();
-        let stopped_at_ns = self.stand_still()?;
+        let stopped_at_ns = self.quiesce_without_sync()?;
         drop((throttle_guard, hinting));
         let mut times =
             SaveTimes { stop_us: clock::us_since(begun), stopped_at_ns, ..Default::default() };
@@ -150,13 +153,13 @@ impl Machine {
 
     /// Waits until the vCPUs and disks are idle, and syncs the disks. Returns the time at which the vCPUs had stopped.
     pub fn quiesce(&self) -> Result<u64, SaveError> {
-        let stopped_at_ns = self.stand_still()?;
+        let stopped_at_ns = self.quiesce_without_sync()?;
         self.sync_disks()?;
         Ok(stopped_at_ns)
     }
 
     /// Like `quiesce`, without syncing the disks.
-    fn stand_still(&self) -> Result<u64, SaveError> {
+    fn quiesce_without_sync(&self) -> Result<u64, SaveError> {
         self.wait_vcpus_out()?;
         let stopped_at_ns = clock::boottime_ns();
         if self.gate.is_held(Hold::Ended) {

@@ -7,11 +7,11 @@ use super::{SaveError, SaveTimes};
 use crate::clock;
 use crate::direct::Outgoing;
 use crate::machine::Machine;
-use crate::precopy::{Output, Spent, Warm};
+use crate::precopy::{Output, SpentResources, UnsealedPreCopy};
 
 impl Machine {
     /// Waits until the vCPUs and disks are idle, and syncs the disks. The caller must have closed the gate.
-    pub fn pause_for_network(&self, warm: &mut Warm) -> Result<SaveTimes, SaveError> {
+    pub fn pause_for_network(&self, warm: &mut UnsealedPreCopy) -> Result<SaveTimes, SaveError> {
         let begun = clock::boottime_ns();
         let stopped_at_ns = self.quiesce()?;
         (warm.throttle_guard, warm.hinting) = (None, None);
@@ -20,8 +20,8 @@ impl Machine {
     }
 
     /// Sends the remaining dirty memory and the device state. On failure, sends the reason instead.
-    pub fn send_residue(&self, warm: Warm, token: [u8; 32]) -> Spent {
-        let Warm { output, mut rest, mut spent, .. } = warm;
+    pub fn send_remainder(&self, warm: UnsealedPreCopy, token: [u8; 32]) -> SpentResources {
+        let UnsealedPreCopy { output, mut rest, mut spent, .. } = warm;
         if let Output::Network(mut outgoing) = output {
             let begun = clock::boottime_ns();
             match self.send_last(&mut outgoing, &mut rest, &spent, token) {
@@ -40,7 +40,7 @@ impl Machine {
         &self,
         outgoing: &mut Outgoing,
         rest: &mut PageSet,
-        spent: &Spent,
+        spent: &SpentResources,
         token: [u8; 32],
     ) -> Result<u64, SaveError> {
         outgoing.hurry();

@@ -47,7 +47,7 @@ mod keys;
 mod layout;
 mod packed;
 mod reader;
-mod room;
+mod reserve;
 mod rounds;
 pub mod section;
 pub mod segment;
@@ -67,7 +67,7 @@ pub use header::{
 pub use keys::KeyService;
 pub use layout::{ChunkPlace, Layout, LayoutError, MemoryRegion, REGIONS_MAX};
 pub use reader::{ChunkFailure, Expect, Inspection, Known, StateFile};
-pub use room::Room;
+pub use reserve::SpaceReserve;
 pub use rounds::{Rounds, STRETCH_MAX, Segment, Stretch};
 pub use section::{Section, Sections};
 pub use segment::{PageVersion, SEGMENT_PAGES_MAX, SegmentBuffer, SegmentRef};

@@ -35,7 +35,7 @@ use crate::header::{
 use crate::io::DirectFile;
 use crate::layout::{Layout, MemoryRegion};
 use crate::packed;
-use crate::room::Room;
+use crate::reserve::SpaceReserve;
 use crate::section::{self, Record, SECTIONS_MAX};
 use crate::segment::{SegmentBuffer, SegmentRef};
 use crate::tables::SegmentTable;
@@ -127,7 +127,7 @@ pub struct StateFileWriter {
     /// The lengths of the chunks, in a file that is compressed.
     lengths: Option<Record>,
     bytes_written: AtomicU64,
-    room: Room,
+    room: SpaceReserve,
     sealed: bool,
 }
 
@@ -178,7 +178,7 @@ impl StateFileWriter {
             fixed: None,
             tags: None,
             lengths: None,
-            room: Room::of(&file),
+            room: SpaceReserve::of(&file),
             file: DirectFile::new(&path, file, true),
             layout,
             entries,

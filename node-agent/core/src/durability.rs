@@ -9,8 +9,8 @@
 //!
 //! This module is pure: it says what must be written. The shell writes it, and records here when it is durable.
 
+use crate::command::Action;
 use crate::machine::Durable;
-use crate::order::Action;
 
 /// The part of one VM's state machine that has been persisted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +57,7 @@ impl Terms {
 
     /// Records a term, which takes effect at once. Returns the term that must be persisted before acting on it, if
     /// any.
-    pub fn hear(&mut self, term: u64) -> Option<u64> {
+    pub fn record_term(&mut self, term: u64) -> Option<u64> {
         self.highest = self.highest.max(term);
         (self.highest > self.saved).then_some(self.highest)
     }
@@ -101,10 +101,10 @@ mod tests {
     #[test]
     fn new_term_needs_a_write_until_it_is_persisted() {
         let mut terms = Terms::new(3);
-        assert_eq!((terms.hear(2), terms.highest()), (None, 3));
-        assert_eq!((terms.hear(5), terms.highest()), (Some(5), 5));
-        assert_eq!(terms.hear(4), Some(5));
+        assert_eq!((terms.record_term(2), terms.highest()), (None, 3));
+        assert_eq!((terms.record_term(5), terms.highest()), (Some(5), 5));
+        assert_eq!(terms.record_term(4), Some(5));
         terms.note(5);
-        assert_eq!(terms.hear(5), None);
+        assert_eq!(terms.record_term(5), None);
     }
 }

@@ -86,7 +86,7 @@ pub struct Vmm {
 
 /// The fencer's decision about a VMM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum FencerDecision {
     /// The guest is paused, or was never granted a lease.
     Quiet,
     /// The lease is still valid.
@@ -96,7 +96,7 @@ pub enum Verdict {
     Kill,
 }
 
-impl Verdict {
+impl FencerDecision {
     pub fn dependents(self) -> Dependents {
         match self {
             Self::Quiet => Dependents::None,
@@ -106,13 +106,13 @@ impl Verdict {
 }
 
 /// Decides whether a VMM must be killed. `stop_ns` is how long it may take to stop.
-pub fn verdict(vmm: Vmm, now_ns: u64, stop_ns: u64) -> Verdict {
+pub fn verdict(vmm: Vmm, now_ns: u64, stop_ns: u64) -> FencerDecision {
     match vmm.deadline_ns {
-        _ if vmm.held => Verdict::Quiet,
-        Some(0) => Verdict::Quiet,
-        Some(deadline_ns) if deadline_ns > now_ns => Verdict::Runs,
-        Some(deadline_ns) if now_ns - deadline_ns < stop_ns => Verdict::Stops,
-        _ => Verdict::Kill,
+        _ if vmm.held => FencerDecision::Quiet,
+        Some(0) => FencerDecision::Quiet,
+        Some(deadline_ns) if deadline_ns > now_ns => FencerDecision::Runs,
+        Some(deadline_ns) if now_ns - deadline_ns < stop_ns => FencerDecision::Stops,
+        _ => FencerDecision::Kill,
     }
 }
 
@@ -136,13 +136,16 @@ mod tests {
     #[test]
     fn vmm_is_killed_only_after_the_grace_period() {
         let at = |now_ns, held| verdict(Vmm { deadline_ns: Some(1_000), held }, now_ns, 100);
-        assert_eq!(at(999, false), Verdict::Runs);
-        assert_eq!(at(1_000, false), Verdict::Stops);
-        assert_eq!(at(1_099, false), Verdict::Stops);
-        assert_eq!(at(1_100, false), Verdict::Kill);
-        assert_eq!(at(9_999, true), Verdict::Quiet);
-        assert_eq!(verdict(Vmm { deadline_ns: Some(0), held: false }, 9, 100), Verdict::Quiet);
-        assert_eq!(verdict(Vmm { deadline_ns: None, held: false }, 9, 100), Verdict::Kill);
+        assert_eq!(at(999, false), FencerDecision::Runs);
+        assert_eq!(at(1_000, false), FencerDecision::Stops);
+        assert_eq!(at(1_099, false), FencerDecision::Stops);
+        assert_eq!(at(1_100, false), FencerDecision::Kill);
+        assert_eq!(at(9_999, true), FencerDecision::Quiet);
+        assert_eq!(
+            verdict(Vmm { deadline_ns: Some(0), held: false }, 9, 100),
+            FencerDecision::Quiet
+        );
+        assert_eq!(verdict(Vmm { deadline_ns: None, held: false }, 9, 100), FencerDecision::Kill);
     }
 
     fn dependents() -> impl Strategy<Value = Dependents> {
@@ -177,7 +180,7 @@ mod tests {
             deadline in 1u64..1 << 40, now in 0u64..1 << 40, stop in 1u64..1 << 30, held in any::<bool>(),
         ) {
             let vmm = Vmm { deadline_ns: Some(deadline), held };
-            let killed = verdict(vmm, now, stop) == Verdict::Kill;
+            let killed = verdict(vmm, now, stop) == FencerDecision::Kill;
             prop_assert_eq!(killed, !held && now >= deadline + stop);
         }
 

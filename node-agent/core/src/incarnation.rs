@@ -4,7 +4,7 @@ use std::fmt;
 
 use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePromise};
 
-use crate::order::{ActivateTimings, SealedState};
+use crate::command::{ActivateTimings, SealedState};
 
 /// The phase of an incarnation; see the diagram in [`crate::machine`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -83,7 +83,7 @@ impl VmmState {
 
 /// The status that a VMM reported.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct VmmSight {
+pub struct VmmReport {
     pub state: VmmState,
     /// 0 until a Lock or Start has given the VMM an epoch.
     pub epoch: Epoch,
@@ -180,7 +180,7 @@ impl Incarnation {
     }
 
     /// Whether its guest would resume from this state file, or boot if `hash` is `None`.
-    pub(crate) fn goes_on_from(&self, hash: Option<[u8; 32]>) -> bool {
+    pub(crate) fn resumes_from(&self, hash: Option<[u8; 32]>) -> bool {
         // A pending Load may still complete, and the guest would then resume instead of booting.
         self.loaded == hash && (hash.is_some() || self.loading.is_none())
     }
@@ -216,27 +216,27 @@ impl Incarnation {
 
     /// Adopts the VMM's status, which is more reliable than the agent's record of its requests. It does not cancel
     /// a release in progress.
-    pub fn see(&mut self, sight: &VmmSight) {
+    pub fn see(&mut self, report: &VmmReport) {
         if self.phase == Phase::Releasing || self.phase == Phase::Ended {
             return;
         }
         self.uncertain = false;
-        self.locked = sight.locked;
-        self.handover = sight.handover;
-        self.predecessor = sight.predecessor;
+        self.locked = report.locked;
+        self.handover = report.handover;
+        self.predecessor = report.predecessor;
         // A claim back may have reached the VMM although its reply was lost. Any other higher epoch is bogus, and
         // accepting it would let the VMM survive the release of its real epoch.
-        let was_asked = self.claiming.is_some_and(|asked| sight.epoch <= asked);
-        if was_asked && sight.epoch > self.epoch && self.may_have_run {
+        let was_asked = self.claiming.is_some_and(|asked| report.epoch <= asked);
+        if was_asked && report.epoch > self.epoch && self.may_have_run {
             self.claimed_from = Some(self.epoch);
-            self.claiming = self.claiming.filter(|epoch| *epoch > sight.epoch);
-            self.epoch = sight.epoch;
+            self.claiming = self.claiming.filter(|epoch| *epoch > report.epoch);
+            self.epoch = report.epoch;
         }
-        self.sealed = match sight.state {
-            VmmState::Sealed => sight.sealed.clone().or(self.sealed.take()),
+        self.sealed = match report.state {
+            VmmState::Sealed => report.sealed.clone().or(self.sealed.take()),
             _ => None,
         };
-        match sight.state {
+        match report.state {
             VmmState::Empty => self.phase = Phase::Preparing,
             VmmState::Created => self.phase = self.idle_phase(),
             VmmState::Loaded => {
@@ -253,7 +253,7 @@ impl Incarnation {
                 self.phase = Phase::Sealed;
             }
             // The process is about to exit. The phase changes when it does.
-            VmmState::Exited => self.reason = sight.reason.clone(),
+            VmmState::Exited => self.reason = report.reason.clone(),
         }
     }
 }

@@ -36,7 +36,7 @@ pub struct Pulse {
 
 /// The node's conclusion about its contact with the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum Connectivity {
     /// A controller has answered within the lease.
     InTouch,
     /// No controller answers, and the storage does not either.
@@ -67,12 +67,12 @@ impl Isolation {
         contact: Option<Stamp>,
         silent_ns: u64,
         pulse: Result<Option<Pulse>, ()>,
-    ) -> Verdict {
+    ) -> Connectivity {
         let (looked_at, known_contact) =
             self.previous.replace((now, contact)).unwrap_or((now, contact));
         if contact.is_some_and(|at| now.since(&at) < silent_ns) {
             self.restart();
-            return Verdict::InTouch;
+            return Connectivity::InTouch;
         }
         if contact != known_contact {
             // A controller replied between two checks that were more than a lease apart. Pulses from before that
@@ -83,7 +83,7 @@ impl Isolation {
             // A pulse that cannot be read does not count as advancing, and a node without storage cannot hand over
             // anyway.
             self.restart();
-            return Verdict::Blind;
+            return Connectivity::Blind;
         };
         if now.since(&looked_at) > GAP_NS_MAX {
             // The pulse may have advanced, or been read, at any time in the gap. The next check is the new baseline.
@@ -98,8 +98,8 @@ impl Isolation {
         }
         self.advancing = self.advancing.filter(|(_, last)| now.since(last) < STALE_NS);
         match self.advancing {
-            Some((first, _)) => Verdict::CutOff { for_ns: now.since(&first) },
-            None => Verdict::NoQuorum,
+            Some((first, _)) => Connectivity::CutOff { for_ns: now.since(&first) },
+            None => Connectivity::NoQuorum,
         }
     }
 
@@ -127,19 +127,27 @@ mod tests {
     fn only_a_pulse_that_advances_shows_a_quorum() {
         let mut isolation = Isolation::default();
         let mut look = |now, pulse| isolation.look(at(now), Some(at(0)), SILENT, pulse);
-        assert_eq!(look(2, pulse(1, 1)), Verdict::InTouch);
-        assert_eq!(look(3, pulse(1, 7)), Verdict::NoQuorum, "the pulse may predate the silence");
-        assert_eq!(look(4, pulse(1, 7)), Verdict::NoQuorum);
-        assert_eq!(look(5, pulse(1, 8)), Verdict::CutOff { for_ns: 0 });
-        assert_eq!(look(9, pulse(2, 1)), Verdict::CutOff { for_ns: 4 * SECOND }, "a later term");
-        assert_eq!(look(10, pulse(1, 9)), Verdict::CutOff { for_ns: 5 * SECOND });
-        assert_eq!(look(23, pulse(1, 99)), Verdict::CutOff { for_ns: 18 * SECOND });
+        assert_eq!(look(2, pulse(1, 1)), Connectivity::InTouch);
+        assert_eq!(
+            look(3, pulse(1, 7)),
+            Connectivity::NoQuorum,
+            "the pulse may predate the silence"
+        );
+        assert_eq!(look(4, pulse(1, 7)), Connectivity::NoQuorum);
+        assert_eq!(look(5, pulse(1, 8)), Connectivity::CutOff { for_ns: 0 });
+        assert_eq!(
+            look(9, pulse(2, 1)),
+            Connectivity::CutOff { for_ns: 4 * SECOND },
+            "a later term"
+        );
+        assert_eq!(look(10, pulse(1, 9)), Connectivity::CutOff { for_ns: 5 * SECOND });
+        assert_eq!(look(23, pulse(1, 99)), Connectivity::CutOff { for_ns: 18 * SECOND });
         assert_eq!(
             look(24, pulse(2, 1)),
-            Verdict::NoQuorum,
+            Connectivity::NoQuorum,
             "a pulse of an older term does not count"
         );
-        assert_eq!(look(25, pulse(2, 2)), Verdict::CutOff { for_ns: 0 }, "the count restarts");
+        assert_eq!(look(25, pulse(2, 2)), Connectivity::CutOff { for_ns: 0 }, "the count restarts");
     }
 
     #[test]
@@ -149,13 +157,13 @@ mod tests {
             isolation.look(at(now), contact, SILENT, pulse)
         };
         look(&mut isolation, 3, None, pulse(1, 1));
-        assert_eq!(look(&mut isolation, 4, None, pulse(1, 2)), Verdict::CutOff { for_ns: 0 });
-        assert_eq!(look(&mut isolation, 5, None, Err(())), Verdict::Blind);
-        assert_eq!(look(&mut isolation, 6, None, pulse(1, 3)), Verdict::NoQuorum);
-        assert_eq!(look(&mut isolation, 7, None, pulse(1, 4)), Verdict::CutOff { for_ns: 0 });
-        assert_eq!(look(&mut isolation, 8, Some(at(8)), pulse(1, 5)), Verdict::InTouch);
-        assert_eq!(look(&mut isolation, 12, Some(at(8)), pulse(1, 6)), Verdict::NoQuorum);
-        assert_eq!(look(&mut isolation, 13, Some(at(8)), Ok(None)), Verdict::NoQuorum);
+        assert_eq!(look(&mut isolation, 4, None, pulse(1, 2)), Connectivity::CutOff { for_ns: 0 });
+        assert_eq!(look(&mut isolation, 5, None, Err(())), Connectivity::Blind);
+        assert_eq!(look(&mut isolation, 6, None, pulse(1, 3)), Connectivity::NoQuorum);
+        assert_eq!(look(&mut isolation, 7, None, pulse(1, 4)), Connectivity::CutOff { for_ns: 0 });
+        assert_eq!(look(&mut isolation, 8, Some(at(8)), pulse(1, 5)), Connectivity::InTouch);
+        assert_eq!(look(&mut isolation, 12, Some(at(8)), pulse(1, 6)), Connectivity::NoQuorum);
+        assert_eq!(look(&mut isolation, 13, Some(at(8)), Ok(None)), Connectivity::NoQuorum);
     }
 
     /// Found by seed 2854 of the simulator: the quorum was lost while the host was suspended.
@@ -166,9 +174,9 @@ mod tests {
             let mut isolation = Isolation::default();
             let mut look = |now, pulse| isolation.look(at(now), Some(at(0)), SILENT, pulse);
             look(3, pulse(1, 1));
-            assert_eq!(look(23, pulse(1, read_first)), Verdict::NoQuorum);
-            assert_eq!(look(24, pulse(1, 9)), Verdict::NoQuorum);
-            assert_eq!(look(25, pulse(1, 10)), Verdict::CutOff { for_ns: 0 });
+            assert_eq!(look(23, pulse(1, read_first)), Connectivity::NoQuorum);
+            assert_eq!(look(24, pulse(1, 9)), Connectivity::NoQuorum);
+            assert_eq!(look(25, pulse(1, 10)), Connectivity::CutOff { for_ns: 0 });
         }
     }
 
@@ -178,9 +186,9 @@ mod tests {
         let mut look =
             |now, contact, pulse| isolation.look(at(now), Some(at(contact)), SILENT, pulse);
         look(3, 0, pulse(1, 1));
-        assert_eq!(look(4, 0, pulse(1, 2)), Verdict::CutOff { for_ns: 0 });
-        assert_eq!(look(9, 5, pulse(1, 3)), Verdict::NoQuorum, "it may predate the answer");
-        assert_eq!(look(10, 5, pulse(1, 3)), Verdict::NoQuorum);
-        assert_eq!(look(11, 5, pulse(1, 4)), Verdict::CutOff { for_ns: 0 });
+        assert_eq!(look(4, 0, pulse(1, 2)), Connectivity::CutOff { for_ns: 0 });
+        assert_eq!(look(9, 5, pulse(1, 3)), Connectivity::NoQuorum, "it may predate the answer");
+        assert_eq!(look(10, 5, pulse(1, 3)), Connectivity::NoQuorum);
+        assert_eq!(look(11, 5, pulse(1, 4)), Connectivity::CutOff { for_ns: 0 });
     }
 }

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 pub mod adoption;
+pub mod command;
 pub mod durability;
 pub mod fencing;
 pub mod hold;
@@ -24,21 +25,20 @@ pub mod isolation;
 pub mod lease;
 pub mod machine;
 pub mod observe;
-pub mod order;
 pub mod quiet;
 pub mod refusal;
 pub mod rotation;
 
 pub use adoption::Leftover;
+pub use command::{
+    Action, ActivateTimings, AgentCommand, Answer, Outcome, SaveTimings, SealedState, Stamped,
+};
 pub use durability::{Saved, Terms};
 pub use hold::HandoverHold;
-pub use incarnation::{Incarnation, Phase, VmmSight, VmmState};
-pub use isolation::{Isolation, Pulse, Verdict};
+pub use incarnation::{Incarnation, Phase, VmmReport, VmmState};
+pub use isolation::{Connectivity, Isolation, Pulse};
 pub use lease::{Lease, LeaseAnswer, LeaseRequest, LeaseState, Stamp, is_recent};
-pub use machine::{Durable, Machine, Released, Standing};
+pub use machine::{AdmissionState, Durable, Machine, Released};
 pub use observe::{Observation, observe};
-pub use order::{
-    Action, ActivateTimings, Answer, Order, Outcome, SaveTimings, SealedState, Stamped,
-};
 pub use refusal::{Refusal, RefusalKind};
-pub use rotation::{Rotation, TRIAL_TIMEOUT_DIVISOR};
+pub use rotation::{PROBE_TIMEOUT_DIVISOR, Rotation};

@@ -35,14 +35,14 @@
 //! - If the VMM refuses a start and no earlier start has an unknown outcome, the start is *given up*: the VMM is
 //!   released and the floor is raised to the epoch. So "the guest has not run and never will" is true when it is
 //!   reported, and stays true.
-//! - The highest leader term that this node has seen is kept ([`Standing::term`]), so that a deposed leader is
+//! - The highest leader term that this node has seen is kept ([`AdmissionState::term`]), so that a deposed leader is
 //!   refused. So is the highest task that sealed the VM, so that a late Seal from a finished task does not stop a
 //!   guest that nothing would resume.
 
 use bellwether_types::{Arbiter, Epoch, VmId};
 
-use crate::incarnation::{Incarnation, Phase, VmmSight};
-use crate::order::{Action, Answer, Order, Outcome, Stamped};
+use crate::command::{Action, AgentCommand, Answer, Outcome, Stamped};
+use crate::incarnation::{Incarnation, Phase, VmmReport};
 use crate::refusal::Refusal;
 
 /// The state that must be persisted, for this boot, before a release is acknowledged.
@@ -70,7 +70,7 @@ pub struct Released {
 
 /// This node's lease and contact state when a command arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Standing {
+pub struct AdmissionState {
     /// The node's lease has not expired.
     pub lease_live: bool,
     /// A registration or renewal of this boot has succeeded recently.
@@ -120,9 +120,9 @@ impl Machine {
     }
 
     /// Records the VMM's status. Called only between commands.
-    pub fn see(&mut self, sight: &VmmSight) {
+    pub fn see(&mut self, report: &VmmReport) {
         if let Some(current) = &mut self.current {
-            current.see(sight);
+            current.see(report);
         }
     }
 
@@ -146,25 +146,29 @@ impl Machine {
     }
 
     /// Admits or refuses a command. An admitted command is in progress until [`Machine::complete`].
-    pub fn admit(&mut self, stamped: &Stamped, standing: Standing) -> Result<Action, Refusal> {
-        let seen = self.durable.term.max(standing.term);
+    pub fn admit(
+        &mut self,
+        stamped: &Stamped,
+        admission_state: AdmissionState,
+    ) -> Result<Action, Refusal> {
+        let seen = self.durable.term.max(admission_state.term);
         if stamped.term < seen {
             let (vm, order) = (self.vm, stamped.order.word());
             return Err(Refusal::OldTerm { vm, order, term: stamped.term, seen });
         }
         self.durable.term = stamped.term;
-        if stamped.order == Order::Release {
+        if stamped.order == AgentCommand::Release {
             return Ok(self.admit_release(stamped.epoch));
         }
-        if stamped.order == Order::RemoveState {
+        if stamped.order == AgentCommand::RemoveState {
             return Ok(Action::RemoveState);
         }
         if stamped.epoch <= self.durable.floor {
             return Err(self.released_refusal(stamped));
         }
         match stamped.order {
-            Order::Prepare { arbiter } => self.admit_prepare(stamped.epoch, arbiter),
-            _ => self.admit_on_current(stamped, standing),
+            AgentCommand::Prepare { arbiter } => self.admit_prepare(stamped.epoch, arbiter),
+            _ => self.admit_on_current(stamped, admission_state),
         }
     }
 
@@ -172,7 +176,9 @@ impl Machine {
         let (vm, order, epoch) = (self.vm, stamped.order.word(), stamped.epoch);
         let never_ran = self.durable.released.as_ref().and_then(|released| released.never_ran);
         match stamped.order {
-            Order::Activate { .. } | Order::ClaimBack { .. } if never_ran == Some(epoch) => {
+            AgentCommand::Activate { .. } | AgentCommand::ClaimBack { .. }
+                if never_ran == Some(epoch) =>
+            {
                 Refusal::NeverRan { vm, order, epoch }
             }
             _ => Refusal::Released { vm, order, epoch, floor: self.durable.floor },
@@ -259,7 +265,7 @@ impl Machine {
     fn admit_on_current(
         &mut self,
         stamped: &Stamped,
-        standing: Standing,
+        admission_state: AdmissionState,
     ) -> Result<Action, Refusal> {
         let order = stamped.order.word();
         let Some(current) = &self.current else {
@@ -279,19 +285,19 @@ impl Machine {
         }
         if current.phase == Phase::Ended {
             match (&stamped.order, &current.sealed) {
-                (Order::Seal, Some(sealed)) => {
+                (AgentCommand::Seal, Some(sealed)) => {
                     return Ok(Action::Answer(Answer::Sealed(sealed.clone())));
                 }
-                (Order::HandOver, Some(_)) => return Ok(Action::Answer(Answer::Done)),
+                (AgentCommand::HandOver, Some(_)) => return Ok(Action::Answer(Answer::Done)),
                 _ => {}
             }
             let refusal = self.ended_refusal(order, current);
             let given_up = starts(&stamped.order) && self.give_up(stamped);
             return if given_up { Ok(Action::GiveUp("its VMM has exited")) } else { Err(refusal) };
         }
-        if let Order::Activate { hash } = stamped.order
+        if let AgentCommand::Activate { hash } = stamped.order
             && current.is_idle()
-            && !current.goes_on_from(hash)
+            && !current.resumes_from(hash)
         {
             let why = "its VMM has not loaded the state file that the command specifies";
             let refusal = Refusal::NotLoaded { vm: self.vm, epoch: stamped.epoch };
@@ -300,7 +306,7 @@ impl Machine {
         self.check_task(stamped)?;
         let action = self.action_on(stamped, current)?;
         if matches!(action, Action::Start | Action::ClaimBack) {
-            self.check_standing(stamped, current.arbiter, standing)?;
+            self.check_admission(stamped, current.arbiter, admission_state)?;
         }
         self.begin(&action, stamped);
         Ok(action)
@@ -311,62 +317,67 @@ impl Machine {
         use Phase::{Active, Loaded, Locked, Prepared, Sealed};
         let wrong = |needs| Err(self.wrong_phase(stamped, current, needs));
         match (&stamped.order, current.phase) {
-            (Order::TakeOver, _) if current.locked => {
+            (AgentCommand::TakeOver, _) if current.locked => {
                 let (handover, predecessor) = (current.handover, current.predecessor);
                 Ok(Action::Answer(Answer::TakenOver { handover, predecessor }))
             }
-            (Order::TakeOver, Prepared | Loaded) => Ok(Action::Lock),
-            (Order::TakeOver, _) => wrong("a prepared or loaded VMM"),
-            (Order::LoadState { hash }, _) => self.load_on(stamped, current, *hash),
-            (Order::Activate { .. }, Prepared | Locked | Loaded) => Ok(Action::Start),
-            (Order::Activate { .. }, Active) => {
+            (AgentCommand::TakeOver, Prepared | Loaded) => Ok(Action::Lock),
+            (AgentCommand::TakeOver, _) => wrong("a prepared or loaded VMM"),
+            (AgentCommand::LoadState { hash }, _) => self.load_on(stamped, current, *hash),
+            (AgentCommand::Activate { .. }, Prepared | Locked | Loaded) => Ok(Action::Start),
+            (AgentCommand::Activate { .. }, Active) => {
                 Ok(Action::Answer(Answer::Activated(current.activated.unwrap_or_default())))
             }
-            (Order::Activate { .. }, _) => wrong("a prepared, locked or loaded VMM"),
-            (Order::LoadAhead, Prepared | Locked) => Ok(Action::Connect),
-            (Order::LoadAhead, _) => wrong("a prepared VMM"),
-            (Order::BringBack, Locked) => Ok(Action::Connect),
-            (Order::BringBack, _) => wrong("a locked VMM"),
-            (Order::PreCopy | Order::Checkpoint, Active) => Ok(Action::PreCopy),
-            (Order::PreCopy | Order::Checkpoint, _) => wrong("an active VMM"),
-            (Order::EndPreCopy, Active) => Ok(Action::EndPreCopy),
-            (Order::EndPreCopy, _) => Ok(Action::Answer(Answer::Done)),
-            (Order::Acknowledge, _) => Ok(Action::Connect),
-            (Order::Seal, Active) => Ok(Action::Save),
-            (Order::Seal, Sealed) => match &current.sealed {
+            (AgentCommand::Activate { .. }, _) => wrong("a prepared, locked or loaded VMM"),
+            (AgentCommand::LoadAhead, Prepared | Locked) => Ok(Action::Connect),
+            (AgentCommand::LoadAhead, _) => wrong("a prepared VMM"),
+            (AgentCommand::Revert, Locked) => Ok(Action::Connect),
+            (AgentCommand::Revert, _) => wrong("a locked VMM"),
+            (AgentCommand::PreCopy | AgentCommand::Checkpoint, Active) => Ok(Action::PreCopy),
+            (AgentCommand::PreCopy | AgentCommand::Checkpoint, _) => wrong("an active VMM"),
+            (AgentCommand::EndPreCopy, Active) => Ok(Action::EndPreCopy),
+            (AgentCommand::EndPreCopy, _) => Ok(Action::Answer(Answer::Done)),
+            (AgentCommand::Acknowledge, _) => Ok(Action::Connect),
+            (AgentCommand::Seal, Active) => Ok(Action::Save),
+            (AgentCommand::Seal, Sealed) => match &current.sealed {
                 Some(sealed) => Ok(Action::Answer(Answer::Sealed(sealed.clone()))),
                 None => wrong("a VMM that reports its state file"),
             },
-            (Order::Seal, _) => wrong("an active VMM"),
-            (Order::ClaimBack { sealed_epoch }, _)
+            (AgentCommand::Seal, _) => wrong("an active VMM"),
+            (AgentCommand::ClaimBack { sealed_epoch }, _)
                 if current.claimed_from == Some(*sealed_epoch) =>
             {
                 Ok(Action::Answer(Answer::ClaimedBack(current.activated.unwrap_or_default())))
             }
-            (Order::ClaimBack { sealed_epoch }, Sealed)
+            (AgentCommand::ClaimBack { sealed_epoch }, Sealed)
                 if *sealed_epoch == current.epoch && current.epoch < stamped.epoch =>
             {
                 Ok(Action::ClaimBack)
             }
-            (Order::ClaimBack { .. }, _) => wrong("a sealed VMM"),
-            (Order::HandOver, Sealed) => Ok(Action::HandOver),
-            (Order::HandOver, _) => wrong("a sealed VMM"),
-            (Order::Pause, Active) => Ok(Action::Pause),
-            (Order::Resume, Active) => Ok(Action::Resume),
-            (Order::Shutdown, Active) => Ok(Action::Shutdown),
-            (Order::Adjust, Active) => Ok(Action::Adjust),
-            (Order::Pause | Order::Resume | Order::Shutdown | Order::Adjust, _) => {
-                wrong("an active VMM")
-            }
-            (Order::Sample, Active) => Ok(Action::Connect),
-            (Order::Sample, _) => wrong("an active VMM"),
-            (Order::Console, Phase::Preparing | Phase::Releasing) => {
+            (AgentCommand::ClaimBack { .. }, _) => wrong("a sealed VMM"),
+            (AgentCommand::HandOver, Sealed) => Ok(Action::HandOver),
+            (AgentCommand::HandOver, _) => wrong("a sealed VMM"),
+            (AgentCommand::Pause, Active) => Ok(Action::Pause),
+            (AgentCommand::Resume, Active) => Ok(Action::Resume),
+            (AgentCommand::Shutdown, Active) => Ok(Action::Shutdown),
+            (AgentCommand::Adjust, Active) => Ok(Action::Adjust),
+            (
+                AgentCommand::Pause
+                | AgentCommand::Resume
+                | AgentCommand::Shutdown
+                | AgentCommand::Adjust,
+                _,
+            ) => wrong("an active VMM"),
+            (AgentCommand::Sample, Active) => Ok(Action::Connect),
+            (AgentCommand::Sample, _) => wrong("an active VMM"),
+            (AgentCommand::Console, Phase::Preparing | Phase::Releasing) => {
                 wrong("a VMM that is fully created and not being released")
             }
-            (Order::Console, _) => Ok(Action::Connect),
-            (Order::Prepare { .. } | Order::Release | Order::RemoveState, _) => {
-                wrong("separate handling (internal error)")
-            }
+            (AgentCommand::Console, _) => Ok(Action::Connect),
+            (
+                AgentCommand::Prepare { .. } | AgentCommand::Release | AgentCommand::RemoveState,
+                _,
+            ) => wrong("separate handling (internal error)"),
         }
     }
 
@@ -422,16 +433,20 @@ impl Machine {
         }
     }
 
-    fn check_standing(
+    fn check_admission(
         &self,
         stamped: &Stamped,
         arbiter: Arbiter,
-        standing: Standing,
+        admission_state: AdmissionState,
     ) -> Result<(), Refusal> {
         let (vm, order, epoch) = (self.vm, stamped.order.word(), stamped.epoch);
         match arbiter {
-            Arbiter::Lease if !standing.lease_live => Err(Refusal::NoLease { vm, order, epoch }),
-            _ if !standing.contact_recent => Err(Refusal::NotRegistered { vm, order, epoch }),
+            Arbiter::Lease if !admission_state.lease_live => {
+                Err(Refusal::NoLease { vm, order, epoch })
+            }
+            _ if !admission_state.contact_recent => {
+                Err(Refusal::NotRegistered { vm, order, epoch })
+            }
             _ => Ok(()),
         }
     }
@@ -449,7 +464,7 @@ impl Machine {
             }
             Action::ClaimBack => current.claiming = Some(stamped.epoch),
             Action::Load => {
-                if let Order::LoadState { hash } = stamped.order {
+                if let AgentCommand::LoadState { hash } = stamped.order {
                     current.loading = Some(hash);
                 }
             }
@@ -484,7 +499,7 @@ impl Machine {
                 if let Some(current) = &mut self.current {
                     current.uncertain = true;
                     current.start_lost |= starts(&stamped.order);
-                    current.load_lost |= matches!(stamped.order, Order::LoadState { .. });
+                    current.load_lost |= matches!(stamped.order, AgentCommand::LoadState { .. });
                 }
             }
         }
@@ -515,7 +530,7 @@ impl Machine {
                 current.phase = current.idle_phase();
             }
             Answer::Loaded { load_us } => {
-                if let Order::LoadState { hash } = stamped.order {
+                if let AgentCommand::LoadState { hash } = stamped.order {
                     current.loaded = Some(hash);
                 }
                 current.loading = None;
@@ -543,38 +558,44 @@ impl Machine {
         }
     }
 
-    fn failed(&mut self, order: &Order) {
+    fn failed(&mut self, order: &AgentCommand) {
         let Some(current) = &mut self.current else { return };
         match order {
-            Order::Prepare { .. } => self.current = None,
-            Order::Activate { .. } => {
+            AgentCommand::Prepare { .. } => self.current = None,
+            AgentCommand::Activate { .. } => {
                 current.phase = current.idle_phase();
                 // The VMM reports that the guest did not run. It may have run only if an earlier start got no reply.
                 current.may_have_run = current.start_lost;
             }
-            Order::ClaimBack { .. } if !current.start_lost => current.claiming = None,
-            Order::LoadState { .. } if !current.load_lost => current.loading = None,
-            Order::Seal => current.phase = Phase::Active,
+            AgentCommand::ClaimBack { .. } if !current.start_lost => current.claiming = None,
+            AgentCommand::LoadState { .. } if !current.load_lost => current.loading = None,
+            AgentCommand::Seal => current.phase = Phase::Active,
             _ => {}
         }
     }
 }
 
 /// Whether the command acts on its task's state file. A delayed one must not interrupt a newer task.
-fn writes_state(order: &Order) -> bool {
-    matches!(order, Order::Seal | Order::PreCopy | Order::EndPreCopy | Order::Checkpoint)
+fn writes_state(order: &AgentCommand) -> bool {
+    matches!(
+        order,
+        AgentCommand::Seal
+            | AgentCommand::PreCopy
+            | AgentCommand::EndPreCopy
+            | AgentCommand::Checkpoint
+    )
 }
 
 /// Whether the command starts or resumes the guest under an epoch.
-fn starts(order: &Order) -> bool {
-    matches!(order, Order::Activate { .. } | Order::ClaimBack { .. })
+fn starts(order: &AgentCommand) -> bool {
+    matches!(order, AgentCommand::Activate { .. } | AgentCommand::ClaimBack { .. })
 }
 
 /// The epoch that the incarnation must have for the command to apply to it. A claim back carries the new epoch but
 /// applies to the sealed one; a repeated claim back applies to the new one.
 fn runner_of(stamped: &Stamped, current: &Incarnation) -> Epoch {
     match stamped.order {
-        Order::ClaimBack { sealed_epoch }
+        AgentCommand::ClaimBack { sealed_epoch }
             if sealed_epoch < stamped.epoch && current.claimed_from != Some(sealed_epoch) =>
         {
             sealed_epoch

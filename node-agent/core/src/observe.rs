@@ -2,7 +2,7 @@
 
 use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState, VmmReason};
 
-use crate::incarnation::{Incarnation, Phase, VmmSight, VmmState};
+use crate::incarnation::{Incarnation, Phase, VmmReport, VmmState};
 
 /// The exit reasons of an orderly stop. Any other is a failure, even a guest's own reset, because the VM must be
 /// started again to keep running.
@@ -35,14 +35,14 @@ impl Observation {
 }
 
 /// Builds the observation of an incarnation from its phase and its VMM's last status, if there is one.
-pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observation {
+pub fn observe(incarnation: &Incarnation, report: Option<&VmmReport>) -> Observation {
     let (state, reason) = match incarnation.phase {
         _ if incarnation.is_unknown() => (VmState::Unknown, STATE_NOT_REPORTED.to_owned()),
         Phase::Preparing | Phase::Prepared | Phase::Locked => (VmState::Starting, String::new()),
         Phase::Loaded => (VmState::Restoring, String::new()),
         Phase::Activating if incarnation.loaded.is_some() => (VmState::Restoring, String::new()),
         Phase::Activating => (VmState::Starting, String::new()),
-        Phase::Active => active(sight),
+        Phase::Active => active(report),
         Phase::Sealing => (VmState::Saving, String::new()),
         Phase::Sealed => (VmState::Saved, String::new()),
         Phase::Releasing => (VmState::Stopping, String::new()),
@@ -57,31 +57,35 @@ pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observati
         arbiter: incarnation.arbiter,
         state,
         reason,
-        memory_loaded_bytes: sight.map_or(0, |sight| sight.memory_loaded_bytes),
-        memory_total_bytes: sight.map_or(0, |sight| sight.memory_total_bytes),
-        guest_agent: sight.is_some_and(|sight| sight.guest_agent),
-        balloon: sight.and_then(|sight| sight.balloon),
-        fencing: sight.and_then(|sight| sight.fencing),
+        memory_loaded_bytes: report.map_or(0, |report| report.memory_loaded_bytes),
+        memory_total_bytes: report.map_or(0, |report| report.memory_total_bytes),
+        guest_agent: report.is_some_and(|report| report.guest_agent),
+        balloon: report.and_then(|report| report.balloon),
+        fencing: report.and_then(|report| report.fencing),
     }
 }
 
-fn active(sight: Option<&VmmSight>) -> (VmState, String) {
-    match sight {
+fn active(report: Option<&VmmReport>) -> (VmState, String) {
+    match report {
         // A takeover whose result never reached the leader can leave this VMM as the VM's runner. It will never
         // run again, so the controllers must restart the VM.
-        Some(sight)
-            if sight.state == VmmState::Paused
-                && VmmReason::of(&sight.reason) == VmmReason::ClaimLostPermanently =>
+        Some(report)
+            if report.state == VmmState::Paused
+                && VmmReason::of(&report.reason) == VmmReason::ClaimLostPermanently =>
         {
-            (VmState::Failed, sight.reason.clone())
+            (VmState::Failed, report.reason.clone())
         }
-        Some(sight) if sight.state == VmmState::Paused => (VmState::Paused, sight.reason.clone()),
+        Some(report) if report.state == VmmState::Paused => {
+            (VmState::Paused, report.reason.clone())
+        }
         // The guest has stopped, and the process is about to exit.
-        Some(sight) if sight.state == VmmState::Exited => {
-            (exit_state(&sight.reason), sight.reason.clone())
+        Some(report) if report.state == VmmState::Exited => {
+            (exit_state(&report.reason), report.reason.clone())
         }
         // For a running guest, the reason holds a warning.
-        Some(sight) if sight.state == VmmState::Running => (VmState::Running, sight.reason.clone()),
+        Some(report) if report.state == VmmState::Running => {
+            (VmState::Running, report.reason.clone())
+        }
         _ => (VmState::Running, String::new()),
     }
 }
@@ -129,8 +133,8 @@ mod tests {
         assert_eq!(observe(&gone, None).state, VmState::Failed);
     }
 
-    fn paused(reason: &str) -> VmmSight {
-        VmmSight {
+    fn paused(reason: &str) -> VmmReport {
+        VmmReport {
             state: VmmState::Paused,
             epoch: Epoch(3),
             locked: false,
@@ -159,13 +163,13 @@ mod tests {
     #[test]
     fn only_a_leased_guest_not_seen_paused_outruns_its_lease() {
         let paused = paused("lease");
-        for (arbiter, sight, outruns) in [
+        for (arbiter, report, outruns) in [
             (Arbiter::Lease, None, true),
             (Arbiter::Lease, Some(&paused), false),
             (Arbiter::Storage, None, false),
         ] {
             let active = Incarnation { arbiter, ..in_phase(Phase::Active) };
-            assert_eq!(observe(&active, sight).outruns_a_lease(), outruns, "{arbiter}");
+            assert_eq!(observe(&active, report).outruns_a_lease(), outruns, "{arbiter}");
         }
     }
 

@@ -14,10 +14,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The number of consecutive successful requests before the home controller is probed, counted from a failure or from
 /// the previous probe.
-const SUCCESSES_PER_TRIAL: u32 = 20;
+const SUCCESSES_PER_PROBE: u32 = 20;
 /// A probe, including its TLS handshake, may take a renewal's timeout divided by this. A distant or overloaded
 /// controller fails it.
-pub const TRIAL_TIMEOUT_DIVISOR: u32 = 4;
+pub const PROBE_TIMEOUT_DIVISOR: u32 = 4;
 
 /// Cycles through the known controllers. It stays with one that replies, tries the next at once after a failure, and
 /// backs off only when all of them have failed in a row.
@@ -65,7 +65,7 @@ impl<T: PartialEq> Rotation<T> {
     pub fn begin_trial(&mut self) -> Option<&T> {
         let home =
             self.home().filter(|home| *home != self.next && self.successes_until_trial == 0)?;
-        self.successes_until_trial = SUCCESSES_PER_TRIAL;
+        self.successes_until_trial = SUCCESSES_PER_PROBE;
         self.controllers.get(home)
     }
 
@@ -79,7 +79,7 @@ impl<T: PartialEq> Rotation<T> {
         let count = self.controllers.len().max(1);
         self.next = (self.next + 1) % count;
         self.failures = self.failures.saturating_add(1);
-        self.successes_until_trial = SUCCESSES_PER_TRIAL;
+        self.successes_until_trial = SUCCESSES_PER_PROBE;
         let rounds = self.failures as usize / count;
         if !(self.failures as usize).is_multiple_of(count) {
             return Duration::ZERO;
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(renew(&mut nodes, 1, None), ([10, 10, 10], 0));
         // Each node of the stopped controller fails only once, however long it stays down.
         assert_eq!(renew(&mut nodes, 500, Some(1)), ([10, 0, 20], 10));
-        assert_eq!(renew(&mut nodes, SUCCESSES_PER_TRIAL, None), ([10, 10, 10], 0));
+        assert_eq!(renew(&mut nodes, SUCCESSES_PER_PROBE, None), ([10, 10, 10], 0));
     }
 
     #[test]

@@ -5,16 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_agent_core::{
-    Action, ActivateTimings, Answer, Durable, Incarnation, Machine, Order, Outcome, Phase, Refusal,
-    RefusalKind, SaveTimings, SealedState, Stamped, Standing, VmmSight, VmmState,
+    Action, ActivateTimings, AdmissionState, AgentCommand, Answer, Durable, Incarnation, Machine,
+    Outcome, Phase, Refusal, RefusalKind, SaveTimings, SealedState, Stamped, VmmReport, VmmState,
 };
 use bellwether_types::{Arbiter, BootId, Epoch, StateFileRef, VmId};
 use proptest::prelude::*;
 
-const WELL: Standing = Standing { lease_live: true, contact_recent: true, term: 0 };
+const HEALTHY: AdmissionState = AdmissionState { lease_live: true, contact_recent: true, term: 0 };
 
 /// An activation that boots the guest, without a state file.
-const BOOT_UP: Order = Order::Activate { hash: None };
+const BOOT_UP: AgentCommand = AgentCommand::Activate { hash: None };
 
 fn boot() -> BootId {
     BootId::from_uuid(uuid::Uuid::from_u128(1))
@@ -51,7 +51,7 @@ struct World {
 
 /// The simulated outcome of a command.
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum Completion {
     Works,
     Fails,
     /// The VMM executes it, and the reply is lost.
@@ -62,7 +62,7 @@ enum Fate {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Order(Stamped, Fate),
+    Order(Stamped, Completion),
     VmmDies,
     StatusSeen,
     AgentCrashes,
@@ -82,9 +82,9 @@ impl World {
         }
     }
 
-    fn sight(&self) -> Option<VmmSight> {
+    fn report(&self) -> Option<VmmReport> {
         let process = self.processes.get(&self.home)?;
-        Some(VmmSight {
+        Some(VmmReport {
             state: process.state,
             epoch: process.epoch,
             locked: process.locked,
@@ -102,7 +102,7 @@ impl World {
 
     fn step(&mut self, step: &Step) -> Option<Result<Answer, Refusal>> {
         let result = match step {
-            Step::Order(stamped, fate) => self.order(stamped, *fate),
+            Step::Order(stamped, completion) => self.order(stamped, *completion),
             Step::VmmDies => {
                 let releasing = self.machine.is_releasing();
                 match self.processes.remove(&self.home) {
@@ -113,8 +113,8 @@ impl World {
                 None
             }
             Step::StatusSeen => {
-                if let Some(sight) = self.sight() {
-                    self.machine.see(&sight);
+                if let Some(report) = self.report() {
+                    self.machine.see(&report);
                 }
                 None
             }
@@ -154,17 +154,21 @@ impl World {
             ..Incarnation::preparing(record.epoch, record.arbiter)
         };
         let wanted = self.machine.adopt(found);
-        match self.sight() {
+        match self.report() {
             _ if !wanted => {
                 self.processes.remove(&self.home);
             }
-            Some(sight) => self.machine.see(&sight),
+            Some(report) => self.machine.see(&report),
             None => self.machine.ended("killed"),
         }
     }
 
-    fn order(&mut self, stamped: &Stamped, fate: Fate) -> Option<Result<Answer, Refusal>> {
-        let action = match self.machine.admit(stamped, WELL) {
+    fn order(
+        &mut self,
+        stamped: &Stamped,
+        completion: Completion,
+    ) -> Option<Result<Answer, Refusal>> {
+        let action = match self.machine.admit(stamped, HEALTHY) {
             Ok(action) => action,
             Err(refusal) => {
                 if let Refusal::NeverRan { epoch, .. } = refusal {
@@ -173,7 +177,7 @@ impl World {
                 return Some(Err(refusal));
             }
         };
-        if stamped.order != Order::Release {
+        if stamped.order != AgentCommand::Release {
             assert!(
                 stamped.epoch > self.answered_released,
                 "{stamped:?} admitted although {} was released",
@@ -199,10 +203,11 @@ impl World {
         }
         let outcome = match action {
             Action::GiveUp(_) => self.given_up(stamped),
-            action => self.execute(stamped, &action, fate),
+            action => self.execute(stamped, &action, completion),
         };
         self.machine.complete(stamped, &outcome);
-        let starts = matches!(stamped.order, Order::Activate { .. } | Order::ClaimBack { .. });
+        let starts =
+            matches!(stamped.order, AgentCommand::Activate { .. } | AgentCommand::ClaimBack { .. });
         if outcome == Outcome::Failed && starts && self.machine.give_up(stamped) {
             self.persist();
             let outcome = self.given_up(stamped);
@@ -231,41 +236,41 @@ impl World {
         Outcome::Done(Answer::GivenUp)
     }
 
-    fn execute(&mut self, stamped: &Stamped, action: &Action, fate: Fate) -> Outcome {
+    fn execute(&mut self, stamped: &Stamped, action: &Action, completion: Completion) -> Outcome {
         match action {
             Action::Prepare { replace } => {
                 if replace.is_some() {
                     self.processes.remove(&self.home);
                 }
                 self.home = stamped.epoch;
-                if matches!(fate, Fate::Fails) {
+                if matches!(completion, Completion::Fails) {
                     return Outcome::Failed;
                 }
             }
             // The shell answers a release only when the process is reaped.
             Action::Release => {
-                if !matches!(fate, Fate::Works) {
+                if !matches!(completion, Completion::Works) {
                     return Outcome::Unknown;
                 }
                 self.processes.remove(&self.home);
                 return Outcome::Done(Answer::Released { reason: "stopped".into() });
             }
             // The handover is recorded in the claim, and the process exits, releasing its locks.
-            Action::HandOver if matches!(fate, Fate::Works) => {
+            Action::HandOver if matches!(completion, Completion::Works) => {
                 self.processes.remove(&self.home);
                 self.machine.ended("handed over");
                 return Outcome::Done(Answer::Done);
             }
             _ => {}
         }
-        match fate {
-            Fate::Fails => Outcome::Failed,
-            Fate::UndoneUnanswered => Outcome::Unknown,
-            Fate::DoneUnanswered => {
+        match completion {
+            Completion::Fails => Outcome::Failed,
+            Completion::UndoneUnanswered => Outcome::Unknown,
+            Completion::DoneUnanswered => {
                 self.apply(stamped, action);
                 Outcome::Unknown
             }
-            Fate::Works => Outcome::Done(self.apply(stamped, action)),
+            Completion::Works => Outcome::Done(self.apply(stamped, action)),
         }
     }
 
@@ -288,13 +293,13 @@ impl World {
                 Answer::TakenOver { handover: None, predecessor: None }
             }
             Action::Load => {
-                let Order::LoadState { hash } = stamped.order else { unreachable!() };
+                let AgentCommand::LoadState { hash } = stamped.order else { unreachable!() };
                 process.loaded = Some(hash);
                 process.state = VmmState::Loaded;
                 Answer::Loaded { load_us: 12 }
             }
             Action::Start => {
-                let Order::Activate { hash } = stamped.order else { unreachable!() };
+                let AgentCommand::Activate { hash } = stamped.order else { unreachable!() };
                 assert_eq!(process.loaded, hash, "the guest resumes from the wrong state");
                 process.locked = true;
                 process.epoch = stamped.epoch;
@@ -338,28 +343,28 @@ fn sealed(epoch: Epoch) -> SealedState {
     SealedState { file, timings: SaveTimings::default() }
 }
 
-fn orders() -> impl Strategy<Value = Order> {
+fn orders() -> impl Strategy<Value = AgentCommand> {
     prop_oneof![
-        4 => Just(Order::Prepare { arbiter: Arbiter::Storage }),
-        2 => Just(Order::TakeOver),
-        2 => Just(Order::LoadState { hash: [1; 32] }),
-        1 => Just(Order::LoadState { hash: [2; 32] }),
+        4 => Just(AgentCommand::Prepare { arbiter: Arbiter::Storage }),
+        2 => Just(AgentCommand::TakeOver),
+        2 => Just(AgentCommand::LoadState { hash: [1; 32] }),
+        1 => Just(AgentCommand::LoadState { hash: [2; 32] }),
         3 => Just(BOOT_UP),
-        3 => Just(Order::Activate { hash: Some([1; 32]) }),
-        4 => Just(Order::Seal),
-        4 => (0_u64..5).prop_map(|epoch| Order::ClaimBack { sealed_epoch: Epoch(epoch) }),
-        2 => Just(Order::Release),
-        2 => Just(Order::HandOver),
-        1 => Just(Order::Pause),
+        3 => Just(AgentCommand::Activate { hash: Some([1; 32]) }),
+        4 => Just(AgentCommand::Seal),
+        4 => (0_u64..5).prop_map(|epoch| AgentCommand::ClaimBack { sealed_epoch: Epoch(epoch) }),
+        2 => Just(AgentCommand::Release),
+        2 => Just(AgentCommand::HandOver),
+        1 => Just(AgentCommand::Pause),
     ]
 }
 
-fn fates() -> impl Strategy<Value = Fate> {
+fn completions() -> impl Strategy<Value = Completion> {
     prop_oneof![
-        6 => Just(Fate::Works),
-        1 => Just(Fate::Fails),
-        1 => Just(Fate::DoneUnanswered),
-        1 => Just(Fate::UndoneUnanswered),
+        6 => Just(Completion::Works),
+        1 => Just(Completion::Fails),
+        1 => Just(Completion::DoneUnanswered),
+        1 => Just(Completion::UndoneUnanswered),
     ]
 }
 
@@ -376,7 +381,7 @@ fn stamped() -> impl Strategy<Value = Stamped> {
 
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
-        12 => (stamped(), fates()).prop_map(|(stamped, fate)| Step::Order(stamped, fate)),
+        12 => (stamped(), completions()).prop_map(|(stamped, completion)| Step::Order(stamped, completion)),
         1 => Just(Step::VmmDies),
         3 => Just(Step::StatusSeen),
         1 => Just(Step::AgentCrashes),
@@ -417,37 +422,37 @@ proptest! {
         for step in steps {
             // No leader of this history is newer than the one that takes over at its end.
             world.step(&match step {
-                Step::Order(stamped, fate) => {
-                    Step::Order(Stamped { term: stamped.term.min(late.term), ..stamped }, fate)
+                Step::Order(stamped, completion) => {
+                    Step::Order(Stamped { term: stamped.term.min(late.term), ..stamped }, completion)
                 }
                 other => other,
             });
         }
-        let newest = Stamped { term: late.term + 1, epoch: Epoch(9), boot: boot(), order: Order::Pause, task: 0 };
-        world.step(&Step::Order(newest, Fate::Works));
+        let newest = Stamped { term: late.term + 1, epoch: Epoch(9), boot: boot(), order: AgentCommand::Pause, task: 0 };
+        world.step(&Step::Order(newest, Completion::Works));
         let before = world.machine.clone();
-        let answer = world.step(&Step::Order(late, Fate::Works));
+        let answer = world.step(&Step::Order(late, Completion::Works));
         let refused = matches!(answer, Some(Err(Refusal::OldTerm { .. })));
         prop_assert!(refused, "{:?}", answer);
         prop_assert_eq!(before, world.machine);
     }
 }
 
-fn give(machine: &mut Machine, epoch: u64, order: Order) -> Result<Action, Refusal> {
-    machine.admit(&Stamped { term: 1, task: 0, epoch: Epoch(epoch), boot: boot(), order }, WELL)
+fn send_command(machine: &mut Machine, epoch: u64, order: AgentCommand) -> Result<Action, Refusal> {
+    machine.admit(&Stamped { term: 1, task: 0, epoch: Epoch(epoch), boot: boot(), order }, HEALTHY)
 }
 
-fn prepare() -> Order {
-    Order::Prepare { arbiter: Arbiter::Storage }
+fn prepare() -> AgentCommand {
+    AgentCommand::Prepare { arbiter: Arbiter::Storage }
 }
 
-fn load(hash: u8) -> Order {
-    Order::LoadState { hash: [hash; 32] }
+fn load(hash: u8) -> AgentCommand {
+    AgentCommand::LoadState { hash: [hash; 32] }
 }
 
-fn carry_out(world: &mut World, epoch: u64, order: Order) -> Answer {
+fn carry_out(world: &mut World, epoch: u64, order: AgentCommand) -> Answer {
     let stamped = Stamped { term: 1, task: 0, epoch: Epoch(epoch), boot: boot(), order };
-    let answer = world.step(&Step::Order(stamped.clone(), Fate::Works));
+    let answer = world.step(&Step::Order(stamped.clone(), Completion::Works));
     answer.unwrap_or_else(|| panic!("{stamped:?} has no answer")).expect("the command is admitted")
 }
 
@@ -456,9 +461,9 @@ fn running_incarnation_blocks_a_prepare_with_a_higher_epoch() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
-    let refusal = give(&mut world.machine, 2, prepare()).unwrap_err();
+    let refusal = send_command(&mut world.machine, 2, prepare()).unwrap_err();
     assert!(refusal.to_string().contains("epoch 1 still exists on this node (active)"));
-    carry_out(&mut world, 1, Order::Release);
+    carry_out(&mut world, 1, AgentCommand::Release);
     carry_out(&mut world, 2, prepare());
 }
 
@@ -466,9 +471,12 @@ fn running_incarnation_blocks_a_prepare_with_a_higher_epoch() {
 fn a_lower_incarnation_that_never_ran_is_replaced() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
-    let action = give(&mut world.machine, 3, prepare());
+    let action = send_command(&mut world.machine, 3, prepare());
     assert_eq!(action, Ok(Action::Prepare { replace: Some(Epoch(1)) }));
-    assert!(matches!(give(&mut world.machine, 1, prepare()), Err(Refusal::Released { .. })));
+    assert!(matches!(
+        send_command(&mut world.machine, 1, prepare()),
+        Err(Refusal::Released { .. })
+    ));
 }
 
 #[test]
@@ -476,16 +484,19 @@ fn a_claim_back_is_answered_twice_and_moves_the_epoch() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
-    carry_out(&mut world, 1, Order::Seal);
-    let back = || Order::ClaimBack { sealed_epoch: Epoch(1) };
+    carry_out(&mut world, 1, AgentCommand::Seal);
+    let back = || AgentCommand::ClaimBack { sealed_epoch: Epoch(1) };
     let first = carry_out(&mut world, 2, back());
     assert_eq!(carry_out(&mut world, 2, back()), first);
     assert_eq!(world.machine.current().unwrap().epoch, Epoch(2));
     // After a second seal under the new epoch, a delayed repeat of the old claim back must not resume the guest.
-    carry_out(&mut world, 2, Order::Seal);
-    let late = give(&mut world.machine, 2, back());
+    carry_out(&mut world, 2, AgentCommand::Seal);
+    let late = send_command(&mut world.machine, 2, back());
     assert!(matches!(late, Ok(Action::Answer(_))), "{late:?}");
-    assert!(give(&mut world.machine, 2, Order::ClaimBack { sealed_epoch: Epoch(2) }).is_err());
+    assert!(
+        send_command(&mut world.machine, 2, AgentCommand::ClaimBack { sealed_epoch: Epoch(2) })
+            .is_err()
+    );
 }
 
 #[test]
@@ -493,7 +504,7 @@ fn a_release_of_a_lower_epoch_spares_the_higher_one() {
     let mut world = World::new();
     carry_out(&mut world, 5, prepare());
     let none = Answer::Released { reason: "none".into() };
-    assert_eq!(carry_out(&mut world, 4, Order::Release), none);
+    assert_eq!(carry_out(&mut world, 4, AgentCommand::Release), none);
     assert_eq!(world.machine.current().unwrap().phase, Phase::Prepared);
 }
 
@@ -503,8 +514,8 @@ fn restarted_agent_finishes_an_interrupted_release() {
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
     let release =
-        Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: Order::Release };
-    assert_eq!(world.machine.admit(&release, WELL), Ok(Action::Release));
+        Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
+    assert_eq!(world.machine.admit(&release, HEALTHY), Ok(Action::Release));
     world.persist();
     world.step(&Step::AgentCrashes);
     assert!(world.processes.is_empty());
@@ -515,10 +526,10 @@ fn refused_start_is_given_up_permanently() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
-    world.step(&Step::Order(activate.clone(), Fate::Fails));
+    world.step(&Step::Order(activate.clone(), Completion::Fails));
     assert!(world.processes.is_empty());
     world.step(&Step::AgentCrashes);
-    let again = world.step(&Step::Order(activate, Fate::Works));
+    let again = world.step(&Step::Order(activate, Completion::Works));
     assert!(matches!(again, Some(Err(Refusal::NeverRan { .. }))), "{again:?}");
 }
 
@@ -527,23 +538,23 @@ fn a_start_that_went_unanswered_is_never_given_up() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
-    world.step(&Step::Order(activate.clone(), Fate::UndoneUnanswered));
+    world.step(&Step::Order(activate.clone(), Completion::UndoneUnanswered));
     // Neither an agent that saw no answer nor its successor may trust a later refusal.
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         world.step(&between);
-        world.step(&Step::Order(activate.clone(), Fate::Fails));
+        world.step(&Step::Order(activate.clone(), Completion::Fails));
         assert!(world.never.is_empty());
     }
     world.step(&Step::VmmDies);
-    let again = world.step(&Step::Order(activate, Fate::Works));
+    let again = world.step(&Step::Order(activate, Completion::Works));
     assert!(matches!(again, Some(Err(Refusal::Ended { .. }))), "{again:?}");
 }
 
 #[test]
 fn activation_needs_recent_contact_and_the_lease_arbiter_a_lease() {
-    let no_lease = Standing { lease_live: false, contact_recent: true, term: 0 };
-    let no_contact = Standing { lease_live: true, contact_recent: false, term: 0 };
-    for (arbiter, standing) in
+    let no_lease = AdmissionState { lease_live: false, contact_recent: true, term: 0 };
+    let no_contact = AdmissionState { lease_live: true, contact_recent: false, term: 0 };
+    for (arbiter, admission_state) in
         [(Arbiter::Lease, no_lease), (Arbiter::Lease, no_contact), (Arbiter::Storage, no_contact)]
     {
         let mut machine = Machine::new(vm(), Durable::default());
@@ -552,13 +563,13 @@ fn activation_needs_recent_contact_and_the_lease_arbiter_a_lease() {
             task: 0,
             epoch: Epoch(1),
             boot: boot(),
-            order: Order::Prepare { arbiter },
+            order: AgentCommand::Prepare { arbiter },
         };
-        machine.admit(&order, WELL).unwrap();
+        machine.admit(&order, HEALTHY).unwrap();
         machine.complete(&order, &Outcome::Done(Answer::Prepared { prepare_us: 1 }));
         let activate = Stamped { order: BOOT_UP, ..order };
-        assert!(machine.admit(&activate, standing).is_err());
-        assert_eq!(machine.admit(&activate, WELL), Ok(Action::Start));
+        assert!(machine.admit(&activate, admission_state).is_err());
+        assert_eq!(machine.admit(&activate, HEALTHY), Ok(Action::Start));
     }
 }
 
@@ -568,11 +579,11 @@ fn a_load_whose_answer_was_lost_is_answered_when_it_is_repeated() {
         let mut world = World::new();
         carry_out(&mut world, 1, prepare());
         let stamped = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: load(1) };
-        world.step(&Step::Order(stamped, Fate::DoneUnanswered));
+        world.step(&Step::Order(stamped, Completion::DoneUnanswered));
         world.step(&between);
-        let again = give(&mut world.machine, 1, load(1));
+        let again = send_command(&mut world.machine, 1, load(1));
         assert_eq!(again, Ok(Action::Answer(Answer::Loaded { load_us: 0 })));
-        let other = give(&mut world.machine, 1, load(2));
+        let other = send_command(&mut world.machine, 1, load(2));
         assert!(matches!(other, Err(Refusal::OtherFile { .. })), "{other:?}");
     }
 }
@@ -583,14 +594,14 @@ fn unanswered_load_blocks_loading_another_file() {
     carry_out(&mut world, 1, prepare());
     let load =
         |hash| Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: load(hash) };
-    world.step(&Step::Order(load(1), Fate::Fails));
-    world.step(&Step::Order(load(2), Fate::UndoneUnanswered));
+    world.step(&Step::Order(load(1), Completion::Fails));
+    world.step(&Step::Order(load(2), Completion::UndoneUnanswered));
     world.step(&Step::StatusSeen);
     // A later refusal does not settle the outcome of the unanswered Load.
-    world.step(&Step::Order(load(2), Fate::Fails));
-    let other = world.machine.admit(&load(1), WELL);
+    world.step(&Step::Order(load(2), Completion::Fails));
+    let other = world.machine.admit(&load(1), HEALTHY);
     assert!(matches!(other, Err(Refusal::OtherFile { .. })), "{other:?}");
-    assert_eq!(world.machine.admit(&load(2), WELL), Ok(Action::Load));
+    assert_eq!(world.machine.admit(&load(2), HEALTHY), Ok(Action::Load));
 }
 
 #[test]
@@ -598,16 +609,17 @@ fn delayed_seal_from_an_older_task_is_refused() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
-    let seal = |task| Stamped { term: 1, task, epoch: Epoch(1), boot: boot(), order: Order::Seal };
-    world.step(&Step::Order(seal(4), Fate::Fails));
+    let seal =
+        |task| Stamped { term: 1, task, epoch: Epoch(1), boot: boot(), order: AgentCommand::Seal };
+    world.step(&Step::Order(seal(4), Completion::Fails));
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         world.step(&between);
-        let late = world.machine.admit(&seal(3), WELL);
+        let late = world.machine.admit(&seal(3), HEALTHY);
         assert!(matches!(late, Err(Refusal::OldTask { task: 3, seen: 4, .. })), "{late:?}");
     }
     // The same task again, a newer one and one without a task.
     for task in [4, 5, 0] {
-        assert_eq!(world.machine.clone().admit(&seal(task), WELL), Ok(Action::Save), "{task}");
+        assert_eq!(world.machine.clone().admit(&seal(task), HEALTHY), Ok(Action::Save), "{task}");
     }
 }
 
@@ -615,8 +627,8 @@ fn delayed_seal_from_an_older_task_is_refused() {
 fn higher_term_seen_by_the_node_refuses_older_commands() {
     let mut machine = Machine::new(vm(), Durable::default());
     let stamped =
-        Stamped { term: 4, task: 0, epoch: Epoch(1), boot: boot(), order: Order::Release };
-    let refused = machine.admit(&stamped, Standing { term: 5, ..WELL });
+        Stamped { term: 4, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
+    let refused = machine.admit(&stamped, AdmissionState { term: 5, ..HEALTHY });
     assert!(matches!(refused, Err(Refusal::OldTerm { seen: 5, .. })), "{refused:?}");
     assert_eq!(refused.unwrap_err().kind(), RefusalKind::Passing);
     assert_eq!(machine, Machine::new(vm(), Durable::default()));
@@ -628,18 +640,18 @@ fn vmm_exit_completes_a_release_that_timed_out() {
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
     let release =
-        Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: Order::Release };
-    world.step(&Step::Order(release.clone(), Fate::UndoneUnanswered));
+        Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
+    world.step(&Step::Order(release.clone(), Completion::UndoneUnanswered));
     assert!(world.machine.is_releasing());
     // If the floor cannot be persisted, the incarnation is still recorded as ended, not as releasing.
     let mut undurable = world.machine.clone();
     undurable.ended("killed");
     assert_eq!(undurable.current().map(|it| it.phase), Some(Phase::Ended));
-    assert_eq!(undurable.admit(&release, WELL), Ok(Action::Release));
+    assert_eq!(undurable.admit(&release, HEALTHY), Ok(Action::Release));
     world.step(&Step::VmmDies);
     assert_eq!(world.machine.current(), None);
     assert_eq!(
-        carry_out(&mut world, 1, Order::Release),
+        carry_out(&mut world, 1, AgentCommand::Release),
         Answer::Released { reason: "killed".into() }
     );
 }
@@ -647,7 +659,7 @@ fn vmm_exit_completes_a_release_that_timed_out() {
 /// Runs the guest under epoch 1 and seals it.
 fn sealed_world() -> World {
     let mut world = World::new();
-    for order in [prepare(), BOOT_UP, Order::Seal] {
+    for order in [prepare(), BOOT_UP, AgentCommand::Seal] {
         carry_out(&mut world, 1, order);
     }
     world
@@ -660,26 +672,29 @@ fn sealed_file_is_reported_after_vmm_exit_and_agent_restart() {
         let mut world = sealed_world();
         end.iter().for_each(|step| drop(world.step(step)));
         assert_eq!(world.machine.current().map(|it| it.phase), Some(Phase::Ended));
-        assert_eq!(carry_out(&mut world, 1, Order::Seal), Answer::Sealed(sealed(Epoch(1))));
-        carry_out(&mut world, 1, Order::Release);
-        assert!(matches!(give(&mut world.machine, 1, Order::Seal), Err(Refusal::Released { .. })));
+        assert_eq!(carry_out(&mut world, 1, AgentCommand::Seal), Answer::Sealed(sealed(Epoch(1))));
+        carry_out(&mut world, 1, AgentCommand::Release);
+        assert!(matches!(
+            send_command(&mut world.machine, 1, AgentCommand::Seal),
+            Err(Refusal::Released { .. })
+        ));
     }
 }
 
 #[test]
 fn sealed_file_is_not_reported_if_the_guest_may_have_resumed() {
-    for fate in [Fate::DoneUnanswered, Fate::UndoneUnanswered] {
+    for completion in [Completion::DoneUnanswered, Completion::UndoneUnanswered] {
         for crash in [true, false] {
             let mut world = sealed_world();
-            let order = Order::ClaimBack { sealed_epoch: Epoch(1) };
+            let order = AgentCommand::ClaimBack { sealed_epoch: Epoch(1) };
             let back = Stamped { term: 1, task: 0, epoch: Epoch(2), boot: boot(), order };
-            world.step(&Step::Order(back, fate));
+            world.step(&Step::Order(back, completion));
             world.step(&Step::VmmDies);
             if crash {
                 world.step(&Step::AgentCrashes);
             }
-            let refused = give(&mut world.machine, 1, Order::Seal);
-            assert!(matches!(refused, Err(Refusal::Ended { .. })), "{fate:?}: {refused:?}");
+            let refused = send_command(&mut world.machine, 1, AgentCommand::Seal);
+            assert!(matches!(refused, Err(Refusal::Ended { .. })), "{completion:?}: {refused:?}");
         }
     }
 }
@@ -687,13 +702,13 @@ fn sealed_file_is_not_reported_if_the_guest_may_have_resumed() {
 #[test]
 fn file_sealed_after_an_unanswered_claim_back_is_reported() {
     let mut world = sealed_world();
-    let order = Order::ClaimBack { sealed_epoch: Epoch(1) };
+    let order = AgentCommand::ClaimBack { sealed_epoch: Epoch(1) };
     let back = Stamped { term: 1, task: 0, epoch: Epoch(2), boot: boot(), order };
-    world.step(&Step::Order(back, Fate::DoneUnanswered));
+    world.step(&Step::Order(back, Completion::DoneUnanswered));
     world.step(&Step::StatusSeen);
-    carry_out(&mut world, 2, Order::Seal);
+    carry_out(&mut world, 2, AgentCommand::Seal);
     world.step(&Step::VmmDies);
-    assert_eq!(carry_out(&mut world, 2, Order::Seal), Answer::Sealed(sealed(Epoch(2))));
+    assert_eq!(carry_out(&mut world, 2, AgentCommand::Seal), Answer::Sealed(sealed(Epoch(2))));
 }
 
 #[test]
@@ -701,26 +716,32 @@ fn pre_copy_keeps_the_guest_active_and_refuses_older_tasks() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let stamped = |task, order| Stamped { term: 1, task, epoch: Epoch(1), boot: boot(), order };
-    let refused = world.machine.admit(&stamped(4, Order::PreCopy), WELL);
+    let refused = world.machine.admit(&stamped(4, AgentCommand::PreCopy), HEALTHY);
     assert!(matches!(refused, Err(Refusal::WrongPhase { .. })), "{refused:?}");
     assert_eq!(
-        world.machine.admit(&stamped(4, Order::LoadAhead), WELL),
+        world.machine.admit(&stamped(4, AgentCommand::LoadAhead), HEALTHY),
         Ok(Action::Connect),
         "the destination is prepared"
     );
     carry_out(&mut world, 1, BOOT_UP);
-    let refused = world.machine.admit(&stamped(4, Order::LoadAhead), WELL);
+    let refused = world.machine.admit(&stamped(4, AgentCommand::LoadAhead), HEALTHY);
     assert!(matches!(refused, Err(Refusal::WrongPhase { .. })), "{refused:?}");
 
-    assert_eq!(world.machine.admit(&stamped(4, Order::PreCopy), WELL), Ok(Action::PreCopy));
+    assert_eq!(
+        world.machine.admit(&stamped(4, AgentCommand::PreCopy), HEALTHY),
+        Ok(Action::PreCopy)
+    );
     assert_eq!(world.machine.current().map(|it| it.phase), Some(Phase::Active));
     // A delayed command from an earlier task must not interrupt this one.
-    for order in [Order::PreCopy, Order::EndPreCopy, Order::Seal] {
-        let late = world.machine.admit(&stamped(3, order), WELL);
+    for order in [AgentCommand::PreCopy, AgentCommand::EndPreCopy, AgentCommand::Seal] {
+        let late = world.machine.admit(&stamped(3, order), HEALTHY);
         assert!(matches!(late, Err(Refusal::OldTask { task: 3, seen: 4, .. })), "{late:?}");
     }
-    assert_eq!(world.machine.admit(&stamped(4, Order::EndPreCopy), WELL), Ok(Action::EndPreCopy));
-    assert_eq!(world.machine.admit(&stamped(4, Order::Seal), WELL), Ok(Action::Save));
+    assert_eq!(
+        world.machine.admit(&stamped(4, AgentCommand::EndPreCopy), HEALTHY),
+        Ok(Action::EndPreCopy)
+    );
+    assert_eq!(world.machine.admit(&stamped(4, AgentCommand::Seal), HEALTHY), Ok(Action::Save));
 }
 
 #[test]
@@ -728,8 +749,8 @@ fn a_vmm_that_reports_an_epoch_it_was_not_given_is_still_released() {
     let mut world = World::new();
     carry_out(&mut world, 5, prepare());
     carry_out(&mut world, 5, BOOT_UP);
-    let sight = VmmSight { epoch: Epoch(6), ..world.sight().unwrap() };
-    world.machine.see(&sight);
+    let report = VmmReport { epoch: Epoch(6), ..world.report().unwrap() };
+    world.machine.see(&report);
     assert_eq!(world.machine.current().unwrap().epoch, Epoch(5));
-    assert_eq!(give(&mut world.machine, 5, Order::Release), Ok(Action::Release));
+    assert_eq!(send_command(&mut world.machine, 5, AgentCommand::Release), Ok(Action::Release));
 }

@@ -18,7 +18,7 @@ use rustix::time::{
 
 use crate::config::FencerConfig;
 use crate::control::{Control, Request, survival_ms};
-use crate::decide::{Dependents, Grant, Petting, Verdict, grant, petting, verdict};
+use crate::decide::{Dependents, FencerDecision, Grant, Petting, grant, petting, verdict};
 use crate::device::{Watchdog, WatchdogError};
 use crate::drill::{self, Drill, Record};
 use crate::facts::Facts;
@@ -50,13 +50,13 @@ pub enum FencerError {
 
 /// Whether this process is scheduled in real time and locked into memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Punctual {
+pub struct RealTimeStatus {
     pub realtime: bool,
     pub locked: bool,
 }
 
 /// Locks this process into memory and takes a real-time priority. Logs a warning for each that fails.
-pub fn make_punctual(priority: u8) -> Punctual {
+pub fn enter_real_time(priority: u8) -> RealTimeStatus {
     let locked = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE);
     if let Err(error) = locked {
         log(
@@ -76,7 +76,7 @@ pub fn make_punctual(priority: u8) -> Punctual {
             ),
         );
     }
-    Punctual { realtime: matches!(policy(), Ok(Policy::RealTime)), locked: locked.is_ok() }
+    RealTimeStatus { realtime: matches!(policy(), Ok(Policy::RealTime)), locked: locked.is_ok() }
 }
 
 /// CLOCK_BOOTTIME, nanoseconds.
@@ -195,7 +195,7 @@ impl Fencer {
     pub fn publish(
         &mut self,
         config: &FencerConfig,
-        punctual: Punctual,
+        real_time: RealTimeStatus,
     ) -> Result<(), FencerError> {
         let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
         let facts = Facts {
@@ -204,8 +204,8 @@ impl Fencer {
             watchdog: self.watchdog.as_ref().map(|watchdog| watchdog.facts().clone()),
             pet_ms: config.pet_ms,
             stop_ms: config.stop_ms,
-            realtime: punctual.realtime,
-            locked: punctual.locked,
+            realtime: real_time.realtime,
+            locked: real_time.locked,
             drill: self.last_drill()?,
             untried_watchdog: config.untried_watchdog,
         };
@@ -320,7 +320,7 @@ impl Fencer {
         let (seen, stop_ns) = (&mut self.seen, self.stop_ns);
         self.roster.scan(|found| {
             let verdict = verdict(found.vmm, now, stop_ns);
-            if verdict == Verdict::Kill {
+            if verdict == FencerDecision::Kill {
                 kill(found, seen);
             }
             verdict.dependents()

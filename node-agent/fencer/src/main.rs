@@ -14,7 +14,7 @@ use bellwether_fencer::config::FencerConfig;
 use bellwether_fencer::control;
 use bellwether_fencer::device::{Watchdog, look_up};
 use bellwether_fencer::facts::Facts;
-use bellwether_fencer::fencer::{Fencer, make_punctual};
+use bellwether_fencer::fencer::{Fencer, enter_real_time};
 use bellwether_fencer::journal::{Level, log};
 use bellwether_types::text::Escaped;
 use clap::Parser;
@@ -45,7 +45,7 @@ fn load(path: &std::path::Path) -> anyhow::Result<FencerConfig> {
 
 fn run(config: &FencerConfig) -> anyhow::Result<()> {
     let mut fencer = Fencer::prepare(config)?;
-    let punctual = make_punctual(config.priority);
+    let real_time = enter_real_time(config.priority);
     if config.watchdog {
         // Notify systemd before waiting: the agent starts only after that, and its grants may be what is missing.
         if !fencer.await_leave(notify_ready)? {
@@ -54,7 +54,7 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
         let device = &config.watchdog_device;
         fencer.arm(Watchdog::arm(device, config.watchdog_s, config.software_watchdog)?);
     }
-    if let Err(error) = fencer.publish(config, punctual) {
+    if let Err(error) = fencer.publish(config, real_time) {
         // If it exited with the watchdog armed, each restart would pet the watchdog without supervising any VMM.
         if !fencer.is_believed() && fencer.disarm() {
             return Err(error.into());
@@ -82,13 +82,13 @@ fn drill(config: &FencerConfig) -> anyhow::Result<()> {
 
 /// A failure is only logged: at worst systemd times out and starts another fencer.
 fn notify_ready() {
-    if let Err(error) = tell_systemd() {
+    if let Err(error) = notify_systemd() {
         log(Level::Error, format_args!("cannot notify systemd that the fencer is ready: {error}"));
     }
 }
 
 /// Sends `READY=1`, as sd_notify(3) does.
-fn tell_systemd() -> std::io::Result<()> {
+fn notify_systemd() -> std::io::Result<()> {
     let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let address = match place.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -98,7 +98,7 @@ fn tell_systemd() -> std::io::Result<()> {
 }
 
 fn check(config: &FencerConfig, args: &Report) {
-    let punctual = make_punctual(config.priority);
+    let real_time = enter_real_time(config.priority);
     let device = config.watchdog_device.display().to_string();
     let (identity, nowayout, problem) = match look_up(&config.watchdog_device) {
         Ok(found) => (found.identity, found.nowayout, None),
@@ -108,7 +108,7 @@ fn check(config: &FencerConfig, args: &Report) {
         args.json,
         &json!({
             "watchdog": config.watchdog, "device": device, "identity": identity, "nowayout": nowayout,
-            "problem": problem, "realtime": punctual.realtime, "locked": punctual.locked,
+            "problem": problem, "realtime": real_time.realtime, "locked": real_time.locked,
         }),
     );
 }

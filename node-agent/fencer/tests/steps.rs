@@ -6,7 +6,7 @@ mod common;
 
 use bellwether_fencer::drill::Drill;
 use bellwether_fencer::facts::Facts;
-use bellwether_fencer::fencer::{Fencer, FencerError, Punctual};
+use bellwether_fencer::fencer::{Fencer, FencerError, RealTimeStatus};
 use common::{MS, Node, Wire, now_ns};
 
 /// A node with a watchdog, and its fencer.
@@ -147,7 +147,7 @@ fn disarming_is_refused_while_a_vm_depends_on_it() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);
     let config = node.config();
-    fencer.publish(&config, Punctual { realtime: true, locked: true }).unwrap();
+    fencer.publish(&config, RealTimeStatus { realtime: true, locked: true }).unwrap();
     let vmm = node.vmm(1, "lease");
     vmm.page.grant(7, now_ns() + 10_000 * MS).unwrap();
     assert!(!fencer.disarm());
@@ -167,7 +167,7 @@ fn watchdog_that_fails_a_drill_provides_no_proof() {
         let mut fencer = Fencer::prepare(&config).unwrap();
         let (wire, watchdog) = Wire::with_period(100);
         fencer.arm(watchdog);
-        fencer.publish(&config, Punctual { realtime: true, locked: true }).unwrap();
+        fencer.publish(&config, RealTimeStatus { realtime: true, locked: true }).unwrap();
         (fencer, wire)
     };
     let drill = || Facts::read(&config.directory()).unwrap().map(|facts| facts.drill);

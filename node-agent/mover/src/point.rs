@@ -22,7 +22,7 @@ use crate::vmm;
 /// A point has three requests, so sending never waits.
 const REQUESTS_MAX: usize = 3;
 /// How long the VMM may take to end the call, or to say why a read has failed.
-const LAST_WORD_MAX: Duration = Duration::from_secs(2);
+const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of one read. A VMM that is frozen, or whose storage hangs, must not block a mover indefinitely.
 const READ_MAX: Duration = Duration::from_secs(120);
 
@@ -117,7 +117,7 @@ impl<'a> Point<'a> {
     fn last_word(&mut self) -> Result<()> {
         let Some(replies) = &mut self.replies else { return Ok(()) };
         self.link.wait(async {
-            let last = timeout(LAST_WORD_MAX, replies.message()).await;
+            let last = timeout(FINAL_REPLY_TIMEOUT, replies.message()).await;
             last.unwrap_or(Ok(None)).map(drop).map_err(vmm::failed)
         })
     }

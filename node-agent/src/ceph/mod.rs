@@ -29,7 +29,7 @@ use crate::lookups::{Found, Lookups};
 const BLOCKLIST_S: u64 = 315_360_000;
 /// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
-const STORAGE_PATIENCE: Duration = Duration::from_secs(4);
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between checks on a node that cannot evict.
 const RECHECK: Duration = Duration::from_secs(30);
 
@@ -140,7 +140,7 @@ impl Ceph {
     }
 
     /// Takes the cluster's storages from a renewal's reply.
-    pub fn hear(&self, reply: &v1::RenewReply) {
+    pub fn update_storages(&self, reply: &v1::RenewReply) {
         let all = std::iter::once(&reply.storage).chain(&reply.named_storages);
         let storages: Vec<PathBuf> = all.map(PathBuf::from).collect();
         let mut known = self.known();
@@ -170,10 +170,10 @@ impl Ceph {
     /// Follows the mounts for as long as the agent runs.
     pub async fn run(&self) {
         loop {
-            self.look_at_mounts().await;
+            self.refresh_clients().await;
             if let Some((storage, fsid)) = self.default_storage() {
                 // Create the probe file before a watch needs it.
-                let _tried_again = timeout(STORAGE_PATIENCE, self.probe.touch(&storage)).await;
+                let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&storage)).await;
                 let last = self.known().can_evict.clone();
                 if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
                     && let Err(reason) = self.check_eviction(&fsid).await
@@ -191,9 +191,9 @@ impl Ceph {
     }
 
     /// Refreshes the Ceph client of each storage. Returns the reasons why storages are unusable.
-    async fn look_at_mounts(&self) -> Vec<String> {
+    async fn refresh_clients(&self) -> Vec<String> {
         let storages = self.known().storages.clone();
-        let mounts = self.mounts.all(&storages, STORAGE_PATIENCE).await;
+        let mounts = self.mounts.all(&storages, STORAGE_TIMEOUT).await;
         let (mut known, mut problems) = (self.known(), Vec::new());
         let fsid = known.fsid().map(str::to_owned);
         known.clients.retain(|(path, _)| storages.contains(path));
@@ -220,7 +220,7 @@ impl Ceph {
     }
 
     async fn validate(&self) -> Vec<v1::SelftestCheck> {
-        let problems = self.look_at_mounts().await;
+        let problems = self.refresh_clients().await;
         let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
         let mounts = match problems.is_empty() {
             true => self.known().check_client_kinds().map_err(|why| ("warning", why)),

@@ -168,7 +168,7 @@ impl Body {
         found.claiming = record.claiming;
         found.claimed_from = record.claimed_from;
         found.prepare_us = record.prepare_us;
-        found.sealed = record.sealed.clone().map(SealedState::told_again);
+        found.sealed = record.sealed.clone().map(SealedState::without_timings);
         found.uncertain = true;
         if self.process.is_none() {
             found.end(&self.exit_reason());

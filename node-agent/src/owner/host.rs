@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_agent_core::{
-    ActivateTimings, Answer, Durable, Incarnation, Observation, Order, SealedState, Stamped,
-    Standing, VmmSight,
+    ActivateTimings, AdmissionState, AgentCommand, Answer, Durable, Incarnation, Observation,
+    SealedState, Stamped, VmmReport,
 };
 use bellwether_agent_steps::{Code, Command as _, Done, Failure, Host, Verb, VmmError};
 use bellwether_proto::{ConvertError, v1};
@@ -72,8 +72,8 @@ impl Host for VmHost {
     type Command = Command;
     type Reply = Reply;
 
-    fn standing(&self) -> Standing {
-        self.node.session.standing(self.node.terms.highest())
+    fn admission_state(&self) -> AdmissionState {
+        self.node.session.admission_state(self.node.terms.highest())
     }
 
     fn publish(&self, observation: Option<Observation>) {
@@ -183,10 +183,10 @@ impl Host for VmHost {
     }
 
     /// Connects first if an earlier try failed.
-    async fn status(&mut self) -> Option<VmmSight> {
+    async fn status(&mut self) -> Option<VmmReport> {
         let body = self.body.as_mut()?;
         let status = body.connected().await?.status().await;
-        let (_, sight) = status
+        let (_, report) = status
             .inspect_err(
                 |error| tracing::debug!(vm_id = %self.vm, %error, "cannot get the VMM's status"),
             )
@@ -194,7 +194,7 @@ impl Host for VmHost {
         if let Err(error) = launch::bound_log(body.home()) {
             tracing::debug!(vm_id = %self.vm, %error, "cannot rotate the VMM's log");
         }
-        Some(sight)
+        Some(report)
     }
 
     async fn lock(&self, command: &Command, at_most: Duration) -> Result<Done<Reply>, Failure> {
@@ -324,7 +324,7 @@ impl Host for VmHost {
                 grants::withdraw_peer(self, *peer)?;
                 Done::Answer(Answer::Done)
             }
-            _ if order.order == Order::Console => {
+            _ if order.order == AgentCommand::Console => {
                 Done::Other(Reply::Connection(vmm.separate_connection()))
             }
             _ => Done::Other(Reply::Connection(vmm.clone())),

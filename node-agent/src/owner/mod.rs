@@ -24,7 +24,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
-use bellwether_agent_core::{Order, Phase};
+use bellwether_agent_core::{AgentCommand, Phase};
 use bellwether_agent_steps::Done;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior, interval};
@@ -64,7 +64,7 @@ pub async fn run(mut owner: Owner, mut inbox: mpsc::Receiver<Message>) {
             Event::Message(None) => return,
             Event::Message(Some(message)) => serve(&mut owner, message).await,
             Event::Exited => owner.exited().await,
-            Event::Tick => owner.look().await,
+            Event::Tick => owner.poll_vmm().await,
         }
     }
 }
@@ -82,10 +82,10 @@ async fn serve(owner: &mut Owner, Message { command, reply }: Message) {
     let order = &command.stamped.order;
     let (vm, epoch, task) = (owner.host.vm, command.stamped.epoch, command.stamped.task);
     failpoints::pass(order, "before").await;
-    let result = owner.obey(&command).await;
+    let result = owner.execute_command(&command).await;
     match &result {
         // Not logged: a migration sends hundreds of these, and none changes a state.
-        Ok(_) if matches!(order, Order::LoadAhead | Order::Acknowledge) => {}
+        Ok(_) if matches!(order, AgentCommand::LoadAhead | AgentCommand::Acknowledge) => {}
         // The leader polls a disk move many times a second, and the VMM logs its steps.
         Ok(_) if matches!(command.details, Details::MirrorDisk(_)) => {}
         Ok(_) => {

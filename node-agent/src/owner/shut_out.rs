@@ -8,7 +8,7 @@ use std::time::Duration;
 use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::Failure;
 use bellwether_claim::claim_path;
-use bellwether_claim::ownership::{self, Sighting};
+use bellwether_claim::ownership::{self, ObservedClaim};
 use bellwether_lease::promise::{Holder, QuietWatch};
 use bellwether_types::Epoch;
 
@@ -92,7 +92,7 @@ async fn watch_holder<F>(
     mut look: impl FnMut() -> F,
 ) -> Result<Option<Epoch>, Failure>
 where
-    F: Future<Output = Result<Option<Sighting>, Failure>>,
+    F: Future<Output = Result<Option<ObservedClaim>, Failure>>,
 {
     let Some(first) = look().await?.filter(|it| it.epoch < ours) else { return Ok(None) };
     let pause_ms = first.promise.map_or(pause_ms, |promise| promise.pause_ms);
@@ -109,10 +109,10 @@ where
 }
 
 /// Reads the claim. If it has a holder, this also writes, so that it is slow whenever the holder's writes are.
-async fn look(root: &Path, claim: &Path) -> Result<Option<Sighting>, Failure> {
+async fn look(root: &Path, claim: &Path) -> Result<Option<ObservedClaim>, Failure> {
     let (root, path) = (root.to_owned(), claim.to_owned());
     let look = move || {
-        let seen = ownership::look(&path)?;
+        let seen = ownership::observe_claim(&path)?;
         if seen.is_some() {
             let _a_refusal_is_an_answer_too = ownership::write_like_a_holder(&root);
         }
@@ -135,7 +135,7 @@ mod tests {
         let mut serials = serials.iter().chain(serials.last().into_iter().cycle());
         let look = || {
             let serial = *serials.next().unwrap();
-            std::future::ready(Ok(serial.map(|serial| Sighting {
+            std::future::ready(Ok(serial.map(|serial| ObservedClaim {
                 epoch: Epoch(3),
                 serial,
                 promise,

@@ -51,7 +51,7 @@ impl<'a> Start<'a> {
         let (problems, spec, after_hotplug, limits, notice) =
             on_storage(&prepare.storage, look).await?;
         // If this leader was replaced by a recovery, its further commands are refused from here on.
-        let heard = notice.map(|notice| notice::hear(node, &notice)).transpose();
+        let heard = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
         heard.map_err(|error| Failure::failed(Code::Unavailable, error))?;
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
         match problems.is_empty() {

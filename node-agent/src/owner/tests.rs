@@ -54,16 +54,16 @@ fn releasing(node: &Arc<Node>) -> (Owner, std::process::Child) {
     let last = LastRelease { term: 0, epoch: Epoch(0) };
     let host = VmHost::new(Arc::clone(node), vm, watch::channel(last).1);
     let mut owner = Owner::new(host, vm, Durable::default());
-    let standing =
-        bellwether_agent_core::Standing { lease_live: true, contact_recent: true, term: 0 };
+    let admission_state =
+        bellwether_agent_core::AdmissionState { lease_live: true, contact_recent: true, term: 0 };
     let arbiter = Arbiter::Storage;
     let stamped = |order| Stamped { term: 1, task: 0, epoch: Epoch(4), boot: node.boot_id, order };
-    let prepare = stamped(Order::Prepare { arbiter });
-    owner.machine.admit(&prepare, standing).unwrap();
+    let prepare = stamped(AgentCommand::Prepare { arbiter });
+    owner.machine.admit(&prepare, admission_state).unwrap();
     owner.machine.complete(&prepare, &Outcome::Done(Answer::Prepared { prepare_us: 1 }));
-    owner.machine.admit(&stamped(Order::Activate { hash: None }), standing).unwrap();
-    let release = stamped(Order::Release);
-    assert_eq!(owner.machine.admit(&release, standing), Ok(Action::Release));
+    owner.machine.admit(&stamped(AgentCommand::Activate { hash: None }), admission_state).unwrap();
+    let release = stamped(AgentCommand::Release);
+    assert_eq!(owner.machine.admit(&release, admission_state), Ok(Action::Release));
     owner.machine.complete(&release, &Outcome::Unknown);
 
     let home = node.runtime.home(vm, Epoch(4));

@@ -65,7 +65,7 @@ impl HostRecovery for RecoveryService {
             request.into_inner();
         let controllers = controllers.iter().filter_map(known_controller).collect();
         let notice = Notice { term, controllers, members_below };
-        let newest = notice::hear(&self.node, &notice).map_err(Status::unavailable)?;
+        let newest = notice::apply_notice(&self.node, &notice).map_err(Status::unavailable)?;
         if newest > term {
             return Err(Status::failed_precondition(
                 "the cluster was recovered again since; only its newest recovery counts",

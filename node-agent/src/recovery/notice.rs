@@ -52,14 +52,14 @@ impl Notice {
 }
 
 /// Applies and persists a notice, if it is newer than the known one. Returns the term of the newest recovery.
-pub fn hear(node: &Node, notice: &Notice) -> Result<u64, String> {
-    if node.terms.hear_recovery(notice) {
+pub fn apply_notice(node: &Node, notice: &Notice) -> Result<u64, String> {
+    if node.terms.record_recovery(notice) {
         tracing::warn!(
             term = notice.term,
             "the cluster was recovered; earlier leaders are refused"
         );
         node.status_cache.hurry();
-        node.terms.hear(notice.term).map_err(|error| error.to_string())?;
+        node.terms.record_term(notice.term).map_err(|error| error.to_string())?;
         let path = node.own_files.data_dir.join(FILE);
         write_atomic(&path, &notice.encode(), 0o600).map_err(|error| error.to_string())?;
     }
@@ -69,8 +69,8 @@ pub fn hear(node: &Node, notice: &Notice) -> Result<u64, String> {
 /// Loads the notice that an earlier agent persisted.
 pub fn recall(node: &Node) -> Result<(), crate::runtime_dir::RuntimeError> {
     let Some(notice) = Notice::read(&node.own_files.data_dir.join(FILE)) else { return Ok(()) };
-    node.terms.hear_recovery(&notice);
-    node.terms.hear(notice.term).map(drop)
+    node.terms.record_recovery(&notice);
+    node.terms.record_term(notice.term).map(drop)
 }
 
 /// Rejects requests from the replaced controllers. Most requests carry no term, such as those for files and networks.
@@ -115,7 +115,7 @@ pub async fn watch(node: Arc<Node>, storage: PathBuf) {
             let storage = node.session.storage().unwrap_or(known);
             let is_ours = || crate::storage::require_owner(&storage, node.cluster).is_ok();
             let notice = read_shared(&storage).filter(|it| it.term > node.terms.recovery_term());
-            notice.filter(|_| is_ours()).map(|notice| hear(&node, &notice))
+            notice.filter(|_| is_ours()).map(|notice| apply_notice(&node, &notice))
         };
         if let Ok(Some(Err(error))) = tokio::task::spawn_blocking(look).await {
             tracing::error!(error, "cannot persist the record of a recovery");

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bellwether_agent_core::Order;
+use bellwether_agent_core::AgentCommand;
 use bellwether_proto::v1;
 use bellwether_types::{StateFileRef, VmId};
 use tonic::Status;
@@ -29,13 +29,13 @@ impl AgentService {
         let v1::CheckpointVmRequest { order, storage, rate_bytes_per_s } = request;
         let (directory, generation) = directory(order.as_ref(), storage.as_ref())?;
         let details = Details::PreCopy { storage: storage.into(), checkpoint: true, peer: None };
-        let vmm = self.connection(order, Order::Checkpoint, details).await?;
+        let vmm = self.connection(order, AgentCommand::Checkpoint, details).await?;
         let asked = v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s };
         let mut client = vmm.client();
         bounded("checkpoint", TAKE_MAX, None, client.take_checkpoint(asked)).await.map_err(status)
     }
 
-    pub(super) async fn bring_disks_back(
+    pub(super) async fn revert_disks(
         &self,
         request: v1::BringBackVmRequest,
     ) -> Result<v1::CopyProgress, Status> {
@@ -55,7 +55,7 @@ impl AgentService {
         // restore.
         let from = storage::checkpoint_dir(storage, vm, checkpoint)
             .join(format!("{vm}.{epoch}.{checkpoint}.state"));
-        let vmm = self.connection(order, Order::BringBack, Details::Plain).await?;
+        let vmm = self.connection(order, AgentCommand::Revert, Details::Plain).await?;
         let (from, to) = (from.display().to_string(), file.display().to_string());
         let mut client = vmm.client();
         let call = client.bring_back(v1::BringBackRequest { from, to, hash: hash.into() });

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bellwether_agent_core::Order;
+use bellwether_agent_core::AgentCommand;
 use bellwether_agent_steps::Failure;
 use bellwether_proto::v1;
 use tonic::{Status, Streaming};
@@ -40,7 +40,7 @@ impl AgentService {
         let connect = async move {
             let stream = service.call_pre_copy(request, Some(peer)).await;
             let _ends_with_the_pre_copy =
-                service.order(order, Order::Acknowledge, Details::Connected(peer)).await;
+                service.order(order, AgentCommand::Acknowledge, Details::Connected(peer)).await;
             stream
         };
         tokio::spawn(connect).await.map_err(|error| Status::internal(error.to_string()))?
@@ -58,7 +58,7 @@ impl AgentService {
             directory = storage::state_dir(request.storage.as_ref()).display().to_string();
         }
         let details = Details::PreCopy { storage: request.storage.into(), checkpoint, peer };
-        let vmm = self.connection(request.order, Order::PreCopy, details).await?;
+        let vmm = self.connection(request.order, AgentCommand::PreCopy, details).await?;
         let asked = v1::PreCopyRequest {
             directory,
             generation,
@@ -83,7 +83,7 @@ impl AgentService {
         request: v1::ReceiveVmRequest,
     ) -> Result<v1::MigrationTarget, Status> {
         let ports = migration::ports(self.registry.node(), &request.network)?;
-        match self.order(request.order, Order::LoadAhead, Details::Receive(ports)).await? {
+        match self.order(request.order, AgentCommand::LoadAhead, Details::Receive(ports)).await? {
             Reply::Receiving { address, ticket } => {
                 Ok(v1::MigrationTarget { address: address.to_string(), ticket: ticket.0 })
             }
@@ -97,7 +97,8 @@ impl AgentService {
     ) -> Result<v1::AcknowledgeReply, Status> {
         let v1::AcknowledgePiecesRequest { order, pieces } = request;
         let generation = order.as_ref().map_or(0, |order| order.task);
-        let mut client = self.connection(order, Order::Acknowledge, Details::Plain).await?.client();
+        let mut client =
+            self.connection(order, AgentCommand::Acknowledge, Details::Plain).await?.client();
         let call = client.acknowledge(v1::AcknowledgeRequest { generation, pieces });
         bounded("acknowledgement", ACKNOWLEDGE_MAX, None, call).await.map_err(status)
     }
@@ -107,7 +108,7 @@ impl AgentService {
         request: v1::LoadPiecesRequest,
     ) -> Result<v1::LoadAheadReply, Status> {
         let v1::LoadPiecesRequest { order, path, epoch, generation, pieces } = request;
-        let vmm = self.connection(order, Order::LoadAhead, Details::Plain).await?;
+        let vmm = self.connection(order, AgentCommand::LoadAhead, Details::Plain).await?;
         if pieces.is_empty() {
             return Ok(v1::LoadAheadReply::default());
         }
@@ -117,7 +118,7 @@ impl AgentService {
     }
 
     pub(super) async fn sample(&self, order: Option<v1::Order>) -> Result<v1::DirtyRate, Status> {
-        let vmm = self.connection(order, Order::Sample, Details::Plain).await?;
+        let vmm = self.connection(order, AgentCommand::Sample, Details::Plain).await?;
         let mut client = vmm.client();
         let call = client.sample_dirty_rate(v1::SampleDirtyRateRequest {});
         bounded("sample", SAMPLE_MAX, None, call).await.map_err(status)
@@ -126,7 +127,7 @@ impl AgentService {
     pub(super) async fn connection(
         &self,
         order: Option<v1::Order>,
-        what: Order,
+        what: AgentCommand,
         details: Details,
     ) -> Result<Vmm, Status> {
         match self.order(order, what, details).await? {

@@ -1,6 +1,6 @@
 //! The `HostScreens` service: relays a VMM's screen to the controller.
 
-use bellwether_agent_core::Order;
+use bellwether_agent_core::AgentCommand;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_screens_server::HostScreens;
 use tokio_stream::StreamExt;
@@ -20,7 +20,7 @@ impl HostScreens for AgentService {
         let mut up = request.into_inner();
         let order = super::first_message(&mut up).await?.order;
         // Like a console, it gets its own connection, so that a slow viewer delays no command.
-        let vmm = match self.order(order, Order::Console, Details::Plain).await? {
+        let vmm = match self.order(order, AgentCommand::Console, Details::Plain).await? {
             Reply::Connection(vmm) => vmm,
             other => return Err(super::unexpected(&other)),
         };

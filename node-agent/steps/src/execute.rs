@@ -78,7 +78,7 @@ impl<H: Host> Owner<H> {
             Action::Adjust => {
                 let done = self.host.pass_on(command).await?;
                 // Refresh the status, because the change may have cleared a warning.
-                self.look().await;
+                self.poll_vmm().await;
                 return Ok(done);
             }
             Action::RemoveState => {
@@ -145,7 +145,7 @@ impl<H: Host> Owner<H> {
         let is_direct = sealed.is_some_and(|sealed| sealed.file.is_direct());
         self.host.ask(order, Verb::HandOver, if is_direct { SAVE_MAX } else { WRITE_MAX }).await?;
         if is_direct {
-            self.look().await;
+            self.poll_vmm().await;
         }
         let reason = self.end_process().await?;
         self.machine.ended(&reason);
@@ -174,9 +174,9 @@ impl<H: Host> Owner<H> {
             Err(error @ VmmError::Unreachable(_)) => return Err(error.into()),
             result => result,
         };
-        self.look().await;
+        self.poll_vmm().await;
         match result {
-            Err(error) if self.sight.as_ref().is_none_or(|it| it.state != goal) => {
+            Err(error) if self.report.as_ref().is_none_or(|it| it.state != goal) => {
                 Err(error.into())
             }
             _ => Ok(Answer::Done),
@@ -198,8 +198,9 @@ impl<H: Host> Owner<H> {
             return Vec::new();
         };
         let sealed = current.sealed.as_ref().map(|sealed| sealed.file.path.clone());
-        let loaded_all = self.sight.as_ref().is_some_and(|sight| {
-            current.phase == Phase::Active && sight.memory_loaded_bytes == sight.memory_total_bytes
+        let loaded_all = self.report.as_ref().is_some_and(|report| {
+            current.phase == Phase::Active
+                && report.memory_loaded_bytes == report.memory_total_bytes
         });
         let loaded = self.host.loaded_file().filter(|_| !loaded_all);
         sealed.into_iter().chain(loaded.map(PathBuf::from)).collect()

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::{
-    ActivateTimings, Answer, Durable, Incarnation, Observation, Refusal, SealedState, Stamped,
-    Standing, VmmSight,
+    ActivateTimings, AdmissionState, Answer, Durable, Incarnation, Observation, Refusal,
+    SealedState, Stamped, VmmReport,
 };
 use bellwether_types::{Arbiter, Epoch, StateFileRef};
 
@@ -54,7 +54,7 @@ pub trait Host {
     type Command: Command;
     type Reply;
 
-    fn standing(&self) -> Standing;
+    fn admission_state(&self) -> AdmissionState;
     /// Sets the observation of the VM that is reported to the controllers.
     fn publish(&self, observation: Option<Observation>);
     /// A monotonic clock.
@@ -103,7 +103,7 @@ pub trait Host {
     fn clean_up(&mut self);
 
     /// None if the VMM does not answer.
-    async fn status(&mut self) -> Option<VmmSight>;
+    async fn status(&mut self) -> Option<VmmReport>;
     async fn lock(
         &self,
         command: &Self::Command,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bellwether_agent_core::{Answer, Incarnation, Order, Outcome, Stamped};
+use bellwether_agent_core::{AgentCommand, Answer, Incarnation, Outcome, Stamped};
 use bellwether_types::Arbiter;
 
 use crate::{Code, Failure, Host, Owner, Status, Witnessed};
@@ -68,7 +68,8 @@ impl<H: Host> Owner<H> {
         order: &Stamped,
         failure: &Failure,
     ) -> Option<Status> {
-        let starts = matches!(order.order, Order::Activate { .. } | Order::ClaimBack { .. });
+        let starts =
+            matches!(order.order, AgentCommand::Activate { .. } | AgentCommand::ClaimBack { .. });
         // A start that may succeed on a retry is not given up.
         let passes = failure.unknown || failure.status.code == Code::Unavailable;
         if !starts || passes || !self.machine.give_up(order) {
@@ -100,7 +101,7 @@ impl<H: Host> Owner<H> {
 
     fn clean_up(&mut self) {
         self.host.clean_up();
-        self.sight = None;
+        self.report = None;
         self.silence = 0;
     }
 
@@ -132,7 +133,7 @@ impl<H: Host> Owner<H> {
                 }
             }
         } else if self.host.has_process() {
-            self.look().await;
+            self.poll_vmm().await;
         }
         // Publish before the node registers, because a registration without this VM would report it as gone.
         self.publish();

@@ -1,7 +1,8 @@
 //! The owner of one VM on a node: it admits a command, executes it, and records the result.
 
 use bellwether_agent_core::{
-    Action, Durable, Machine, Observation, Order, Outcome, Phase, Saved, Stamped, VmmSight, observe,
+    Action, AgentCommand, Durable, Machine, Observation, Outcome, Phase, Saved, Stamped, VmmReport,
+    observe,
 };
 use bellwether_types::{VmId, VmState};
 
@@ -10,7 +11,7 @@ use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
 /// After this many consecutive unanswered status calls, a VMM is reported as unknown.
 const SILENCE_MAX: u32 = 4;
 
-/// Executes one command at a time. Its caller also has it [`look`](Self::look) at intervals, tells it when the VMM has
+/// Executes one command at a time. Its caller also has it [`Self::poll_vmm`] at intervals, tells it when the VMM has
 /// [`exited`](Self::exited), and has it [`publish`](Self::publish) after each of these.
 pub struct Owner<H> {
     pub host: H,
@@ -18,7 +19,7 @@ pub struct Owner<H> {
     pub(crate) vm: VmId,
     /// The part of the state machine that has been persisted.
     saved: Saved,
-    pub(crate) sight: Option<VmmSight>,
+    pub(crate) report: Option<VmmReport>,
     /// The number of consecutive unanswered status calls.
     pub(crate) silence: u32,
 }
@@ -28,22 +29,25 @@ pub(crate) type Executed<H> = Result<Done<<H as Host>::Reply>, Failure>;
 impl<H: Host> Owner<H> {
     pub fn new(host: H, vm: VmId, durable: Durable) -> Self {
         let machine = Machine::new(vm, durable.clone());
-        Self { host, machine, vm, saved: Saved::new(durable), sight: None, silence: 0 }
+        Self { host, machine, vm, saved: Saved::new(durable), report: None, silence: 0 }
     }
 
-    pub async fn obey(&mut self, command: &H::Command) -> Result<Done<H::Reply>, Status> {
+    pub async fn execute_command(
+        &mut self,
+        command: &H::Command,
+    ) -> Result<Done<H::Reply>, Status> {
         let order = command.stamped();
         if self.machine.current().is_some_and(|current| current.uncertain) {
-            self.look().await;
+            self.poll_vmm().await;
         }
-        let admitted = self.machine.admit(order, self.host.standing());
+        let admitted = self.machine.admit(order, self.host.admission_state());
         let action = admitted.inspect_err(|it| self.host.witness(Witnessed::Refused(it)))?;
         self.host.witness(Witnessed::Admitted(order));
         if self.saved.is_due_before(self.machine.durable(), &action)
             && let Err(status) = self.save_floor().await
         {
             // Nothing has been done yet, and nothing may be done until the floor is durable.
-            self.call_off(order).await;
+            self.cancel_admitted(order).await;
             return Err(status);
         }
         self.publish();
@@ -56,9 +60,9 @@ impl<H: Host> Owner<H> {
 
     /// Cancels an admitted command that cannot begin. The VMM that a Prepare was to replace is still removed: the
     /// state machine has already dropped it, and it never ran.
-    async fn call_off(&mut self, order: &Stamped) {
+    async fn cancel_admitted(&mut self, order: &Stamped) {
         let outcome = match order.order {
-            Order::Prepare { .. } => {
+            AgentCommand::Prepare { .. } => {
                 self.demolish().await.map_or_else(|it| it.outcome(), |()| Outcome::Failed)
             }
             _ => Outcome::Unknown,
@@ -87,7 +91,7 @@ impl<H: Host> Owner<H> {
                     return Err(given_up);
                 }
                 // Read the VMM's status instead of guessing what it did.
-                self.look().await;
+                self.poll_vmm().await;
                 self.note_record();
                 match self.machine.started_before(order) {
                     Some(answer) => Ok(Done::Answer(answer)),
@@ -100,7 +104,7 @@ impl<H: Host> Owner<H> {
     /// Adds the guest's state to the error of a failed seal.
     fn explain(&self, order: &Stamped, mut status: Status) -> Status {
         let active = self.machine.current().is_some_and(|current| current.phase == Phase::Active);
-        if order.order == Order::Seal && active && self.silence == 0 {
+        if order.order == AgentCommand::Seal && active && self.silence == 0 {
             status.message.push_str("; the guest keeps running on this node, nothing is lost");
         }
         status
@@ -121,17 +125,17 @@ impl<H: Host> Owner<H> {
     }
 
     /// Asks the VMM for its status.
-    pub async fn look(&mut self) {
+    pub async fn poll_vmm(&mut self) {
         if !self.host.has_vmm() {
             return;
         }
-        let Some(sight) = self.host.status().await else {
+        let Some(report) = self.host.status().await else {
             self.silence = self.silence.saturating_add(1);
             return;
         };
         self.silence = 0;
-        self.machine.see(&sight);
-        self.sight = Some(sight);
+        self.machine.see(&report);
+        self.report = Some(report);
         self.note_record();
     }
 
@@ -142,8 +146,8 @@ impl<H: Host> Owner<H> {
 
     fn observation(&self) -> Option<Observation> {
         let current = self.machine.current()?;
-        let sight = self.sight.as_ref().filter(|_| current.is_live());
-        let mut observation = observe(current, sight);
+        let report = self.report.as_ref().filter(|_| current.is_live());
+        let mut observation = observe(current, report);
         if self.silence >= SILENCE_MAX && current.phase == Phase::Active {
             observation.state = VmState::Unknown;
             observation.reason = "the VMM does not answer".to_owned();

@@ -31,13 +31,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The messages that the controller has received.
 #[derive(Clone, Default, Debug)]
-pub struct Heard {
+pub struct Received {
     pub registrations: Vec<v1::RegisterRequest>,
     pub renewals: u64,
     pub vms: HashMap<String, v1::VmObservation>,
 }
 
-impl Heard {
+impl Received {
     pub fn state(&self, vm: &str) -> &str {
         self.vms.get(vm).map_or("", |vm| vm.state.as_str())
     }
@@ -46,7 +46,7 @@ impl Heard {
 /// The controllers' side of the Nodes service, played by the test.
 #[derive(Clone)]
 pub struct Controller {
-    heard: watch::Sender<Heard>,
+    heard: watch::Sender<Received>,
     grants: Arc<Mutex<Vec<v1::Grant>>>,
     members: Arc<Mutex<Vec<v1::Member>>>,
     term: Arc<Mutex<u64>>,
@@ -97,7 +97,7 @@ impl Nodes for Controller {
 }
 
 impl Controller {
-    fn hear(&self, vms: &[v1::VmObservation], note: impl FnOnce(&mut Heard)) {
+    fn hear(&self, vms: &[v1::VmObservation], note: impl FnOnce(&mut Received)) {
         self.heard.send_modify(|heard| {
             heard.vms = vms.iter().map(|vm| (vm.vm_id.clone(), vm.clone())).collect();
             note(heard);
@@ -110,7 +110,7 @@ pub struct Lab {
     pub dir: tempfile::TempDir,
     pub client: AgentClient<Channel>,
     controller: Controller,
-    heard: watch::Receiver<Heard>,
+    heard: watch::Receiver<Received>,
     ca: Ca,
     agent_addr: SocketAddr,
     agent: Option<Child>,
@@ -158,7 +158,7 @@ impl Lab {
             std::fs::create_dir_all(storage.join(dir)).unwrap();
         }
         std::fs::write(storage.join("cluster.id"), format!("{}\n", ca.cluster())).unwrap();
-        let (sender, heard) = watch::channel(Heard::default());
+        let (sender, heard) = watch::channel(Received::default());
         let controller = Controller {
             heard: sender,
             grants: Arc::default(),
@@ -274,7 +274,11 @@ impl Lab {
     }
 
     /// Waits until the received messages meet a condition.
-    pub async fn until(&mut self, what: &str, condition: impl FnMut(&Heard) -> bool) -> Heard {
+    pub async fn until(
+        &mut self,
+        what: &str,
+        condition: impl FnMut(&Received) -> bool,
+    ) -> Received {
         let waited = tokio::time::timeout(TIMEOUT, self.heard.wait_for(condition)).await;
         if let Ok(heard) = waited {
             return heard.unwrap().clone();
@@ -302,7 +306,7 @@ impl Lab {
         wait_for("another heartbeat", async || count()).await
     }
 
-    pub async fn until_state(&mut self, vm: &str, state: &str) -> Heard {
+    pub async fn until_state(&mut self, vm: &str, state: &str) -> Received {
         self.until(&format!("{vm} {state}"), |heard| heard.state(vm) == state).await
     }
 
@@ -318,9 +322,9 @@ impl Lab {
     }
 
     /// Serves a second controller that knows the registration. Returns its API port, and the messages that it receives.
-    pub async fn second_controller(&self) -> (u16, watch::Receiver<Heard>) {
+    pub async fn second_controller(&self) -> (u16, watch::Receiver<Received>) {
         let (heard, receiver) =
-            watch::channel(Heard { renewals: 0, ..self.heard.borrow().clone() });
+            watch::channel(Received { renewals: 0, ..self.heard.borrow().clone() });
         (serve(&self.ca, Controller { heard, ..self.controller.clone() }).await.port(), receiver)
     }
 

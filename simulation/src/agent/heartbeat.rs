@@ -5,14 +5,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use bellwether_agent_core::{Isolation, Order as What, Stamped, Verdict};
+use bellwether_agent_core::{AgentCommand as What, Connectivity, Isolation, Stamped};
 use bellwether_types::{Epoch, VmId, VmState};
 
 use super::{Agent, This};
 use crate::kernel::{MS, Nanos, SECOND};
 use crate::net::Address;
 use crate::sync::within;
-use crate::wire::{CallError, Details, Order, Request};
+use crate::wire::{AgentCommand, CallError, Details, Request};
 
 /// The interval between heartbeats.
 const PERIOD: Nanos = SECOND;
@@ -26,7 +26,8 @@ const ANSWER_MAX: Nanos = 3_600 * SECOND;
 /// Writes heartbeats for as long as the agent runs, and hands VMs over when it has to.
 pub async fn run(agent: This) {
     let after_ns = agent.world.cluster.handover_after_ms * MS;
-    let mut watch = Watch { agent, isolation: Isolation::default(), verdict: Verdict::InTouch };
+    let mut watch =
+        Watch { agent, isolation: Isolation::default(), verdict: Connectivity::InTouch };
     let shift = Rc::new(Shift::default());
     loop {
         watch.agent.world.sleep(watch.agent.host(), PERIOD).await;
@@ -35,7 +36,7 @@ pub async fn run(agent: This) {
             continue;
         }
         match watch.look().await {
-            Verdict::CutOff { for_ns } if after_ns > 0 && for_ns >= after_ns => {
+            Connectivity::CutOff { for_ns } if after_ns > 0 && for_ns >= after_ns => {
                 watch.hand_over(&shift);
             }
             _ => {}
@@ -53,11 +54,11 @@ struct Shift {
 struct Watch {
     agent: This,
     isolation: Isolation,
-    verdict: Verdict,
+    verdict: Connectivity,
 }
 
 impl Watch {
-    async fn look(&mut self) -> Verdict {
+    async fn look(&mut self) -> Connectivity {
         let agent = &self.agent;
         let (node, pulse) = (agent.node, agent.session.borrow().pulse);
         let exchange = agent.world.storage.exchange_heartbeats(agent.host(), node, pulse);
@@ -90,12 +91,12 @@ impl Watch {
     }
 }
 
-const fn word(verdict: Verdict) -> &'static str {
+const fn word(verdict: Connectivity) -> &'static str {
     match verdict {
-        Verdict::InTouch => "in-touch",
-        Verdict::Blind => "blind",
-        Verdict::NoQuorum => "no-quorum",
-        Verdict::CutOff { .. } => "cut-off",
+        Connectivity::InTouch => "in-touch",
+        Connectivity::Blind => "blind",
+        Connectivity::NoQuorum => "no-quorum",
+        Connectivity::CutOff { .. } => "cut-off",
     }
 }
 
@@ -145,7 +146,7 @@ impl Agent {
         for (what, details) in [(What::Seal, Details::Seal), (What::HandOver, Details::Plain)] {
             let term = self.terms.borrow().highest();
             let stamped = Stamped { term, task: 0, epoch, boot: self.boot, order: what };
-            let request = Request::Order(Box::new(Order { vm, stamped, details }));
+            let request = Request::Order(Box::new(AgentCommand { vm, stamped, details }));
             let net = self.world.net.clone();
             net.call(self.host(), Address::Agent(self.node), request, ANSWER_MAX).await?;
         }

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bellwether_agent_core::{
-    ActivateTimings, Answer, Durable, Incarnation, Observation, SealedState, Stamped, Standing,
-    VmmSight,
+    ActivateTimings, AdmissionState, Answer, Durable, Incarnation, Observation, SealedState,
+    Stamped, VmmReport,
 };
 use bellwether_agent_steps::{Done, Failure, Host, Verb, VmmError, Witnessed};
 use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId};
@@ -20,7 +20,8 @@ use crate::storage::IoError;
 use crate::sync::{first, within};
 use crate::vmm;
 use crate::wire::{
-    CallError, Code, Details, Order, OrderReply, Request, Response, VmmCall, VmmReply, claim_path,
+    AgentCommand, CallError, Code, CommandReply, Details, Request, Response, VmmCall, VmmReply,
+    claim_path,
 };
 use crate::world::Record;
 
@@ -120,11 +121,11 @@ impl VmHost {
 }
 
 impl Host for VmHost {
-    type Command = Order;
-    type Reply = OrderReply;
+    type Command = AgentCommand;
+    type Reply = CommandReply;
 
-    fn standing(&self) -> Standing {
-        self.agent.standing()
+    fn admission_state(&self) -> AdmissionState {
+        self.agent.admission_state()
     }
 
     fn publish(&self, observation: Option<Observation>) {
@@ -221,7 +222,7 @@ impl Host for VmHost {
         self.agent.granted(self.vm, epoch, nanos(at_most)).await
     }
 
-    async fn check_storage(&self, _: &Order) -> Result<(), Failure> {
+    async fn check_storage(&self, _: &AgentCommand) -> Result<(), Failure> {
         match self.within(STORAGE_MAX, self.agent.world.storage.look(self.agent.host())).await {
             Some(Ok(())) => Ok(()),
             _ => Err(Failure::internal("the shared storage is not responding")),
@@ -235,13 +236,13 @@ impl Host for VmHost {
 
     async fn remove_state(
         &self,
-        order: &Order,
+        order: &AgentCommand,
         in_use: Vec<PathBuf>,
-    ) -> Result<OrderReply, Failure> {
+    ) -> Result<CommandReply, Failure> {
         let purge = order.details == Details::RemoveState { purge: true };
         match self.within(STORAGE_MAX, self.remove_files(order.stamped.epoch, purge, &in_use)).await
         {
-            Some(Ok(())) => Ok(OrderReply::Removed),
+            Some(Ok(())) => Ok(CommandReply::Removed),
             Some(Err(error)) => {
                 Err(Failure::failed(Code::FailedPrecondition, format!("{error:?}")))
             }
@@ -260,7 +261,7 @@ impl Host for VmHost {
         self.process().is_some()
     }
 
-    async fn create(&mut self, order: &Order, arbiter: Arbiter) -> Result<(), Failure> {
+    async fn create(&mut self, order: &AgentCommand, arbiter: Arbiter) -> Result<(), Failure> {
         let Details::Prepare { memory_mib, terms, disk } = order.details.clone() else {
             return Err(Failure::internal("a prepare without its details"));
         };
@@ -362,19 +363,23 @@ impl Host for VmHost {
         }
     }
 
-    async fn status(&mut self) -> Option<VmmSight> {
+    async fn status(&mut self) -> Option<VmmReport> {
         match self.call(VmmCall::Status, STATUS_MAX, None).await {
-            Ok(VmmReply::Status(sight)) => Some(sight),
+            Ok(VmmReply::Status(report)) => Some(report),
             _ => None,
         }
     }
 
-    async fn lock(&self, order: &Order, at_most: Duration) -> Result<Done<OrderReply>, Failure> {
+    async fn lock(
+        &self,
+        order: &AgentCommand,
+        at_most: Duration,
+    ) -> Result<Done<CommandReply>, Failure> {
         let call = VmmCall::Lock { epoch: order.stamped.epoch, wait_ms: order.details.wait_ms() };
         match self.call(call, nanos(at_most), Some(&order.stamped)).await {
-            Ok(VmmReply::Status(sight)) => Ok(Done::Answer(Answer::TakenOver {
-                handover: sight.handover,
-                predecessor: sight.predecessor,
+            Ok(VmmReply::Status(report)) => Ok(Done::Answer(Answer::TakenOver {
+                handover: report.handover,
+                predecessor: report.predecessor,
             })),
             Ok(_) => Err(Failure::unknown(
                 Code::Internal,
@@ -382,7 +387,7 @@ impl Host for VmHost {
             )),
             Err(error) => {
                 let holder = error.holder().map(String::from).ok_or(error)?;
-                Ok(Done::Other(OrderReply::NotHeld { holder }))
+                Ok(Done::Other(CommandReply::NotHeld { holder }))
             }
         }
     }
@@ -400,7 +405,7 @@ impl Host for VmHost {
 
     async fn start(
         &self,
-        order: &Order,
+        order: &AgentCommand,
         consume: bool,
         at_most: Duration,
     ) -> Result<ActivateTimings, VmmError> {
@@ -411,10 +416,10 @@ impl Host for VmHost {
         Ok(ActivateTimings::default())
     }
 
-    async fn save(&self, order: &Order, at_most: Duration) -> Result<SealedState, Failure> {
+    async fn save(&self, order: &AgentCommand, at_most: Duration) -> Result<SealedState, Failure> {
         let call = VmmCall::Save { generation: order.stamped.task };
         match self.call(call, nanos(at_most), Some(&order.stamped)).await? {
-            VmmReply::Saved { file } => Ok(SealedState::told_again(file)),
+            VmmReply::Saved { file } => Ok(SealedState::without_timings(file)),
             _ => {
                 Err(Failure::unknown(Code::Internal, "invalid reply from the VMM to save: no file"))
             }
@@ -435,11 +440,11 @@ impl Host for VmHost {
 
     /// In the product, the owner hands out the connection for a pre-copy and continues; this one waits for the
     /// pre-copy. Nothing depends on a prefetch, so that command is only admitted.
-    async fn pass_on(&self, order: &Order) -> Result<Done<OrderReply>, Failure> {
+    async fn pass_on(&self, order: &AgentCommand) -> Result<Done<CommandReply>, Failure> {
         if let Details::MoveDisk { to, verb } = order.details.clone() {
             let call = self.call(VmmCall::MoveDisk { to, verb }, CHANGE_MAX, Some(&order.stamped));
             if matches!(call.await?, VmmReply::DiskReady) {
-                return Ok(Done::Other(OrderReply::DiskReady));
+                return Ok(Done::Other(CommandReply::DiskReady));
             }
         }
         let generation = order.stamped.task;
@@ -452,8 +457,8 @@ impl Host for VmHost {
                 )
                 .await?
         {
-            return Ok(Done::Other(OrderReply::Copied(copied)));
+            return Ok(Done::Other(CommandReply::Copied(copied)));
         }
-        Ok(Done::Other(OrderReply::Answer(Answer::Done)))
+        Ok(Done::Other(CommandReply::Answer(Answer::Done)))
     }
 }

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bellwether_agent_core::{
-    Lease, LeaseAnswer, LeaseRequest, LeaseState, Leftover, Observation, Order as What, Pulse,
-    Refusal, Stamp, Standing, Terms, is_recent,
+    AdmissionState, AgentCommand as What, Lease, LeaseAnswer, LeaseRequest, LeaseState, Leftover,
+    Observation, Pulse, Refusal, Stamp, Terms, is_recent,
 };
 use bellwether_core::fencing::watchdog::Promise;
 use bellwether_lease::{Grant, LeaseView, grant};
@@ -25,7 +25,7 @@ use bellwether_types::{BootId, Epoch, MemberRole, NodeId, VmId};
 use crate::kernel::{HostId, MS, Nanos, ProcId};
 use crate::net::{Address, Responder};
 use crate::sync::{Queue, Signal};
-use crate::wire::{Code, Order, Request, Status};
+use crate::wire::{AgentCommand, Code, Request, Status};
 use crate::world::{Facts, Record, Shared};
 
 /// The interval at which a VMM's status is polled.
@@ -81,7 +81,7 @@ pub struct Handle {
 
 /// A command for an owner, with the channel for its reply.
 pub struct Message {
-    pub order: Order,
+    pub order: AgentCommand,
     pub responder: Responder,
 }
 
@@ -118,7 +118,7 @@ pub fn start(world: &Shared, node: NodeId) {
     });
     world.kernel.spawn(process, async move {
         // Adopt before serving or reporting, so that replies include the previous agent's VMs.
-        agent.hear_recovery(agent.recovery_term()).await;
+        agent.record_recovery(agent.recovery_term()).await;
         adopt(&agent).await;
         listen(&agent);
         let watching = heartbeat::run(Rc::clone(&agent));
@@ -156,7 +156,7 @@ fn listen(agent: &This) {
 }
 
 /// Passes a command to the owner of its VM.
-async fn take(this: This, order: Order, responder: Responder) {
+async fn take(this: This, order: AgentCommand, responder: Responder) {
     if let Err(refusal) = order.stamped.check_boot(order.vm, this.boot) {
         return responder.answer(Err(this.refuse(refusal)));
     }
@@ -274,9 +274,9 @@ impl Agent {
     }
 
     /// Rejects a deposed leader's command before it has any effect.
-    async fn check_term(&self, order: &Order) -> Result<(), Status> {
+    async fn check_term(&self, order: &AgentCommand) -> Result<(), Status> {
         let (term, word) = (order.stamped.term, order.stamped.order.word());
-        let seen = self.hear(term).await.map_err(|()| {
+        let seen = self.record_term(term).await.map_err(|()| {
             Status::new(Code::Unavailable, "cannot persist the term; nothing was done, try again")
         })?;
         match term < seen {
@@ -286,21 +286,21 @@ impl Agent {
     }
 
     /// Records a term, and returns the highest known term once that is durable.
-    pub async fn hear(&self, term: u64) -> Result<u64, ()> {
-        let due = self.terms.borrow_mut().hear(term);
+    pub async fn record_term(&self, term: u64) -> Result<u64, ()> {
+        let due = self.terms.borrow_mut().record_term(term);
         if let Some(highest) = due {
             self.sync().await?;
             self.world.runtime(self.node, |runtime| runtime.term = runtime.term.max(highest));
             self.terms.borrow_mut().note(highest);
         }
         let highest = self.terms.borrow().highest();
-        self.world.oracle.borrow_mut().heard(self.node, self.boot, highest);
+        self.world.oracle.borrow_mut().record_term(self.node, self.boot, highest);
         Ok(highest)
     }
 
     /// Simulates the latency of a durable write. Fails if the disk refuses it.
     pub async fn sync(&self) -> Result<(), ()> {
-        let takes = self.world.chance.borrow_mut().within(MS, 6 * MS);
+        let takes = self.world.shared_rng.borrow_mut().within(MS, 6 * MS);
         self.world.sleep(self.host(), takes).await;
         match self.world.runtime(self.node, |runtime| runtime.full) {
             true => Err(()),
@@ -351,9 +351,9 @@ impl Agent {
 
     // --- the session ---
 
-    pub fn standing(&self) -> Standing {
+    pub fn admission_state(&self) -> AdmissionState {
         let (session, now) = (self.session.borrow(), self.stamp());
-        Standing {
+        AdmissionState {
             term: self.terms.borrow().highest(),
             lease_live: session.lease.is_live(now),
             contact_recent: is_recent(session.last_contact, now, session.lease_ms),

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bellwether_agent_core::{
-    Answer, Incarnation, Machine, Order as What, SealedState, Stamped, Standing,
+    AdmissionState, AgentCommand as What, Answer, Incarnation, Machine, SealedState, Stamped,
 };
 use bellwether_agent_steps::Done;
 use bellwether_types::{Arbiter, Epoch};
@@ -12,7 +12,7 @@ use futures::future::Either;
 use super::host::{Body, VmHost};
 use super::{Message, STATUS_INTERVAL};
 use crate::sync::first;
-use crate::wire::{Code, Order, OrderReply, Response, Status};
+use crate::wire::{AgentCommand, Code, CommandReply, Response, Status};
 use crate::world::Record;
 
 pub type Owner = bellwether_agent_steps::Owner<VmHost>;
@@ -33,17 +33,17 @@ pub async fn run(mut owner: Owner) {
         match first(first(inbox.pop(), exit), tick).await {
             Either::Left(Either::Left(message)) => serve(&mut owner, message).await,
             Either::Left(Either::Right(())) => owner.exited().await,
-            Either::Right(()) => owner.look().await,
+            Either::Right(()) => owner.poll_vmm().await,
         }
     }
 }
 
 async fn serve(owner: &mut Owner, Message { order, responder }: Message) {
-    let result = owner.obey(&order).await.map(|done| match done {
+    let result = owner.execute_command(&order).await.map(|done| match done {
         Done::Answer(Answer::Released { reason }) => {
-            OrderReply::Released { reason, boot_id: owner.host.agent.boot }
+            CommandReply::Released { reason, boot_id: owner.host.agent.boot }
         }
-        Done::Answer(answer) => OrderReply::Answer(answer),
+        Done::Answer(answer) => CommandReply::Answer(answer),
         Done::Other(reply) => reply,
     });
     owner.publish();
@@ -61,7 +61,7 @@ pub async fn adopt(owner: &mut Owner, record: Record) {
     found.may_have_run = record.may_have_run;
     found.claiming = record.claiming;
     found.claimed_from = record.claimed_from;
-    found.sealed = record.sealed.clone().map(SealedState::told_again);
+    found.sealed = record.sealed.clone().map(SealedState::without_timings);
     found.uncertain = true;
     let home = record.home;
     host.body = Some(Body { record, process, loaded_file: None });
@@ -74,10 +74,10 @@ pub async fn adopt(owner: &mut Owner, record: Record) {
 
 impl VmHost {
     /// Reports to the oracle the guarantees that this reply gives.
-    fn promise(&self, order: &Order, result: &Result<OrderReply, Status>) {
+    fn promise(&self, order: &AgentCommand, result: &Result<CommandReply, Status>) {
         let starts = matches!(order.stamped.order, What::Activate { .. } | What::ClaimBack { .. });
         let gone = match result {
-            Ok(OrderReply::Released { .. }) => true,
+            Ok(CommandReply::Released { .. }) => true,
             // For any other command, ABORTED is an ordinary refusal (`agent.proto`).
             Err(status) => status.code == Code::Aborted && starts,
             _ => false,
@@ -103,7 +103,7 @@ impl VmHost {
         let what = What::Prepare { arbiter: Arbiter::Storage };
         let boot = self.agent.boot;
         let again = Stamped { term: u64::MAX / 2, task: 0, epoch, boot, order: what };
-        let standing = Standing { lease_live: true, contact_recent: true, term: 0 };
-        Machine::new(self.vm, durable.unwrap_or_default()).admit(&again, standing).is_err()
+        let admission_state = AdmissionState { lease_live: true, contact_recent: true, term: 0 };
+        Machine::new(self.vm, durable.unwrap_or_default()).admit(&again, admission_state).is_err()
     }
 }

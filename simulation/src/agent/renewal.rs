@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_agent_core::{LeaseAnswer, Observation, Pulse, Rotation, TRIAL_TIMEOUT_DIVISOR};
+use bellwether_agent_core::{LeaseAnswer, Observation, PROBE_TIMEOUT_DIVISOR, Pulse, Rotation};
 use bellwether_core::command::Registration;
 use bellwether_core::observe::VmReport;
 use bellwether_types::{BootId, VmId};
@@ -143,7 +143,7 @@ impl Renewal {
     /// If a probe is due, renews through the home controller and stays with it.
     async fn try_home(&mut self) {
         let Some(&home) = self.rotation.begin_trial() else { return };
-        let at_most = self.answer_max() / Nanos::from(TRIAL_TIMEOUT_DIVISOR);
+        let at_most = self.answer_max() / Nanos::from(PROBE_TIMEOUT_DIVISOR);
         if self.renew_through(home, at_most).await == Some(false) {
             self.rotation.pass_trial();
             self.agent.world.hit("home", "moved");
@@ -171,7 +171,7 @@ impl Renewal {
             return None;
         }
         // The term takes effect even if it cannot be persisted.
-        let _logged = self.agent.hear(term).await;
+        let _logged = self.agent.record_term(term).await;
         if register {
             return Some(true);
         }

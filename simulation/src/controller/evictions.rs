@@ -19,15 +19,15 @@ const COMMAND_MAX: Nanos = 10 * SECOND;
 
 impl super::Controller {
     /// A renewal names the client of its boot.
-    pub(super) async fn hear_ceph(&self, node: NodeId, boot_id: BootId) {
+    pub(super) async fn record_ceph_client(&self, node: NodeId, boot_id: BootId) {
         if !self.world.cluster.is_ceph {
             return;
         }
         let (high, low) = boot_id.uuid().as_u64_pair();
         let (fsid, clients) = (String::new(), vec![high.rotate_left(32) ^ low]);
         let report = CephReport { boot_id, fsid, clients, can_evict: true };
-        self.observed.borrow_mut().evictions.hear(node, Some(report));
-        let news = self.observed.borrow().evictions.news(&self.state());
+        self.observed.borrow_mut().evictions.record_report(node, Some(report));
+        let news = self.observed.borrow().evictions.client_updates(&self.state());
         for change in news {
             let _found_again = self.propose(change).await;
         }

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bellwether_agent_core::{Order as What, Stamped};
+use bellwether_agent_core::{AgentCommand as What, Stamped};
 use bellwether_controller_steps as steps;
 use bellwether_controller_steps::{Executor, Leader as _, Rounds, TICK};
 use bellwether_core::command::Change;
@@ -15,11 +15,11 @@ use bellwether_core::reconcile::{Stray, strays};
 use bellwether_core::{Observed, State, Task, Timing, version};
 use bellwether_types::{TaskId, WatchdogTiming};
 
-use super::orders::{Orders, SHORT, send};
-use super::{This, evictions, switches};
+use super::commands::{Commands, SHORT, send};
+use super::{This, evictions, fence_devices};
 use crate::kernel::{TaskNo, nanos};
 use crate::sync::{Queue, all, first};
-use crate::wire::{Details, Order};
+use crate::wire::{AgentCommand, Details};
 
 /// One period of leadership, identified by its term.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ pub async fn run(this: This) {
                     observed.forget();
                     observed.leader_timing = Some(leader_timing);
                 });
-                switches::learn(&this);
+                fence_devices::learn(&this);
                 recover(&this, term).await;
                 let mut leader = Leader::new(&this, term);
                 crate::rotation::lead::start(
@@ -106,14 +106,14 @@ impl Leader {
 
     async fn lead(&mut self) {
         while self.leadership.still_leads() {
-            let news = self.leadership.news();
+            let news = self.leadership.next_change();
             if self.rounds.run().await {
                 self.carry_on();
                 self.clear_strays();
                 self.maintain();
                 // In the product a lost controller is told to exit, and agents refuse its evictions.
                 if !self.this.world.recovery.borrow().is_lost(self.this.id) {
-                    switches::look(&self.this);
+                    fence_devices::look(&self.this);
                     evictions::look(&self.this);
                 }
             }
@@ -181,13 +181,13 @@ impl Leadership {
     async fn order(&self, stray: Stray, order: What, details: Details) -> Result<(), String> {
         let boot = self.this.boot_of(stray.node);
         let stamped = Stamped { term: self.term, task: 0, epoch: stray.epoch, boot, order };
-        let order = Order { vm: stray.vm, stamped, details };
+        let order = AgentCommand { vm: stray.vm, stamped, details };
         send(&self.this, stray.node, order, SHORT).await.map(drop).map_err(|status| status.message)
     }
 }
 
 impl steps::Leader for Leadership {
-    type Agents = Orders;
+    type Agents = Commands;
 
     fn term(&self) -> u64 {
         self.term
@@ -217,7 +217,7 @@ impl steps::Leader for Leadership {
         self.this.note(change);
     }
 
-    fn news(&self) -> impl Future<Output = ()> + use<> {
+    fn next_change(&self) -> impl Future<Output = ()> + use<> {
         let (states, reports) = (&self.this.raft.changed, &self.this.reports);
         let news =
             first(states.changed_since(states.version()), reports.changed_since(reports.version()));
@@ -245,8 +245,8 @@ impl steps::Leader for Leadership {
         all(proposals.into_iter()).await.into_iter().collect()
     }
 
-    fn agents(&self, task: &Task) -> Orders {
-        Orders::new(self, task)
+    fn agents(&self, task: &Task) -> Commands {
+        Commands::new(self, task)
     }
 
     async fn release_stray(&self, stray: Stray) -> Result<(), String> {

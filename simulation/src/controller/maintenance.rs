@@ -12,7 +12,7 @@ use crate::net::Address;
 
 impl Leadership {
     fn reach(&self, node: NodeId) -> Result<(), String> {
-        match self.this.world.net.hears(self.this.host(), Address::Agent(node)) {
+        match self.this.world.net.can_reach(self.this.host(), Address::Agent(node)) {
             true => Ok(()),
             false => Err("its agent does not answer".into()),
         }

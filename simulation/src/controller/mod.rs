@@ -2,12 +2,12 @@
 //!
 //! It decides with the functions of `bellwether-core`, and leads with the code of `bellwether-controller-steps`.
 
+mod commands;
 mod evictions;
+mod fence_devices;
 mod lead;
 mod leading;
 mod maintenance;
-mod orders;
-mod switches;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,7 +23,7 @@ use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
 use crate::net::{Address, Responder};
 use crate::raft::{DiskFault, Message, Parts, ProposeError, Raft};
 use crate::sync::{Queue, Signal, within};
-use crate::wire::{Api, ApiCall, ApiReply, Code, Details, Order, Request, Response, Status};
+use crate::wire::{AgentCommand, Api, ApiCall, ApiReply, Code, Details, Request, Response, Status};
 use crate::world::Shared;
 use crate::{crashes, faults, rotation};
 
@@ -33,7 +33,7 @@ pub use leading::Leading;
 /// How long a request waits for an election to end.
 const ELECTION_WAIT_MAX: Nanos = 5 * SECOND;
 /// The timeout of a forwarded request.
-const PASSED_ON_MAX: Nanos = 30 * SECOND;
+const FORWARD_TIMEOUT: Nanos = 30 * SECOND;
 
 /// The delay before systemd restarts a controller (`deploy/systemd`).
 const RESTART: Nanos = SECOND;
@@ -114,7 +114,7 @@ pub fn kill(world: &Shared, id: u64) {
     if let Some(process) = process
         && world.kernel.end_process(process)
     {
-        world.disk(id).borrow_mut().crash(&mut world.chance.borrow_mut());
+        world.disk(id).borrow_mut().crash(&mut world.shared_rng.borrow_mut());
     }
 }
 
@@ -174,7 +174,7 @@ async fn serve(this: This, api: Api, responder: Responder) {
             let request = Request::Api(Box::new(Api { forwarded: true, ..api }));
             let net = this.world.net.clone();
             let to = Address::Controller(leader);
-            responder.relay(net.call(host, to, request, PASSED_ON_MAX).await);
+            responder.relay(net.call(host, to, request, FORWARD_TIMEOUT).await);
         }
         Some(_) => responder.answer(Err(not_started("the leader has just changed"))),
     }
@@ -270,10 +270,10 @@ impl Controller {
                 };
                 crate::sites::withhold_grants(&self.world, term, &mut grants);
                 if !register {
-                    self.hear_ceph(node, boot_id).await;
+                    self.record_ceph_client(node, boot_id).await;
                 }
                 let capabilities = self.world.capabilities_of(node.0);
-                let news = self.state().capability_news(node, boot_id, capabilities);
+                let news = self.state().capability_update(node, boot_id, capabilities);
                 if let Some(change) = news.filter(|_| !register) {
                     self.commit(change).await?;
                 }
@@ -345,7 +345,7 @@ impl Controller {
     }
 
     async fn pause_guest(&self, vm: VmId, paused: bool) -> Result<(), Status> {
-        use bellwether_agent_core::{Order as What, Stamped};
+        use bellwether_agent_core::{AgentCommand as What, Stamped};
         let runner = match self.state().vms.get(&vm).map(|vm| vm.place.clone()) {
             Some(Place::Runner(runner)) => runner,
             _ => return Err(Status::new(Code::FailedPrecondition, "it is not running")),
@@ -354,7 +354,7 @@ impl Controller {
         let order = if paused { What::Pause } else { What::Resume };
         let boot = self.boot_of(runner.node);
         let stamped = Stamped { term, task: 0, epoch: runner.epoch, boot, order };
-        let order = Order { vm, stamped, details: Details::Plain };
+        let order = AgentCommand { vm, stamped, details: Details::Plain };
         let to = Address::Agent(runner.node);
         let request = Request::Order(Box::new(order));
         let net = self.world.net.clone();

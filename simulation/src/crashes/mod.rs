@@ -18,7 +18,7 @@ pub use kinds::{Case, cases};
 
 use crate::faults;
 use crate::kernel::{MS, Nanos};
-use crate::run::{Line, Verdict, run_in};
+use crate::run::{Line, RunResult, run_in};
 use crate::scenario::{Fault, Scenario};
 use crate::script::Script;
 use crate::search::caught;
@@ -178,12 +178,12 @@ fn play_in(
     let run = caught("panic", || run_in(Rc::clone(&world), &scenario, arm));
     let trigger = world.trigger.take().unwrap_or_default();
     let what = match &run.verdict {
-        Verdict::Broken { what, .. } => Some(what.clone()),
-        Verdict::Held if may_fail || trigger.at.is_some() => trigger.unreached(),
-        Verdict::Held if !world.committed(&is_done) => {
+        RunResult::Broken { what, .. } => Some(what.clone()),
+        RunResult::Held if may_fail || trigger.at.is_some() => trigger.unreached(),
+        RunResult::Held if !world.committed(&is_done) => {
             Some("no such task has succeeded".to_owned())
         }
-        Verdict::Held => {
+        RunResult::Held => {
             script.judge(&run).unmet.first().map(|it| format!("`{}`, but {}", it.expected, it.seen))
         }
     };

@@ -30,11 +30,11 @@ impl Agent {
         self.world.recovery.borrow().known.get(&self.node).copied().unwrap_or(0)
     }
 
-    pub async fn hear_recovery(&self, term: u64) {
+    pub async fn record_recovery(&self, term: u64) {
         if term > 0 {
             self.world.recovery.borrow_mut().known.insert(self.node, term);
             // The term takes effect even if it cannot be persisted.
-            let _logged = self.hear(term).await;
+            let _logged = self.record_term(term).await;
         }
     }
 
@@ -43,7 +43,7 @@ impl Agent {
         let term = self.world.recovery.borrow().on_storage;
         if term > self.recovery_term() && self.on_storage(|_| ()).await.is_ok() {
             self.world.hit("recovery", "notice read from the storage");
-            self.hear_recovery(term).await;
+            self.record_recovery(term).await;
         }
     }
 
@@ -57,7 +57,7 @@ impl Agent {
     pub async fn serve_recovery(&self, call: Call) -> Result<Response, Status> {
         let reply = match call {
             Call::Announce { term } => {
-                self.hear_recovery(term).await;
+                self.record_recovery(term).await;
                 self.on_storage(|_| ()).await?;
                 self.world.recovery.borrow_mut().on_storage = term;
                 Reply::Announced

@@ -18,11 +18,11 @@ use bellwether_core::{Outcome, Place, State, version};
 use bellwether_types::MemberRole;
 
 use self::member::{Identity, Member};
-use crate::admin::{self, HOST, Told};
+use crate::admin::{self, AdminReply, HOST};
 use crate::faults;
 use crate::kernel::MS;
 use crate::rng::Rng;
-use crate::run::{Run, Verdict, run_in, spawn_admin};
+use crate::run::{Run, RunResult, run_in, spawn_admin};
 use crate::scenario::{Cluster, Event, Fault, Request, Scenario};
 use crate::wire::ApiCall;
 use crate::world::{Shared, World};
@@ -141,7 +141,7 @@ pub fn run(seed: u64) -> Run {
         Event::Request(_) => true,
     });
     let mut result = run_with(&scenario, |world| spawn_admin(world, administer(Rc::clone(world))));
-    if let Verdict::Broken { what, .. } = &mut result.verdict {
+    if let RunResult::Broken { what, .. } = &mut result.verdict {
         *what = format!("{GROUP}: {what}");
     }
     result
@@ -178,7 +178,8 @@ async fn administer(world: Shared) {
         let Some((name, call)) = world.committed(|state| request(&world, state, &mut rng)) else {
             continue;
         };
-        if matches!(admin::ask(&world, call).await, Told::Done(it) if it != Outcome::Unchanged) {
+        if matches!(admin::ask(&world, call).await, AdminReply::Done(it) if it != Outcome::Unchanged)
+        {
             world.hit(GROUP, name);
         }
     }
@@ -266,7 +267,7 @@ fn plan_fault(world: &Shared, aimed_at: Stage) {
 }
 
 /// Describes the CA problem that keeps the cluster from converging, if any.
-pub(crate) fn unrest(world: &World, state: &State) -> Option<String> {
+pub(crate) fn why_not_converged(world: &World, state: &State) -> Option<String> {
     if let Some((task, phase)) = stage(state) {
         let (phase, missing) = (phase.as_str(), state.rotation_waits_for());
         return Some(format!("rotation {task} is stuck at {phase}, and waits for {missing:?}"));
@@ -288,7 +289,7 @@ mod tests {
         let mut coverage = Coverage::default();
         for seed in (1..=128).filter(|seed| takes_part(*seed)) {
             let result = run(seed);
-            assert_eq!(result.verdict, Verdict::Held, "replay: cargo xtask sim --seed {seed}");
+            assert_eq!(result.verdict, RunResult::Held, "replay: cargo xtask sim --seed {seed}");
             coverage.merge(&result.coverage);
         }
         assert!(coverage.count(GROUP, "done") >= 4);
@@ -310,7 +311,7 @@ mod tests {
         };
         let result =
             run_with(&scenario, |world| spawn_admin(world, confirm_falsely(Rc::clone(world))));
-        let Verdict::Broken { what, .. } = result.verdict else { panic!("nothing was caught") };
+        let RunResult::Broken { what, .. } = result.verdict else { panic!("nothing was caught") };
         assert!(what.ends_with("is shut out: agent 3 does not trust ca-1"), "{what}");
     }
 }

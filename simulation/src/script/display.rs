@@ -215,7 +215,7 @@ impl fmt::Display for Fault {
 }
 
 fn write_process_fault(fault: &Fault, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let (deed, for_ms) = match fault {
+    let (parse_event, for_ms) = match fault {
         Fault::KillAgent { node, for_ms } => (format!("kill agent n{node}"), *for_ms),
         Fault::KillFencer { node, for_ms } => (format!("kill fencer n{node}"), *for_ms),
         Fault::KillController { id, for_ms } => (format!("kill controller n{id}"), *for_ms),
@@ -229,5 +229,5 @@ fn write_process_fault(fault: &Fault, f: &mut fmt::Formatter<'_>) -> fmt::Result
         Fault::GuestShutdown { vm } => (format!("halt guest {vm}"), FOREVER_MS),
         _ => (String::new(), FOREVER_MS),
     };
-    write!(f, "{deed}{}", lasting(for_ms))
+    write!(f, "{parse_event}{}", lasting(for_ms))
 }

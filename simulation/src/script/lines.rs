@@ -5,13 +5,13 @@ use std::fmt;
 
 use bellwether_types::text::{excerpt, shorten};
 
-use super::deeds::{deed, rule, settings};
+use super::events::{parse_event, rule, settings};
 use super::expect::{Expectation, expectation};
 use super::words::{FOREVER_MS, Result, Words, duration_ms, memory_mib, number};
 use super::{Recorded, Script};
 use crate::scenario::{
-    Cluster, Equipment, Event, Fault, NodeSize, Opening, PowerSwitch, Scenario, Timed, VmSetup,
-    Watchdog,
+    Cluster, Equipment, Event, Fault, FenceDeviceBehaviour, NodeSize, Opening, Scenario, Timed,
+    VmSetup, Watchdog,
 };
 use crate::storage::StorageKind;
 
@@ -19,7 +19,7 @@ use crate::storage::StorageKind;
 const NODES_MAX: u64 = 64;
 const VMS_MAX: usize = 1_000;
 /// The default time for which a scenario continues after its last event.
-const AFTERWARDS_MS: u64 = 60_000;
+const RUN_ON_MS: u64 = 60_000;
 
 /// The maximum length of an error message.
 const ERROR_CHARS_MAX: usize = 600;
@@ -184,7 +184,7 @@ impl Reader {
             "vm" => self.vm(&mut words)?,
             "at" => {
                 let at_ms = duration_ms(words.take("a time")?)?;
-                let event = deed(&mut words, &mut self.known)?;
+                let event = parse_event(&mut words, &mut self.known)?;
                 self.events.push(Timed { at_ms, event });
             }
             "until" => self.until_ms = Some(duration_ms(words.take("a time")?)?),
@@ -253,7 +253,7 @@ impl Reader {
     fn finish(mut self, recorded: Option<Recorded>) -> Result<Script> {
         self.events.sort_by_key(|timed| timed.at_ms);
         let last = self.events.iter().map(ends_at).max().unwrap_or(0);
-        let until_ms = self.until_ms.unwrap_or(last + AFTERWARDS_MS);
+        let until_ms = self.until_ms.unwrap_or(last + RUN_ON_MS);
         if let Some(late) = self.events.iter().find(|timed| timed.at_ms >= until_ms) {
             return Err(format!("`{late}` happens after the end; raise `until`"));
         }
@@ -351,13 +351,13 @@ fn watchdog(text: &str) -> Result<Option<Watchdog>> {
     }
 }
 
-fn switch(word: &str) -> Result<Option<PowerSwitch>> {
+fn switch(word: &str) -> Result<Option<FenceDeviceBehaviour>> {
     match word {
         "none" => Ok(None),
-        "works" => Ok(Some(PowerSwitch::Works)),
-        "fails" => Ok(Some(PowerSwitch::Fails)),
-        "hangs" => Ok(Some(PowerSwitch::Hangs)),
-        "lies" => Ok(Some(PowerSwitch::Lies)),
+        "works" => Ok(Some(FenceDeviceBehaviour::Works)),
+        "fails" => Ok(Some(FenceDeviceBehaviour::Fails)),
+        "hangs" => Ok(Some(FenceDeviceBehaviour::Hangs)),
+        "lies" => Ok(Some(FenceDeviceBehaviour::Lies)),
         other => Err(format!("`switch {other}`: write works, fails, hangs, lies or none")),
     }
 }

@@ -13,8 +13,8 @@
 //! # Ok::<(), bellwether_simulation::script::ParseError>(())
 //! ```
 
-mod deeds;
 mod display;
+mod events;
 mod expect;
 mod lines;
 mod released;
@@ -26,7 +26,7 @@ use std::fmt::Write;
 pub use expect::Expectation;
 pub use lines::ParseError;
 
-use crate::run::{Line, Run, Verdict};
+use crate::run::{Line, Run, RunResult};
 use crate::scenario::Scenario;
 use crate::search::run_caught;
 use expect::Evidence;
@@ -113,8 +113,8 @@ impl Script {
             Some(Unmet { line: expectation.line, expected: expectation.text.clone(), seen })
         });
         let broken = match &run.verdict {
-            Verdict::Held => None,
-            Verdict::Broken { what, .. } => Some(what.clone()),
+            RunResult::Held => None,
+            RunResult::Broken { what, .. } => Some(what.clone()),
         };
         Played {
             unmet: unmet.collect(),
@@ -170,7 +170,7 @@ fn told(line: &Line) -> Option<Line> {
 /// Logs an attempt only once if it is repeated for the same reason.
 fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
     let mut told: BTreeMap<String, String> = BTreeMap::new();
-    let mut is_news = |line: &Line| {
+    let mut is_new = |line: &Line| {
         let (vm, rest) = line.text.split_once(" is placed on ").unwrap_or_default();
         if line.source == "place" {
             let last = told.insert(vm.to_owned(), rest.to_owned());
@@ -183,7 +183,7 @@ fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
         }
         true
     };
-    lines.filter(|line| is_news(line)).collect()
+    lines.filter(|line| is_new(line)).collect()
 }
 
 /// Times are given in tenths of a second. That is enough for readers, and small timing changes leave the files alone.

@@ -7,11 +7,11 @@ use bellwether_core::{Task, TaskKind};
 use super::events::{self, Event};
 use super::oracle::Oracle;
 use super::pair::Pair;
-use super::{ID, NAMES, come_to_rest, now, run_with, wait};
+use super::{ID, NAMES, await_convergence, now, run_with, wait};
 use crate::crashes::{At, Case, Crash, Failure, LEADER, PREPARATION_MS, Played, Trigger, WORK};
 use crate::kernel::{MS, Nanos};
 use crate::rng::Rng;
-use crate::run::Verdict;
+use crate::run::RunResult;
 use crate::search::caught;
 
 const EAST: usize = 0;
@@ -52,7 +52,7 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
         world.trigger.replace(Some(Trigger::new(at)));
         events::happen(pair, site, event.clone());
         let busy: Nanos = if has_witness { OUTAGE_MS * MS } else { 0 };
-        let ended = oracle.advance(pair, busy).and_then(|()| come_to_rest(pair, oracle));
+        let ended = oracle.advance(pair, busy).and_then(|()| await_convergence(pair, oracle));
         trigger = world.trigger.take().unwrap_or_default();
         ended?;
         let may_fail = at.is_some_and(|(step, crash)| match event {
@@ -74,8 +74,8 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
     };
     let run = caught("panic", || run_with(1, (cluster, has_witness), drive));
     let what = match run.verdict {
-        Verdict::Broken { what, .. } => Some(what),
-        Verdict::Held => trigger.unreached(),
+        RunResult::Broken { what, .. } => Some(what),
+        RunResult::Held => trigger.unreached(),
     };
     (trigger.steps, what.map(|what| Failure { what, log: run.log }))
 }

@@ -19,7 +19,7 @@ use crate::work::{Task, step};
 pub const COLD: &str = "cold";
 const GENERATION_STEP: &str = "generation";
 const TAKEN_STEP: &str = "take the ownership";
-const HINDRANCE_MS_MAX: u64 = 15_000;
+const BLOCKED_WAIT_MS_MAX: u64 = 15_000;
 
 impl Lead {
     pub async fn run_job(&self, running: &Running<Task>, task: &Task, message: &str) -> Result<()> {
@@ -53,11 +53,11 @@ impl Lead {
         task: &Task,
         is_cold: bool,
     ) -> Result<Replication> {
-        let deadline = self.now_ms() + HINDRANCE_MS_MAX;
+        let deadline = self.now_ms() + BLOCKED_WAIT_MS_MAX;
         loop {
             let own = self.own()?;
             steps::refusal(&self.state(), &own, is_cold).map(refused).map_or(Ok(()), Err)?;
-            match running.awaited(task).map(|it| it.text).or_else(|| steps::hindrance(&own)) {
+            match running.awaited(task).map(|it| it.text).or_else(|| steps::blocker(&own)) {
                 None => return Ok(own),
                 Some(why) if self.now_ms() >= deadline => return Err(refused(why)),
                 Some(_) => self.sleep(Duration::from_millis(100)).await,

@@ -26,11 +26,11 @@ use oracle::Oracle;
 pub(crate) use pair::Pair;
 use pair::{Files, Site};
 
-use crate::admin::{self, Told};
+use crate::admin::{self, AdminReply};
 use crate::coverage::Coverage;
 use crate::kernel::{MS, Nanos, SECOND};
 use crate::rng::Rng;
-use crate::run::{self, Line, Run, Verdict};
+use crate::run::{self, Line, Run, RunResult};
 use crate::scenario::{Cluster, Opening, Request, Scenario};
 use crate::wire::ApiCall;
 use crate::world::World;
@@ -150,7 +150,7 @@ fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), String> {
     });
     wait(pair, || told.borrow().is_some())?;
     match told.take() {
-        Some(Told::Done(_)) => Ok(()),
+        Some(AdminReply::Done(_)) => Ok(()),
         other => Err(format!("sites: a change of the setup ended with {other:?}")),
     }
 }
@@ -212,10 +212,10 @@ fn drive(pair: &Rc<Pair>, oracle: &mut Oracle, rng: &mut Rng) -> Result<(), Stri
         kernel.at(begun + at_ms * MS, move |_| events::happen(&there, index, event));
     }
     oracle.advance(pair, events::FAULTS_MS * MS)?;
-    come_to_rest(pair, oracle)
+    await_convergence(pair, oracle)
 }
 
-fn come_to_rest(pair: &Pair, oracle: &mut Oracle) -> Result<(), String> {
+fn await_convergence(pair: &Pair, oracle: &mut Oracle) -> Result<(), String> {
     pair.trouble_permille.set(0);
     pair.cut_until.iter().for_each(|until| until.set(0));
     pair.sites.iter().for_each(|site| crate::faults::heal(&site.world));
@@ -223,10 +223,10 @@ fn come_to_rest(pair: &Pair, oracle: &mut Oracle) -> Result<(), String> {
     let mut was_at_rest = false;
     loop {
         oracle.advance(pair, REST)?;
-        match oracle::unrest(pair) {
+        match oracle::why_not_converged(pair) {
             None if was_at_rest => return Ok(()),
             Some(why) if now(pair) >= end => return Err(format!("sites: liveness: {why}")),
-            unrest => was_at_rest = unrest.is_none(),
+            why_not_converged => was_at_rest = why_not_converged.is_none(),
         }
         for site in pair.sites.iter().filter(|_| !was_at_rest) {
             run::ask_for_each_node(&site.world, |node| Request::Unquarantine { node });
@@ -238,8 +238,8 @@ fn report(pair: &Pair, result: Result<(), String>) -> Run {
     let virtual_ms = now(pair) / MS;
     let mut run = Run {
         verdict: match result {
-            Ok(()) => Verdict::Held,
-            Err(what) => Verdict::Broken { at_ms: virtual_ms, what },
+            Ok(()) => RunResult::Held,
+            Err(what) => RunResult::Broken { at_ms: virtual_ms, what },
         },
         log: Vec::new(),
         trace_hash: 0,

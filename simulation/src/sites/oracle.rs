@@ -149,7 +149,7 @@ impl Oracle {
 }
 
 /// The reason why the sites have not converged to an owner and its replica, if any.
-pub fn unrest(pair: &Pair) -> Option<String> {
+pub fn why_not_converged(pair: &Pair) -> Option<String> {
     let [one, other] = pair.sites.each_ref().map(|site| replication(site).ok());
     let (one, other) = (one?, other?);
     let is_settled = |owner: &Replication, replica: &Replication, site: &Site| {
@@ -164,5 +164,5 @@ pub fn unrest(pair: &Pair) -> Option<String> {
     if !is_settled(&one, &other, &pair.sites[1]) && !is_settled(&other, &one, &pair.sites[0]) {
         return Some(format!("the sites have not settled: {one:?} and {other:?}"));
     }
-    pair.sites.iter().find_map(|site| run::unrest(&site.world))
+    pair.sites.iter().find_map(|site| run::why_not_converged(&site.world))
 }

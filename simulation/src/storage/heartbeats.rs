@@ -27,7 +27,7 @@ impl Storage {
         promise.wait().await?;
         self.ask(host, move |server| {
             server.check()?;
-            Ok(server.pulse_beside(node))
+            Ok(server.highest_other_pulse(node))
         })
         .await
     }
@@ -37,18 +37,18 @@ impl Server {
     fn beat(&mut self, node: NodeId, pulse: Option<Pulse>, now: Nanos) {
         let others: Vec<NodeId> =
             self.heartbeats.keys().copied().filter(|it| *it != node).collect();
-        let before: Vec<_> = others.iter().map(|other| self.pulse_beside(*other)).collect();
+        let before: Vec<_> = others.iter().map(|other| self.highest_other_pulse(*other)).collect();
         self.heartbeats.insert(node, pulse);
         *self.beats.entry(node).or_default() += 1;
         for (other, before) in others.into_iter().zip(before) {
-            if self.pulse_beside(other) > before {
+            if self.highest_other_pulse(other) > before {
                 self.pulse_rose.insert(other, now);
             }
         }
     }
 
     /// The highest pulse in the heartbeats of all other nodes.
-    fn pulse_beside(&self, node: NodeId) -> Option<Pulse> {
+    fn highest_other_pulse(&self, node: NodeId) -> Option<Pulse> {
         let others = self.heartbeats.iter().filter(|(other, _)| **other != node);
         others.filter_map(|(_, pulse)| *pulse).max()
     }

@@ -22,14 +22,15 @@ impl Vmm {
     pub(super) fn reach(&self, to: Attempt) -> Result<ProcId, Status> {
         let oracle = self.world.oracle.borrow();
         let mut vmms = oracle.vmms.iter().filter(|(process, fact)| {
-            (fact.vm, fact.node, fact.home) == (self.vm, to.node, to.epoch) && self.hears(**process)
+            (fact.vm, fact.node, fact.home) == (self.vm, to.node, to.epoch)
+                && self.can_reach(**process)
         });
         let unreachable = || status(Code::FailedPrecondition, "cannot reach the destination");
         vmms.next().map(|(process, _)| *process).ok_or_else(unreachable)
     }
 
-    fn hears(&self, peer: ProcId) -> bool {
-        self.world.net.hears(self.host(), Address::Vmm(peer))
+    fn can_reach(&self, peer: ProcId) -> bool {
+        self.world.net.can_reach(self.host(), Address::Vmm(peer))
     }
 
     /// Replies as soon as the guest is paused. The rest arrives later, or never.
@@ -48,7 +49,7 @@ impl Vmm {
         let this = Rc::clone(self);
         self.world.kernel.spawn(self.process, async move {
             this.takes(MS, 300 * MS).await;
-            if this.hears(peer) {
+            if this.can_reach(peer) {
                 this.world.received.borrow_mut().insert(peer, state);
             }
         });

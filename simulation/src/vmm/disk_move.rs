@@ -88,7 +88,7 @@ impl Vmm {
         self.interrupt_move()?;
         let claim = self.claim_stamp()?;
         let stamps = (self.take(to.clone(), 0).await?, claim);
-        let takes = self.world.chance.borrow_mut().within(10 * MS, 3 * SECOND);
+        let takes = self.world.shared_rng.borrow_mut().within(10 * MS, 3 * SECOND);
         let copied_at = self.world.kernel.now() + takes;
         self.state.borrow_mut().disk.moving =
             Some(Moving { to, stamps, copied_at, is_held: false });

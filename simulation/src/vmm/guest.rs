@@ -1,6 +1,6 @@
 //! Enforcement of the lease page, and the guest, which runs while the gate is open.
 
-use bellwether_lease::{LeaseView, Verdict, judge};
+use bellwether_lease::{LeaseValidity, LeaseView, judge};
 use bellwether_types::Arbiter;
 
 use super::{GUEST_PACE, Hold, PAGE_POLL, PAGE_POLL_EXPIRED, Phase, This, Vmm, lapse};
@@ -15,7 +15,7 @@ impl Vmm {
         })
     }
 
-    fn verdict(&self) -> Verdict {
+    fn verdict(&self) -> LeaseValidity {
         let (arbiter, epoch) = {
             let state = self.state.borrow();
             (state.arbiter, self.epoch().0)
@@ -27,19 +27,19 @@ impl Vmm {
         judge(arbiter, epoch, Some(self.page()), self.world.kernel.boottime(self.host()))
     }
 
-    pub(super) fn enforce(&self) -> Verdict {
+    pub(super) fn enforce(&self) -> LeaseValidity {
         let verdict = self.verdict();
         let (runs, held) = {
             let state = self.state.borrow();
             (state.phase == Phase::Running, state.holds.contains(&Hold::Lease))
         };
-        match verdict == Verdict::Expired {
+        match verdict == LeaseValidity::Expired {
             true if runs => self.world.hit("agent", "lease page held"),
             false if runs && held => self.world.hit("agent", "lease came back"),
             _ => {}
         }
-        self.set_hold(Hold::Lease, verdict == Verdict::Expired);
-        self.set_hold(Hold::Superseded, verdict == Verdict::Superseded);
+        self.set_hold(Hold::Lease, verdict == LeaseValidity::Expired);
+        self.set_hold(Hold::Superseded, verdict == LeaseValidity::Superseded);
         self.keep_promise();
         verdict
     }
@@ -51,22 +51,22 @@ pub(super) async fn watch_page(this: This) {
         let verdict = this.enforce();
         let idle = !this.state.borrow().writing;
         match verdict {
-            Verdict::Expired if idle => {
-                this.tell_held(true);
-                this.let_go();
+            LeaseValidity::Expired if idle => {
+                this.report_held(true);
+                this.release_lapsed_locks();
             }
-            Verdict::Valid { .. } => {
-                this.let_go();
+            LeaseValidity::Valid { .. } => {
+                this.release_lapsed_locks();
                 lapse::resume(&this);
             }
-            Verdict::Expired | Verdict::Superseded => {}
+            LeaseValidity::Expired | LeaseValidity::Superseded => {}
         }
         let pause = match verdict {
-            Verdict::Valid { until_ns: Some(deadline) } => deadline
+            LeaseValidity::Valid { until_ns: Some(deadline) } => deadline
                 .saturating_sub(this.world.kernel.boottime(this.host()))
                 .clamp(MS, PAGE_POLL),
-            Verdict::Valid { until_ns: None } => PAGE_POLL,
-            Verdict::Expired | Verdict::Superseded => PAGE_POLL_EXPIRED,
+            LeaseValidity::Valid { until_ns: None } => PAGE_POLL,
+            LeaseValidity::Expired | LeaseValidity::Superseded => PAGE_POLL_EXPIRED,
         };
         this.sleep(pause).await;
     }
@@ -90,7 +90,7 @@ pub(super) async fn guest(this: This) {
             this.world.oracle.borrow_mut().fail(format!("the guest of {name} runs, but is paused"));
         }
         // Check the lease before each submission.
-        let permitted = matches!(this.enforce(), Verdict::Valid { .. });
+        let permitted = matches!(this.enforce(), LeaseValidity::Valid { .. });
         if permitted && !this.state.borrow().broken && !this.holds_disk() {
             this.check_deadline();
             write(&this).await;

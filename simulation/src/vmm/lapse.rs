@@ -34,7 +34,7 @@ impl Vmm {
 
     /// Releases the locks if they were revoked, or if the lease has expired under the lease arbiter. Does nothing while
     /// a write is in flight or the driver is busy.
-    pub(super) fn let_go(&self) {
+    pub(super) fn release_lapsed_locks(&self) {
         let is_due = {
             let state = self.state.borrow();
             let is_lapsed = state.arbiter == Arbiter::Lease && state.holds.contains(&Hold::Lease);

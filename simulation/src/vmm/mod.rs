@@ -16,7 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use bellwether_agent_core::{SaveTimings, SealedState, VmmSight, VmmState};
+use bellwether_agent_core::{SaveTimings, SealedState, VmmReport, VmmState};
 use bellwether_claim::record::Slot;
 use bellwether_core::Attempt;
 use bellwether_lifecycle::{self as lifecycle, Phase, Verb};
@@ -131,7 +131,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         locks: None,
         unlocked: None,
         reason: "",
-        nonce: world.chance.borrow_mut().next(),
+        nonce: world.shared_rng.borrow_mut().next(),
         pause_ms: 0,
         has_promised: false,
         written_ns: 0,
@@ -179,7 +179,7 @@ fn listen(vmm: &This) {
             match call {
                 // Status calls are answered at once, whatever the VMM is doing.
                 VmmCall::Status => {
-                    responder.answer(Ok(Response::Vmm(VmmReply::Status(this.sight()))))
+                    responder.answer(Ok(Response::Vmm(VmmReply::Status(this.report()))))
                 }
                 // A separate thread does the pre-copy, while the guest runs and the driver serves commands.
                 VmmCall::PreCopy { may_give_up, to, generation } => {
@@ -245,7 +245,7 @@ impl Vmm {
     }
 
     async fn takes(&self, low: Nanos, high: Nanos) {
-        let duration = self.world.chance.borrow_mut().within(low, high);
+        let duration = self.world.shared_rng.borrow_mut().within(low, high);
         self.sleep(duration).await;
     }
 
@@ -274,7 +274,7 @@ impl Vmm {
             VmmCall::Lock { epoch, wait_ms } => {
                 self.next(Verb::Lock)?;
                 self.ensure_locks(epoch, wait_ms).await?;
-                Ok(VmmReply::Status(self.sight()))
+                Ok(VmmReply::Status(self.report()))
             }
             VmmCall::Load { file } => self.load(file).await,
             VmmCall::Start { epoch, wait_ms, consume, paused } => {
@@ -298,7 +298,7 @@ impl Vmm {
 
     fn set_hold(&self, hold: Hold, held: bool) {
         if !held && hold == Hold::Lease {
-            self.tell_held(false);
+            self.report_held(false);
         }
         let changed = {
             let mut state = self.state.borrow_mut();
@@ -315,7 +315,7 @@ impl Vmm {
     }
 
     /// Tells the fencer whether the guest is held and its I/O is drained. Only then need the VMM not be killed.
-    fn tell_held(&self, held: bool) {
+    fn report_held(&self, held: bool) {
         self.world.runtime(self.node, |runtime| match held {
             true => runtime.held.insert((self.vm, self.home)),
             false => runtime.held.remove(&(self.vm, self.home)),
@@ -403,7 +403,7 @@ impl Vmm {
             _ => self.state.borrow().sealed.as_ref().map(|(file, _)| file.hash),
         };
         if let Err(error) = self.consume_handover().await {
-            self.give_back(had_locks);
+            self.release_new_locks(had_locks);
             return Err(error);
         }
         if paused {
@@ -447,14 +447,14 @@ impl Vmm {
                 Ok(())
             }
             Err(error) => {
-                self.give_back(had_locks);
+                self.release_new_locks(had_locks);
                 Err(io(error))
             }
         }
     }
 
     /// Releases the locks that a failed start took.
-    fn give_back(&self, had_locks: bool) {
+    fn release_new_locks(&self, had_locks: bool) {
         if !had_locks {
             self.state.borrow_mut().locks = None;
             self.unlock();
@@ -498,7 +498,7 @@ impl Vmm {
         let (this, process) = (Rc::clone(self), self.process);
         self.world.kernel.spawn(process, async move {
             // A guest takes time to shut down, and one in eight ignores the request.
-            if this.world.chance.borrow_mut().below(8) == 0 {
+            if this.world.shared_rng.borrow_mut().below(8) == 0 {
                 return;
             }
             this.takes(200 * MS, 4 * SECOND).await;
@@ -663,13 +663,13 @@ impl Vmm {
         let path = state_path(self.vm, epoch, generation);
         let mut hash = [0; 32];
         hash[..16].copy_from_slice(self.vm.uuid().as_bytes());
-        hash[16..24].copy_from_slice(&self.world.chance.borrow_mut().next().to_le_bytes());
+        hash[16..24].copy_from_slice(&self.world.shared_rng.borrow_mut().next().to_le_bytes());
         hash[24..].copy_from_slice(&epoch.0.to_le_bytes());
         let state = StateFile { vm: self.vm, epoch, hash, counter, memory_mib };
         (state, StateFileRef { path, hash, epoch, bytes: 1 << 20 })
     }
 
-    fn sight(&self) -> VmmSight {
+    fn report(&self) -> VmmReport {
         let state = self.state.borrow();
         let word = match state.phase {
             Phase::Empty => VmmState::Empty,
@@ -684,7 +684,7 @@ impl Vmm {
             .sealed
             .as_ref()
             .map(|(file, _)| SealedState { file: file.clone(), timings: SaveTimings::default() });
-        VmmSight {
+        VmmReport {
             state: word,
             epoch: self.epoch(),
             locked: state.locks.is_some(),

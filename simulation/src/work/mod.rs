@@ -14,13 +14,13 @@ use bellwether_core::tasks::work::Operation;
 use bellwether_core::{State, version};
 pub(crate) use kinds::kinds;
 pub(crate) use lead::{Lead, Task, start, step};
-pub(crate) use oracle::{applied, unrest};
+pub(crate) use oracle::{applied, why_not_converged};
 
 use crate::admin::{self, HOST};
 use crate::faults;
 use crate::kernel::MS;
 use crate::rng::Rng;
-use crate::run::{Run, Verdict, run_in, spawn_admin};
+use crate::run::{Run, RunResult, run_in, spawn_admin};
 use crate::scenario::{Fault, Scenario, VmSetup};
 use crate::wire::ApiCall;
 use crate::world::{Shared, World};
@@ -80,7 +80,7 @@ pub fn run(seed: u64) -> Run {
     let world = world(&mut scenario, version, 80);
     let plan = |world: &Shared| spawn_admin(world, administer(Rc::clone(world), version));
     let mut result = run_in(world, &scenario, plan);
-    if let Verdict::Broken { what, .. } = &mut result.verdict {
+    if let RunResult::Broken { what, .. } = &mut result.verdict {
         *what = format!("{GROUP}: {what}");
     }
     result
@@ -156,7 +156,7 @@ mod tests {
         let mut coverage = Coverage::default();
         for seed in (1..).filter(|seed| takes_part(*seed)).take(2) {
             let result = run(seed);
-            assert_eq!(result.verdict, Verdict::Held, "replay: cargo xtask sim --seed {seed}");
+            assert_eq!(result.verdict, RunResult::Held, "replay: cargo xtask sim --seed {seed}");
             coverage.merge(&result.coverage);
         }
         for case in ["done", "refused", "resumed", "cancelled"] {

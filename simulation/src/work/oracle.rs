@@ -131,7 +131,7 @@ fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String>
 }
 
 /// Describes the long-running work that keeps the cluster from converging, if any.
-pub fn unrest(world: &World, state: &State) -> Option<String> {
+pub fn why_not_converged(world: &World, state: &State) -> Option<String> {
     world.works.borrow().as_ref()?;
     if let Some(task) = state.active_cluster_tasks().find(|task| task.work.is_some()) {
         return Some(format!("task {} ({}) has not ended", task.id, task.subject));

@@ -76,7 +76,7 @@ pub async fn ask_guest(
     let (runner, mark) = (running.first().context("no VMM runs the guest")?, watch.mark());
     let _console = vmm::type_line(&runner.socket, command).await?;
     let what = format!("the guest's answer to `{command}`");
-    Ok(watch.heard_since(mark, &what, limit, is_answer).await?.line)
+    Ok(watch.await_line_since(mark, &what, limit, is_answer).await?.line)
 }
 
 /// Waits until no state file is left. Unsealed files and loaded files must both be deleted.

@@ -88,6 +88,6 @@ async fn isolated(cluster: &Cluster, watch: &Watch) -> Result<()> {
             .then_some(()))
     })
     .await?;
-    cut.let_go();
+    cut.release();
     watch.ticks_on(SOON).await.map(drop)
 }

@@ -74,12 +74,12 @@ async fn first_backup(site: &Site, web: &Subject) -> Result<()> {
     let (frozen, uploading) = (points.hold("mover-frozen")?, points.hold("mover-uploading")?);
     let running = reach(&frozen, site.spawn_json("backup create web")).await?;
     let (expected, acknowledged) = (web.read()?, web.watch.acknowledged());
-    frozen.let_go();
+    frozen.release();
     let running = reach(&uploading, running).await?;
     mover_is_confined(site)?;
     web.change(site, 33).await?;
     web.writes().await?;
-    uploading.let_go();
+    uploading.release();
     let backup = Backup::only(&running.json().await?)?;
     backup.expect("file-system", "full")?;
     let disk = site.export_from(&backup, "--repo main").await?;
@@ -185,7 +185,7 @@ async fn group(site: &Site, vms: [&Subject; 2]) -> Result<()> {
     let marks = vms.map(|vm| vm.watch.mark());
     let running = reach(&frozen, site.spawn_json("backup create web db")).await?;
     let expected = [vms[0].read()?, vms[1].read()?];
-    frozen.let_go();
+    frozen.release();
     let backups = Backup::all(&running.json().await?);
     ensure!(backups.len() == 2, "{backups:?}");
     let group = backups[0].text("group");
@@ -225,7 +225,7 @@ async fn deaf_agent(site: &Site, db: &Subject) -> Result<()> {
     let running = reach(&frozen, site.spawn_json("backup create db")).await?;
     db.tell(site, "agent-deaf", "agent deaf").await?;
     let expected = db.read()?;
-    frozen.let_go();
+    frozen.release();
     site.event(&["db", "frozen"]).await?;
     db.tell(site, "agent-revive", "agent revived").await?;
     db.thaws(mark).await?;

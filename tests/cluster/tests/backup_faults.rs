@@ -63,7 +63,7 @@ async fn migrates(site: &Site, web: &Subject) -> Result<()> {
     let (before, cut) = (web.read()?, site.cluster.failpoints()?.hold("mover-cut")?);
     let running = reach(&cut, site.spawn_json("backup create web")).await?;
     site.bell("vm migrate web").await?;
-    cut.let_go();
+    cut.release();
     let backup = Backup::only(&running.json().await?)?;
     web.is_in(site, &backup, &before).await?;
     web.writes().await
@@ -79,7 +79,7 @@ async fn is_pruned(site: &Site, web: &Subject) -> Result<()> {
     ensure!(pruned.len() + 1 == older.len(), "{pruned:?}");
     site.bell(&format!("backup delete {} --yes", older.last().context("no backup")?.id())).await?;
     site.bell("backup prune").await?;
-    uploaded.let_go();
+    uploaded.release();
     let backup = Backup::only(&running.json().await?)?;
     site.bell("backup prune").await?;
     ensure!(site.list("web").await?.len() == 1);

@@ -127,7 +127,7 @@ async fn instantly(site: &mut Site, expected: &[u8]) -> Result<()> {
     let (home, mark) = (site.cluster.home_of("fast").await?, fast.watch.mark());
     site.cluster.node(home).power_off();
     let acknowledged = fast.watch.acknowledged();
-    half.let_go();
+    half.release();
     fast.boots(mark).await?;
     site.idle("fast").await?;
     ensure!(!map.exists(), "the map of missing blocks is left");

@@ -214,7 +214,7 @@ async fn running_vm(cluster: &Cluster) -> Result<()> {
     )
     .await?;
     bell.refused(&["vm", "save", "web"], CONFLICT, &["is busy with task"]).await?;
-    hold.let_go();
+    hold.release();
     let task = first["task_id"].as_u64().context("`bell vm migrate --no-wait` names no task")?;
     cluster.admin().task_done(task, SOON).await?;
     ensure!(format!("node{}", cluster.home_of("web").await?) == other);

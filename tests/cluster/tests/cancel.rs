@@ -50,7 +50,7 @@ async fn cancelled_tasks_leave_nothing(cluster: &Cluster, watch: &Watch) -> Resu
     ] {
         let (task, hold) = held(cluster, command, point).await?;
         cluster.bell().text(&["task", "cancel", &task.to_string(), "--no-wait"]).await?;
-        hold.let_go();
+        hold.release();
         ends_cancelled(cluster, task).await?;
         let left = Vec::from_iter(std::fs::read_dir(cluster.storage().join("state"))?);
         ensure!(left.is_empty(), "{point} left {left:?}");
@@ -86,7 +86,7 @@ async fn a_stop_ends_a_migration(cluster: &Cluster) -> Result<()> {
     let (migrate, stop) = (["vm", "migrate", "web"], ["vm", "stop", "web", "--yes"]);
     let (task, hold) = held(cluster, &migrate, "task.migrate.pre-copy.after").await?;
     cluster.bell().text(&stop).await?;
-    hold.let_go();
+    hold.release();
     ends_cancelled(cluster, task).await?;
     nothing_left(cluster, SOON).await?;
 
@@ -96,7 +96,7 @@ async fn a_stop_ends_a_migration(cluster: &Cluster) -> Result<()> {
     cluster.bell().refused(&cancel, REFUSED, &["let the migration finish"]).await?;
     let awaited = cluster.bell().text(&[&stop[..], &["--no-wait"]].concat()).await?;
     ensure!(awaited.trim() == task.to_string(), "the stop waits for task {awaited}");
-    hold.let_go();
+    hold.release();
     cluster.admin().task_done(task, SOON).await?;
     ensure!(cluster.admin().vm("web").await?.state == "stopped", "the VM was not stopped");
     Ok(())

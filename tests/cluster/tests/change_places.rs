@@ -31,8 +31,8 @@ fn vms_change_places_and_a_node_is_emptied() {
 async fn all() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let pair = [
-        Traveller::start(&cluster, "alpha", 1, 0).await?,
-        Traveller::start(&cluster, "beta", 2, 1).await?,
+        TestVm::start(&cluster, "alpha", 1, 0).await?,
+        TestVm::start(&cluster, "beta", 2, 1).await?,
     ];
     for number in 0..SWAPS {
         let begun = Instant::now();
@@ -50,7 +50,7 @@ async fn all() -> Result<()> {
 }
 
 /// A VM with two disks and two NICs.
-struct Traveller {
+struct TestVm {
     name: &'static str,
     watch: Watch,
     journal: PathBuf,
@@ -58,7 +58,7 @@ struct Traveller {
     other: PathBuf,
 }
 
-impl Traveller {
+impl TestVm {
     /// `device` is the index of the disk and of the NIC that the guest uses.
     async fn start(
         cluster: &Cluster,
@@ -87,9 +87,9 @@ impl Traveller {
         let mark = self.watch.mark();
         cluster.migrate(self.name, to).await?;
         let announces = |line: &Line| *line == Line::Other("net announce".into());
-        self.watch.heard_since(mark, "the guest to announce itself", SOON, announces).await?;
+        self.watch.await_line_since(mark, "the guest to announce itself", SOON, announces).await?;
         let is_record = |line: &Line| matches!(line, Line::Journal(_));
-        self.watch.heard_since(self.watch.mark(), "a record", SOON, is_record).await?;
+        self.watch.await_line_since(self.watch.mark(), "a record", SOON, is_record).await?;
         goes_on(&self.watch).await.context(self.name)
     }
 
@@ -125,7 +125,7 @@ fn pattern(name: &str) -> Vec<u8> {
     name.bytes().cycle().take(1 << 20).collect()
 }
 
-async fn change_places(cluster: &Cluster, pair: &[Traveller; 2]) -> Result<()> {
+async fn change_places(cluster: &Cluster, pair: &[TestVm; 2]) -> Result<()> {
     cluster.wait_whole().await?;
     let [one, other] = [cluster.home_of(pair[0].name).await?, cluster.home_of(pair[1].name).await?];
     ensure!(one != other, "both are on node{one}");

@@ -103,7 +103,7 @@ async fn came_back(cluster: &Cluster, moment: &Moment) -> Result<()> {
     ensure!(moment.contains(&first), "it goes on with tick {first}, not one of {moment:?}");
     watch.verifies_again(SOON).await?;
     let journal = |line: &Line| matches!(line, Line::Journal(_));
-    watch.heard_since(watch.mark(), "a record on the disk", SOON, journal).await?;
+    watch.await_line_since(watch.mark(), "a record on the disk", SOON, journal).await?;
     ensure!(watch.record().boots() == 0, "the guest booted");
     watch.check()
 }
@@ -118,7 +118,7 @@ async fn leader_dies(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.nodes().iter().position(|node| node.controller_pid() == Some(held));
     let leader = leader.context("no controller is held")? + 1;
     cluster.node(leader).kill_controller();
-    hold.let_go();
+    hold.release();
     create.await??;
     ensure!(checkpoints(cluster).await? == ["one", "two"], "the next leader did not go on");
     cluster.node(leader).start_controller()?;
@@ -133,7 +133,7 @@ async fn agent_dies(cluster: &mut Cluster) -> Result<()> {
     let create = tokio::spawn(async move { bell.text(&create).await });
     hold.wait_reached(SOON).await?;
     cluster.node(home).kill_agent();
-    hold.let_go();
+    hold.release();
     cluster.node(home).start_agent()?;
     create.await??;
     ensure!(checkpoints(cluster).await? == ["one", "two", "three"], "it was not taken");
@@ -188,7 +188,7 @@ async fn back_is_cut_off(cluster: &Cluster, moment: &Moment) -> Result<()> {
     ensure!(killed == 1, "{killed} VMMs were on it");
     let start = ["vm", "start", VM];
     cluster.bell().refused(&start, CONFLICT, &[]).await?;
-    hold.let_go();
+    hold.release();
     let said = restore.await??;
     ensure!(said.code == 0, "nobody went on: {said:?}");
     came_back(cluster, moment).await

@@ -82,7 +82,7 @@ async fn killed_destination(cluster: &Cluster, watch: &Watch) -> Result<()> {
         let task = cluster.admin().migrate(VM, "").await?;
         hold.wait_reached(SOON).await?;
         ensure!(cluster.kill_vmm(to, watch.vm_id()) > 0, "{point}: no VMM at the destination");
-        hold.let_go();
+        hold.release();
         let task = cluster.admin().task_ended(task, SOON).await?;
         ensure!(task.outcome == "failed", "{point}: {task:?}");
         ensure!(cluster.home_of(VM).await? == home, "{point}: {task:?}");

@@ -129,7 +129,7 @@ async fn cancelled(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let task = begin(cluster).await?;
     hold.wait_reached(SOON).await?;
     cluster.bell().text(&["task", "cancel", &task.to_string(), "--no-wait"]).await?;
-    hold.let_go();
+    hold.release();
     let ended = cluster.admin().task_ended(task, SOON).await?;
     ensure!(ended.error.contains("cancelled") && disk(cluster).await? == source, "{ended:?}");
     intact(cluster, watch).await
@@ -147,7 +147,7 @@ async fn crash(cluster: &mut Cluster, watch: &Watch, victim: Victim, point: &str
         Victim::Agent => cluster.node(home).kill_agent(),
         Victim::Vmm => ensure!(cluster.kill_vmm(home, watch.vm_id()) > 0, "there is no VMM"),
     }
-    hold.let_go();
+    hold.release();
     // Without its agent the runner is revoked, so another task has to deliver the decision.
     cluster.admin().task_ended(task, SOON).await?;
     match victim {

@@ -56,7 +56,7 @@ async fn a_plan_starts_its_tiers_in_order_in_every_mode() -> Result<()> {
 }
 
 async fn heard(vm: &Subject, mark: usize, wanted: Line) -> Result<Instant> {
-    Ok(vm.watch.heard_since(mark, "the guest's boot", SOON, |line| *line == wanted).await?.at)
+    Ok(vm.watch.await_line_since(mark, "the guest's boot", SOON, |line| *line == wanted).await?.at)
 }
 
 /// Schedules a drill for the hour after the next, and moves the clock there.

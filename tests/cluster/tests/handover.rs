@@ -73,7 +73,7 @@ async fn it_lasts(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
         Ok(shown.out.contains("heartbeat active: the node is alive").then_some(()))
     })
     .await?;
-    cut.let_go();
+    cut.release();
     comes_back(cluster, watch, home).await
 }
 
@@ -93,9 +93,9 @@ async fn contact_back(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let sealed = cluster.failpoints()?.hold("agent.seal.after")?;
     let (home, cut) = cut_off(cluster).await?;
     sealed.wait_reached(SOON).await?;
-    cut.let_go();
+    cut.release();
     cluster.admin().node_is(&format!("node{home}"), "online", SOON).await?;
-    sealed.let_go();
+    sealed.release();
     watch.ticks_on(SOON).await?;
     cluster.admin().settled(VM, &["running"], SOON).await?;
     watch.verifies_again(SOON).await?;
@@ -110,7 +110,7 @@ async fn agent_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let (home, cut) = cut_off(cluster).await?;
     leaves(cluster, home).await?;
     goes_on_elsewhere(cluster, watch, home, boots).await?;
-    cut.let_go();
+    cut.release();
     cluster.node(home).start_agent()?;
     comes_back(cluster, watch, home).await
 }
@@ -131,7 +131,7 @@ async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     while tokio::time::Instant::now() < until {
         watch.ticks_on(SOON).await?;
     }
-    cut.into_iter().for_each(Hold::let_go);
+    cut.into_iter().for_each(Hold::release);
     for node in 1..=3 {
         cluster.admin().node_is(&format!("node{node}"), "online", SOON).await?;
     }
@@ -152,7 +152,7 @@ async fn vmm_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     watch.ticks_on(SOON).await?;
     ensure!(watch.record().boots() == boots + 1, "it went on from a file that nobody recorded");
     watch.check()?;
-    sealed.let_go();
-    cut.let_go();
+    sealed.release();
+    cut.release();
     comes_back(cluster, watch, home).await
 }

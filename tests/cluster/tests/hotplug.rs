@@ -116,7 +116,7 @@ async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Resul
     let leader = cluster.nodes().iter().position(|node| node.controller_pid() == Some(held));
     let leader = leader.context("no controller is held")? + 1;
     cluster.node(leader).kill_controller();
-    hold.let_go();
+    hold.release();
     add.await??;
     ensure!(disks(cluster).await? == (1, 0), "the next leader did not go on");
     journal_goes_on(watch).await?;
@@ -132,7 +132,7 @@ async fn agent_dies(cluster: &mut Cluster, path: &Path) -> Result<()> {
     let remove = tokio::spawn(async move { bell.text(&["vm", "disk", "remove", VM, &name]).await });
     hold.wait_reached(SOON).await?;
     cluster.node(home).kill_agent();
-    hold.let_go();
+    hold.release();
     cluster.node(home).start_agent()?;
     remove.await??;
     ensure!(disks(cluster).await? == (0, 0), "it did not go");

@@ -38,7 +38,7 @@ async fn silent(cluster: &mut Cluster, watch: &Watch, kill_vmm: bool) -> Result<
         }
         ensure!(cluster.kill_vmm(home, watch.vm_id()) > 0, "there is no VMM");
     }
-    hold.let_go();
+    hold.release();
     let ended = cluster.admin().task_ended(task, SOON).await?;
     ensure!(ended.error.contains("was lost during `seal`"), "{}: {}", ended.outcome, ended.error);
     cluster.admin().node_is(&name, "unknown", SOON).await?;

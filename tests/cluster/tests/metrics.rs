@@ -203,7 +203,7 @@ async fn with_servers_prometheus_evaluates_the_dashboard_and_fires_the_node_down
     let mut command = Command::new(tool("prometheus")?);
     command.arg(format!("--config.file={config}")).arg(format!("--web.listen-address={address}"));
     command.arg("--storage.tsdb.path").arg(dir.join("data"));
-    let server = cluster.spawn_beside("prometheus", command)?;
+    let server = cluster.spawn_server("prometheus", command)?;
     returns(address, "count(bellwether_cluster_has_quorum)", "3").await?;
     returns(address, "sum(bellwether_controller_leader)", "1").await?;
     ensure!(query(address, r#"ALERTS{severity="critical"}"#).await?.is_empty());

@@ -137,7 +137,7 @@ async fn a_guest_keeps_its_memory_when_its_destination_is_lost_before_it_runs() 
     let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
     hold.wait_reached(SOON).await?;
     cluster.node(to).kill_agent();
-    hold.let_go();
+    hold.release();
     let task = cluster.admin().task_ended(task, SOON).await?;
     ensure!(task.error.contains("was lost"), "{:?}", task.log);
     cluster.admin().settled(VM, &["running"], SOON).await?;
@@ -178,7 +178,7 @@ impl Matrix {
         let task = self.cluster.admin().migrate(VM, &format!("node{to}")).await?;
         self.held(&hold, task).await?;
         let killed = Move { home, to, vm_id }.kill(&mut self.cluster, victim).await?;
-        hold.let_go();
+        hold.release();
         if !killed {
             eprintln!("        nobody to kill: {victim:?} at {point}");
         }

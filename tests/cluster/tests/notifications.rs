@@ -136,7 +136,7 @@ async fn start_mail_server(cluster: &Cluster) -> Result<Server> {
         &address.to_string(),
     ]);
     command.args(["--tlscert", "server.pem", "--tlskey", "server-key.pem"]);
-    let server = cluster.spawn_beside("mail", command)?;
+    let server = cluster.spawn_server("mail", command)?;
     listens(address).await?;
     Ok(server)
 }

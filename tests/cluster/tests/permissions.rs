@@ -170,7 +170,7 @@ fn bearer(token: Option<&str>) -> Vec<(&'static str, String)> {
 
 /// The result of the permission check. An RPC that passes it may still fail because its request is empty.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Verdict {
+enum PermissionResult {
     Passed,
     NeedsLogin,
     Forbidden,
@@ -181,14 +181,14 @@ fn verdict(
     is_unauthenticated: bool,
     is_denied: bool,
     said: &str,
-) -> Verdict {
+) -> PermissionResult {
     let is_public = operation.permission == "public";
     if is_unauthenticated && (!is_public || said.contains("needs a login")) {
-        Verdict::NeedsLogin
+        PermissionResult::NeedsLogin
     } else if is_denied && said.contains("lacks the permission") {
-        Verdict::Forbidden
+        PermissionResult::Forbidden
     } else {
-        Verdict::Passed
+        PermissionResult::Passed
     }
 }
 
@@ -197,9 +197,9 @@ async fn over_grpc(
     channel: &Channel,
     operation: &Operation,
     token: Option<&str>,
-) -> Result<Option<Verdict>> {
+) -> Result<Option<PermissionResult>> {
     let Err(status) = call(channel, &operation.grpc_path, &bearer(token)).await? else {
-        return Ok(Some(Verdict::Passed));
+        return Ok(Some(PermissionResult::Passed));
     };
     let code = status.code();
     ensure!(code != Code::Unimplemented && status.source().is_none(), "{status:?}");
@@ -212,7 +212,7 @@ async fn over_grpc(
     Ok((code != Code::ResourceExhausted).then_some(found))
 }
 
-async fn over_rest(web: &Rest, operation: &Operation) -> Result<Option<Verdict>> {
+async fn over_rest(web: &Rest, operation: &Operation) -> Result<Option<PermissionResult>> {
     let segments = operation.path.split('/').map(|it| if it.starts_with('{') { "999" } else { it });
     let path = format!("{API_PREFIX}{}", Vec::from_iter(segments).join("/"));
     let body = operation.has_request_body().then(|| json!({}));
@@ -229,9 +229,9 @@ async fn try_all(web: &Rest, who: &str, token: Option<&str>) -> Result<()> {
         let name = operation.name();
         let wanted =
             match expected.get(name).context("not in EXPECTED")?.split(' ').any(|it| it == who) {
-                true => Verdict::Passed,
-                false if token.is_none() => Verdict::NeedsLogin,
-                false => Verdict::Forbidden,
+                true => PermissionResult::Passed,
+                false if token.is_none() => PermissionResult::NeedsLogin,
+                false => PermissionResult::Forbidden,
             };
         // This many failed logins would be throttled.
         if ["Login", "FinishOidcLogin"].contains(&name) && token.is_some() {
@@ -240,7 +240,7 @@ async fn try_all(web: &Rest, who: &str, token: Option<&str>) -> Result<()> {
         let mut found =
             vec![wait_for(name, SOON, async || over_grpc(&channel, operation, token).await).await?];
         // A plain HTTP request cannot open a WebSocket, and this client cannot leave an endless stream.
-        let is_endless = name == "WatchCluster" && wanted == Verdict::Passed;
+        let is_endless = name == "WatchCluster" && wanted == PermissionResult::Passed;
         if !operation.method.is_client_streaming() && !is_endless {
             found.push(wait_for(name, SOON, async || over_rest(&web, operation).await).await?);
         }

@@ -26,7 +26,7 @@ async fn busy(cluster: &Cluster, dirty_mib_s: u64) -> Result<(Guest, Watch)> {
     ));
     let watch = cluster.run(&guest).await?;
     let is_filled = |line: &Line| *line == Line::Filled;
-    watch.heard_since(0, "the guest to fill its memory", SOON, is_filled).await?;
+    watch.await_line_since(0, "the guest to fill its memory", SOON, is_filled).await?;
     Ok((guest, watch))
 }
 
@@ -134,13 +134,13 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
         let file = std::fs::File::options().write(true).open(file?.path())?;
         file.write_all_at(&vec![0; 48 << 20], 8 << 20)?;
     }
-    destination.let_go();
+    destination.release();
     let task = cluster.admin().task_ended(task, SOON).await?;
     ensure!(task.error.contains("could not read"), "{:?}", task.log);
     nothing_left(&cluster, SOON).await?;
 
     let (task, destination) = held_back(&cluster).await?;
-    destination.let_go();
+    destination.release();
     cluster.admin().task_done(task, SOON).await?;
     watch.verifies_again(SOON).await?;
     ensure!(watch.record().boots() == 1, "the guest booted anew");
@@ -155,7 +155,7 @@ async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
     source.wait_reached(SOON).await?;
     let destination = cluster.failpoints()?.hold("agent.load-ahead.before")?;
-    source.let_go();
+    source.release();
     let held = wait_for("the source to be held back", SOON, async || {
         let task = cluster.admin().task(task).await?;
         Ok((measure(&task, "held_back_us")? > 300_000).then_some(task))
@@ -174,7 +174,7 @@ async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
     hold.wait_reached(SOON).await?;
     let (mark, away) = (cluster.storage().join("cluster.id"), cluster.storage().join("away"));
     std::fs::rename(&mark, &away)?;
-    hold.let_go();
+    hold.release();
     let task = cluster.admin().task_ended(task, SOON).await?;
     std::fs::rename(&away, &mark)?;
     ensure!(task.outcome == "failed", "{:?}", task.log);

@@ -227,7 +227,7 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let filled = |line: &bellwether_cluster_tests::lines::Line| {
         *line == bellwether_cluster_tests::lines::Line::Filled
     };
-    watch.heard_since(0, "the guest to fill its memory", SOON, filled).await?;
+    watch.await_line_since(0, "the guest to fill its memory", SOON, filled).await?;
     // Without pre-copy, all memory is loaded on demand. Damage in a later round would be found by the load, like damage
     // in a device's state.
     cluster.bell().text(&["vm", "set", "gamma", "--pre-copy", "never"]).await?;

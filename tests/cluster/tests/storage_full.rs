@@ -19,7 +19,7 @@ async fn a_full_storage_stops_no_guest() -> Result<()> {
     let guest = guest.cmdline("tick_ms=10 mem_mib=16 verify_mib_s=64 journal_ms=50 fill=100");
     let watch = cluster.run(&guest).await?;
     watch
-        .heard_since(0, "the guest to fill its memory", SOON, |line| *line == Line::Filled)
+        .await_line_since(0, "the guest to fill its memory", SOON, |line| *line == Line::Filled)
         .await?;
 
     let home = cluster.home_of(VM).await?;

@@ -211,7 +211,7 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     }
     let doomed = site.bell("vm clone other doomed --detach").await?["task_id"].clone();
     site.bell("vm start other").await?;
-    hold.let_go();
+    hold.release();
 
     let awaited = site.bell(&format!("task wait {}", task["id"])).await?;
     ensure!(awaited["result"]["vm_id"] == site.cluster.admin().vm("twin").await?.id, "{awaited}");
@@ -229,7 +229,7 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     ensure!(task["activity"] == "copying disk web-0", "{task}");
     let in_the_way = format!("vm web is busy with task {revert}");
     site.refused("vm checkpoint delete web clean --yes", &in_the_way).await?;
-    hold.let_go();
+    hold.release();
     site.bell(&format!("task wait {revert}")).await?;
     site.finish().await
 }
@@ -243,7 +243,7 @@ async fn a_request_keeps_its_target_until_it_commits(site: &Site) -> Result<()> 
         let hold = site.cluster.failpoints()?.hold("request.reserved")?;
         let request = reach(&hold, site.spawn_json(request)).await?;
         site.refused(task, in_the_way).await?;
-        hold.let_go();
+        hold.release();
         request.json().await?;
     }
     Ok(())

@@ -109,7 +109,7 @@ impl<'a> Driver<'a> {
             conduct: Conduct::Honest,
         };
         driver.set(STATUS, 0, 1);
-        host.ram.give_back(0, RINGS).unwrap();
+        host.ram.free_pages(0, RINGS).unwrap();
         host.ram.memory().write_slice(&driver.written, GuestAddress(RINGS)).unwrap();
         let features = features & unit.device.features() | FEATURE_VERSION_1;
         for half in 0..2 {

@@ -67,7 +67,7 @@ impl Target for Kernels {
     fn run(&mut self, input: &[u8]) -> bool {
         let [kernel, initrd] = ["kernel", "initrd"].map(|name| self.directory.path().join(name));
         fs::write(&kernel, Input(input).file(FILE_BYTES_MAX)).unwrap();
-        self.ram.give_back(0, RAM).unwrap();
+        self.ram.free_pages(0, RAM).unwrap();
         let vm_id = VmId::from_uuid(uuid::Uuid::from_u128(7));
         let boot = Boot {
             kernel: &kernel,

@@ -98,7 +98,7 @@ impl Target for Adapter {
 
     fn run(&mut self, input: &[u8]) -> bool {
         let (input, vga) = (&mut Input(input), self.device());
-        self.0.give_back(VIDEO_RAM, VIDEO_RAM_BYTES).unwrap();
+        self.0.free_pages(VIDEO_RAM, VIDEO_RAM_BYTES).unwrap();
         let mut is_accepted = true;
         for _ in 0..STEPS_MAX {
             match input.step(EDIT_STATE + 1) {

@@ -20,7 +20,7 @@ const ANSWER_GRACE: Duration = Duration::from_secs(10);
 
 /// The recipients of messages from hosts.
 #[derive(Clone)]
-pub struct Heard {
+pub struct Recipients {
     pub timeline: Timeline,
     pub watch: Watch,
     pub panel: Panel,
@@ -48,7 +48,7 @@ struct State {
 
 impl Channel {
     /// Listens for the machine, which connects whenever it is powered on.
-    pub fn listen(host: &str, socket: &Path, heard: Heard) -> Result<Self> {
+    pub fn listen(host: &str, socket: &Path, heard: Recipients) -> Result<Self> {
         let listener = UnixListener::bind(socket)
             .with_context(|| format!("listen on {}", socket.display()))?;
         let shared =
@@ -164,7 +164,7 @@ impl Channel {
         self.shared.changed.notify_all();
     }
 
-    fn read(&self, stream: UnixStream, heard: &Heard) {
+    fn read(&self, stream: UnixStream, heard: &Recipients) {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
             match serde_json::from_str(&line) {
                 Ok(FromHost::Guest { vm_id, epoch, line }) => {

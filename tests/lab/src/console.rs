@@ -46,7 +46,7 @@ impl Console {
     }
 
     /// Subscribes to the host's output from now on.
-    pub fn look_on(&self) -> Receiver<Vec<u8>> {
+    pub fn subscribe(&self) -> Receiver<Vec<u8>> {
         let (sender, receiver) = sync_channel(WAITING_MAX);
         self.lock().onlookers.push(sender);
         receiver
@@ -106,7 +106,7 @@ mod tests {
         let timeline = Timeline::create(&directory.join("timeline")).unwrap();
         let socket = directory.join("console");
         let console = Console::listen("node1", &socket, &timeline).unwrap();
-        let heard = console.look_on();
+        let heard = console.subscribe();
         let mut machine = UnixStream::connect(&socket).unwrap();
         machine.write_all(b"login: ").unwrap();
         assert_eq!(heard.recv().unwrap(), b"login: ");

@@ -228,9 +228,9 @@ fn write_frames(frames: &Receiver<Frame>, stream: &Socket) {
 mod tests {
     use super::*;
 
-    struct Card(UnixStream);
+    struct TestNic(UnixStream);
 
-    impl Card {
+    impl TestNic {
         fn plug(fabric: &Fabric, directory: &Path, host: &str, index: u8) -> Self {
             let socket = directory.join(host);
             fabric.attach(Network::Storage, host, mac(Network::Storage, index), &socket).unwrap();
@@ -259,9 +259,9 @@ mod tests {
         let directory = std::env::temp_dir().join(format!("bw-fabric-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&directory).unwrap();
         let fabric = Fabric::default();
-        let mut a = Card::plug(&fabric, &directory, "a", 1);
-        let mut b = Card::plug(&fabric, &directory, "b", 2);
-        let mut c = Card::plug(&fabric, &directory, "c", 3);
+        let mut a = TestNic::plug(&fabric, &directory, "a", 1);
+        let mut b = TestNic::plug(&fabric, &directory, "b", 2);
+        let mut c = TestNic::plug(&fabric, &directory, "c", 3);
         // A broadcast reaches both other hosts, and a unicast only its destination. Wait for frames to arrive first,
         // because only that shows that a writer has its connection.
         until_heard(&mut a, &mut b);
@@ -294,7 +294,7 @@ mod tests {
         }
     }
 
-    fn until_heard(from: &mut Card, to: &mut Card) {
+    fn until_heard(from: &mut TestNic, to: &mut TestNic) {
         to.0.set_read_timeout(Some(std::time::Duration::from_millis(50))).unwrap();
         loop {
             from.send(EVERYBODY, b"hello");
@@ -306,7 +306,7 @@ mod tests {
     }
 
     /// Reads frames up to the text `last`. Returns true if any earlier one was not a greeting.
-    fn drain(card: &mut Card, last: &[u8]) -> bool {
+    fn drain(card: &mut TestNic, last: &[u8]) -> bool {
         let mut other = false;
         loop {
             match card.receive() {

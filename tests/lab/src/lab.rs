@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use crate::ceph::{Ceph, Storage};
-use crate::channel::{Channel, Heard};
+use crate::channel::{Channel, Recipients};
 use crate::console::Console;
 use crate::fabric::{Direction, Fabric, Network, mac};
 use crate::listener::{self, HostChannels, Request};
@@ -139,7 +139,7 @@ impl Lab {
         let agent = socket(&self.sockets, &name, "agent");
         let (timeline, watch, panel) =
             (self.timeline.clone(), self.watch.clone(), self.panel.clone());
-        let channel = Channel::listen(&name, &agent, Heard { timeline, watch, panel })?;
+        let channel = Channel::listen(&name, &agent, Recipients { timeline, watch, panel })?;
         let machine = Machine::new(spec, plan.image.clone(), &self.sockets, disk);
         self.panel.add(&name, machine.supply());
         self.hosts.insert(name, Host { machine, channel, console, monitor: Monitor::default() });
@@ -172,7 +172,7 @@ impl Lab {
     }
 
     /// Runs a subcommand of `tests/lab/ceph.sh`.
-    pub fn order_ceph(&self, verb: &str, arguments: &[&str]) -> Result<()> {
+    pub fn run_ceph_script(&self, verb: &str, arguments: &[&str]) -> Result<()> {
         let said = self.ceph.as_ref().context("this lab has no Ceph")?.order(verb, arguments)?;
         self.note(format!("ceph: {verb} {said}").trim_end());
         Ok(())
@@ -307,7 +307,7 @@ impl Lab {
     /// With CephFS, freezing the storage stops Ceph's daemons.
     pub fn freeze(&mut self, host: &str) -> Result<()> {
         if host == STORAGE && self.ceph.is_some() {
-            return self.order_ceph("freeze", &[]);
+            return self.run_ceph_script("freeze", &[]);
         }
         self.note(&format!("freeze {host}"));
         self.host(host)?.machine.freeze()
@@ -315,7 +315,7 @@ impl Lab {
 
     pub fn thaw(&mut self, host: &str) -> Result<()> {
         if host == STORAGE && self.ceph.is_some() {
-            return self.order_ceph("thaw", &[]);
+            return self.run_ceph_script("thaw", &[]);
         }
         self.note(&format!("thaw {host}"));
         self.host(host)?.machine.thaw()
@@ -346,7 +346,7 @@ impl Lab {
         self.fabric.heal_all();
         self.cuts.clear();
         if self.ceph.is_some() {
-            self.order_ceph("heal", &[])?;
+            self.run_ceph_script("heal", &[])?;
         }
         let mut booting = Vec::new();
         for host in self.hosts() {

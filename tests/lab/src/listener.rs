@@ -128,7 +128,7 @@ fn reply(mut client: &UnixStream, outcome: &Outcome) -> Result<()> {
 }
 
 fn connect(mut typed: impl Read, mut screen: UnixStream, console: &Console) -> Result<()> {
-    let heard = console.look_on();
+    let heard = console.subscribe();
     thread::spawn(move || {
         while let Ok(piece) = heard.recv() {
             if screen.write_all(&piece).is_err() {

@@ -145,7 +145,7 @@ impl Machine {
     }
 
     fn signal(&mut self, freezes: bool, signal: Signal) -> Result<()> {
-        let sent = self.supply.stand_still(freezes, |pid| {
+        let sent = self.supply.set_frozen(freezes, |pid| {
             let pid = Pid::from_raw(pid as i32).context("a machine without a process")?;
             Ok(kill_process(pid, signal)?)
         });

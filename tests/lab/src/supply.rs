@@ -61,7 +61,7 @@ impl Supply {
     }
 
     /// Calls `signal` with the machine's PID, and then records whether it is frozen.
-    pub fn stand_still(&self, frozen: bool, signal: impl FnOnce(u32) -> Result<()>) -> Result<()> {
+    pub fn set_frozen(&self, frozen: bool, signal: impl FnOnce(u32) -> Result<()>) -> Result<()> {
         match &mut *self.living() {
             Some(fed) => {
                 signal(fed.process.id())?;

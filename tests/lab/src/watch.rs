@@ -122,7 +122,7 @@ impl Vm {
     fn take(&mut self, host: &str, epoch: u64, line: &str, now: Duration) {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         if word == "tick" {
-            self.heard_tick(now);
+            self.record_tick(now);
         }
         let incarnation = self
             .incarnations
@@ -147,7 +147,7 @@ impl Vm {
         }
     }
 
-    fn heard_tick(&mut self, now: Duration) {
+    fn record_tick(&mut self, now: Duration) {
         let silence = self.last_tick.map_or(Duration::ZERO, |last| now - last);
         self.last_tick = Some(now);
         if silence > self.longest_silence {

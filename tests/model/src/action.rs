@@ -2,7 +2,7 @@
 
 use crate::config::FaultKind;
 use crate::ids::{Boot, Epoch, NodeId, VmId};
-use crate::state::{Kind, Order};
+use crate::state::{AgentCommand, Kind};
 
 /// One transition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,7 +16,7 @@ pub enum Action {
     /// The leader orders the release of a VMM that the replicated state does not expect.
     ReleaseStray(VmId, NodeId, Epoch),
     /// A command arrives, and the agent executes it.
-    Deliver(VmId, Order),
+    Deliver(VmId, AgentCommand),
     /// A VMM or its agent acts without a command.
     Vmm(VmId, NodeId, VmmAct),
     Fault(VmId, NodeId, FaultKind),

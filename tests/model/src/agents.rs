@@ -4,27 +4,29 @@ use crate::config::{Arbiter, Flaw};
 use crate::ids::{Epoch, NodeId, VmId};
 use crate::marks::Mark;
 use crate::model::Protocol;
-use crate::state::{Answer, Attempt, Files, Order, OrderKind, Phase, Place, State, Step, Vm, Vmm};
+use crate::state::{
+    AgentCommand, Answer, Attempt, CommandKind, Files, Phase, Place, State, Step, Vm, Vmm,
+};
 
 impl Protocol {
     /// Delivers a command. A refused command changes nothing and gets no reply: such a refusal would tell the leader
     /// no more than its own timeout does.
-    pub(crate) fn deliver(&self, s: &mut State, id: VmId, order: Order) -> Option<()> {
-        let Order { node, epoch, kind, boot } = order;
+    pub(crate) fn deliver(&self, s: &mut State, id: VmId, order: AgentCommand) -> Option<()> {
+        let AgentCommand { node, epoch, kind, boot } = order;
         let current = s.node(node).boot == boot || self.config.has(Flaw::OrdersWithoutBoot);
         current.then_some(())?;
-        if kind == OrderKind::Release {
+        if kind == CommandKind::Release {
             return self.obey_release(s, id, node, epoch);
         }
         (epoch > s.vm(id).agent(node).floor).then_some(())?;
         match kind {
-            OrderKind::Prepare => self.obey_prepare(s, id, node, epoch),
-            OrderKind::TakeOver => self.obey_take_over(s, id, node, epoch),
-            OrderKind::Load { file } => self.obey_load(s, id, node, epoch, file),
-            OrderKind::Activate { file } => self.obey_activate(s, id, node, epoch, file),
-            OrderKind::Seal { load_at } => self.obey_seal(s, id, node, epoch, load_at),
-            OrderKind::ClaimBack { sealed } => self.obey_claim_back(s, id, node, epoch, sealed),
-            OrderKind::Release => None,
+            CommandKind::Prepare => self.obey_prepare(s, id, node, epoch),
+            CommandKind::TakeOver => self.obey_take_over(s, id, node, epoch),
+            CommandKind::Load { file } => self.obey_load(s, id, node, epoch, file),
+            CommandKind::Activate { file } => self.obey_activate(s, id, node, epoch, file),
+            CommandKind::Seal { load_at } => self.obey_seal(s, id, node, epoch, load_at),
+            CommandKind::ClaimBack { sealed } => self.obey_claim_back(s, id, node, epoch, sealed),
+            CommandKind::Release => None,
         }
     }
 
@@ -160,9 +162,9 @@ impl Protocol {
         }
         // The leader passes the file on to the destination while it commits the seal.
         if let Some(attempt) = load_at {
-            self.order(s, id, attempt, OrderKind::Load { file: epoch });
+            self.order(s, id, attempt, CommandKind::Load { file: epoch });
             if self.config.has(Flaw::ActivateBeforeSealed) {
-                self.order(s, id, attempt, OrderKind::Activate { file: Some(epoch) });
+                self.order(s, id, attempt, CommandKind::Activate { file: Some(epoch) });
             }
         }
         self.answer(s, id, node, epoch, Answer::Sealed);
@@ -173,8 +175,8 @@ impl Protocol {
     pub(crate) fn seal_fails(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         let vm = s.vm_mut(id);
         let epoch = vm.vmm(node).filter(|vmm| vmm.phase == Phase::Running)?.epoch;
-        let ordered = |order: &Order| {
-            let seals = matches!(order.kind, OrderKind::Seal { .. });
+        let ordered = |order: &AgentCommand| {
+            let seals = matches!(order.kind, CommandKind::Seal { .. });
             seals && order.node == node && order.epoch == epoch
         };
         vm.orders.iter().any(ordered).then_some(())?;

@@ -9,7 +9,7 @@ use crate::ids::{Boot, Epoch, NodeId, VmId};
 use crate::marks::Mark;
 use crate::model::Protocol;
 use crate::state::{
-    Answer, Attempt, Kind, Order, OrderKind, Phase, Place, Runner, State, Step, Task, Vm,
+    AgentCommand, Answer, Attempt, CommandKind, Kind, Phase, Place, Runner, State, Step, Task, Vm,
 };
 
 impl Protocol {
@@ -114,8 +114,8 @@ impl Protocol {
             }
             (Place::Revoked(old), Commit::GiveRelease) => {
                 (!s.is_lost(&old)).then_some(())?;
-                let (node, epoch, kind) = (old.node, old.epoch, OrderKind::Release);
-                s.vm_mut(id).orders.insert(Order { node, epoch, kind, boot: old.boot });
+                let (node, epoch, kind) = (old.node, old.epoch, CommandKind::Release);
+                s.vm_mut(id).orders.insert(AgentCommand { node, epoch, kind, boot: old.boot });
                 Some(())
             }
             (Place::Revoked(_), Commit::Released) => {
@@ -302,8 +302,8 @@ impl Protocol {
     fn tell(&self, s: &mut State, id: VmId) -> Option<()> {
         let task = s.vm(id).task?;
         let Step::Resume { attempt, from, file, .. } = task.step else { return None };
-        self.order(s, id, Attempt { node: from.node, epoch: from.epoch }, OrderKind::Release);
-        self.order(s, id, attempt, OrderKind::Activate { file: Some(file) });
+        self.order(s, id, Attempt { node: from.node, epoch: from.epoch }, CommandKind::Release);
+        self.order(s, id, attempt, CommandKind::Activate { file: Some(file) });
         let step = Step::Resume { attempt, from, file, told: true };
         s.vm_mut(id).task = Some(Task { step, ..task });
         Some(())
@@ -390,7 +390,7 @@ impl Protocol {
 
     /// Releases an attempt that never ran. The task proceeds whether or not the release arrives.
     fn abandon(&self, s: &mut State, id: VmId, attempt: Attempt) -> Option<()> {
-        self.order(s, id, attempt, OrderKind::Release);
+        self.order(s, id, attempt, CommandKind::Release);
         match s.vm(id).place {
             Place::Runner(_) => self.end_task(s, id),
             _ => self.enter(s, id, Step::Choose),
@@ -420,28 +420,28 @@ impl Protocol {
         let place = vm.place;
         match step {
             Step::Choose | Step::Resume { .. } => {}
-            Step::Prepare(attempt) => self.order(s, id, attempt, OrderKind::Prepare),
-            Step::TakeOver(attempt) => self.order(s, id, attempt, OrderKind::TakeOver),
+            Step::Prepare(attempt) => self.order(s, id, attempt, CommandKind::Prepare),
+            Step::TakeOver(attempt) => self.order(s, id, attempt, CommandKind::TakeOver),
             Step::Seal(load_at) => {
                 let Runner { node, epoch, .. } = *place_runner(&place)?;
-                self.order(s, id, Attempt { node, epoch }, OrderKind::Seal { load_at });
+                self.order(s, id, Attempt { node, epoch }, CommandKind::Seal { load_at });
             }
             Step::Load(attempt) => {
                 let Place::Sealed { file, .. } = place else { return None };
-                self.order(s, id, attempt, OrderKind::Load { file });
+                self.order(s, id, attempt, CommandKind::Load { file });
             }
             Step::Activate { attempt, from, file } => {
                 if let Some(Runner { node, epoch, .. }) = from {
-                    self.order(s, id, Attempt { node, epoch }, OrderKind::Release);
+                    self.order(s, id, Attempt { node, epoch }, CommandKind::Release);
                 }
-                self.order(s, id, attempt, OrderKind::Activate { file });
+                self.order(s, id, attempt, CommandKind::Activate { file });
             }
-            Step::Reap(attempt) => self.order(s, id, attempt, OrderKind::Release),
+            Step::Reap(attempt) => self.order(s, id, attempt, CommandKind::Release),
             Step::ClaimBack { source, sealed } => {
-                self.order(s, id, source, OrderKind::ClaimBack { sealed });
+                self.order(s, id, source, CommandKind::ClaimBack { sealed });
             }
             Step::Release(Runner { node, epoch, .. }) => {
-                self.order(s, id, Attempt { node, epoch }, OrderKind::Release);
+                self.order(s, id, Attempt { node, epoch }, CommandKind::Release);
             }
         }
         Some(())
@@ -455,12 +455,12 @@ impl Protocol {
     }
 
     /// Sends a command. It may arrive at once, late, several times or never.
-    pub(crate) fn order(&self, s: &mut State, id: VmId, to: Attempt, kind: OrderKind) {
+    pub(crate) fn order(&self, s: &mut State, id: VmId, to: Attempt, kind: CommandKind) {
         let boot = match self.config.has(Flaw::OrdersWithoutBoot) {
             true => Boot(0),
             false => s.node(to.node).known_boot,
         };
-        let order = Order { node: to.node, epoch: to.epoch, kind, boot };
+        let order = AgentCommand { node: to.node, epoch: to.epoch, kind, boot };
         s.vm_mut(id).orders.insert(order);
     }
 
@@ -474,7 +474,7 @@ impl Protocol {
     ) -> Option<()> {
         (!is_expected(s.vm(id), node, epoch) && !s.node(node).unknown).then_some(())?;
         self.mark(Mark::StrayReleased);
-        self.order(s, id, Attempt { node, epoch }, OrderKind::Release);
+        self.order(s, id, Attempt { node, epoch }, CommandKind::Release);
         Some(())
     }
 }

@@ -55,7 +55,7 @@ pub struct Vm {
     pub claim: Claim,
     pub files: Files,
     /// Every command that was ever sent and could still be executed. Each may arrive late, twice or never.
-    pub orders: Set<Order>,
+    pub orders: Set<AgentCommand>,
     /// Replies to the task's current step, in flight to the leader.
     pub answers: Set<Answer>,
     /// An operator asserted that the runner of this epoch is down, and may have been wrong.
@@ -248,7 +248,7 @@ impl Files {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum OrderKind {
+pub enum CommandKind {
     Prepare,
     TakeOver,
     Load {
@@ -269,10 +269,10 @@ pub enum OrderKind {
 
 /// A command to an agent, for one boot of its node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Order {
+pub struct AgentCommand {
     pub node: NodeId,
     pub epoch: Epoch,
-    pub kind: OrderKind,
+    pub kind: CommandKind,
     pub boot: Boot,
 }
 

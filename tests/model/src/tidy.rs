@@ -6,7 +6,9 @@
 use crate::config::{FaultKind, Flaw};
 use crate::ids::{Boot, Epoch, NodeId};
 use crate::model::{Protocol, is_counted_on};
-use crate::state::{Agent, Order, OrderKind, Phase, Place, Renewal, Runner, State, Step, Vm};
+use crate::state::{
+    Agent, AgentCommand, CommandKind, Phase, Place, Renewal, Runner, State, Step, Vm,
+};
 
 impl Protocol {
     pub(crate) fn tidy(&self, s: &mut State) {
@@ -39,8 +41,8 @@ impl Protocol {
             return;
         }
         let (agents, task, place) = (vm.agents, vm.task, vm.place);
-        let to_come: Vec<Order> =
-            vm.orders.iter().filter(|order| order.kind == OrderKind::Prepare).copied().collect();
+        let to_come: Vec<AgentCommand> =
+            vm.orders.iter().filter(|order| order.kind == CommandKind::Prepare).copied().collect();
         vm.orders.retain(|order| {
             let agent = &agents[order.node.index()];
             let waits = task.is_some_and(|task| waits_for(&task.step, &place, order));
@@ -57,7 +59,7 @@ impl Protocol {
         }
         let place = vm.place;
         let claimable = |sealed: Epoch| {
-            let of_it = |kind| kind == OrderKind::ClaimBack { sealed };
+            let of_it = |kind| kind == CommandKind::ClaimBack { sealed };
             matches!(place, Place::Sealed { sealer: Some(it), .. } if it.epoch == sealed)
                 || vm.orders.iter().any(|order| of_it(order.kind))
         };
@@ -70,7 +72,7 @@ impl Protocol {
         }
         vm.orders.retain(|order| {
             let below = agents[order.node.index()].floor >= order.epoch;
-            order.kind == OrderKind::Release || !below
+            order.kind == CommandKind::Release || !below
         });
         for agent in &mut agents {
             agent.floor = Epoch(0);
@@ -88,7 +90,7 @@ impl Protocol {
             _ => None,
         };
         let loading = vm.orders.iter().filter_map(|order| match order.kind {
-            OrderKind::Load { file } => Some(file),
+            CommandKind::Load { file } => Some(file),
             _ => None,
         });
         let retried = vm.task.and_then(|task| match task.step {
@@ -127,31 +129,31 @@ fn tidy_lease(s: &mut State, id: NodeId) {
 }
 
 /// Whether the task waits for a reply to this command, so that delivering it again has an effect.
-fn waits_for(step: &Step, place: &Place, order: &Order) -> bool {
+fn waits_for(step: &Step, place: &Place, order: &AgentCommand) -> bool {
     let it = (order.node, order.epoch);
     let of = |runner: &Runner| (runner.node, runner.epoch) == it;
     match (step, order.kind) {
-        (Step::Prepare(at), OrderKind::Prepare)
-        | (Step::TakeOver(at), OrderKind::TakeOver)
-        | (Step::Load(at), OrderKind::Load { .. })
-        | (Step::Resume { attempt: at, .. }, OrderKind::Activate { .. })
-        | (Step::Activate { attempt: at, .. }, OrderKind::Activate { .. })
-        | (Step::Reap(at), OrderKind::Release)
-        | (Step::ClaimBack { source: at, .. }, OrderKind::ClaimBack { .. }) => {
+        (Step::Prepare(at), CommandKind::Prepare)
+        | (Step::TakeOver(at), CommandKind::TakeOver)
+        | (Step::Load(at), CommandKind::Load { .. })
+        | (Step::Resume { attempt: at, .. }, CommandKind::Activate { .. })
+        | (Step::Activate { attempt: at, .. }, CommandKind::Activate { .. })
+        | (Step::Reap(at), CommandKind::Release)
+        | (Step::ClaimBack { source: at, .. }, CommandKind::ClaimBack { .. }) => {
             (at.node, at.epoch) == it
         }
-        (Step::Seal(_), OrderKind::Seal { .. }) => matches!(place, Place::Runner(it) if of(it)),
-        (Step::Release(runner), OrderKind::Release) => of(runner),
-        (Step::Choose, OrderKind::Release) => matches!(place, Place::Revoked(it) if of(it)),
+        (Step::Seal(_), CommandKind::Seal { .. }) => matches!(place, Place::Runner(it) if of(it)),
+        (Step::Release(runner), CommandKind::Release) => of(runner),
+        (Step::Choose, CommandKind::Release) => matches!(place, Place::Revoked(it) if of(it)),
         _ => false,
     }
 }
 
 /// Whether a command can still change anything on its node, or produce a reply for which the leader `waits`.
 /// `to_come` are the `Prepare` commands that may still arrive.
-fn can_act(agent: &Agent, order: &Order, to_come: &[Order], waits: bool) -> bool {
-    let here = |other: &&Order| other.node == order.node;
-    if order.kind == OrderKind::Release {
+fn can_act(agent: &Agent, order: &AgentCommand, to_come: &[AgentCommand], waits: bool) -> bool {
+    let here = |other: &&AgentCommand| other.node == order.node;
+    if order.kind == CommandKind::Release {
         let later = to_come.iter().filter(here).any(|other| other.epoch <= order.epoch);
         return waits || later || agent.vmm.is_some_and(|vmm| vmm.epoch <= order.epoch);
     }
@@ -161,18 +163,22 @@ fn can_act(agent: &Agent, order: &Order, to_come: &[Order], waits: bool) -> bool
     let vmm = agent.vmm.filter(|vmm| vmm.epoch == order.epoch);
     let later = to_come.iter().filter(here).any(|other| other.epoch == order.epoch);
     match (order.kind, vmm) {
-        (OrderKind::Prepare, None) => true,
-        (OrderKind::Prepare, Some(vmm)) => waits || !vmm.may_have_run,
-        (OrderKind::ClaimBack { sealed }, None) => agent.vmm.is_some_and(|vmm| vmm.epoch == sealed),
-        (OrderKind::ClaimBack { .. }, Some(_)) => waits,
+        (CommandKind::Prepare, None) => true,
+        (CommandKind::Prepare, Some(vmm)) => waits || !vmm.may_have_run,
+        (CommandKind::ClaimBack { sealed }, None) => {
+            agent.vmm.is_some_and(|vmm| vmm.epoch == sealed)
+        }
+        (CommandKind::ClaimBack { .. }, Some(_)) => waits,
         (_, None) => later,
-        (OrderKind::TakeOver, Some(vmm)) => waits || !(vmm.may_have_run || vmm.locked),
-        (OrderKind::Load { .. }, Some(vmm)) => waits || !(vmm.may_have_run || vmm.loaded.is_some()),
-        (OrderKind::Activate { .. }, Some(vmm)) => {
+        (CommandKind::TakeOver, Some(vmm)) => waits || !(vmm.may_have_run || vmm.locked),
+        (CommandKind::Load { .. }, Some(vmm)) => {
+            waits || !(vmm.may_have_run || vmm.loaded.is_some())
+        }
+        (CommandKind::Activate { .. }, Some(vmm)) => {
             let over = matches!(vmm.phase, Phase::Running | Phase::Sealed);
             waits || !(over || (vmm.phase == Phase::Ended && vmm.may_have_run))
         }
-        (OrderKind::Seal { .. } | OrderKind::Release, Some(vmm)) => vmm.phase != Phase::Ended,
+        (CommandKind::Seal { .. } | CommandKind::Release, Some(vmm)) => vmm.phase != Phase::Ended,
     }
 }
 

@@ -72,7 +72,7 @@ impl Run<'_> {
         let guest = self.cluster.guest(VM)?.memory_mib(workload.memory_mib);
         let watch = self.cluster.run(&guest.cmdline(workload.cmdline(QUIET_MS))).await?;
         let is_ready = |line: &Line| workload.is_ready(line);
-        watch.heard_since(0, "the guest to fill its memory", FILL_TIME, is_ready).await?;
+        watch.await_line_since(0, "the guest to fill its memory", FILL_TIME, is_ready).await?;
         Ok(watch)
     }
 

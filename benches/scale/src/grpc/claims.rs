@@ -79,7 +79,7 @@ impl Claims {
     }
 
     /// Records that the VMM has exited.
-    pub fn let_go(&self, vm: VmId, up_to: Epoch, node: NodeId) {
+    pub fn record_exit(&self, vm: VmId, up_to: Epoch, node: NodeId) {
         let mut inner = self.lock();
         let known = inner.by_vm.get(&vm).copied();
         if let Some(claim) = known.filter(|claim| claim.node == node && claim.epoch <= up_to) {
@@ -142,7 +142,7 @@ mod tests {
         claims.run(vm, Epoch(2), NodeId(2)).unwrap();
         claims.run(vm, Epoch(1), NodeId(2)).unwrap_err();
         assert_eq!(*claims.running().borrow(), 1);
-        claims.let_go(vm, Epoch(2), NodeId(2));
+        claims.record_exit(vm, Epoch(2), NodeId(2));
         assert_eq!(*claims.running().borrow(), 0);
     }
 }

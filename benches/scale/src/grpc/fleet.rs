@@ -38,7 +38,7 @@ use tonic::transport::Server;
 use uuid::Uuid;
 
 use super::claims::Claims;
-use super::orders::Host;
+use super::commands::Host;
 
 /// Each simulated host's capacity, which is far more than its VMs need.
 const CAPACITY: Capacity = Capacity { memory_mib: 1_024 * 1_024, vcpus: 4_096 };

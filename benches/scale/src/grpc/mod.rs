@@ -7,13 +7,13 @@
 //! ```
 //!
 //! The hosts are a load generator, not a test of the agent. Joining, renewal and reports use the real agent's code,
-//! but commands are answered at once, without a VMM ([`orders`]).
+//! but commands are answered at once, without a VMM ([`commands`]).
 
 mod claims;
+mod commands;
 mod fleet;
 pub mod listing;
 mod load;
-mod orders;
 pub mod snapshot;
 mod usage;
 
@@ -257,7 +257,7 @@ impl Bench {
         let number = self.cluster.other_than(&[self.leader])?;
         self.cluster.node(number).kill_controller();
         let directory = self.cluster.nodes()[number - 1].controller_dir();
-        self.look_at_snapshot(&directory, number)?;
+        self.measure_snapshot(&directory, number)?;
         load::touch(&self.cluster.admin().of(self.leader), MISSED).await?;
         let target = self.cluster.admin().of(self.leader);
         let target = target.clone().get_cluster_status(v1::ClusterStatusRequest {}).await?;
@@ -282,7 +282,7 @@ impl Bench {
     }
 
     /// Measures the snapshot in a separate process, so that the CPU time is that of the snapshot alone.
-    fn look_at_snapshot(&mut self, directory: &Path, number: usize) -> Result<()> {
+    fn measure_snapshot(&mut self, directory: &Path, number: usize) -> Result<()> {
         let copy = self.cluster.root().join("copy");
         std::fs::create_dir(&copy).context("create a directory for the copy")?;
         let name = bellwether_raft::DATABASE_FILE;

@@ -10,7 +10,7 @@ use bellwether_proto::v1;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{Session, look};
+use super::{Session, query_node};
 use crate::client::Cluster;
 use crate::commands::{task, vm};
 use crate::exit::{Exit, Failure};
@@ -74,7 +74,7 @@ pub(super) async fn poll_node(
 ) -> Result<v1::NodeReply, Failure> {
     let since = Instant::now();
     loop {
-        match look(cluster, name).await {
+        match query_node(cluster, name).await {
             Err(failure) if !matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
                 return Err(failure);
             }

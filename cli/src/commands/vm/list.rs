@@ -20,7 +20,7 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
     let cluster = session.cluster()?;
     let node = match &args.node {
         // VMs carry only the name of their node, and a wrong name must not look like an empty node.
-        Some(node) => node::look(&cluster, node).await?.node.unwrap_or_default().name,
+        Some(node) => node::query_node(&cluster, node).await?.node.unwrap_or_default().name,
         None => String::new(),
     };
     let filter = v1::FindVmsRequest {

@@ -11,7 +11,7 @@ use super::{
     BackupChange, Correction, DAMAGED_MAX, LastBackup, POLICIES_MAX, PolicyJob, PolicySettings,
     Predecessors, REPOSITORIES_MAX, Replacement, Repository, Restoring, RunStep,
 };
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::state::{Level, State, Vm};
 use crate::storage::catalog::{VolumeKind, VolumeState, check_name};
@@ -39,7 +39,7 @@ impl State {
                 let error = shorten(&error, ERROR_CHARS_MAX);
                 let text = format!("verification of repository {repository} failed: {error}");
                 self.repository_mut(&repository)?.verification_error = Some(error);
-                self.event(at, Level::Error, About::default(), text);
+                self.event(at, Level::Error, EventSubject::default(), text);
                 Ok(Outcome::Done)
             }
             To::SetPolicy { name, settings, now } => self.set_policy(at, name, settings, now),
@@ -83,7 +83,7 @@ impl State {
     ) -> Applied {
         let news = self.vms.get_mut(&id).and_then(|vm| change(&vm.spec.name, &mut vm.profile));
         let Some((level, text)) = news else { return Ok(Outcome::Unchanged) };
-        self.event(at, level, About::vm(id), text);
+        self.event(at, level, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
@@ -208,7 +208,7 @@ impl State {
             "verification of repository {name} failed: damaged backups cannot be restored ({named}{more}); see \
              `bell backup verify --repo {name}`"
         );
-        self.event(at, Level::Error, About::default(), text);
+        self.event(at, Level::Error, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -298,7 +298,7 @@ impl State {
         };
         if let Some((level, news)) = news {
             let text = format!("a {} of policy {name} {news}", job.noun());
-            self.event(at, level, About::default(), text);
+            self.event(at, level, EventSubject::default(), text);
         }
         Ok(Outcome::Done)
     }
@@ -318,8 +318,8 @@ impl State {
 
     fn note_feed(&mut self, at: u64, id: VmId, error: Option<String>) -> Applied {
         self.note(at, id, |name, profile| {
-            let is_news = |it: &&mut Restoring| it.error.is_some() != error.is_some();
-            let restoring = profile.restoring.as_mut().filter(is_news)?;
+            let is_new = |it: &&mut Restoring| it.error.is_some() != error.is_some();
+            let restoring = profile.restoring.as_mut().filter(is_new)?;
             restoring.error = error.map(|error| shorten(&error, ERROR_CHARS_MAX));
             Some(match &restoring.error {
                 None => (Level::Info, format!("the restore of VM {name} continues")),
@@ -373,7 +373,7 @@ impl State {
             state.check_vm_quota(&vm)?;
             let text = format!("the disks of VM {} were replaced from a backup", vm.spec.name);
             state.vms.insert(id, vm);
-            state.event(at, Level::Info, About::vm(id), text);
+            state.event(at, Level::Info, EventSubject::vm(id), text);
             state.pass_disk_names(at, &predecessors);
             Ok(Outcome::Done)
         })

@@ -52,7 +52,7 @@ pub fn duty(state: &State, replication: &Replication) -> Duty {
         Role::Switching { .. } => Duty::Switch,
         Role::Surrendered { .. } => Duty::Offer,
         Role::Leaving { .. } if kept().all(Vm::is_at_rest) => Duty::Demote,
-        Role::Leaving { .. } => commit_first(kept().map(|vm| bring_to_rest(state, vm))),
+        Role::Leaving { .. } => commit_first(kept().map(|vm| next_stop_command(state, vm))),
         Role::Replica if replication.seed_repository.is_empty() => Duty::Wait,
         Role::Replica => Duty::Seed,
         Role::Arriving { point: None, .. } => Duty::Promote,
@@ -112,9 +112,10 @@ fn request(vm: &Vm, kind: TaskKind) -> TaskRequest {
 }
 
 /// The next command that stops a VM or discards its memory; none while a task has to advance first.
-fn bring_to_rest(state: &State, vm: &Vm) -> Option<Change> {
-    const BECAUSE: &str = "the other site owns the VM";
-    let begin = |kind| Some(Change::Begin { request: request(vm, kind), because: BECAUSE.into() });
+fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
+    const STOP_REASON: &str = "the other site owns the VM";
+    let begin =
+        |kind| Some(Change::Begin { request: request(vm, kind), because: STOP_REASON.into() });
     let Some(task) = task_of(state, vm) else {
         return match vm.place {
             Place::Runner(_) => begin(TaskKind::Stop),
@@ -132,7 +133,7 @@ fn bring_to_rest(state: &State, vm: &Vm) -> Option<Change> {
         (Place::Runner(_), _) if task.gives_way_to(TaskKind::Stop) => begin(TaskKind::Stop),
         // These steps can take minutes, during which the guest would run at both sites.
         (Place::Runner(_), Step::PreCopy(_)) => {
-            advance(StepEvent::Failed { error: BECAUSE.into(), retry: Retry::Never })
+            advance(StepEvent::Failed { error: STOP_REASON.into(), retry: Retry::Never })
         }
         (Place::Runner(_), Step::AskGuest | Step::AwaitGuest { .. }) => {
             advance(StepEvent::GuestEnded)
@@ -144,7 +145,7 @@ fn bring_to_rest(state: &State, vm: &Vm) -> Option<Change> {
 /// The next command that deletes a VM whose disks were a replica, or first removes what would prevent that.
 fn delete(state: &State, vm: &Vm) -> Option<Change> {
     if !vm.is_at_rest() {
-        return bring_to_rest(state, vm);
+        return next_stop_command(state, vm);
     }
     // The VM that runs is at the other site, so nothing may wait for this copy.
     if state.outlives_replica(vm) {

@@ -97,7 +97,7 @@ impl Standby {
 
 /// The witness's answer to a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum WitnessDecision {
     Refuse,
     Grant,
     /// Commit the claim as a vote, and ask again.
@@ -123,27 +123,27 @@ impl Grants {
         claim: &Vote,
         is_takeover: bool,
         now: u64,
-    ) -> Verdict {
+    ) -> WitnessDecision {
         let voted = vote.map_or(0, |vote| vote.generation);
         let is_stranger = vote.is_some_and(|vote| !is_between(vote, claim.owner, claim.peer));
         if is_stranger || claim.generation < voted.max(self.proposed).max(1) {
-            return Verdict::Refuse;
+            return WitnessDecision::Refuse;
         }
         if claim.generation == voted {
             if vote != Some(claim) {
-                return Verdict::Refuse;
+                return WitnessDecision::Refuse;
             }
             self.granted_at = self.granted_at.max(now);
-            return Verdict::Grant;
+            return WitnessDecision::Grant;
         }
         // An owner that has never claimed its generation may not be in automatic mode, and would not stop.
         let follows =
             vote.is_some_and(|vote| vote.owner == claim.peer) && claim.generation - 1 == voted;
         if is_takeover && !(follows && now >= self.granted_at.saturating_add(EXPIRY_MS)) {
-            return Verdict::Refuse;
+            return WitnessDecision::Refuse;
         }
         self.proposed = claim.generation;
-        Verdict::Commit
+        WitnessDecision::Commit
     }
 }
 
@@ -154,7 +154,7 @@ pub fn is_between(vote: &Vote, one: ClusterId, other: ClusterId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Commit, Grant, Refuse};
+    use super::WitnessDecision::{Commit, Grant, Refuse};
     use super::*;
 
     fn site(number: u8) -> ClusterId {

@@ -42,7 +42,7 @@ const NEEDED_FOR_QUORUM: &str = "not used, because powering off the controller o
 
 /// The leader's view of one node's fence device. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PowerSwitch {
+pub struct FenceDeviceStatus {
     /// The fence agent's name.
     pub device: String,
     /// The host is being powered off.
@@ -55,7 +55,7 @@ pub struct PowerSwitch {
     is_from_test: bool,
 }
 
-impl PowerSwitch {
+impl FenceDeviceStatus {
     /// A fence device that has not been queried yet.
     pub fn new(device: String) -> Self {
         Self { device, is_switching: false, said: None, denied_at: None, is_from_test: false }
@@ -70,7 +70,7 @@ impl PowerSwitch {
     }
 
     /// Records the device's status. Returns true if the device has just begun to report *off* for an online host.
-    pub fn hear(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
+    pub fn record_report(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
         let had_denied = self.denied_at.is_some();
         match word {
             Ok(true) if is_online => self.denied_at = None,
@@ -81,9 +81,9 @@ impl PowerSwitch {
         self.denied_at.is_some() && !had_denied
     }
 
-    /// Like [`Self::hear`], for the result of a test. A failed test does not postpone a fencing attempt.
-    pub fn hear_test(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
-        let begins_to_deny = self.hear(now, word, is_online);
+    /// Like [`Self::record_report`], for the result of a test. A failed test does not postpone a fencing attempt.
+    pub fn record_test(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
+        let begins_to_deny = self.record_report(now, word, is_online);
         self.is_from_test = true;
         begins_to_deny
     }
@@ -114,7 +114,7 @@ impl PowerSwitch {
 /// Whether a node has reported after its fence device said that it is off. A node that died just as its fence device
 /// was queried does not report again.
 pub fn is_of_another_host(observed: &Observed, node: NodeId) -> bool {
-    let denied_at = observed.switches.get(&node).and_then(|switch| switch.denied_at);
+    let denied_at = observed.fence_devices.get(&node).and_then(|switch| switch.denied_at);
     let report = observed.nodes.get(&node);
     denied_at.zip(report).is_some_and(|(denied_at, report)| report.heard_at > denied_at)
 }
@@ -124,7 +124,7 @@ pub(crate) fn failure<'a>(state: &State, observed: &'a Observed, node: NodeId) -
     match is_of_another_host(observed, node) {
         true => Some(OF_ANOTHER_HOST),
         false if voters::need(state, observed, node) => Some(NEEDED_FOR_QUORUM),
-        false => observed.switches.get(&node)?.failure(),
+        false => observed.fence_devices.get(&node)?.failure(),
     }
 }
 
@@ -225,7 +225,7 @@ pub fn to_switch_off(
     let can = |(id, _): &(NodeId, BootId)| {
         let silent_ms = now.saturating_sub(observed.silent_since(*id, leader_timing.leading_since));
         silent_ms >= timing.switch_off_after_ms()
-            && observed.switches.get(id).is_some_and(|switch| switch.is_due(now))
+            && observed.fence_devices.get(id).is_some_and(|switch| switch.is_due(now))
             && !is_of_another_host(observed, *id)
     };
     // Power off one host with a voter at a time, because each quorum check depends on the result of the last.

@@ -46,7 +46,7 @@ pub struct Methods {
 }
 
 impl Methods {
-    pub fn hear(
+    pub fn record_report(
         &mut self,
         node: NodeId,
         storages: Vec<StorageMethod>,

@@ -24,7 +24,7 @@ use crate::state::{Liveness, Node, State};
 /// the controllers waits equally long before it hands its VMs over.
 const LOST_MS: u64 = 30_000;
 /// A node whose last heartbeat is younger than this has the storage back.
-const BACK_MS: u64 = 5_000;
+const RECOVERED_AGE_MS: u64 = 5_000;
 /// A heartbeat that has not advanced for this long has stopped. Nodes write one each second.
 const STOPPED_MS: u64 = 10_000;
 /// How often a heartbeat must advance to count as alive. The first value that is read may be old, and the second may
@@ -50,7 +50,7 @@ pub struct StorageAccess {
 
 /// A change of a node's [`StorageAccess`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum AccessNews {
+pub enum AccessUpdate {
     Lost(String),
     Back,
     Beats,
@@ -80,7 +80,7 @@ pub struct Beat {
 
 /// The progress of one node's heartbeat, as reported to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Beating {
+pub struct HeartbeatProgress {
     last: Beat,
     advances: u32,
     advanced_at: u64,
@@ -88,7 +88,7 @@ pub struct Beating {
 
 /// A node's latest report on its own storage access.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Own {
+struct OwnReport {
     report: AccessReport,
     /// Since when all its reports have shown working storage.
     well_since: Option<u64>,
@@ -97,24 +97,30 @@ struct Own {
 /// The leader's view of the nodes' storage access. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Witness {
-    own: BTreeMap<NodeId, Own>,
-    others: BTreeMap<NodeId, Beating>,
+    own: BTreeMap<NodeId, OwnReport>,
+    others: BTreeMap<NodeId, HeartbeatProgress>,
 }
 
 impl Witness {
     /// Records what a renewal reports about its own node's heartbeat, and about those that the node watches.
-    pub fn hear(&mut self, from: NodeId, report: AccessReport, beats: Vec<Beat>, now: u64) {
+    pub fn record_report(
+        &mut self,
+        from: NodeId,
+        report: AccessReport,
+        beats: Vec<Beat>,
+        now: u64,
+    ) {
         let before = self.own.get(&from).and_then(|own| own.well_since);
-        let well_since = (report.silent_ms < BACK_MS).then(|| before.unwrap_or(now));
-        self.own.insert(from, Own { report, well_since });
+        let well_since = (report.silent_ms < RECOVERED_AGE_MS).then(|| before.unwrap_or(now));
+        self.own.insert(from, OwnReport { report, well_since });
         // What was read in an earlier outage says nothing about the next one.
         self.others.remove(&from);
         for beat in beats {
             let known = self.others.get(&beat.node).copied();
-            let first = Beating { last: beat, advances: 0, advanced_at: now };
+            let first = HeartbeatProgress { last: beat, advances: 0, advanced_at: now };
             let heard = match known.filter(|known| known.last.boot_id == beat.boot_id) {
                 Some(known) if beat.count > known.last.count => {
-                    Beating { advances: known.advances + 1, ..first }
+                    HeartbeatProgress { advances: known.advances + 1, ..first }
                 }
                 Some(known) => known,
                 None => first,
@@ -158,7 +164,7 @@ fn is_silent(node: &Node) -> bool {
 }
 
 /// The commands that record changes in the nodes' storage access.
-pub(crate) fn news(
+pub(crate) fn access_updates(
     state: &State,
     observed: &Observed,
     leading_since: u64,
@@ -176,17 +182,21 @@ pub(crate) fn news(
             let lost = !is_lost && others_have_it && witness.is_without(node, LOST_MS);
             let back = is_lost && witness.own.contains_key(&node.id);
             return match () {
-                () if lost => Some(AccessNews::Lost(witness.own[&node.id].report.problem.clone())),
-                () if back && !witness.is_without(node, BACK_MS) => Some(AccessNews::Back),
+                () if lost => {
+                    Some(AccessUpdate::Lost(witness.own[&node.id].report.problem.clone()))
+                }
+                () if back && !witness.is_without(node, RECOVERED_AGE_MS) => {
+                    Some(AccessUpdate::Back)
+                }
                 () => None,
             };
         }
         let beat = node.boot_id.and_then(|boot| witness.beat_of(node.id, boot, now));
         match (is_silent(node), beats, beat) {
-            (true, false, Some(_)) => Some(AccessNews::Beats),
+            (true, false, Some(_)) => Some(AccessUpdate::Beats),
             // A new leader first waits for the watchers' reports.
             (true, true, None) if now.saturating_sub(leading_since) > STOPPED_MS => {
-                Some(AccessNews::BeatsNoMore)
+                Some(AccessUpdate::BeatsNoMore)
             }
             _ => None,
         }
@@ -234,14 +244,14 @@ impl fmt::Display for StorageAccess {
 impl StorageAccess {
     /// Applies an update. Returns `None` if nothing changed, and otherwise whether the event is a warning, and its
     /// text.
-    pub(crate) fn take(&mut self, news: AccessNews) -> Option<(bool, String)> {
+    pub(crate) fn take(&mut self, news: AccessUpdate) -> Option<(bool, String)> {
         let cut = |text: String| text.chars().take(REASON_MAX).collect::<String>();
         let is_new = match &news {
-            AccessNews::Lost(_) => self.lost.is_none(),
-            AccessNews::Back => self.lost.is_some(),
-            AccessNews::Beats => !self.beats,
-            AccessNews::BeatsNoMore => self.beats,
-            AccessNews::Tried(found) => {
+            AccessUpdate::Lost(_) => self.lost.is_none(),
+            AccessUpdate::Back => self.lost.is_some(),
+            AccessUpdate::Beats => !self.beats,
+            AccessUpdate::BeatsNoMore => self.beats,
+            AccessUpdate::Tried(found) => {
                 self.trial.as_ref().map(Result::is_ok) != Some(found.is_ok())
             }
         };
@@ -249,7 +259,7 @@ impl StorageAccess {
             return None;
         }
         Some(match news {
-            AccessNews::Lost(why) => {
+            AccessUpdate::Lost(why) => {
                 let why = cut(why);
                 let text = format!(
                     "cannot reach shared storage ({why}), but other nodes can: its VMs are stopped and fail over"
@@ -257,21 +267,21 @@ impl StorageAccess {
                 self.lost = Some(why);
                 (true, text)
             }
-            AccessNews::Back => {
+            AccessUpdate::Back => {
                 self.lost = None;
                 (false, "can reach shared storage again".into())
             }
-            AccessNews::Beats => {
+            AccessUpdate::Beats => {
                 self.beats = true;
                 let text = "is unreachable, but its storage heartbeat is active: it is alive and \
                             cut off from the controllers";
                 (true, text.into())
             }
-            AccessNews::BeatsNoMore => {
+            AccessUpdate::BeatsNoMore => {
                 self.beats = false;
                 (true, "has stopped writing its storage heartbeat".into())
             }
-            AccessNews::Tried(found) => {
+            AccessUpdate::Tried(found) => {
                 let found = found.map(cut).map_err(cut);
                 let told = match &found {
                     Ok(text) => (false, format!("passed the shared-storage check: {text}")),

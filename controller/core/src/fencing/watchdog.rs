@@ -17,7 +17,7 @@
 
 use bellwether_types::{Arbiter, BootId, FenceProof, WatchdogBound, WatchdogTiming};
 
-use super::power::{self, PowerSwitch};
+use super::power::{self, FenceDeviceStatus};
 use super::shut_out::StorageMethod;
 use crate::config::Timing;
 use crate::observe::Observed;
@@ -125,7 +125,7 @@ fn promise(state: &State, old: &Runner) -> Promise {
 
 /// Describes for operators whether a node can provide one kind of fence proof.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Yield {
+pub struct ProofAvailability {
     pub proof: &'static str,
     /// The arbiter of the VMs to which the proof applies.
     pub arbiter: Arbiter,
@@ -135,12 +135,12 @@ pub struct Yield {
     pub text: String,
 }
 
-/// The [`Yield::proof`] of a fence device.
+/// The [`ProofAvailability::proof`] of a fence device.
 pub const BY_POWER: &str = "power";
 
 /// Which proofs a node can yield by itself, and after how long.
-pub fn yields(observed: &Observed, node: &Node, timing: &Timing) -> Vec<Yield> {
-    let storage = Yield {
+pub fn yields(observed: &Observed, node: &Node, timing: &Timing) -> Vec<ProofAvailability> {
+    let storage = ProofAvailability {
         proof: "storage",
         arbiter: Arbiter::Storage,
         after_ms: Some(timing.suspect_after_ms),
@@ -169,7 +169,7 @@ fn by_storage(observed: &Observed, node: &Node) -> String {
     format!("takeover is retried until shared storage releases the node's locks: {gives_up}")
 }
 
-fn by_watchdog(observed: &Observed, node: &Node, suspect_after_ms: u64) -> Yield {
+fn by_watchdog(observed: &Observed, node: &Node, suspect_after_ms: u64) -> ProofAvailability {
     let known = node.watchdog.as_ref().filter(|known| Some(known.boot_id) == node.boot_id);
     let promise = known.map(|known| known.promise.clone());
     let wait_ms = match (promise, &observed.leader_timing) {
@@ -187,16 +187,16 @@ fn by_watchdog(observed: &Observed, node: &Node, suspect_after_ms: u64) -> Yield
         }
         Err(reason) => (None, reason),
     };
-    Yield { proof: "watchdog", arbiter: Arbiter::Lease, after_ms, text }
+    ProofAvailability { proof: "watchdog", arbiter: Arbiter::Lease, after_ms, text }
 }
 
-fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Yield {
-    let (after_ms, text) = match observed.switches.get(&node.id) {
+fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> ProofAvailability {
+    let (after_ms, text) = match observed.fence_devices.get(&node.id) {
         None => (None, "no fence device is configured for it on the leader".to_owned()),
-        Some(PowerSwitch { device, .. }) if power::is_of_another_host(observed, node.id) => {
+        Some(FenceDeviceStatus { device, .. }) if power::is_of_another_host(observed, node.id) => {
             (None, format!("{device}: {}", power::OF_ANOTHER_HOST))
         }
-        Some(PowerSwitch { device, said, .. }) => match said {
+        Some(FenceDeviceStatus { device, said, .. }) => match said {
             None => (Some(switch_off_after_ms), format!("{device}, not tested yet")),
             Some((_, Ok(true))) => {
                 (Some(switch_off_after_ms), format!("{device} reports that the host is on"))
@@ -207,7 +207,7 @@ fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Yield
             Some((_, Err(reason))) => (None, format!("{device}: {reason}")),
         },
     };
-    Yield { proof: BY_POWER, arbiter: Arbiter::Lease, after_ms, text }
+    ProofAvailability { proof: BY_POWER, arbiter: Arbiter::Lease, after_ms, text }
 }
 
 /// Whether a reported watchdog promise equals the committed one.

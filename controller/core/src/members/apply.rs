@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use bellwether_types::{BootId, FenceProof, MemberRole, NodeId, Ports, VmId};
 
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Registration, Rejection, RejectionKind};
-use crate::fencing::storage_access::AccessNews;
+use crate::fencing::storage_access::AccessUpdate;
 use crate::fencing::watchdog::{self, NodeWatchdog};
 use crate::placement::topology::positions;
 use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token};
@@ -24,7 +24,7 @@ fn already_used(user: &str) -> Rejection {
     Rejection::denied(format!("the join token was already used by {user}; {NEW_TOKEN}"))
 }
 
-pub(crate) struct Newcomer {
+pub(crate) struct NewMember {
     pub name: String,
     pub address: String,
     pub ports: Ports,
@@ -45,7 +45,7 @@ impl State {
         self.controllers.insert(first.id, first);
         let text = format!("cluster {} was created", cluster.name);
         self.cluster = Some(cluster);
-        self.event(at, Level::Info, About::default(), text);
+        self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -64,7 +64,7 @@ impl State {
             self.bind_replicated_names();
         }
         let text = format!("the cluster version is now {to}; all controllers support it");
-        self.event(at, Level::Info, About::default(), text);
+        self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -85,7 +85,7 @@ impl State {
             hash,
             Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash },
         );
-        self.event(at, Level::Info, About::default(), text);
+        self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -94,7 +94,7 @@ impl State {
         at: u64,
         hash: [u8; 32],
         role: MemberRole,
-        newcomer: Newcomer,
+        newcomer: NewMember,
     ) -> Applied {
         self.check_newcomer(at, &hash, role, &newcomer.name, &newcomer.address)?;
         let id = self.member_id(role, &newcomer.name);
@@ -102,8 +102,8 @@ impl State {
             (token.used_by, token.kept_for) = (Some(newcomer.name.clone()), None);
         }
         let text = format!("{} joined as {}", newcomer.name, role.as_str());
-        self.event(at, Level::Info, About::node(&newcomer.name), text);
-        let Newcomer { name, address, ports } = newcomer;
+        self.event(at, Level::Info, EventSubject::node(&newcomer.name), text);
+        let NewMember { name, address, ports } = newcomer;
         match role {
             MemberRole::Controller => {
                 self.controllers.insert(id, Member { id, name, address, ports });
@@ -123,7 +123,7 @@ impl State {
         at: u64,
         hash: [u8; 32],
         host_secret_hash: [u8; 32],
-        newcomer: Newcomer,
+        newcomer: NewMember,
     ) -> Applied {
         let outcome = self.redeem_token(at, hash, MemberRole::Agent, newcomer)?;
         if let (Outcome::Member(id), Some(token)) = (&outcome, self.tokens.get_mut(&hash)) {
@@ -273,7 +273,7 @@ impl State {
         let name = node.name.clone();
         self.forget_beats(new.node);
         if let Some(text) = text {
-            self.event(at, Level::Info, About::node(&name), format!("{name} {text}"));
+            self.event(at, Level::Info, EventSubject::node(&name), format!("{name} {text}"));
         }
         Ok(Outcome::Done)
     }
@@ -289,15 +289,15 @@ impl State {
         let name = node.name.clone();
         if self.is_being_maintained(id) {
             let text = format!("{name} is down for maintenance");
-            self.event(at, Level::Info, About::node(&name), text);
+            self.event(at, Level::Info, EventSubject::node(&name), text);
             return Ok(Outcome::Done);
         }
         if (self.is_shut_down() || self.is_leaving(id)) && self.used_on(id).vms == 0 {
-            self.event(at, Level::Info, About::node(&name), format!("{name} is shut down"));
+            self.event(at, Level::Info, EventSubject::node(&name), format!("{name} is shut down"));
             return Ok(Outcome::Done);
         }
         let text = format!("{name} is unreachable; it may still be running its VMs");
-        self.event(at, Level::Warn, About::node(&name), text);
+        self.event(at, Level::Warn, EventSubject::node(&name), text);
         if !self.fencing_suspended(at) && !self.is_leaving(id) {
             self.count_loss(at, id);
         }
@@ -316,7 +316,12 @@ impl State {
         node.liveness = Liveness::Online;
         let name = node.name.clone();
         self.forget_beats(id);
-        self.event(at, Level::Info, About::node(&name), format!("{name} is reachable again"));
+        self.event(
+            at,
+            Level::Info,
+            EventSubject::node(&name),
+            format!("{name} is reachable again"),
+        );
         Ok(Outcome::Done)
     }
 
@@ -356,7 +361,7 @@ impl State {
             }
         };
         node.watchdog = Some(said);
-        self.event(at, level, About::node(&name), text);
+        self.event(at, level, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
 
@@ -365,13 +370,13 @@ impl State {
         at: u64,
         id: NodeId,
         boot_id: BootId,
-        news: AccessNews,
+        news: AccessUpdate,
     ) -> Applied {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.boot_id == Some(boot_id))
         else {
             return Ok(Outcome::Unchanged);
         };
-        let is_loss = matches!(news, AccessNews::Lost(_));
+        let is_loss = matches!(news, AccessUpdate::Lost(_));
         let Some((is_alarm, mut text)) = node.access.get_or_insert_default().take(news) else {
             return Ok(Outcome::Unchanged);
         };
@@ -380,7 +385,7 @@ impl State {
             text.push_str(" once failover is no longer suspended");
         }
         let level = if is_alarm { Level::Warn } else { Level::Info };
-        self.event(at, level, About::node(&name), format!("{name} {text}"));
+        self.event(at, level, EventSubject::node(&name), format!("{name} {text}"));
         Ok(Outcome::Done)
     }
 
@@ -407,7 +412,7 @@ impl State {
             ),
             false => format!("{name} is available for placement again"),
         };
-        self.event(at, Level::Info, About::node(&name), text);
+        self.event(at, Level::Info, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
 
@@ -424,7 +429,7 @@ impl State {
         let stays = format!("stays on {}, which is draining: {why}", leaves.name);
         let text = format!("VM {} {stays}", vm.spec.name);
         vm.set_pending(self.version, crate::state::Wait::Other, stays);
-        self.event(at, Level::Warn, About::vm(id), text);
+        self.event(at, Level::Warn, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
@@ -457,7 +462,7 @@ impl State {
         let (name, text) =
             (node.name.clone(), format!("fence device {device} powered off {}", node.name));
         node.liveness = Liveness::Fenced { proof: FenceProof::Power { device } };
-        self.event(at, Level::Warn, About::node(&name), text);
+        self.event(at, Level::Warn, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
 
@@ -476,7 +481,7 @@ impl State {
         let name = node.name.clone();
         let text =
             format!("{who} confirmed that {name} is down; its VMs fail over without further proof");
-        self.event(at, Level::Warn, About::node(&name), text);
+        self.event(at, Level::Warn, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
 }

@@ -59,7 +59,7 @@ impl Node {
 
 impl State {
     /// The command that records what a node has reported, if that is new and the cluster version allows it.
-    pub fn capability_news(
+    pub fn capability_update(
         &self,
         node: NodeId,
         boot_id: BootId,

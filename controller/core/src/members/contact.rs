@@ -128,7 +128,7 @@ impl Contact {
             }
             Stage::Heard { term } => {
                 self.stage = Stage::Settled { term };
-                match self.news_of_watchdog(state, observed) {
+                match self.watchdog_update(state, observed) {
                     Some(change) => Next::Commit(change),
                     None => self.next(state, observed, now),
                 }
@@ -187,11 +187,11 @@ impl Contact {
 
     /// The command that commits a changed watchdog promise. Every later leader must know the promise before a lease is
     /// granted on the strength of it.
-    fn news_of_watchdog(&self, state: &State, observed: &mut Observed) -> Option<Change> {
+    fn watchdog_update(&self, state: &State, observed: &mut Observed) -> Option<Change> {
         let Message::Renew { node, boot_id } = self.message else { return None };
         let said = NodeWatchdog { boot_id, nonce: self.nonce, promise: self.promise.clone()? };
-        let is_news = observed.begins_to_commit(state.nodes.get(&node)?, &said);
-        is_news.then_some(Change::NoteWatchdog { node, said })
+        let is_new = observed.begins_to_commit(state.nodes.get(&node)?, &said);
+        is_new.then_some(Change::NoteWatchdog { node, said })
     }
 
     fn grants(&self, state: &State) -> Vec<(VmId, Epoch)> {

@@ -2,7 +2,7 @@
 
 use bellwether_types::{MemberRole, NodeId};
 
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Index, Level, State, Vm, nodes_of};
 
@@ -25,7 +25,7 @@ impl State {
             MemberRole::Agent => "node",
         };
         let text = format!("{by} removed the {what} {name} from the cluster");
-        self.event(at, Level::Warn, About::node(&name), text);
+        self.event(at, Level::Warn, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
 

@@ -52,7 +52,7 @@ pub(crate) fn voter_on(state: &State, observed: &Observed, node: NodeId) -> Opti
 /// Whether too few controllers would be left without this host and those that are being switched off.
 pub(crate) fn need(state: &State, observed: &Observed, node: NodeId) -> bool {
     let Some(own) = voter_on(state, observed, node) else { return false };
-    let going = observed.switches.iter().filter(|(_, switch)| switch.is_switching);
+    let going = observed.fence_devices.iter().filter(|(_, switch)| switch.is_switching);
     let going = going.filter_map(|(id, _)| voter_on(state, observed, *id));
     !observed.voters.without(&going.chain([own]).collect()).is_kept()
 }

@@ -13,7 +13,7 @@ use std::path::Path;
 use bellwether_types::VmId;
 use bellwether_types::vm::VmSpec;
 
-use crate::apply::About;
+use crate::apply::EventSubject;
 use crate::command::Rejection;
 use crate::state::{Level, State};
 use crate::storage::catalog::VolumeKind;
@@ -84,7 +84,7 @@ impl State {
             "VM {name} is quarantined, because its disk {disk} comes from a quarantined VM; release it with `bell \
              vm quarantine {name} --release`"
         );
-        self.event(at, Level::Warn, About::vm(id), text);
+        self.event(at, Level::Warn, EventSubject::vm(id), text);
     }
 
     /// Refuses a marked disk for a VM that cannot be quarantined.

@@ -3,7 +3,7 @@
 use bellwether_types::text::shorten;
 
 use super::{Delivery, NotificationChange, Target, TargetSettings};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::Outcome;
 use crate::state::{Level, State};
 
@@ -55,7 +55,7 @@ impl State {
             ),
             _ => return Outcome::Unchanged,
         };
-        self.event(at, level, About::default(), text);
+        self.event(at, level, EventSubject::default(), text);
         Outcome::Done
     }
 
@@ -87,7 +87,7 @@ impl State {
         delivery.error = Some(error);
         if delivery.warned_at.is_none_or(|then| at.abs_diff(then) >= WARNING_INTERVAL_MS) {
             delivery.warned_at = Some(at);
-            self.event(at, Level::Warn, About::default(), text);
+            self.event(at, Level::Warn, EventSubject::default(), text);
         }
         Outcome::Done
     }
@@ -154,10 +154,10 @@ mod tests {
             &mut state,
             EventFilter { nodes: vec!["n1".into()], text: "LOST".into(), ..filter(Level::Warn) },
         );
-        state.event(1, Level::Info, About::node("n1"), "lost 1");
-        state.event(1, Level::Warn, About::node("n2"), "lost 2");
-        state.event(1, Level::Warn, About::node("n1"), "found");
-        state.event(1, Level::Error, About::node("n1"), "Lost 3");
+        state.event(1, Level::Info, EventSubject::node("n1"), "lost 1");
+        state.event(1, Level::Warn, EventSubject::node("n2"), "lost 2");
+        state.event(1, Level::Warn, EventSubject::node("n1"), "found");
+        state.event(1, Level::Error, EventSubject::node("n1"), "Lost 3");
         assert_eq!(waiting(&state), ["Lost 3"]);
     }
 
@@ -173,10 +173,10 @@ mod tests {
     #[test]
     fn new_settings_keep_queued_events_and_add_no_earlier_ones() {
         let mut state = State::default();
-        state.event(1, Level::Error, About::default(), "before");
+        state.event(1, Level::Error, EventSubject::default(), "before");
         set(&mut state, filter(Level::Error));
-        state.event(1, Level::Warn, About::default(), "skipped");
-        state.event(1, Level::Error, About::default(), "waits");
+        state.event(1, Level::Warn, EventSubject::default(), "skipped");
+        state.event(1, Level::Error, EventSubject::default(), "waits");
         set(&mut state, filter(Level::Warn));
         assert_eq!(waiting(&state), ["waits"]);
     }
@@ -185,11 +185,11 @@ mod tests {
     fn only_undelivered_matching_events_count_as_dropped() {
         let mut state = State::default();
         set(&mut state, filter(Level::Warn));
-        state.event(1, Level::Warn, About::default(), "sent");
+        state.event(1, Level::Warn, EventSubject::default(), "sent");
         deliver(&mut state, 0);
-        state.event(1, Level::Warn, About::default(), "dropped");
+        state.event(1, Level::Warn, EventSubject::default(), "dropped");
         for _ in 0..2 * EVENTS_MAX {
-            state.event(1, Level::Info, About::default(), "noise");
+            state.event(1, Level::Info, EventSubject::default(), "noise");
         }
         assert_eq!(state.notifications.targets[NAME].delivery.dropped, 1);
         deliver(&mut state, 1);

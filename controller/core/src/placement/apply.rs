@@ -5,7 +5,7 @@ use bellwether_types::{TaskId, VmId};
 use super::affinity::Groups;
 use super::policy::PolicyPatch;
 use super::returns::PlacementChange;
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::Outcome;
 use crate::state::{Level, State};
 use crate::tasks::task::{Task, TaskKind};
@@ -40,7 +40,7 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
         self.policy = policy;
-        self.event(at, Level::Info, About::default(), "the cluster settings were changed");
+        self.event(at, Level::Info, EventSubject::default(), "the cluster settings were changed");
         Ok(Outcome::Done)
     }
 
@@ -62,7 +62,7 @@ impl State {
             return Ok(outcome);
         }
         let text = format!("the affinity groups of VM {} were changed", self.vm_name(id));
-        self.event(at, Level::Info, About::vm(id), text);
+        self.event(at, Level::Info, EventSubject::vm(id), text);
         Ok(if outcome == Outcome::Unchanged { Outcome::Done } else { outcome })
     }
 

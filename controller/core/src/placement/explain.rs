@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bellwether_types::{NodeId, VmId};
 
-use super::planner::{self, Free, Reason, Wish};
+use super::planner::{self, Free, PlacementRequest, Reason};
 use crate::state::{Event, State, Vm};
 use crate::tasks::task::Task;
 
@@ -16,8 +16,8 @@ const BEFORE_MS: u64 = 60_000;
 pub fn nodes_for(state: &State, vm: &Vm) -> Vec<(NodeId, Result<Free, Reason>)> {
     let tried = BTreeSet::new();
     let leaving = vm.runs_on();
-    let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
-    planner::judge(state, &wish)
+    let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: vm.task };
+    planner::judge(state, &request)
 }
 
 /// Where the planner would put a VM if it had to leave its node now, or start; and why.
@@ -25,8 +25,8 @@ pub fn next_place(state: &State, id: VmId) -> Option<String> {
     let vm = state.vms.get(&id)?;
     let tried = BTreeSet::new();
     let leaving = vm.runs_on();
-    let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
-    Some(match planner::choose(state, &wish) {
+    let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: vm.task };
+    Some(match planner::choose(state, &request) {
         Ok(choice) => format!("it would be placed on {}. {choice}", choice.name),
         Err(none) => none.to_string(),
     })

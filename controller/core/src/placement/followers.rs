@@ -6,7 +6,7 @@ use bellwether_types::{NodeId, VmId};
 use super::apply::count_failure;
 use super::planner::{Planner, destination};
 use super::returns::Follower;
-use crate::apply::About;
+use crate::apply::EventSubject;
 use crate::state::{Desired, Level, State};
 use crate::tasks::task::{Task, TaskKind};
 
@@ -80,7 +80,7 @@ impl State {
         self.placement.followers.remove(&id);
         let (name, node) = (self.vm_name(id), self.node_name(node));
         let text = format!("VM {name} does not follow its affinity group to {node}: {why}");
-        self.event(at, Level::Warn, About::vm(id), text);
+        self.event(at, Level::Warn, EventSubject::vm(id), text);
         true
     }
 }

@@ -3,12 +3,12 @@
 pub mod affinity;
 pub(crate) mod apply;
 pub mod balance;
+pub mod cpu;
 pub mod explain;
 pub mod followers;
 pub mod forecast;
 pub mod planner;
 pub mod policy;
-pub mod processor;
 pub mod quarantine;
 pub mod returns;
 pub mod rules;

@@ -11,7 +11,7 @@
 use bellwether_types::NodeId;
 
 use crate::Actor;
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
@@ -50,7 +50,7 @@ impl State {
                 "{lost}; it is not quarantined, because at most a quarter of the nodes may be"
             ),
         };
-        self.event(at, Level::Error, About::node(&name), text);
+        self.event(at, Level::Error, EventSubject::node(&name), text);
     }
 
     pub(crate) fn lift_quarantine(&mut self, at: u64, id: NodeId, by: &str) -> Applied {
@@ -67,7 +67,7 @@ impl State {
             Actor::Cluster => format!("the quarantine of {name} has expired"),
             person => format!("{person} ended the quarantine of {name}"),
         };
-        self.event(at, Level::Info, About::node(&name), text);
+        self.event(at, Level::Info, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
 }

@@ -6,7 +6,7 @@ use bellwether_types::vm::DiskSpec;
 use bellwether_types::{ClusterPatch, NodeId, RestartLimit, TaskId, VmId, VmPatch, VmRules};
 
 use super::planner;
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, Place, State, Vm};
 use crate::tasks::actor::Actor;
@@ -64,7 +64,7 @@ impl State {
         }
         self.vms.insert(id, next);
         if news {
-            self.event(at, Level::Info, About::vm(id), text);
+            self.event(at, Level::Info, EventSubject::vm(id), text);
         }
         match changes {
             Some(changes) => self.change_hardware(at, id, changes),
@@ -132,14 +132,14 @@ impl State {
             changed.next_epoch();
         }
         self.vms.insert(id, changed);
-        self.event(at, Level::Info, About::vm(id), text);
+        self.event(at, Level::Info, EventSubject::vm(id), text);
     }
 
     /// Applies the pending hardware changes if the VM has now been stopped on purpose.
     pub(crate) fn make_waiting_changes(&mut self, at: u64, id: VmId) {
         let Some(changes) = self.make_changes(id) else { return };
         let text = format!("VM {} was reconfigured: {}", self.vm_name(id), in_words(&changes));
-        self.event(at, Level::Info, About::vm(id), text);
+        self.event(at, Level::Info, EventSubject::vm(id), text);
     }
 
     pub(crate) fn set_cluster(&mut self, at: u64, patch: ClusterPatch) -> Applied {
@@ -151,7 +151,7 @@ impl State {
         }
         self.settings = settings;
         let text = "the cluster settings were changed";
-        self.event(at, Level::Info, About::default(), text);
+        self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -266,7 +266,7 @@ impl State {
     /// Raises an event if the cluster has stopped restarting the VM.
     pub(crate) fn report_halt(&mut self, at: u64, vm: VmId, task: TaskId) {
         if let Some(reason) = self.vms.get(&vm).and_then(|vm| vm.halted.clone()) {
-            self.event(at, Level::Error, About::task(vm, task), reason);
+            self.event(at, Level::Error, EventSubject::task(vm, task), reason);
         }
     }
 }
@@ -284,7 +284,7 @@ pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
 }
 
 /// Resets the restart limit and the halt when an operator starts the VM.
-pub(crate) fn person_takes_over(vm: &mut Vm, request: &TaskRequest) {
+pub(crate) fn reset_on_operator_start(vm: &mut Vm, request: &TaskRequest) {
     let starts = matches!(request.kind, TaskKind::Start | TaskKind::Restore);
     if starts && request.actor() != Actor::Cluster {
         vm.halted = None;

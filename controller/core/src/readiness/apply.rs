@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bellwether_types::VmId;
 
 use super::{FINDINGS_MAX, Finding, Protection, ReadinessChange};
-use crate::apply::About;
+use crate::apply::EventSubject;
 use crate::command::Outcome;
 use crate::state::{Level, State};
 use crate::text::list_some;
@@ -80,7 +80,12 @@ impl State {
         for (pool, vms) in pools {
             if vms.len() <= SINGLE_EVENTS_MAX {
                 for (vm, cause) in vms {
-                    self.event(at, level, About::vm(vm), format!("VM {} {one}", self.vm_name(vm)));
+                    self.event(
+                        at,
+                        level,
+                        EventSubject::vm(vm),
+                        format!("VM {} {one}", self.vm_name(vm)),
+                    );
                     if let Some(event) = self.events.back_mut().filter(|_| !cause.is_empty()) {
                         event.summary = Some(event.text.clone());
                         event.text = format!("{}: {cause}", event.text);
@@ -90,7 +95,7 @@ impl State {
             }
             let names = vms.iter().take(NAMED_MAX).map(|(vm, _)| self.vm_name(*vm));
             let text = format!("the VMs {} {many}", list_some(names, vms.len(), ", "));
-            self.event(at, level, About::default(), text);
+            self.event(at, level, EventSubject::default(), text);
             self.events.back_mut().into_iter().for_each(|event| event.pool.clone_from(&pool));
         }
     }

@@ -21,13 +21,13 @@ use bellwether_types::{Arbiter, NodeId, VmId};
 
 use crate::access::auth::Shared;
 use crate::config::Timing;
-use crate::fencing::power::PowerSwitch;
+use crate::fencing::power::FenceDeviceStatus;
 use crate::fencing::watchdog;
 use crate::members::voters::{Quorum, voter_on};
 use crate::observe::Observed;
 use crate::state::{State, Vm};
 
-pub use survey::{Probe, ProbeResult, Survey, Visit};
+pub use survey::{NodeLossPlan, Probe, ProbeResult, Survey};
 
 /// The most findings that are stored. Beyond it, a VM is reported as not ready, but placement does not know why.
 pub const FINDINGS_MAX: usize = 20_000;
@@ -143,7 +143,7 @@ impl Host {
     pub fn of(state: &State, observed: &Observed, timing: &Timing, node: NodeId) -> Self {
         let proofs = state.nodes.get(&node).map(|node| watchdog::yields(observed, node, timing));
         let proofs = proofs.into_iter().flatten().filter(|it| it.arbiter == Arbiter::Lease);
-        let has_bmc = observed.switches.get(&node).is_some_and(PowerSwitch::is_bmc);
+        let has_bmc = observed.fence_devices.get(&node).is_some_and(FenceDeviceStatus::is_bmc);
         let proofs = proofs.filter(|it| !(has_bmc && it.proof == watchdog::BY_POWER));
         let voter = voter_on(state, observed, node);
         Self {

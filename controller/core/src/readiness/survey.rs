@@ -10,7 +10,7 @@ use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
 use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
-use crate::placement::planner::{Planner, Wish, urgency};
+use crate::placement::planner::{PlacementRequest, Planner, urgency};
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::version;
 
@@ -51,7 +51,7 @@ struct Plan {
 
 /// The plans for the loss of one node, and the tests that they need.
 #[derive(Debug)]
-pub struct Visit {
+pub struct NodeLossPlan {
     plans: Vec<(VmId, Plan)>,
     pub probes: Vec<Probe>,
 }
@@ -64,7 +64,7 @@ pub struct Survey {
     changes: u64,
 }
 
-impl Visit {
+impl NodeLossPlan {
     /// Places a node's VMs on the others, in the order of a real failover. The cost is O(VMs × nodes).
     pub fn plan(state: &State, observed: &Observed, node: NodeId, host: Host) -> Self {
         let restarts = |vm: &&Vm| why_off(vm).is_none();
@@ -125,7 +125,7 @@ fn choose(
     // The planner must see a VM that boots, not one that migrates.
     let place = vm.place.runner().cloned().map_or(Place::Stopped, Place::Revoked);
     let vm = &Vm { place, ..vm.clone() };
-    match planner.choose(&Wish { vm, wanted: None, tried, leaving: None, task: None }) {
+    match planner.choose(&PlacementRequest { vm, wanted: None, tried, leaving: None, task: None }) {
         Ok(choice) => Ok(choice.node),
         Err(none) if none.is_without_nodes() => Err("the cluster has no other node".into()),
         Err(none) => Err(none.why()),
@@ -139,7 +139,7 @@ impl Survey {
     }
 
     /// Adds the tests that a visit needs. Results from before `since` are not used.
-    pub fn add_probes(&self, state: &State, visit: &mut Visit, since: u64, now: u64) {
+    pub fn add_probes(&self, state: &State, visit: &mut NodeLossPlan, since: u64, now: u64) {
         let is_online = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_online());
         // A finding holds up drains, so it is tested again sooner than the rest of a large cluster.
         let findings = &state.readiness.findings;
@@ -162,7 +162,7 @@ impl Survey {
     pub fn record(
         &mut self,
         state: &State,
-        visit: Visit,
+        visit: NodeLossPlan,
         results: &BTreeMap<Probe, ProbeResult>,
     ) -> Option<ReadinessChange> {
         for (vm, plan) in visit.plans {

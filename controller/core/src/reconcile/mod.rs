@@ -43,7 +43,7 @@ pub fn plan(
         .collect();
     changes.extend(state.nodes.values().filter_map(|node| served(state, node, now)));
     changes.extend(crate::fencing::ha::expiries(state, now));
-    changes.extend(storage_access::news(state, observed, leading_since, now));
+    changes.extend(storage_access::access_updates(state, observed, leading_since, now));
     let idle = candidates(state, observed).into_iter().filter_map(|id| state.vms.get(&id));
     let need = |vm| needed(state, observed, vm, leading_since, now).map(|need| (vm, need));
     let mut needs: Vec<(&Vm, Need)> =

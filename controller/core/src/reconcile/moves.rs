@@ -12,7 +12,7 @@ use bellwether_types::{Failback, NodeId, PreCopy, VmId};
 use super::{Need, begin, is_lost};
 use crate::command::Change;
 use crate::config::Timing;
-use crate::placement::planner::{Choice, NoNode, Planner, Wish};
+use crate::placement::planner::{Choice, NoNode, PlacementRequest, Planner};
 use crate::saga::transition::is_due;
 use crate::state::{ALL, Node, Placed, State, Vm};
 use crate::tasks::task::TaskKind;
@@ -67,8 +67,8 @@ fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
 /// Why a drain cannot migrate a running VM off its node, or `None` if it can.
 pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
     let (tried, leaving) = (BTreeSet::new(), vm.runs_on());
-    let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
-    obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
+    let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: vm.task };
+    obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&request).err()?.why()))
 }
 
 /// The reason shown for a VM whose migration gives up because of its dirty rate.
@@ -83,8 +83,8 @@ pub(crate) fn too_fast(vm: &Vm) -> String {
 /// The command that records why a VM cannot leave its node, unless it has a task or a reason already.
 fn stays(vm: &Vm, why: String) -> Option<Change> {
     let node = vm.runs_on()?;
-    let is_news = vm.task.is_none() && vm.pending.is_none();
-    is_news.then_some(Change::Stays { vm: vm.id, node, why })
+    let is_new = vm.task.is_none() && vm.pending.is_none();
+    is_new.then_some(Change::Stays { vm: vm.id, node, why })
 }
 
 fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
@@ -183,7 +183,13 @@ impl<'a> Round<'a> {
 
     fn choose(&self, vm: &Vm, wanted: Option<NodeId>) -> Result<Choice, NoNode> {
         let tried = BTreeSet::new();
-        self.planner.choose(&Wish { vm, wanted, tried: &tried, leaving: vm.runs_on(), task: None })
+        self.planner.choose(&PlacementRequest {
+            vm,
+            wanted,
+            tried: &tried,
+            leaving: vm.runs_on(),
+            task: None,
+        })
     }
 
     /// The planner's choice. If a VM cannot join the rest of its hard affinity group, any node for all of them.

@@ -8,7 +8,7 @@
 use crate::command::Change;
 use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
-use crate::placement::planner::{Planner, Wish, urgency};
+use crate::placement::planner::{PlacementRequest, Planner, urgency};
 use crate::saga::transition::is_due;
 use crate::saga::{is_known, needs_node, without_placement};
 use crate::state::{Place, State, Vm};
@@ -58,11 +58,12 @@ fn place<'a>(
     task: &'a Task,
     vm: &'a Vm,
 ) -> Option<Change> {
-    let wish = Wish::of(task, vm);
-    let former = state.former_node(vm).filter(|_| wish.wanted.is_none());
-    let former =
-        former.filter(|it| planner.choose(&Wish { wanted: Some(*it), ..wish.clone() }).is_ok());
-    let event = match (former, planner.choose(&wish)) {
+    let request = PlacementRequest::of(task, vm);
+    let former = state.former_node(vm).filter(|_| request.wanted.is_none());
+    let former = former.filter(|it| {
+        planner.choose(&PlacementRequest { wanted: Some(*it), ..request.clone() }).is_ok()
+    });
+    let event = match (former, planner.choose(&request)) {
         (Some(node), _) => {
             planner.take(node, vm);
             let why = format!("it ran on {} before the shutdown", state.node_name(node));
@@ -72,7 +73,7 @@ fn place<'a>(
             planner.take(choice.node, vm);
             StepEvent::Placed { node: choice.node, why: choice.to_string() }
         }
-        (None, Err(none)) => match without_placement(state, &wish, &none) {
+        (None, Err(none)) => match without_placement(state, &request, &none) {
             StepEvent::NoNode { reason } if is_known(state, task, vm, &reason) => return None,
             event => event,
         },

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{MemberRole, NodeId, VmId, VmRules};
 
-use super::{KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, RecoveryChange, TASK_MARGIN, Verdict};
-use crate::apply::{About, Applied};
+use super::{
+    KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, ReconstructedVm, RecoveryChange, TASK_MARGIN,
+};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Registration, Rejection};
 use crate::dr::Role;
 use crate::maintenance::shutdown::ShutdownPhase;
@@ -66,7 +68,7 @@ impl State {
         recovery.unsurveyed = self.nodes.keys().copied().collect();
         recovery.summary.clear();
         self.index = Index::of(self);
-        self.event(at, Level::Warn, About::default(), text);
+        self.event(at, Level::Warn, EventSubject::default(), text);
     }
 
     /// Cluster tasks may have got further than the state says, so none continues by itself.
@@ -95,7 +97,7 @@ impl State {
                 let verb = if self.recovery.key.is_some() { "replaced" } else { "created" };
                 (self.recovery.key, self.recovery.backup_at) = (Some(key), 0);
                 let text = format!("{by} {verb} the recovery key");
-                self.event(at, Level::Info, About::default(), text);
+                self.event(at, Level::Info, EventSubject::default(), text);
             }
             RecoveryChange::NoteBackup { error } => self.note_configuration_backup(at, error),
             RecoveryChange::Settle(verdict) => return Ok(self.settle_recovered(at, *verdict)),
@@ -114,7 +116,7 @@ impl State {
             (None, _) => self.recovery.backup_at = at,
             (Some(error), None) => {
                 let text = format!("cannot back up the cluster's configuration: {error}");
-                self.event(at, Level::Warn, About::default(), text);
+                self.event(at, Level::Warn, EventSubject::default(), text);
             }
             (Some(_), Some(_)) => {}
         }
@@ -128,7 +130,7 @@ impl State {
                     "VM {vm} is running but cannot be adopted, because its agent has no record of its hardware; \
                      shut its guest down, and create the VM again"
                 );
-                self.event(at, Level::Error, About::default(), text);
+                self.event(at, Level::Error, EventSubject::default(), text);
             }
         }
     }
@@ -142,10 +144,10 @@ impl State {
             let names: Vec<_> = nodes.iter().map(|node| self.node_name(*node)).collect();
             format!("the VMs on {} were compared with the recovered state", names.join(", "))
         };
-        self.event(at, Level::Warn, About::default(), text);
+        self.event(at, Level::Warn, EventSubject::default(), text);
     }
 
-    fn settle_recovered(&mut self, at: u64, verdict: Verdict) -> Outcome {
+    fn settle_recovered(&mut self, at: u64, verdict: ReconstructedVm) -> Outcome {
         let mut vm = match (self.vms.get(&verdict.vm), &verdict.spec) {
             // After the recovery a failover may have overtaken the survey.
             (Some(vm), _) if self.is_recovering() || vm.place == verdict.place => vm.clone(),
@@ -178,7 +180,7 @@ impl State {
                 vm.profile.reverting = None;
             }
         }
-        let Verdict { epoch, place, desired, paused, arbiter, note, .. } = verdict;
+        let ReconstructedVm { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);
         if verdict.halts {
             halt(&mut vm);
@@ -190,7 +192,12 @@ impl State {
         let (id, name) = (vm.id, vm.spec.name.clone());
         self.vms.insert(id, vm);
         if !note.is_empty() {
-            self.event(at, Level::Warn, About::vm(id), format!("recovery: VM {name} {note}"));
+            self.event(
+                at,
+                Level::Warn,
+                EventSubject::vm(id),
+                format!("recovery: VM {name} {note}"),
+            );
         }
         if verdict.has_run {
             self.end_outdated_replication(at, id);
@@ -211,7 +218,7 @@ impl State {
     }
 
     /// Forgets the checkpoints whose files are gone, and protects the files of those that are not recorded.
-    fn settle_checkpoints(&mut self, vm: &mut Vm, verdict: &Verdict) {
+    fn settle_checkpoints(&mut self, vm: &mut Vm, verdict: &ReconstructedVm) {
         let found = &verdict.checkpoints;
         vm.checkpoints
             .retain(|it| it.is_coming_back || it.taken.is_some() && found.contains(&it.task));
@@ -252,7 +259,7 @@ impl State {
             it.name,
             self.site_name(it.peer)
         );
-        self.event(at, Level::Error, About::vm(id), text);
+        self.event(at, Level::Error, EventSubject::vm(id), text);
         for (id, vm) in &it.vms {
             if !self.vms.contains_key(id) {
                 let paths = Vec::from_iter(vm.files.values().map(|file| file.path.as_str()));
@@ -262,7 +269,7 @@ impl State {
                     vm.name,
                     paths.join(", ")
                 );
-                self.event(at, Level::Error, About::default(), text);
+                self.event(at, Level::Error, EventSubject::default(), text);
             }
         }
     }
@@ -285,7 +292,7 @@ impl State {
             return;
         }
         let text = format!("recovery: node {name} was not recorded, and is a member again");
-        self.event(at, Level::Warn, About::node(&name), text);
+        self.event(at, Level::Warn, EventSubject::node(&name), text);
         let node = self.nodes.entry(id).or_insert_with(|| Node {
             liveness: Liveness::Unknown { since: at },
             ..Node::joining(id, String::new(), String::new(), 0)

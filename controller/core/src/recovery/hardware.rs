@@ -53,9 +53,9 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
 pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
     // A source that is attached beside its target was attached again after the disk move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));
-    let is_news = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
+    let is_new = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
     let next = |path: &Path| {
-        let from_here = moves.iter().filter(is_news).filter(|it| Path::new(&it.disk.from) == path);
+        let from_here = moves.iter().filter(is_new).filter(|it| Path::new(&it.disk.from) == path);
         from_here.max_by_key(|it| it.epoch).map(|it| Path::new(&it.disk.to))
     };
     let (mut spec, mut notes) = (vm.spec.clone(), Vec::new());

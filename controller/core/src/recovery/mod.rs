@@ -12,8 +12,8 @@
 
 pub(crate) mod apply;
 mod hardware;
+mod reconstruct;
 mod survey;
-mod verdict;
 
 use std::collections::BTreeSet;
 
@@ -25,11 +25,11 @@ use crate::command::{Change, Rejection};
 use crate::state::{Desired, Place, State, Vm};
 use crate::storage::disk_move::DiskMove;
 
+pub use reconstruct::reconcile;
 pub use survey::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,
     is_ready, nodes_to_survey,
 };
-pub use verdict::reconcile;
 
 /// How many epochs of one VM the lost controllers may have issued without leaving a trace. A failover that is retried
 /// uses about one per second. A LUN reservation has 32 bits for the epoch.
@@ -76,7 +76,7 @@ pub enum RecoveryChange {
     NoteBackup {
         error: Option<String>,
     },
-    Settle(Box<Verdict>),
+    Settle(Box<ReconstructedVm>),
     /// All VMs on these nodes are settled. The first such command ends the recovery.
     Surveyed {
         nodes: BTreeSet<NodeId>,
@@ -90,7 +90,7 @@ pub enum RecoveryChange {
 
 /// A VM's state as reconstructed from the survey.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Verdict {
+pub struct ReconstructedVm {
     pub vm: VmId,
     pub epoch: Epoch,
     pub place: Place,
@@ -139,7 +139,7 @@ impl State {
             || self.recovery.spared.contains(&vm)
     }
 
-    /// Whether a failover must leave a VM to an operator; see [`Verdict::halts`].
+    /// Whether a failover must leave a VM to an operator; see [`ReconstructedVm::halts`].
     pub(crate) fn is_halted_by_recovery(&self, vm: &Vm) -> bool {
         self.recovery.term > 0 && vm.halted.is_some()
     }

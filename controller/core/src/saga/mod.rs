@@ -49,7 +49,7 @@
 //! back, or another node's Load, is sent again).
 //!
 //! `SealedFor` commits a seal and the claim on it together, while the destination loads the file
-//! ([ADR 0032](../../../docs/dev/adr/0032-the-claim-is-committed-with-the-seal.md)). The step is then `Resume`, in
+//! ([ADR 0032](../../../docs/dev/adr/0032-seal-and-runner-in-one-commit.md)). The step is then `Resume`, in
 //! which only the leader that committed it sends commands. Until it has sent one, the guest has not run since the seal.
 //!
 //! A takeover whose claim names a sealed file sets the place to `Sealed`, if the lost runner sealed that file
@@ -161,7 +161,7 @@ pub enum Action {
     /// End the runner's pre-copy or checkpoint, and remove its files.
     Cancel(Runner),
     /// Have the attempt take the locks, and revert the disks to the checkpoint that this task took.
-    BringBack {
+    Revert {
         attempt: Attempt,
         checkpoint: TaskId,
         file: StateFileRef,
@@ -218,7 +218,7 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::Plug { ask } => plug(vm, *ask),
         Step::Checkpoint => on_runner(vm, Action::Checkpoint),
         Step::Cancel(_) => on_runner(vm, Action::Cancel),
-        Step::BringBack(attempt) => bring_back(state, vm, *attempt),
+        Step::BringBack(attempt) => revert_action(state, vm, *attempt),
     }
 }
 
@@ -271,7 +271,7 @@ fn choose(state: &State, observed: &Observed, task: &Task, vm: &Vm, now: u64) ->
     {
         return action;
     }
-    match place(state, &planner::Wish::of(task, vm)) {
+    match place(state, &planner::PlacementRequest::of(task, vm)) {
         StepEvent::NoNode { reason } if is_known(state, task, vm, &reason) => {
             Action::Wait { until: u64::MAX }
         }
@@ -321,10 +321,10 @@ pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> boo
         && can_claim_back(state, task, vm).is_none()
 }
 
-fn place(state: &State, wish: &planner::Wish<'_>) -> StepEvent {
-    match planner::choose(state, wish) {
+fn place(state: &State, request: &planner::PlacementRequest<'_>) -> StepEvent {
+    match planner::choose(state, request) {
         Ok(choice) => StepEvent::Placed { node: choice.node, why: choice.to_string() },
-        Err(none) => without_placement(state, wish, &none),
+        Err(none) => without_placement(state, request, &none),
     }
 }
 
@@ -375,7 +375,7 @@ fn await_proof(
     now: u64,
 ) -> Action {
     let name = state.node_name(old.node);
-    let switch = observed.switches.get(&old.node);
+    let switch = observed.fence_devices.get(&old.node);
     let failure = power::failure(state, observed, old.node);
     let none = match (watchdog::watchdog(state, observed, old, now), switch) {
         (ProofEstimate::Proven(proof), _) => return Action::Advance(StepEvent::Proven(proof)),
@@ -469,11 +469,11 @@ fn on_runner(vm: &Vm, action: impl FnOnce(Runner) -> Action) -> Action {
     vm.place.runner().map_or_else(no_runner, |runner| action(runner.clone()))
 }
 
-fn bring_back(state: &State, vm: &Vm, attempt: Attempt) -> Action {
+fn revert_action(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     match (&vm.place, vm.coming_back()) {
         (Place::Sealed { file, .. }, Some(checkpoint)) => {
             let (checkpoint, file) = (checkpoint.task, file.clone());
-            on_living(state, attempt, Action::BringBack { attempt, checkpoint, file })
+            on_living(state, attempt, Action::Revert { attempt, checkpoint, file })
         }
         _ => Action::Advance(StepEvent::BroughtBack),
     }
@@ -574,8 +574,11 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
         (Step::Choose, Place::Revoked(old))
             if task.proof.is_none() && vm.arbiter() == Arbiter::Storage =>
         {
-            let wish = planner::Wish { leaving: Some(old.node), ..planner::Wish::of(task, vm) };
-            Some(place(state, &wish))
+            let request = planner::PlacementRequest {
+                leaving: Some(old.node),
+                ..planner::PlacementRequest::of(task, vm)
+            };
+            Some(place(state, &request))
         }
         (
             Step::Prepare(_)

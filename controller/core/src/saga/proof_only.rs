@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use bellwether_types::vm::{DiskBus, DiskOptions, DiskSpec, VmOptions, VmSpec};
 
-use crate::placement::planner::{self, NoNode, Wish};
+use crate::placement::planner::{self, NoNode, PlacementRequest};
 use crate::state::{Desired, Node, Place, State, Vm};
 use crate::tasks::task::StepEvent;
 
@@ -22,15 +22,19 @@ fn is_proof_only(vm: &Vm) -> bool {
 /// able to run it.
 ///
 /// The event is `Chosen`, because `State::apply` checks a `Placed` node against the placement rules again.
-pub(crate) fn without_placement(state: &State, wish: &Wish<'_>, none: &NoNode) -> StepEvent {
-    let (Place::Revoked(old), true) = (&wish.vm.place, is_proof_only(wish.vm)) else {
+pub(crate) fn without_placement(
+    state: &State,
+    request: &PlacementRequest<'_>,
+    none: &NoNode,
+) -> StepEvent {
+    let (Place::Revoked(old), true) = (&request.vm.place, is_proof_only(request.vm)) else {
         return StepEvent::NoNode { reason: none.to_string() };
     };
     let is_eligible = |node: &&Node| {
         node.id != old.node
             && node.is_online()
             && node.storage_refusal().is_none()
-            && !wish.tried.contains(&node.id)
+            && !request.tried.contains(&node.id)
     };
     // The attempt counts against the node's capacity while it lasts.
     let rank = |node: &&Node| {
@@ -43,7 +47,7 @@ pub(crate) fn without_placement(state: &State, wish: &Wish<'_>, none: &NoNode) -
             reason: format!(
                 "VM {0} may still be running on {1}, and no other node can take its locks to prove that it is \
                  not. If {1} is off, confirm that with `bell node confirm-down {1}`",
-                wish.vm.spec.name,
+                request.vm.spec.name,
                 state.node_name(old.node)
             ),
         },

@@ -10,7 +10,7 @@ use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
 use crate::version::FACTS;
 
 /// A VM that ran for this long before it ended has its count of failures reset.
-const RAN_WELL_MS: u64 = 300_000;
+const STABLE_RUN_MS: u64 = 300_000;
 
 impl Transition<'_> {
     pub(crate) fn take(&mut self, event: StepEvent) -> Next {
@@ -37,7 +37,7 @@ impl Transition<'_> {
             (Step::Seal(attempt) | Step::PreCopy(attempt), event) => self.sealed(attempt, event),
             (Step::Checkpoint, event) => self.kept(event),
             (Step::Cancel(error), _) => Next::Failed(error),
-            (Step::BringBack(attempt), event) => self.brought_back(attempt, event),
+            (Step::BringBack(attempt), event) => self.disks_reverted(attempt, event),
             (Step::Load(attempt), event) => self.loaded(attempt, event),
             (Step::Resume { attempt, from, file, .. }, event) => {
                 self.resumed((attempt, from, file), event)
@@ -349,7 +349,7 @@ impl Transition<'_> {
 
     /// A guest that shut itself down stays down; one that crashed is restarted as its policy says.
     fn after_its_end(&mut self, reason: &str) {
-        if self.at.saturating_sub(self.task.since) > RAN_WELL_MS {
+        if self.at.saturating_sub(self.task.since) > STABLE_RUN_MS {
             self.vm.failures = 0;
         }
         if is_by_guest(reason)

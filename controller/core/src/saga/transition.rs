@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_types::backoff::Backoff;
 use bellwether_types::{TaskId, VmId};
 
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::Outcome;
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
@@ -78,7 +78,7 @@ impl State {
         let next = transition.take(event);
         let next = transition.return_direct_state(next);
         let next = if is_to_stop { transition.stop_afterwards(next) } else { next };
-        let next = transition.look_at_devices(next);
+        let next = transition.query_devices(next);
         let Transition { task, mut vm, .. } = transition;
         if matches!(next, Next::Ignore) {
             // Even an ignored event can mean that a checkpoint restore has written a disk.
@@ -138,7 +138,7 @@ impl State {
             Next::Deleted => {
                 let text = format!("VM {} was deleted", vm.spec.name);
                 end(at, &mut task, &mut vm, Ok(()), text.clone());
-                self.event(at, Level::Info, About::task(vm_id, id), text);
+                self.event(at, Level::Info, EventSubject::task(vm_id, id), text);
                 self.remember_deleted(&vm);
                 self.vms.remove(&vm_id);
                 self.tasks.insert(id, task);
@@ -149,7 +149,7 @@ impl State {
         self.tasks.insert(id, task);
         self.vms.insert(vm_id, vm);
         if let Some((level, text)) = news {
-            self.event(at, level, About::task(vm_id, id), text);
+            self.event(at, level, EventSubject::task(vm_id, id), text);
         }
         if ended {
             self.trim_tasks();

@@ -23,7 +23,7 @@ pub(super) fn asks_claim_first(
         && (vm.arbiter(), vm.desired) == (Arbiter::Storage, Desired::Running)
         && matches!(reported(observed, vm, old), Some(VmState::Starting | VmState::Restoring))
         && was_to_resume(state, vm, old).is_some()
-        && planner::choose(state, &planner::Wish::of(task, vm)).is_ok()
+        && planner::choose(state, &planner::PlacementRequest::of(task, vm)).is_ok()
 }
 
 /// The file from which a runner was about to resume when it was lost. Only the task that failed then records it.

@@ -5,7 +5,7 @@ use bellwether_types::{Arbiter, NodeId, VmId};
 use super::fence::{BOUND, running};
 use super::model::Model;
 use crate::command::Change;
-use crate::fencing::storage_access::{AccessNews, AccessReport, Beat, to_watch};
+use crate::fencing::storage_access::{AccessReport, AccessUpdate, Beat, to_watch};
 use crate::saga::{Action, next_action};
 use crate::{Outcome, Place, TaskKind};
 
@@ -16,7 +16,7 @@ fn silent(silent_ms: u64) -> AccessReport {
 /// Makes each of these nodes report how long its heartbeat writes have failed.
 fn say(model: &mut Model, silences: &[(u64, u64)]) {
     for (node, silent_ms) in silences {
-        model.observed.witness.hear(NodeId(*node), silent(*silent_ms), vec![], model.now);
+        model.observed.witness.record_report(NodeId(*node), silent(*silent_ms), vec![], model.now);
     }
 }
 
@@ -92,7 +92,7 @@ fn the_last_node_to_regain_storage_keeps_its_vms() {
 /// Reports that `from` has read the heartbeat of another node's current boot.
 fn tell(model: &mut Model, from: NodeId, (node, count, leased_running): (NodeId, u64, u32)) {
     let beat = Beat { node, boot_id: model.hosts[&node].boot, count, leased_running };
-    model.observed.witness.hear(from, silent(0), vec![beat], model.now);
+    model.observed.witness.record_report(from, silent(0), vec![beat], model.now);
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn no_watchdog_proof_while_the_storage_heartbeat_shows_running_guests() {
 fn a_node_that_failed_the_storage_probe_gets_no_vm_until_it_passes() {
     let mut model = Model::new(2);
     let tried = |model: &mut Model, node, found: Result<&str, &str>| {
-        let news = AccessNews::Tried(found.map(str::to_owned).map_err(str::to_owned));
+        let news = AccessUpdate::Tried(found.map(str::to_owned).map_err(str::to_owned));
         let boot_id = model.hosts[&node].boot;
         model.apply(Change::NoteAccess { node, boot_id, news })
     };

@@ -3,7 +3,7 @@
 use bellwether_types::capability::PAUSED_START;
 use bellwether_types::{NodeId, TaskId, VmId};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use super::scenarios::{running, until};
 use crate::command::Change;
 use crate::tasks::cancel::MIGRATION_PAUSE_MS;
@@ -137,14 +137,14 @@ fn a_stop_replaces_a_migration_before_the_seal() {
 #[test]
 fn after_the_seal_a_migration_ends_with_the_stop_whether_or_not_it_succeeds() {
     for step in ["seal", "resume"] {
-        for fate in [Fate::Done, Fate::Refused, Fate::AnswerLost] {
+        for delivery in [Delivery::Done, Delivery::Refused, Delivery::AnswerLost] {
             let (mut model, vm, _) = upgraded();
             let task = begin_until(&mut model, vm, TaskKind::Migrate, step);
             assert_eq!(model.begin(vm, TaskKind::Stop), Outcome::Task(task));
             assert_refused(cancel(&mut model, task), "bell vm start web");
-            model.step(task, fate);
+            model.step(task, delivery);
             model.settle(20);
-            assert_eq!(model.state.tasks[&task].outcome, Some(Ok(())), "{step} {fate:?}");
+            assert_eq!(model.state.tasks[&task].outcome, Some(Ok(())), "{step} {delivery:?}");
             let vm = &model.state.vms[&vm];
             assert_eq!((&vm.place, vm.desired), (&Place::Stopped, Desired::Stopped));
         }

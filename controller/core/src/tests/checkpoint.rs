@@ -2,7 +2,7 @@
 
 use bellwether_types::{NodeId, VmId, VmPatch};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use super::scenarios::{refused_until, running, until};
 use crate::command::Change;
 use crate::tasks::task::{Retry, TaskRequest};
@@ -106,7 +106,7 @@ fn an_interrupted_checkpoint_leaves_no_record() {
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
     until(&mut model, vm, "checkpoint");
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     assert!(model.state.tasks[&task].outcome.clone().unwrap().is_err());
     assert!(model.state.vms[&vm].checkpoints.is_empty());
     // The VM is stopped.
@@ -130,7 +130,7 @@ fn a_crashed_vm_restarts_while_its_checkpoints_are_being_deleted() {
     model.plan();
     assert_eq!(kind(&model), TaskKind::Settle);
     let task = model.state.vms[&vm].task.unwrap();
-    while model.step(task, Fate::Done) {}
+    while model.step(task, Delivery::Done) {}
     begin(&mut model, vm, TaskKind::DeleteCheckpoint, "b");
     model.plan();
     assert_eq!(kind(&model), TaskKind::Start);
@@ -144,7 +144,7 @@ fn a_vm_never_runs_on_partly_reverted_disks() {
     stop(&mut model, vm);
     let Outcome::Task(task) = begin(&mut model, vm, TaskKind::Restore, "a") else { panic!() };
     until(&mut model, vm, "bring-back");
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     for kind in [TaskKind::Start, TaskKind::Discard] {
         assert!(matches!(model.begin(vm, kind), Outcome::Rejected(_)), "{kind:?}");
     }
@@ -200,7 +200,7 @@ fn a_restore_that_cannot_begin_leaves_the_vm_as_it_was() {
     while model.state.tasks[&task].outcome.is_none() {
         model.now += 1_000;
         let is_prepared = model.state.tasks[&task].step.name() == "prepare";
-        model.step(task, if is_prepared { Fate::Refused } else { Fate::Done });
+        model.step(task, if is_prepared { Delivery::Refused } else { Delivery::Done });
     }
     let error = model.state.tasks[&task].outcome.clone().unwrap().unwrap_err();
     assert!(error.contains("its disks are unchanged"), "{error}");
@@ -226,7 +226,7 @@ fn a_restore_that_gets_no_locks_leaves_the_vm_as_it_was() {
             && model.state.tasks[&task].step.name() != "bring-back"
         {
             model.now += 1_000;
-            model.step(task, Fate::Done);
+            model.step(task, Delivery::Done);
         }
     }
     assert!(matches!(model.begin(vm, TaskKind::Start), Outcome::Task(_)));
@@ -251,7 +251,7 @@ fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
             retry: Retry::Never,
         };
         model.apply(Change::Advance { task, step_no, event });
-        model.step(task, Fate::Done);
+        model.step(task, Delivery::Done);
         let error = model.state.tasks[&task].outcome.clone().unwrap().unwrap_err();
         assert_eq!(error.contains("its disks are unchanged"), !is_half, "{error}");
         assert_eq!(*model.place(vm) == Place::Stopped, !is_half);

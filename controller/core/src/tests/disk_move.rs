@@ -4,7 +4,7 @@ use bellwether_types::vm::DiskSpec;
 use bellwether_types::{TaskId, VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused, state_of};
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::Change;
 use crate::storage::catalog::VolumeState::{Creating, Deleting, Ready};
 use crate::storage::catalog::{CatalogChange, VolumeKind};
@@ -72,7 +72,7 @@ fn cancel(model: &mut Model, task: TaskId) -> Outcome {
 fn a_source_is_deleted_only_after_the_runner_has_switched_and_its_name_stays_with_the_disk() {
     let (mut model, vm, disks) = setup(true);
     let (a, b, task) = (&disks[0], &disks[1], begin(&mut model, vm, &disks));
-    model.step(task, Fate::Done);
+    model.step(task, Delivery::Done);
     assert_eq!(paths(&model, vm), [&a.to, &b.from]);
     assert_eq!([&a.from, &a.to, &b.to].map(|it| state_of(&model, it)), [Ready, Ready, Creating]);
     for path in [a.from.clone(), b.to.clone()] {
@@ -91,7 +91,7 @@ fn a_cancellation_keeps_what_was_switched_and_drops_the_other_targets() {
     for (steps, moved) in [(0, 0), (1, 1), (2, 1)] {
         let (mut model, vm, disks) = setup(true);
         let task = begin(&mut model, vm, &disks);
-        (0..steps).for_each(|_| _ = model.step(task, Fate::Done));
+        (0..steps).for_each(|_| _ = model.step(task, Delivery::Done));
         assert_eq!(cancel(&mut model, task), Outcome::Done);
         model.settle(1);
         let error = model.state.tasks[&task].outcome.clone().unwrap().unwrap_err();
@@ -103,11 +103,11 @@ fn a_cancellation_keeps_what_was_switched_and_drops_the_other_targets() {
     }
     let (mut model, vm, disks) = setup(true);
     let task = begin(&mut model, vm, &disks[..1]);
-    model.step(task, Fate::Done);
+    model.step(task, Delivery::Done);
     assert_refused(cancel(&mut model, task), "already been switched");
     let (mut model, vm, disks) = setup(true);
     let task = begin(&mut model, vm, &disks);
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     assert_refused(cancel(&mut model, task), "already failed");
 }
 
@@ -117,7 +117,7 @@ fn a_reinstated_runner_gets_the_disk_move_decision_before_any_other_task() {
         let (mut model, vm, disks) = setup(true);
         let (disk, task) = (&disks[0], begin(&mut model, vm, &disks));
         if switch {
-            model.step(task, Fate::Done);
+            model.step(task, Delivery::Done);
         }
         let (step_no, node) = (model.state.tasks[&task].step_no, model.running(vm)[0].0);
         model.apply(Change::Advance { task, step_no, event: StepEvent::RunnerLost { node } });
@@ -139,7 +139,7 @@ fn after_a_crash_or_a_stop_the_vm_has_the_committed_file_and_the_other_is_delete
         let (mut model, vm, disks) = setup(true);
         let (Relocation { from, to }, task) = (&disks[0], begin(&mut model, vm, &disks[..1]));
         if is_switched {
-            model.step(task, Fate::Done);
+            model.step(task, Delivery::Done);
         }
         let (node, epoch) = model.running(vm)[0];
         match crashes {

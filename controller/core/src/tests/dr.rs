@@ -14,7 +14,7 @@ use bellwether_types::{ClusterId, VmId};
 use uuid::Uuid;
 
 use super::catalog::provision;
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::Change;
 use crate::dr::{
     DrChange, Duty, Install, Memory, Prepared, ReplicaFile, ReplicaVm, Replication, Settings, Site,
@@ -139,7 +139,7 @@ impl Model {
     fn step_until(&mut self, vm: VmId, is_there: fn(&Step) -> bool) {
         let task = self.state.vms[&vm].task.unwrap();
         while !is_there(&self.state.tasks[&task].step) {
-            assert!(self.step(task, Fate::Done), "{:?}", self.state.tasks[&task]);
+            assert!(self.step(task, Delivery::Done), "{:?}", self.state.tasks[&task]);
         }
     }
 

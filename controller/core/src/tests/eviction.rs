@@ -3,10 +3,10 @@
 use bellwether_types::{Arbiter, NodeId};
 
 use super::fence::running;
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::Change;
 use crate::fencing::eviction::{CLIENTS_MAX, CephReport, Eviction, Watch};
-use crate::fencing::storage_access::AccessNews;
+use crate::fencing::storage_access::AccessUpdate;
 use crate::{Step, StepEvent, TaskKind, Timing, version};
 
 /// Three nodes with the clients 101, 102 and 103.
@@ -23,8 +23,8 @@ fn on_ceph(mut model: Model) -> Model {
 fn report(model: &mut Model, node: u64, client: u64, can_evict: bool) {
     let boot_id = model.state.nodes[&NodeId(node)].boot_id.unwrap();
     let report = CephReport { boot_id, fsid: "f".into(), clients: vec![client], can_evict };
-    model.observed.evictions.hear(NodeId(node), Some(report));
-    let news = model.observed.evictions.news(&model.state);
+    model.observed.evictions.record_report(NodeId(node), Some(report));
+    let news = model.observed.evictions.client_updates(&model.state);
     commit(model, news);
 }
 
@@ -67,7 +67,11 @@ fn an_unreachable_node_is_watched_with_its_own_claims_and_evicted_once() {
     commit(&mut model, eviction.changes(&eviction.clients));
     model.observed.evictions.end(&eviction, model.now);
     assert!(model.state.events.back().unwrap().text.contains("evicted and blocklisted"));
-    assert_eq!(model.observed.evictions.news(&model.state), [], "its last report is outdated");
+    assert_eq!(
+        model.observed.evictions.client_updates(&model.state),
+        [],
+        "its last report is outdated"
+    );
     assert_eq!(begin(&mut model), []);
 
     // A readmitted client keeps its ID.
@@ -136,9 +140,9 @@ fn a_node_is_spared_while_its_heartbeat_advances() {
     let (mut model, node) = (cluster(), NodeId(2));
     let boot_id = model.hosts[&node].boot;
     lose(&mut model, 2);
-    model.apply(Change::NoteAccess { node, boot_id, news: AccessNews::Beats });
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessUpdate::Beats });
     assert_eq!(begin(&mut model), []);
-    model.apply(Change::NoteAccess { node, boot_id, news: AccessNews::BeatsNoMore });
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessUpdate::BeatsNoMore });
     assert_eq!(begin_one(&mut model).node, node);
 }
 
@@ -159,13 +163,13 @@ fn a_takeover_that_met_locks_retries_at_once_during_an_eviction() {
     lose(&mut model, node.0);
     model.plan();
     let id = model.state.vms[&vm].task.unwrap();
-    model.step(id, Fate::Done);
+    model.step(id, Delivery::Done);
     for event in [StepEvent::Prepared, StepEvent::Busy { holder: "old".into() }] {
         let step_no = model.state.tasks[&id].step_no;
         model.apply(Change::Advance { task: id, step_no, event });
     }
     model.observed.holders.meet(vm, &old, false);
-    model.step(id, Fate::Done);
+    model.step(id, Delivery::Done);
     model.plan();
     assert_eq!(model.state.tasks[&id].step, Step::Choose);
     begin_one(&mut model);

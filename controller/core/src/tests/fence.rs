@@ -6,7 +6,7 @@ use super::model::Model;
 use crate::command::Change;
 use crate::fencing::gate::{self, Turn};
 use crate::fencing::power::{
-    PowerSwitch, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
+    FenceDeviceStatus, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
 };
 use crate::fencing::storage_access::{AccessReport, Beat};
 use crate::fencing::watchdog::{LeaderTiming, NodeWatchdog, Promise, yields};
@@ -229,8 +229,8 @@ fn a_withdrawn_watchdog_promise_is_ignored_if_it_arrives_late() {
 
 fn with_switches(model: &mut Model) {
     let nodes: Vec<NodeId> = model.hosts.keys().copied().collect();
-    let switch = || PowerSwitch::new("fence_ipmilan".into());
-    model.observed.switches = nodes.into_iter().map(|node| (node, switch())).collect();
+    let switch = || FenceDeviceStatus::new("fence_ipmilan".into());
+    model.observed.fence_devices = nodes.into_iter().map(|node| (node, switch())).collect();
 }
 
 fn wanted(model: &Model) -> Vec<NodeId> {
@@ -269,7 +269,7 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     let action = next_action(&model.state, &model.observed, task, u64::MAX);
     assert!(matches!(action, Action::Advance(StepEvent::NoNode { .. })), "{action:?}");
     assert_eq!(own_action(&model.state, &model.observed, task, u64::MAX), action);
-    model.observed.switches.get_mut(&node).unwrap().is_switching = true;
+    model.observed.fence_devices.get_mut(&node).unwrap().is_switching = true;
     assert_eq!(wanted(&model), []);
 
     // The condition is checked again just before the power-off: the host may have rebooted, or been proven off.
@@ -315,9 +315,9 @@ fn a_failed_test_of_a_fence_device_does_not_postpone_fencing() {
     model.power_off(node);
     model.settle(80);
     let (now, failed) = (model.now, || Err("connection reset".to_owned()));
-    model.observed.switches.get_mut(&node).unwrap().hear_test(now, failed(), false);
+    model.observed.fence_devices.get_mut(&node).unwrap().record_test(now, failed(), false);
     assert_eq!(wanted(&model), [node]);
-    model.observed.switches.get_mut(&node).unwrap().hear(now, failed(), false);
+    model.observed.fence_devices.get_mut(&node).unwrap().record_report(now, failed(), false);
     assert_eq!(wanted(&model), [], "a failed attempt does");
 }
 
@@ -326,14 +326,14 @@ fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     let failed = (model.now, Err("no route to host".to_owned()));
-    model.observed.switches.get_mut(&node).unwrap().said = Some(failed);
+    model.observed.fence_devices.get_mut(&node).unwrap().said = Some(failed);
     let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = told.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("no route to host"), "{power:?}");
     model.power_off(node);
     model.settle(80);
     let asked = (model.now, Err("no route to host".to_owned()));
-    model.observed.switches.get_mut(&node).unwrap().said = Some(asked);
+    model.observed.fence_devices.get_mut(&node).unwrap().said = Some(asked);
     model.settle(8);
     assert_eq!(wanted(&model), []);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
@@ -351,13 +351,13 @@ fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
 fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
-    let hear = |model: &mut Model, is_on| {
+    let record_report = |model: &mut Model, is_on| {
         let is_online = model.state.nodes[&node].is_online();
-        let switch = model.observed.switches.get_mut(&node).unwrap();
-        switch.hear(model.now, Ok(is_on), is_online)
+        let switch = model.observed.fence_devices.get_mut(&node).unwrap();
+        switch.record_report(model.now, Ok(is_on), is_online)
     };
     // Only the first such status returns true.
-    assert!(hear(&mut model, false) && !hear(&mut model, false));
+    assert!(record_report(&mut model, false) && !record_report(&mut model, false));
     model.settle(4);
     let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = told.iter().find(|it| it.proof == "power").unwrap();
@@ -367,14 +367,14 @@ fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on(
     for is_on in [false, true] {
         model.settle(80);
         assert_eq!(wanted(&model), []);
-        hear(&mut model, is_on);
+        record_report(&mut model, is_on);
     }
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("another host") && pending.contains("confirm-down"), "{pending}");
 
     model.hosts.get_mut(&node).unwrap().agent = true;
     model.settle(8);
-    hear(&mut model, true);
+    record_report(&mut model, true);
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(80);
     assert_eq!(wanted(&model), [node]);
@@ -387,8 +387,8 @@ fn a_fence_device_that_reports_off_for_a_host_that_just_died_is_used() {
     with_switches(&mut model);
     model.power_off(node);
     assert!(model.state.nodes[&node].is_online());
-    let switch = model.observed.switches.get_mut(&node).unwrap();
-    switch.hear(model.now, Ok(false), true);
+    let switch = model.observed.fence_devices.get_mut(&node).unwrap();
+    switch.record_report(model.now, Ok(false), true);
     model.settle(80);
     assert_eq!(wanted(&model), [node]);
 }
@@ -448,7 +448,7 @@ fn only_one_of_three_hosts_with_controllers_is_powered_off() {
     assert_eq!(wanted(&model), [node, other]);
     with_controllers(&mut model, [true; 3]);
     assert_eq!(wanted(&model), [node]);
-    model.observed.switches.get_mut(&node).unwrap().is_switching = true;
+    model.observed.fence_devices.get_mut(&node).unwrap().is_switching = true;
     assert_eq!(wanted(&model), []);
 }
 
@@ -464,7 +464,7 @@ fn no_host_is_powered_off_for_a_vm_under_the_storage_arbiter() {
 
 fn with_gates(model: &mut Model) {
     with_switches(model);
-    model.observed.gates = model.observed.switches.clone();
+    model.observed.gates = model.observed.fence_devices.clone();
 }
 
 fn turns(model: &Model) -> Vec<(NodeId, Turn)> {
@@ -572,7 +572,12 @@ fn a_host_that_is_only_cut_off_keeps_its_power() {
     for count in 1..60 {
         model.settle(2);
         let beat = Beat { node, boot_id, count, leased_running: 0 };
-        model.observed.witness.hear(witness, AccessReport::default(), vec![beat], model.now);
+        model.observed.witness.record_report(
+            witness,
+            AccessReport::default(),
+            vec![beat],
+            model.now,
+        );
         assert_eq!(wanted(&model), []);
     }
     model.settle(60);

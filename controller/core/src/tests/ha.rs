@@ -3,13 +3,13 @@
 use bellwether_types::{Arbiter, NodeId, TaskId, VmId};
 
 use super::fence::{BOUND, running};
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use super::scenarios::until;
 use crate::command::Change;
 use crate::fencing::eviction::{CephChange, CephClient, CephReport};
 use crate::fencing::ha::{DURATION_MS_MAX, HaChange};
-use crate::fencing::power::{PowerSwitch, to_switch_off};
-use crate::fencing::storage_access::AccessNews;
+use crate::fencing::power::{FenceDeviceStatus, to_switch_off};
+use crate::fencing::storage_access::AccessUpdate;
 use crate::legacy::SUSPENDED;
 use crate::placement::forecast::{Pace, Scenario, forecast};
 use crate::saga::{given_up, is_overtaken};
@@ -81,7 +81,7 @@ fn lose_destination(model: &mut Model, vm: VmId, is_adopted: bool) -> (TaskId, N
     let Outcome::Task(task) = model.begin(vm, TaskKind::Migrate) else { panic!() };
     until(model, vm, "resume");
     if is_adopted {
-        model.step(task, Fate::Slow);
+        model.step(task, Delivery::Slow);
     }
     let node = model.state.vms[&vm].runs_on().unwrap();
     connect(model, node, false);
@@ -120,7 +120,7 @@ fn a_migration_says_why_it_waits_for_a_destination_that_may_run_the_guest() {
             false => _ = model.apply(Change::Ha(HaChange::Resume { vm: None, by: "ann".into() })),
         }
         model.report(node);
-        model.step(task, Fate::Done);
+        model.step(task, Delivery::Done);
         assert_eq!(model.state.vms[&vm].pending, None);
         model.settle(40);
         assert_eq!(model.running(vm).len(), 1, "{returns}");
@@ -130,7 +130,7 @@ fn a_migration_says_why_it_waits_for_a_destination_that_may_run_the_guest() {
 #[test]
 fn a_failover_under_way_powers_nothing_off_and_ends_when_the_runner_returns() {
     let (mut model, vm, node) = cluster(Arbiter::Lease);
-    model.observed.switches.insert(node, PowerSwitch::new("ipmi".into()));
+    model.observed.fence_devices.insert(node, FenceDeviceStatus::new("ipmi".into()));
     connect(&mut model, node, false);
     model.settle(10);
     assert!(matches!(model.place(vm), Place::Revoked(_)));
@@ -164,7 +164,7 @@ fn a_vm_whose_host_has_rebooted_waits_but_can_be_stopped() {
 fn a_node_without_storage_keeps_its_vm() {
     let (mut model, vm, node) = cluster(Arbiter::Storage);
     suspend(&mut model, None, MINUTE_MS);
-    let (boot_id, news) = (model.hosts[&node].boot, AccessNews::Lost("timed out".into()));
+    let (boot_id, news) = (model.hosts[&node].boot, AccessUpdate::Lost("timed out".into()));
     model.apply(Change::NoteAccess { node, boot_id, news });
     model.settle(20);
     assert_eq!(model.state.vms[&vm].runs_on(), Some(node));
@@ -179,7 +179,7 @@ fn a_ceph_client_is_spared_while_all_vms_of_its_node_are_suspended() {
     let other = *model.hosts.keys().find(|other| **other != node).unwrap();
     let (boot_id, fsid) = (model.hosts[&other].boot, "f".to_owned());
     let report = CephReport { boot_id, fsid: fsid.clone(), clients: Vec::new(), can_evict: true };
-    model.observed.evictions.hear(other, Some(report));
+    model.observed.evictions.record_report(other, Some(report));
     let boot_id = model.hosts[&node].boot;
     model.apply(Change::Ceph(CephChange::Mounted(CephClient { node, boot_id, fsid, id: 7 })));
     suspend(&mut model, Some(vm), MINUTE_MS);

@@ -3,7 +3,7 @@
 use bellwether_types::vm::{DiskSpec, NicSpec};
 use bellwether_types::{Arbiter, Balloon, Mac, NodeId, VmId, VmPatch};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use super::scenarios::until;
 use crate::command::Change;
 use crate::tasks::task::TaskRequest;
@@ -176,7 +176,7 @@ fn a_guest_handed_over_during_hotplug_keeps_the_new_disk() {
     let vm = started(&mut model, "web");
     reconfigure_now(&mut model, vm, vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))]);
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::AnswerLost);
+    model.step(task, Delivery::AnswerLost);
     let runner = model.place(vm).runner().unwrap().clone();
     let guest = model.memory(vm);
     model.hand_over(runner.node, vm, runner.epoch);

@@ -2,7 +2,7 @@
 
 use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::{Change, Outcome};
 use crate::maintenance::rolling::{
     Action, Controllers, HostEvent, HostStep, HostWork, MaintainChange, Maintenance,
@@ -102,7 +102,7 @@ fn a_host_is_not_empty_until_the_migration_of_its_last_vm_has_ended() {
             break;
         }
         assert!(matches!(action(&model), Action::Wait(_)), "{:?}", model.place(vm));
-        model.step(migration, Fate::Done);
+        model.step(migration, Delivery::Done);
     }
     assert_eq!(action(&model), Action::Pass);
 }

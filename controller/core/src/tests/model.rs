@@ -64,7 +64,7 @@ pub struct Host {
 
 /// The outcome of sending a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
+pub enum Delivery {
     Done,
     /// Carried out, and the answer is lost.
     AnswerLost,
@@ -298,11 +298,11 @@ impl Model {
     }
 
     /// Runs one step of one task, whose command has this outcome. Returns whether the task advanced.
-    pub fn step(&mut self, id: TaskId, fate: Fate) -> bool {
-        self.step_as(next_action, id, fate)
+    pub fn step(&mut self, id: TaskId, delivery: Delivery) -> bool {
+        self.step_as(next_action, id, delivery)
     }
 
-    fn step_as(&mut self, next_action: NextAction, id: TaskId, fate: Fate) -> bool {
+    fn step_as(&mut self, next_action: NextAction, id: TaskId, delivery: Delivery) -> bool {
         let Some(task) = self.state.tasks.get(&id).filter(|task| task.outcome.is_none()) else {
             return false;
         };
@@ -310,7 +310,7 @@ impl Model {
         let action = next_action(&self.state, &self.observed, task, self.now);
         let event = match action {
             _ if matches!(task.step, Step::Resume { .. }) => {
-                self.resume(vm, &task.step.clone(), fate)
+                self.resume(vm, &task.step.clone(), delivery)
             }
             Action::Wait { .. } => {
                 let waited_ms = self.waiting.entry(id).or_default().waited_ms(step_no, self.now);
@@ -318,7 +318,7 @@ impl Model {
                 Some(event)
             }
             Action::Advance(event) => Some(event),
-            action => self.order(vm, action, fate).or_else(|| self.lose_patience(id)),
+            action => self.order(vm, action, delivery).or_else(|| self.time_out(id)),
         };
         let moved = event.is_some();
         if let Some(event) = event {
@@ -328,39 +328,39 @@ impl Model {
         moved
     }
 
-    /// Runs the step `Resume` as the leader that committed it, which knows what it has sent since. `Fate::Slow` stands
-    /// for a change of leader.
-    fn resume(&mut self, vm: VmId, step: &Step, fate: Fate) -> Option<StepEvent> {
+    /// Runs the step `Resume` as the leader that committed it, which knows what it has sent since. `Delivery::Slow`
+    /// stands for a change of leader.
+    fn resume(&mut self, vm: VmId, step: &Step, delivery: Delivery) -> Option<StepEvent> {
         let Step::Resume { attempt, from, file, .. } = step else { return None };
         let is_lost = !self.state.nodes[&attempt.node].is_online();
-        let is_asked = fate != Fate::Lost && self.reachable(attempt.node);
-        match fate {
-            Fate::Slow => return Some(StepEvent::Adopted),
+        let is_asked = delivery != Delivery::Lost && self.reachable(attempt.node);
+        match delivery {
+            Delivery::Slow => return Some(StepEvent::Adopted),
             _ if !is_asked && !is_lost => return None,
             _ => {}
         }
-        if fate == Fate::Refused || !is_asked || self.load(vm, *attempt, file).is_err() {
+        if delivery == Delivery::Refused || !is_asked || self.load(vm, *attempt, file).is_err() {
             return Some(StepEvent::Failed { error: "no".into(), retry: Retry::OtherNode });
         }
-        self.let_go(vm, from);
-        let activated = self.activate(vm, *attempt).ok().filter(|_| fate == Fate::Done);
+        self.release_source(vm, from);
+        let activated = self.activate(vm, *attempt).ok().filter(|_| delivery == Delivery::Done);
         Some(activated.unwrap_or(StepEvent::Adopted))
     }
 
     /// The executor's event, if any, for a command that got no reply.
-    fn lose_patience(&mut self, id: TaskId) -> Option<StepEvent> {
+    fn time_out(&mut self, id: TaskId) -> Option<StepEvent> {
         let (reply_timer, task) = (self.reply_timer.entry(id).or_default(), &self.state.tasks[&id]);
         reply_timer.unanswered(&self.state, &self.observed, task, "no answer".into(), self.now)
     }
 
-    fn order(&mut self, vm: VmId, action: Action, fate: Fate) -> Option<StepEvent> {
+    fn order(&mut self, vm: VmId, action: Action, delivery: Delivery) -> Option<StepEvent> {
         let (node, is_abandon) = match &action {
             Action::Abandon(attempt) => (attempt.node, true),
             Action::Prepare(attempt)
             | Action::TakeOver(attempt)
             | Action::Release(attempt)
             | Action::Activate { attempt, .. }
-            | Action::BringBack { attempt, .. }
+            | Action::Revert { attempt, .. }
             | Action::Load { attempt, .. } => (attempt.node, false),
             Action::ClaimBack { source, .. } => (source.node, false),
             Action::Seal { source, .. }
@@ -374,31 +374,33 @@ impl Model {
             Action::Wait { .. } | Action::Advance(_) => return None,
         };
         let failed = StepEvent::Failed { error: "no".into(), retry: Retry::OtherNode };
-        if let (Action::Seal { source, .. }, Fate::Lost) = (&action, fate) {
+        if let (Action::Seal { source, .. }, Delivery::Lost) = (&action, delivery) {
             self.late_seals.push((vm, source.node, source.epoch));
         }
-        if fate == Fate::Lost || !self.reachable(node) {
+        if delivery == Delivery::Lost || !self.reachable(node) {
             return is_abandon.then_some(failed);
         }
-        if let (Action::BringBack { attempt, .. }, Fate::Refused | Fate::Slow) = (&action, fate) {
+        if let (Action::Revert { attempt, .. }, Delivery::Refused | Delivery::Slow) =
+            (&action, delivery)
+        {
             if self.lock(vm, *attempt) {
                 self.ran.insert(vm, HALF);
             }
-            return (fate == Fate::Refused).then_some(failed);
+            return (delivery == Delivery::Refused).then_some(failed);
         }
-        if fate == Fate::Refused && self.may_refuse(vm, &action) {
+        if delivery == Delivery::Refused && self.may_refuse(vm, &action) {
             // The source is sent a separate release command at the same time.
             if let Action::Activate { release: Some(source), .. } = &action {
-                self.let_go(vm, source);
+                self.release_source(vm, source);
             }
             return Some(failed);
         }
-        if let (Action::Seal { source, .. }, Fate::Slow) = (&action, fate) {
+        if let (Action::Seal { source, .. }, Delivery::Slow) = (&action, delivery) {
             self.begin_seal(vm, source.node, source.epoch);
             return None;
         }
         let result = self.carry_out(vm, action);
-        if matches!(fate, Fate::AnswerLost | Fate::Slow) {
+        if matches!(delivery, Delivery::AnswerLost | Delivery::Slow) {
             return is_abandon.then_some(failed);
         }
         Some(result.unwrap_or_else(|miss| match miss {
@@ -450,7 +452,7 @@ impl Model {
                     let is_prepared = self.phase(vm, attempt) == Some(Phase::Prepared);
                     !is_prepared || self.load(vm, attempt, &file).is_ok()
                 });
-                release.iter().for_each(|source| self.let_go(vm, source));
+                release.iter().for_each(|source| self.release_source(vm, source));
                 if has_loaded { self.activate(vm, attempt) } else { Err(Miss::Refused) }
             }
             Action::ClaimBack { source, sealed, .. } => self.claim_back(vm, source, sealed),
@@ -478,8 +480,8 @@ impl Model {
             }),
             Action::Plug { runner, ask } => self.plug(vm, &runner, ask),
             Action::Checkpoint(runner) => self.keep(vm, &runner),
-            Action::BringBack { attempt, checkpoint, file } => {
-                self.bring_back(vm, attempt, (checkpoint, &file))
+            Action::Revert { attempt, checkpoint, file } => {
+                self.revert_disks(vm, attempt, (checkpoint, &file))
             }
             Action::Wait { .. } | Action::Advance(_) => Err(Miss::Refused),
         }
@@ -626,7 +628,7 @@ impl Model {
     }
 
     /// Reverts the disks to a checkpoint, and provides a state file that can be resumed once.
-    fn bring_back(
+    fn revert_disks(
         &mut self,
         vm: VmId,
         attempt: Attempt,
@@ -760,7 +762,7 @@ impl Model {
     }
 
     /// Tells a migration's source to release the VM.
-    fn let_go(&mut self, vm: VmId, source: &Runner) {
+    fn release_source(&mut self, vm: VmId, source: &Runner) {
         if self.reachable(source.node) {
             self.release(vm, Attempt { node: source.node, epoch: source.epoch });
         }
@@ -865,7 +867,7 @@ impl Model {
             (0..2).for_each(|_| self.plan());
             let tasks: Vec<TaskId> = self.state.active_tasks().map(|task| task.id).collect();
             for task in tasks {
-                while self.step_as(own_action, task, Fate::Done) {}
+                while self.step_as(own_action, task, Delivery::Done) {}
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use bellwether_types::{NodeId, PreCopy, VmId, VmPatch};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use super::scenarios::{running, until};
 use crate::command::Change;
 use crate::saga::{self, Action};
@@ -56,7 +56,7 @@ fn a_refused_pre_copy_leaves_the_guest_running() {
     let (mut model, vm, node, memory) = copying(TaskKind::Migrate);
     let task = model.state.vms[&vm].task.unwrap();
     let to = model.state.tasks[&task].step.attempt().unwrap();
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     assert!(matches!(model.state.tasks[&task].step, Step::Abandon { .. }));
     model.settle(8);
     assert!(outcome(&model, TaskKind::Migrate).unwrap().is_err());
@@ -101,7 +101,7 @@ fn an_unanswered_pre_copy_is_retried_until_the_timeout() {
     for _ in 0..200 {
         model.now += 250;
         if model.state.tasks[&task].step.name() == "pre-copy" {
-            model.step(task, Fate::AnswerLost);
+            model.step(task, Delivery::AnswerLost);
         }
     }
     model.settle(20);
@@ -137,7 +137,7 @@ fn the_answer_of_a_node_that_is_lost_is_not_waited_for() {
     model.apply(Change::NodeUnknown { node, boot_id });
     assert!(is_overtaken(&model, &task));
     assert!(!is_overtaken(&model, &behind), "its step has yet to be committed");
-    model.step(task.id, Fate::Done);
+    model.step(task.id, Delivery::Done);
     assert!(model.state.tasks[&task.id].outcome.is_some(), "nothing was asked of the node");
     assert!(is_overtaken(&model, &task), "it has passed");
 }
@@ -154,7 +154,7 @@ fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
     let attempt = model.state.tasks[&task].step.attempt().unwrap();
     let boot_id = model.state.nodes[&attempt.node].boot_id.unwrap();
     model.apply(Change::NodeUnknown { node: attempt.node, boot_id });
-    model.step(task, Fate::Done);
+    model.step(task, Delivery::Done);
     let current = model.state.tasks[&task].clone();
     assert!(matches!(current.step, Step::Abandon { .. }), "{:?}", current.step);
     let next = saga::next_action(&model.state, &model.observed, &current, model.now);
@@ -174,7 +174,7 @@ fn a_migration_that_keeps_failing_backs_off() {
         model.plan();
         let Some(task) = model.state.vms[&vm].task else { continue };
         let copies = model.state.tasks[&task].step.name() == "pre-copy";
-        model.step(task, if copies { Fate::Refused } else { Fate::Done });
+        model.step(task, if copies { Delivery::Refused } else { Delivery::Done });
     }
     let moves = model.state.tasks.values().filter(|task| task.kind == TaskKind::Migrate).count();
     assert!((5..10).contains(&moves), "{moves} in four minutes");

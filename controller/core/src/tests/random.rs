@@ -3,7 +3,7 @@
 use bellwether_types::vm::DiskSpec;
 use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
-use super::model::{Fate, Model, Phase};
+use super::model::{Delivery, Model, Phase};
 use crate::command::Change;
 use crate::state::Desired;
 use crate::tasks::task::TaskRequest;
@@ -11,9 +11,9 @@ use crate::vm::hardware::Plugged;
 use crate::{HardwareChange, Outcome, Place, TaskKind};
 
 /// A small RNG (xorshift64*), so that the seed determines a run.
-pub struct Chance(pub u64);
+pub struct Rng(pub u64);
 
-impl Chance {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -29,48 +29,48 @@ impl Chance {
     }
 }
 
-fn fate(chance: &mut Chance) -> Fate {
-    match chance.below(12) {
-        0 => Fate::Lost,
-        1 => Fate::AnswerLost,
-        2 => Fate::Refused,
-        3 => Fate::Slow,
-        _ => Fate::Done,
+fn delivery(rng: &mut Rng) -> Delivery {
+    match rng.below(12) {
+        0 => Delivery::Lost,
+        1 => Delivery::AnswerLost,
+        2 => Delivery::Refused,
+        3 => Delivery::Slow,
+        _ => Delivery::Done,
     }
 }
 
-fn fault(model: &mut Model, chance: &mut Chance) {
+fn fault(model: &mut Model, rng: &mut Rng) {
     let nodes: Vec<NodeId> = model.hosts.keys().copied().collect();
-    let node = chance.pick(&nodes).unwrap();
-    match chance.below(11) {
+    let node = rng.pick(&nodes).unwrap();
+    match rng.below(11) {
         0 => model.power_off(node),
         1 | 2 => model.power_on(node),
         3 => model.hosts.get_mut(&node).unwrap().agent ^= true,
         4 => model.hosts.get_mut(&node).unwrap().connected ^= true,
         5 => {
             let vmms: Vec<_> = model.hosts[&node].vmms.keys().copied().collect();
-            if let Some((vm, epoch)) = chance.pick(&vmms) {
+            if let Some((vm, epoch)) = rng.pick(&vmms) {
                 model.kill_vmm(node, vm, epoch);
             }
         }
         6 => model.hosts.get_mut(&node).unwrap().orders ^= true,
         7 => model.deliver_late_seal(),
-        8 => end_a_seal(model, chance, node),
+        8 => end_a_seal(model, rng, node),
         _ => {}
     }
 }
 
-fn end_a_seal(model: &mut Model, chance: &mut Chance, node: NodeId) {
+fn end_a_seal(model: &mut Model, rng: &mut Rng, node: NodeId) {
     let vmms = model.hosts[&node].vmms.iter();
     let sealing: Vec<_> =
         vmms.filter(|(_, vmm)| vmm.phase == Phase::Sealing).map(|(key, _)| *key).collect();
-    if let Some((vm, epoch)) = chance.pick(&sealing) {
-        let good = chance.below(4) > 0;
+    if let Some((vm, epoch)) = rng.pick(&sealing) {
+        let good = rng.below(4) > 0;
         model.end_seal(node, vm, epoch, good);
     }
 }
 
-fn request(model: &mut Model, chance: &mut Chance, vms: &[VmId]) {
+fn request(model: &mut Model, rng: &mut Rng, vms: &[VmId]) {
     let kinds = [
         TaskKind::Start,
         TaskKind::Migrate,
@@ -82,23 +82,23 @@ fn request(model: &mut Model, chance: &mut Chance, vms: &[VmId]) {
         TaskKind::Stop,
         TaskKind::Shutdown,
     ];
-    let (vm, kind) = (chance.pick(vms).unwrap(), chance.pick(&kinds).unwrap());
-    if chance.below(6) == 0 {
-        let hardware = vec![HardwareChange::MemoryMib(256 << chance.below(3))];
+    let (vm, kind) = (rng.pick(vms).unwrap(), rng.pick(&kinds).unwrap());
+    if rng.below(6) == 0 {
+        let hardware = vec![HardwareChange::MemoryMib(256 << rng.below(3))];
         model.apply(Change::Reconfigure { vm, name: None, patch: VmPatch::default(), hardware });
         return;
     }
-    if chance.below(3) == 0 {
-        return plug(model, chance, vm);
+    if rng.below(3) == 0 {
+        return plug(model, rng, vm);
     }
-    if chance.below(8) < model.keeping {
-        return checkpoint(model, chance, vm);
+    if rng.below(8) < model.keeping {
+        return checkpoint(model, rng, vm);
     }
     model.begin(vm, kind);
 }
 
 /// Takes, restores or deletes one of a VM's two checkpoints. A restore stops the VM first.
-fn checkpoint(model: &mut Model, chance: &mut Chance, vm: VmId) {
+fn checkpoint(model: &mut Model, rng: &mut Rng, vm: VmId) {
     let kinds = [
         TaskKind::Checkpoint,
         TaskKind::Checkpoint,
@@ -107,8 +107,8 @@ fn checkpoint(model: &mut Model, chance: &mut Chance, vm: VmId) {
         TaskKind::Restore,
         TaskKind::DeleteCheckpoint,
     ];
-    let kind = chance.pick(&kinds).unwrap();
-    let name = if chance.below(3) > 0 { "a" } else { "b" };
+    let kind = rng.pick(&kinds).unwrap();
+    let name = if rng.below(3) > 0 { "a" } else { "b" };
     if kind == TaskKind::Restore && model.place(vm).runner().is_some() {
         model.begin(vm, TaskKind::Stop);
         model.settle(2);
@@ -122,9 +122,9 @@ fn about_checkpoint(model: &mut Model, vm: VmId, kind: TaskKind, name: &str) {
 }
 
 /// Adds one of a VM's two disks, or removes it, while the VM runs or does not.
-fn plug(model: &mut Model, chance: &mut Chance, vm: VmId) {
-    model.clinging = chance.below(3) == 0;
-    let path = format!("/{vm}-{}", chance.below(2)).into();
+fn plug(model: &mut Model, rng: &mut Rng, vm: VmId) {
+    model.clinging = rng.below(3) == 0;
+    let path = format!("/{vm}-{}", rng.below(2)).into();
     let disks = &model.state.vms[&vm].to_plug().spec.disks;
     let hardware = match disks.iter().any(|disk| disk.path == path) {
         true => vec![HardwareChange::RemoveDisk(path)],
@@ -135,22 +135,22 @@ fn plug(model: &mut Model, chance: &mut Chance, vm: VmId) {
     model.apply(Change::ReconfigureNow { request, name, patch, hardware });
 }
 
-fn storm(model: &mut Model, chance: &mut Chance, vms: &[VmId], steps: usize) {
+fn storm(model: &mut Model, rng: &mut Rng, vms: &[VmId], steps: usize) {
     for _ in 0..steps {
-        model.now += chance.below(400);
-        match chance.below(20) {
-            0 => fault(model, chance),
-            1 => request(model, chance, vms),
+        model.now += rng.below(400);
+        match rng.below(20) {
+            0 => fault(model, rng),
+            1 => request(model, rng, vms),
             2..=5 => {
                 let nodes: Vec<NodeId> = model.hosts.keys().copied().collect();
-                model.report(chance.pick(&nodes).unwrap());
+                model.report(rng.pick(&nodes).unwrap());
             }
             6 | 7 => model.plan(),
             _ => {
                 let tasks: Vec<TaskId> = model.state.active_tasks().map(|task| task.id).collect();
-                if let Some(task) = chance.pick(&tasks) {
-                    let fate = fate(chance);
-                    model.step(task, fate);
+                if let Some(task) = rng.pick(&tasks) {
+                    let delivery = delivery(rng);
+                    model.step(task, delivery);
                 }
             }
         }
@@ -206,7 +206,7 @@ fn check_peace(model: &Model, vms: &[VmId], seed: u64) {
 }
 
 fn run(seed: u64) {
-    let mut chance = Chance(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+    let mut rng = Rng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut model = Model::new(3);
     model.keeping = seed % 8;
     let vms: Vec<VmId> = ["a", "b"].iter().map(|name| model.create(name)).collect();
@@ -218,7 +218,7 @@ fn run(seed: u64) {
         about_checkpoint(&mut model, *vm, TaskKind::Checkpoint, "a");
     }
     model.settle(4);
-    storm(&mut model, &mut chance, &vms, 400);
+    storm(&mut model, &mut rng, &vms, 400);
     heal(&mut model);
     check_peace(&model, &vms, seed);
 }

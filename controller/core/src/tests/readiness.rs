@@ -5,11 +5,11 @@ use bellwether_types::{Arbiter, NodeId, RestartLimit, RestartPolicy, VmId, VmPat
 use super::fence::{BOUND, running};
 use super::model::Model;
 use crate::command::Change;
-use crate::fencing::power::PowerSwitch;
+use crate::fencing::power::FenceDeviceStatus;
 use crate::members::voters::Quorum;
 use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
 use crate::readiness::{
-    Host, Probe, ProbeResult, Protection, ReadinessChange, Status, Survey, Visit,
+    Host, NodeLossPlan, Probe, ProbeResult, Protection, ReadinessChange, Status, Survey,
 };
 use crate::{TaskKind, Timing, version};
 
@@ -47,7 +47,7 @@ impl Tested {
         };
         loop {
             let state = &self.model.state;
-            let mut visit = Visit::plan(state, &self.model.observed, self.home, self.host);
+            let mut visit = NodeLossPlan::plan(state, &self.model.observed, self.home, self.host);
             self.survey.add_probes(state, &mut visit, since, since);
             count += visit.probes.len();
             let results = visit.probes.iter().map(result).collect();
@@ -218,7 +218,7 @@ fn the_forecast_counts_on_a_fence_proof_exactly_if_there_would_be_one() {
 fn a_bmc_alone_gives_no_proof_after_a_power_cut() {
     let mut it = Tested::new();
     let mut has_proof = |agent: &str| {
-        it.model.observed.switches.insert(it.home, PowerSwitch::new(agent.into()));
+        it.model.observed.fence_devices.insert(it.home, FenceDeviceStatus::new(agent.into()));
         let host = Host::of(&it.model.state, &it.model.observed, &Timing::default(), it.home);
         host.fence_proof_ms.is_some()
     };

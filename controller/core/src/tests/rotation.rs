@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{MemberRole, NodeId, Ports, TaskId, capability};
 
-use super::random::Chance;
+use super::random::Rng;
 use crate::access::auth::AdminCertificate;
 use crate::command::Change;
 use crate::members::rotation::{Authority, IdentityChange, RotationPhase};
@@ -94,17 +94,17 @@ impl Files {
 fn round(
     state: &State,
     files: &mut BTreeMap<MemberId, Files>,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Option<IdentityChange> {
     let target = state.authorities.rotation.as_ref()?.target();
     let mut done = Vec::new();
     for (member, own) in files {
-        if chance.below(3) == 0 {
+        if rng.below(3) == 0 {
             continue;
         }
         own.trusted = target.trusted.iter().map(|ca| ca.pin.clone()).collect();
         own.issuer = target.issuer.map_or(own.issuer.clone(), |ca| ca.pin.clone());
-        done.extend((chance.below(4) != 0).then_some(*member));
+        done.extend((rng.below(4) != 0).then_some(*member));
     }
     confirmation(state, &done)
 }
@@ -113,23 +113,23 @@ fn round(
 fn all_members_trust_each_other_whichever_step_is_interrupted() {
     let mut crashed_in = BTreeSet::new();
     for seed in 1..=300 {
-        let (mut state, mut chance) = (cluster(), Chance(seed));
+        let (mut state, mut rng) = (cluster(), Rng(seed));
         let mut files = everybody().into_iter().map(|it| (it, Files::of(OLD))).collect();
         let (mut sent, mut is_done) = (Vec::new(), false);
         for _ in 0..2_000 {
             let task = state.authorities.rotation.as_ref().map(|it| it.task);
-            match (chance.below(12), task) {
+            match (rng.below(12), task) {
                 (_, None) | (0, _) => drop(begin(&mut state)),
                 (1, Some(task)) => drop(cancel(&mut state, task)),
                 (2 | 3, _) => drop(finish(&mut state, false)),
                 (4, _) if !sent.is_empty() => {
-                    let late = usize::try_from(chance.below(sent.len() as u64)).unwrap();
+                    let late = usize::try_from(rng.below(sent.len() as u64)).unwrap();
                     apply(&mut state, IdentityChange::clone(&sent[late]));
                 }
-                (fate, _) => {
-                    let change = round(&state, &mut files, &mut chance).unwrap();
+                (delivery, _) => {
+                    let change = round(&state, &mut files, &mut rng).unwrap();
                     sent.push(change.clone());
-                    match fate {
+                    match delivery {
                         5 | 6 => crashed_in.extend(phase(&state).map(RotationPhase::as_str)),
                         _ => drop(apply(&mut state, change)),
                     }
@@ -200,12 +200,12 @@ fn paired_sites_follow_each_others_rotations() {
     begin(&mut state);
     confirm(&mut state, &everybody());
     confirm(&mut state, &everybody());
-    assert_eq!(state.site_pin_news(id, "", OLD), None);
+    assert_eq!(state.site_pin_update(id, "", OLD), None);
     assert!(refusal(finish(&mut state, false)).contains("site west"));
-    let news = state.site_pin_news(id, "next", NEW).unwrap();
+    let news = state.site_pin_update(id, "next", NEW).unwrap();
     apply(&mut state, news);
     assert_eq!(state.dr.sites[&id].ca_pin, "next");
-    assert_eq!(state.site_pin_news(id, "next", NEW), None);
+    assert_eq!(state.site_pin_update(id, "next", NEW), None);
     assert!(matches!(finish(&mut state, false), Outcome::Task(_)));
 }
 

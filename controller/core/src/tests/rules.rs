@@ -2,7 +2,7 @@
 
 use bellwether_types::{ClusterPatch, Failback, NodeId, RestartLimit, Strength, VmId, VmPatch};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::Change;
 use crate::state::{Desired, Level};
 use crate::{Outcome, Place, RejectionKind, TaskKind};
@@ -161,10 +161,10 @@ fn a_stored_decision_for_a_named_node_is_recognised() {
 fn refused(model: &mut Model, vm: VmId) {
     let task = model.state.vms[&vm].task.unwrap();
     while model.state.tasks[&task].step.name() == "choose" {
-        model.step(task, Fate::Done);
+        model.step(task, Delivery::Done);
     }
-    model.step(task, Fate::Refused);
-    while model.step(task, Fate::Done) {}
+    model.step(task, Delivery::Refused);
+    while model.step(task, Delivery::Done) {}
     assert!(matches!(model.state.tasks[&task].outcome, Some(Err(_))));
 }
 

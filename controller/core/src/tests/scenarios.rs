@@ -2,7 +2,7 @@
 
 use bellwether_types::{FenceProof, NodeId, VmState};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::{Change, Registration};
 use crate::members::contact::{Contact, Next};
 use crate::state::Desired;
@@ -21,26 +21,26 @@ pub fn running() -> (Model, bellwether_types::VmId, NodeId) {
 pub fn until(model: &mut Model, vm: bellwether_types::VmId, step: &str) {
     let task = model.state.vms[&vm].task.unwrap();
     while model.state.tasks[&task].step.name() != step {
-        assert!(model.step(task, Fate::Done), "stuck at {:?}", model.state.tasks[&task].step);
+        assert!(model.step(task, Delivery::Done), "stuck at {:?}", model.state.tasks[&task].step);
     }
 }
 
 /// Runs a migration until its destination is the runner, and then has a new leader adopt it.
 pub fn until_adopted(model: &mut Model, vm: bellwether_types::VmId) {
     until(model, vm, "resume");
-    model.step(model.state.vms[&vm].task.unwrap(), Fate::Slow);
+    model.step(model.state.vms[&vm].task.unwrap(), Delivery::Slow);
 }
 
 /// Fails the task's current step, and runs it through its retry delays up to the step `next`.
 pub fn refused_until(model: &mut Model, vm: bellwether_types::VmId, next: &str) {
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     for _ in 0..100 {
         if model.state.tasks[&task].step.name() == next {
             return;
         }
         model.now += 1_000;
-        model.step(task, Fate::Done);
+        model.step(task, Delivery::Done);
     }
     panic!("{next} never comes: {:?}", model.state.tasks[&task]);
 }
@@ -128,7 +128,7 @@ fn a_lost_answer_to_the_seal_is_asked_for_again() {
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "seal");
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::AnswerLost);
+    model.step(task, Delivery::AnswerLost);
     assert!(matches!(model.state.tasks[&task].step, Step::Seal(_)));
     model.settle(3);
     assert_eq!(model.state.tasks[&task].outcome, Some(Ok(())));
@@ -187,7 +187,7 @@ fn a_report_older_than_the_start_does_not_end_the_vm() {
     until(&mut model, vm, "activate");
     model.report(NodeId(1));
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::Done);
+    model.step(task, Delivery::Done);
     assert_eq!(model.state.vms[&vm].task, None, "it runs");
     model.plan();
     assert_eq!(model.state.vms[&vm].task, None, "and nothing is to be done about it");
@@ -464,7 +464,7 @@ fn a_migration_to_a_named_node_that_fails_late_leaves_the_vm_running() {
     // The source releases the VM, and then the destination refuses to run it.
     let task = model.state.vms[&vm].task.unwrap();
     model.power_off(node);
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     model.apply(Change::Cordon { node: target, cordoned: true });
     model.settle(40);
     assert_eq!(model.running(vm).len(), 1, "{:?}", model.place(vm));

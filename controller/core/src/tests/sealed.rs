@@ -3,7 +3,7 @@
 
 use bellwether_types::{FenceProof, NodeId, StateFileRef, VmId};
 
-use super::model::{Fate, Model, Phase};
+use super::model::{Delivery, Model, Phase};
 use super::scenarios::{refused_until, running, until, until_adopted};
 use crate::command::Change;
 use crate::members::leading::reading_ms;
@@ -12,16 +12,16 @@ use crate::tasks::task::TaskRequest;
 use crate::{Outcome, Place, Step, StepEvent, TaskKind, reconcile};
 
 /// Rounds of the model (250 ms) in which the reply timeout expires, with some to spare.
-const OUT_OF_PATIENCE: usize = 140;
+const REPLY_TIMEOUT_ROUNDS: usize = 140;
 
 /// A migration whose seal command has this outcome. Its source is then cut off until the leader has revoked it.
-fn lost_in_seal(fate: Fate) -> (Model, VmId, NodeId, u64) {
+fn lost_in_seal(delivery: Delivery) -> (Model, VmId, NodeId, u64) {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm).unwrap();
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "seal");
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, fate);
+    model.step(task, delivery);
     cut(&mut model, node, true);
     model.settle(12);
     assert!(matches!(model.place(vm), Place::Revoked(old) if old.node == node));
@@ -44,7 +44,7 @@ fn revoked(model: &Model, vm: VmId) -> bellwether_types::Epoch {
 
 #[test]
 fn a_source_cut_off_during_its_seal_resumes_with_its_memory() {
-    let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
     assert!(model.running(vm).is_empty(), "the guest is sealed");
     cut(&mut model, node, false);
     model.settle(12);
@@ -56,7 +56,7 @@ fn a_source_cut_off_during_its_seal_resumes_with_its_memory() {
 #[test]
 fn a_returning_source_that_is_still_sealing_is_waited_for() {
     for good in [true, false] {
-        let (mut model, vm, node, memory) = lost_in_seal(Fate::Slow);
+        let (mut model, vm, node, memory) = lost_in_seal(Delivery::Slow);
         let epoch = revoked(&model, vm);
         cut(&mut model, node, false);
         model.settle(12);
@@ -74,11 +74,11 @@ fn a_seal_in_progress_never_times_out() {
     model.begin(vm, TaskKind::Save);
     until(&mut model, vm, "seal");
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::Slow);
+    model.step(task, Delivery::Slow);
     for _ in 0..10 {
         model.now += 600_000;
         model.report(node);
-        assert!(!model.step(task, Fate::Lost), "{:?}", model.state.tasks[&task].step);
+        assert!(!model.step(task, Delivery::Lost), "{:?}", model.state.tasks[&task].step);
     }
     let epoch = model.place(vm).runner().unwrap().epoch;
     model.end_seal(node, vm, epoch, true);
@@ -109,7 +109,7 @@ fn a_load_gets_time_to_read_all_memory_unless_the_source_can_resume() {
 
 #[test]
 fn the_memory_of_a_sealed_vmm_that_died_is_loaded_from_its_file() {
-    let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
     // No lock is held any more, and no other node has room for the VM.
     for other in [1, 2, 3].map(NodeId).into_iter().filter(|other| *other != node) {
         model.apply(Change::Cordon { node: other, cordoned: true });
@@ -124,7 +124,7 @@ fn the_memory_of_a_sealed_vmm_that_died_is_loaded_from_its_file() {
 
 #[test]
 fn a_takeover_that_came_first_forfeits_the_memory() {
-    let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
     let epoch = revoked(&model, vm);
     model.kill_vmm(node, vm, epoch);
     model.settle(20);
@@ -141,29 +141,29 @@ fn a_takeover_that_came_first_forfeits_the_memory() {
 #[test]
 fn every_step_of_the_recovery_may_fail() {
     for fault in 0..5 {
-        let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
+        let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
         cut(&mut model, node, false);
         model.report(node);
         let task = model.state.vms[&vm].task.unwrap();
         while model.state.tasks[&task].step.name() != "choose" {
             model.now += 1_000;
-            model.step(task, Fate::Done);
+            model.step(task, Delivery::Done);
         }
         model.now += 2_000;
         model.report(node);
         match fault {
-            0 => drop(model.step(task, Fate::AnswerLost)),
-            1 => drop(model.step(task, Fate::Lost)),
+            0 => drop(model.step(task, Delivery::AnswerLost)),
+            1 => drop(model.step(task, Delivery::Lost)),
             2 => {
                 until(&mut model, vm, "claim-back");
-                model.step(task, Fate::Refused);
+                model.step(task, Delivery::Refused);
             }
             3 => {
                 until(&mut model, vm, "claim-back");
-                model.step(task, Fate::AnswerLost);
+                model.step(task, Delivery::AnswerLost);
             }
             _ => {
-                model.step(task, Fate::AnswerLost);
+                model.step(task, Delivery::AnswerLost);
                 cut(&mut model, node, true);
                 model.settle(20);
                 cut(&mut model, node, false);
@@ -178,13 +178,13 @@ fn every_step_of_the_recovery_may_fail() {
 /// If the agent does not return the file, or the leader rejects it, the failover must continue without it.
 #[test]
 fn a_seal_that_is_refused_is_given_up() {
-    let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
     cut(&mut model, node, false);
     let task = model.state.vms[&vm].task.unwrap();
     for _ in 0..20 {
         model.now += 2_000;
         model.report(node);
-        model.step(task, Fate::Refused);
+        model.step(task, Delivery::Refused);
     }
     assert!(!matches!(model.place(vm), Place::Revoked(_)), "{:?}", model.state.tasks[&task]);
     model.settle(20);
@@ -193,7 +193,7 @@ fn a_seal_that_is_refused_is_given_up() {
 
 #[test]
 fn a_late_answer_to_a_seal_of_another_epoch_changes_nothing() {
-    let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
     cut(&mut model, node, false);
     model.settle(12);
     let epoch = model.place(vm).runner().unwrap().epoch;
@@ -215,7 +215,7 @@ fn a_late_answer_to_a_seal_of_another_epoch_changes_nothing() {
 /// The seal command arrives long after its task has ended with the guest running.
 #[test]
 fn a_seal_that_arrives_after_its_task_loses_no_memory() {
-    let (mut model, vm, node, memory) = lost_in_seal(Fate::Lost);
+    let (mut model, vm, node, memory) = lost_in_seal(Delivery::Lost);
     cut(&mut model, node, false);
     model.settle(12);
     assert_eq!(model.memory(vm), Some(memory), "it never stopped");
@@ -229,7 +229,7 @@ fn a_seal_that_arrives_after_its_task_loses_no_memory() {
 
 #[test]
 fn a_sealed_vm_that_was_stopped_meanwhile_is_released() {
-    let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
     while !matches!(model.begin(vm, TaskKind::Stop), crate::Outcome::Task(_)) {
         model.settle(1);
     }
@@ -241,7 +241,7 @@ fn a_sealed_vm_that_was_stopped_meanwhile_is_released() {
 /// The node had already returned its file when the stop was requested.
 #[test]
 fn a_seal_reply_after_a_stop_starts_nothing() {
-    let (mut model, vm, node, _) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
     cut(&mut model, node, false);
     let (task, epoch) = (model.state.vms[&vm].task.unwrap(), revoked(&model, vm));
     let step_no = model.state.tasks[&task].step_no;
@@ -261,7 +261,7 @@ fn a_node_that_answers_no_command_is_taken_over_by_the_lock() {
     orders(&mut model, node, false);
     let epoch = model.state.vms[&vm].epoch;
     model.kill_vmm(node, vm, epoch);
-    model.settle(3 * OUT_OF_PATIENCE);
+    model.settle(3 * REPLY_TIMEOUT_ROUNDS);
     let runner = model.place(vm).runner().unwrap();
     assert_ne!(runner.node, node);
     let proof = model.state.vms[&vm].last_proof.clone().unwrap();
@@ -271,15 +271,15 @@ fn a_node_that_answers_no_command_is_taken_over_by_the_lock() {
 
 #[test]
 fn an_unresponsive_node_with_a_live_vmm_keeps_its_vm_and_memory() {
-    let (mut model, vm, node, memory) = lost_in_seal(Fate::AnswerLost);
+    let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
     orders(&mut model, node, false);
     cut(&mut model, node, false);
-    model.settle(3 * OUT_OF_PATIENCE);
+    model.settle(3 * REPLY_TIMEOUT_ROUNDS);
     assert!(matches!(model.place(vm), Place::Revoked(_)), "its lock is held");
     assert!(model.state.vms[&vm].pending.as_ref().is_some_and(|why| why.contains("locks")));
     assert_eq!(model.hosts[&node].vmms[&(vm, revoked(&model, vm))].phase, Phase::Sealed);
     orders(&mut model, node, true);
-    model.settle(OUT_OF_PATIENCE);
+    model.settle(REPLY_TIMEOUT_ROUNDS);
     assert_eq!(model.memory(vm), Some(memory));
 }
 
@@ -291,7 +291,7 @@ fn an_unanswered_seal_or_shutdown_times_out() {
         model.begin(vm, kind);
         let task = model.state.vms[&vm].task.unwrap();
         orders(&mut model, node, false);
-        model.settle(OUT_OF_PATIENCE);
+        model.settle(REPLY_TIMEOUT_ROUNDS);
         let outcome = model.state.tasks[&task].outcome.clone();
         assert!(outcome.is_some_and(|it| it.is_err()), "{kind:?}");
         model.settle(20);
@@ -352,7 +352,7 @@ fn a_destination_that_is_back_before_the_takeover_costs_no_memory_either() {
     let (mut model, vm, to, memory) = lost_before_it_ran();
     let boot_id = model.state.nodes[&to].boot_id.unwrap();
     model.apply(Change::NodeUnknown { node: to, boot_id });
-    model.step(model.state.vms[&vm].task.unwrap(), Fate::Done);
+    model.step(model.state.vms[&vm].task.unwrap(), Delivery::Done);
     assert!(matches!(model.place(vm), Place::Revoked(_)));
     cut(&mut model, to, false);
     model.settle(200);
@@ -389,7 +389,7 @@ fn a_vm_whose_unresumed_file_does_not_load_boots() {
         model.plan();
         if let Some(task) = model.state.vms[&vm].task {
             let loads = matches!(model.state.tasks[&task].step, Step::Load(_));
-            model.step(task, if loads { Fate::Refused } else { Fate::Done });
+            model.step(task, if loads { Delivery::Refused } else { Delivery::Done });
         }
     }
     assert_ne!(model.place(vm).runner().unwrap().node, to);
@@ -476,7 +476,7 @@ fn the_source_resumes_if_the_destination_cannot_load_the_file() {
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "resume");
     let task = model.state.vms[&vm].task.unwrap();
-    model.step(task, Fate::Refused);
+    model.step(task, Delivery::Refused);
     assert_eq!(model.state.tasks[&task].step.name(), "claim-back");
     model.settle(1);
     assert_eq!(model.place(vm).runner().map(|runner| runner.node), Some(node));
@@ -491,7 +491,7 @@ fn a_deposed_leaders_failure_of_the_resume_step_is_ignored() {
     until(&mut model, vm, "resume");
     let task = model.state.vms[&vm].task.unwrap();
     let step_no = model.state.tasks[&task].step_no;
-    model.step(task, Fate::Slow);
+    model.step(task, Delivery::Slow);
     let place = model.place(vm).clone();
     let event =
         StepEvent::Failed { error: "no".into(), retry: crate::tasks::task::Retry::OtherNode };

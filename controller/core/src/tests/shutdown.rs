@@ -2,7 +2,7 @@
 
 use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use super::scenarios::until;
 use crate::command::Change;
 use crate::maintenance::shutdown::{Departure, PARALLEL, ParkStage, ShutdownChange, ShutdownMode};
@@ -155,7 +155,7 @@ fn a_failed_save_becomes_a_shutdown_and_then_a_power_off() {
     let task = shut_down(&mut model, ShutdownMode::Save);
     model.plan();
     until(&mut model, vm, "seal");
-    model.step(model.state.vms[&vm].task.unwrap(), Fate::Refused);
+    model.step(model.state.vms[&vm].task.unwrap(), Delivery::Refused);
     model.plan();
     assert_eq!(model.state.guest_timeout_ms(vm), Some(5_000));
     let asking = model.state.vms[&vm].task.unwrap();
@@ -279,7 +279,8 @@ fn task_after(model: &mut Model, vm: VmId, after_ms: u64) -> (TaskKind, &'static
 fn a_slow_migration_gives_way_to_a_save_and_a_slow_save_to_a_shutdown() {
     let mut model = cluster(HostShutdown::MigrateOrSave);
     let vm = run_on(&mut model, "web", N2);
-    let clean_up = |model: &mut Model| model.step(model.state.vms[&vm].task.unwrap(), Fate::Done);
+    let clean_up =
+        |model: &mut Model| model.step(model.state.vms[&vm].task.unwrap(), Delivery::Done);
     leave(&mut model, N2);
     task_after(&mut model, vm, 3_000);
     until(&mut model, vm, "pre-copy");

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use bellwether_types::{Arbiter, FencingMethod, NodeId, PausePromise, VmId};
 
 use super::fence::running;
-use super::model::{Fate, Model};
+use super::model::{Delivery, Model};
 use crate::command::Change;
 use crate::fencing::shut_out::{
     StorageMethod, Terms, commit_at, expected_ms, stopped_at, terms, waiting_for_lease,
 };
-use crate::fencing::storage_access::AccessNews;
+use crate::fencing::storage_access::AccessUpdate;
 use crate::{Place, Step, StepEvent, TaskKind, Timing, version};
 
 const fn promise(beyond_lease_ms: u32) -> PausePromise {
@@ -68,7 +68,7 @@ fn only_a_runner_that_is_revoked_and_has_no_heartbeat_may_be_shut_out() {
     model.state.version = version::STORAGE_FENCING;
 
     let boot_id = model.hosts[&node].boot;
-    model.apply(Change::NoteAccess { node, boot_id, news: AccessNews::Beats });
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessUpdate::Beats });
     assert!(!terms_of(&model, vm).may_shut_out);
 }
 
@@ -77,7 +77,7 @@ fn shutting_out_is_logged_and_is_not_yet_a_proof() {
     let (mut model, vm, node) = with_runner();
     revoke(&mut model, node);
     let id = model.state.vms[&vm].task.unwrap();
-    model.step(id, Fate::Done);
+    model.step(id, Delivery::Done);
     let step_no = model.state.tasks[&id].step_no;
     model.apply(Change::Advance { task: id, step_no, event: StepEvent::ShutOut });
     let task = &model.state.tasks[&id];
@@ -92,7 +92,7 @@ fn vms_that_started_before_the_probe_wait_for_the_lease() {
     let mut waiting = |of_storage, of_vm| {
         let storage =
             StorageMethod { path: path.clone(), method: of_storage, reason: String::new() };
-        model.observed.fencing.hear(node, vec![storage], BTreeMap::from([(vm, of_vm)]));
+        model.observed.fencing.record_report(node, vec![storage], BTreeMap::from([(vm, of_vm)]));
         waiting_for_lease(&model.state, &model.observed, node).len()
     };
     assert_eq!(waiting(None, FencingMethod::Locks), 0);
@@ -106,7 +106,7 @@ fn a_sealer_is_not_watched_while_its_node_reports_it() {
     model.begin(vm, TaskKind::Save);
     let id = model.state.vms[&vm].task.unwrap();
     while !matches!(model.place(vm), Place::Sealed { .. }) {
-        assert!(model.step(id, Fate::Done));
+        assert!(model.step(id, Delivery::Done));
     }
     assert!(!terms_of(&model, vm).may_shut_out);
     model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot });
@@ -120,7 +120,7 @@ fn a_takeover_prefers_a_node_that_can_shut_out() {
         let path = model.state.cluster.as_ref().unwrap().storage.display().to_string();
         let method = Some(FencingMethod::Ownership);
         let storage = StorageMethod { path, method, reason: String::new() };
-        model.observed.fencing.hear(able, vec![storage], BTreeMap::new());
+        model.observed.fencing.record_report(able, vec![storage], BTreeMap::new());
         revoke(&mut model, node);
         model.plan();
         let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];

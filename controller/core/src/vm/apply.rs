@@ -5,7 +5,7 @@ use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId, VmmReason};
 
 use super::hardware::{self, drives, needs};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::legacy::PAUSED;
 use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
@@ -59,7 +59,7 @@ impl State {
             Arbiter::Lease => format!("VM {} was created, under the lease arbiter", spec.name),
         };
         self.vms.insert(id, vm);
-        self.event(at, Level::Info, About::vm(id), text);
+        self.event(at, Level::Info, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
@@ -137,7 +137,7 @@ impl State {
             vm.needs.remove(PAUSED_START);
         }
         let word = if paused { "paused" } else { "resumed" };
-        self.event(at, Level::Info, About::vm(id), format!("VM {name} is {word}"));
+        self.event(at, Level::Info, EventSubject::vm(id), format!("VM {name} is {word}"));
         Ok(Outcome::Done)
     }
 
@@ -154,14 +154,14 @@ impl State {
         }
         let place = hardware::addresses(vm).iter().position(|it| *it == mac);
         let Some(nic) = place.and_then(|place| vm.spec.nics.get_mut(place)) else {
-            return Err(hardware::no_card(&name, mac));
+            return Err(hardware::no_such_nic(&name, mac));
         };
         if nic.options.link == link {
             return Ok(Outcome::Unchanged);
         }
         nic.options.link = link;
         let text = format!("the link of NIC {mac} of VM {name} is {link}");
-        self.event(at, Level::Info, About::vm(id), text);
+        self.event(at, Level::Info, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
@@ -199,7 +199,7 @@ impl State {
             }
             None => vm.pending = None,
         }
-        self.event(at, level, About::vm(id), text);
+        self.event(at, level, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
@@ -220,7 +220,7 @@ impl State {
         if let Some(migration) = self.stop_migrating(at, &request)? {
             return Ok(Outcome::Task(migration));
         }
-        if let Some(outcome) = self.call_off(at, &request)? {
+        if let Some(outcome) = self.cancel_waiting_task(at, &request)? {
             return Ok(outcome);
         }
         let Some(vm) = self.vms.get(&request.vm) else {
@@ -255,7 +255,7 @@ impl State {
         }
         (vm.desired, vm.pending) = (Desired::Stopped, None);
         let text = format!("the restart of VM {} was cancelled by {}", vm.spec.name, request.by);
-        self.event(at, Level::Info, About::vm(request.vm), text);
+        self.event(at, Level::Info, EventSubject::vm(request.vm), text);
         Outcome::Done
     }
 
@@ -286,7 +286,11 @@ impl State {
 
     /// Cancels a task that only waits for a node or a proof in favour of a stop or a delete. Any other task makes the
     /// request fail as busy. Returns the request's outcome, or `None` if the new task may begin.
-    fn call_off(&mut self, at: u64, request: &TaskRequest) -> Result<Option<Outcome>, Rejection> {
+    fn cancel_waiting_task(
+        &mut self,
+        at: u64,
+        request: &TaskRequest,
+    ) -> Result<Option<Outcome>, Rejection> {
         let Some(vm) = self.vms.get_mut(&request.vm) else {
             return Ok(None);
         };
@@ -354,7 +358,7 @@ impl State {
         };
         vm.task = Some(id);
         let since = std::mem::replace(&mut vm.changed_at, at);
-        crate::placement::rules::person_takes_over(vm, &request);
+        crate::placement::rules::reset_on_operator_start(vm, &request);
         match request.kind {
             TaskKind::Start | TaskKind::Restore => vm.desired = Desired::Running,
             TaskKind::Stop => vm.desired = Desired::Stopped,
@@ -416,7 +420,7 @@ impl State {
         let is_failover =
             request.kind == TaskKind::Failover && self.version >= crate::version::ACCESS;
         let level = if is_failover { Level::Warn } else { Level::Info };
-        self.event(at, level, About::task(request.vm, id), text);
+        self.event(at, level, EventSubject::task(request.vm, id), text);
         id
     }
 }

@@ -36,7 +36,7 @@ use crate::call::Call;
 use crate::error::ApiError;
 use crate::limits::Slot;
 use crate::reply;
-use crate::request::{BODY_TIMEOUT, Head, STRANGER_LEN_MAX, large_from_stranger, too_slow};
+use crate::request::{BODY_TIMEOUT, Head, UNAUTHENTICATED_LEN_MAX, large_from_stranger, too_slow};
 
 /// From RFC 6455, section 1.3.
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -69,7 +69,7 @@ pub fn accept(
     tokio::spawn(async move {
         let _slot = slot;
         if let Ok(upgraded) = upgrade.await {
-            let limit = Some(if is_known { MESSAGE_LEN_MAX } else { STRANGER_LEN_MAX });
+            let limit = Some(if is_known { MESSAGE_LEN_MAX } else { UNAUTHENTICATED_LEN_MAX });
             let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
             let socket =
                 Socket::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config));
@@ -159,7 +159,7 @@ async fn read(
                 Err(ApiError::invalid("the frame is binary; send JSON in text frames"))
             }
             Some(Err(Error::Capacity(CapacityError::MessageTooLong {
-                max_size: STRANGER_LEN_MAX,
+                max_size: UNAUTHENTICATED_LEN_MAX,
                 ..
             }))) => Err(large_from_stranger()),
             Some(Err(Error::Capacity(_))) => Err(ApiError::new(

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
 use super::gate::{Gate, connect};
-use crate::testing::{PATIENCE, command, first_missing, soon};
+use crate::testing::{WAIT_MAX, command, first_missing, soon};
 use crate::{ControllerNode, RaftConfig, RaftHandle, RaftStatus};
 
 type Gates = Arc<Mutex<BTreeMap<u64, Gate>>>;
@@ -140,7 +140,7 @@ impl Cluster {
     pub async fn applied(&self, on: u64, numbers: std::ops::Range<u64>) {
         let mut views = self[on].watch_state();
         let all = views.wait_for(|view| first_missing(view, numbers.clone()).is_none());
-        if tokio::time::timeout(PATIENCE, all).await.is_err() {
+        if tokio::time::timeout(WAIT_MAX, all).await.is_err() {
             let missing = first_missing(&self[on].view(), numbers);
             panic!("controller {on} lacks {missing:?}: {:?}", self[on].status());
         }

@@ -25,7 +25,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_s
 /// A feed that has been failing for this long raises an event.
 const STALL_MIN: Duration = Duration::from_secs(5);
 
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn supervise_feeds(controller: Arc<Controller>) {
     let mut states = controller.raft.watch_state();
     let mut feeds = JoinSet::new();
     let mut running = BTreeMap::<(VmId, Epoch), AbortHandle>::new();

@@ -33,7 +33,7 @@ pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The pause between two attempts to connect.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a request waits for a VM that is starting or migrating.
-const OPEN_PATIENCE: Duration = Duration::from_secs(4);
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// The device that a request needs the VM to have.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl Screen {
 
     /// Connects as [`Self::next`] says, and fetches the picture unless only the keyboard is needed.
     async fn open(&self, last: Option<&Runner>) -> Result<(Link, Framebuffer), Status> {
-        let (deadline, name) = (Instant::now() + OPEN_PATIENCE, &self.name);
+        let (deadline, name) = (Instant::now() + OPEN_WAIT_MAX, &self.name);
         loop {
             let problem = match self.next(last) {
                 Next::End(reason) => return Err(Status::failed_precondition(reason)),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bellwether_controller_steps::dr as steps;
 use bellwether_core::dr::{Prepared, ReplicaFile, Replication, Role};
-use bellwether_core::placement::planner::{Planner, Wish};
+use bellwether_core::placement::planner::{PlacementRequest, Planner};
 use bellwether_core::storage::catalog::DEFAULT_STORAGE;
 use bellwether_core::{Desired, Place, State, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -147,10 +147,10 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
     vms.sort_by_key(bellwether_core::placement::planner::urgency);
     let (mut planner, tried) = (Planner::new(state), BTreeSet::new());
     for vm in &vms {
-        let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
+        let wish = PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
         let choice = planner.choose(&wish).map_err(|none| {
             let booted = Vm { place: Place::Stopped, ..vm.clone() };
-            let remedy = match planner.choose(&Wish { vm: &booted, ..wish.clone() }) {
+            let remedy = match planner.choose(&PlacementRequest { vm: &booted, ..wish.clone() }) {
                 Ok(_) => "switch over with --cold",
                 Err(_) => "make room there, or add a node",
             };

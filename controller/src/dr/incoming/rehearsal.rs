@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bellwether_core::dr::{Replication, ReplicationId, Role};
 use bellwether_core::maintenance::shutdown::SHUT_DOWN;
-use bellwether_core::placement::planner::{Planner, Wish, urgency};
+use bellwether_core::placement::planner::{PlacementRequest, Planner, urgency};
 use bellwether_core::readiness::{Probe, ProbeResult, Status as Readiness};
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
@@ -29,7 +29,7 @@ use crate::vms::readiness::test_start;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// After planning, sleep this many times as long as the planning took.
-const REST_PER_WORK: u32 = 10;
+const SLEEP_FACTOR: u32 = 10;
 const JOBS_AT_ONCE: usize = 4;
 /// After this time a round begins no more reads or tests. The next round continues.
 const JOBS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -100,7 +100,7 @@ pub async fn rehearse(controller: Arc<Controller>) {
         incoming.set_readiness(round.results.into_iter().filter_map(versioned).collect());
         let is_settled = round.due.is_empty();
         rehearsal.test(&controller, round.due).await;
-        sleep(work * REST_PER_WORK).await;
+        sleep(work * SLEEP_FACTOR).await;
         if is_settled {
             let _due_or_changed = timeout(INTERVAL, incoming.changed.notified()).await;
         }
@@ -188,7 +188,7 @@ impl Rehearsal {
             };
             let failures = BTreeMap::from_iter(tests.iter().filter_map(failed));
             let tried = BTreeSet::from_iter(failures.keys().copied());
-            let chosen = planner.choose(&Wish {
+            let chosen = planner.choose(&PlacementRequest {
                 vm,
                 wanted: None,
                 tried: &tried,

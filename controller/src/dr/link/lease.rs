@@ -45,7 +45,7 @@ pub async fn ask_witness(
 }
 
 /// Renews the leases from one witness.
-pub(super) async fn keep(controller: Arc<Controller>, term: u64, witness: ClusterId) {
+pub(super) async fn renew_leases(controller: Arc<Controller>, term: u64, witness: ClusterId) {
     let (site, mut tick) = (Leading(controller), every_second());
     loop {
         tick.tick().await;
@@ -89,7 +89,7 @@ pub async fn set_witness(
         )));
     }
     if site_name.is_empty() {
-        tell_peer(controller, &own, None).await?;
+        notify_peer(controller, &own, None).await?;
         return commit_mode(controller, &own, None).await;
     }
     let witness = controller.state().find_site(site_name).map_err(refusal)?.id;
@@ -109,7 +109,7 @@ pub async fn set_witness(
         return Err(Status::failed_precondition(text));
     }
     commit_mode(controller, &own, automatic).await?;
-    let status = match tell_peer(controller, &own, automatic).await {
+    let status = match notify_peer(controller, &own, automatic).await {
         // The witness votes only against an owner that has claimed its generation, so claim it now instead of at the
         // next renewal.
         Ok(()) => {
@@ -163,7 +163,7 @@ async fn commit_mode(
     change(controller, DrChange::SetAutomatic { id, generation, automatic }).await.map(drop)
 }
 
-async fn tell_peer(
+async fn notify_peer(
     controller: &Arc<Controller>,
     own: &Replication,
     automatic: Option<Automatic>,

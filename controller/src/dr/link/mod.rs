@@ -71,7 +71,7 @@ fn every_second() -> Interval {
 }
 
 /// Runs while this controller leads.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn supervise_links(controller: Arc<Controller>) {
     let mut tick = every_second();
     let term = loop {
         tick.tick().await;
@@ -81,7 +81,7 @@ pub async fn keep(controller: Arc<Controller>) {
     };
     lock(&controller.part::<Links>().peers).values().for_each(|peer| peer.forget_contact());
     let mut tasks = JoinSet::new();
-    tasks.spawn(standby::keep(Arc::clone(&controller), term));
+    tasks.spawn(standby::watch_owners(Arc::clone(&controller), term));
     let mut followed = BTreeMap::<ClusterId, [AbortHandle; 2]>::new();
     let mut states = controller.raft.watch_state();
     loop {
@@ -97,8 +97,9 @@ pub async fn keep(controller: Arc<Controller>) {
             });
             for &site in state.dr.sites.keys() {
                 followed.entry(site).or_insert_with(|| {
-                    let syncing = tasks.spawn(sync::keep(Arc::clone(&controller), term, site));
-                    [syncing, tasks.spawn(lease::keep(Arc::clone(&controller), term, site))]
+                    let syncing =
+                        tasks.spawn(sync::sync_with_site(Arc::clone(&controller), term, site));
+                    [syncing, tasks.spawn(lease::renew_leases(Arc::clone(&controller), term, site))]
                 });
             }
         }

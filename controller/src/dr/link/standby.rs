@@ -12,7 +12,7 @@ use super::every_second;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
 
-pub(super) async fn keep(controller: Arc<Controller>, term: u64) {
+pub(super) async fn watch_owners(controller: Arc<Controller>, term: u64) {
     let (site, mut tasks) = (Leading(controller), JoinSet::new());
     let mut polls = BTreeMap::<ClusterId, AbortHandle>::new();
     let mut failovers = BTreeMap::<ReplicationId, AbortHandle>::new();

@@ -73,7 +73,7 @@ fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
     }
 }
 
-pub(super) async fn keep(controller: Arc<Controller>, term: u64, site: ClusterId) {
+pub(super) async fn sync_with_site(controller: Arc<Controller>, term: u64, site: ClusterId) {
     let (log, mut has_doubted) = (Leading::of(&controller), false);
     let mut tick = every_second();
     loop {
@@ -165,7 +165,7 @@ pub async fn answer_sync(
 async fn follow_rotation(controller: &Controller, site: ClusterId, said: &v1::SiteView) {
     let own = said.ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
     let expected = said.peer_ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
-    let news = controller.state().site_pin_news(site, &own, &expected);
+    let news = controller.state().site_pin_update(site, &own, &expected);
     if let Some(news) = news
         && let Err(error) = controller.propose(Change::Identity(news)).await
     {

@@ -202,7 +202,7 @@ pub async fn watch_rpo(controller: Arc<Controller>) {
     loop {
         let is_idle = controller.state().dr.replications.is_empty();
         changes.rest(is_idle, CHECK_INTERVAL).await;
-        for news in rpo_news(&controller, &mut watches) {
+        for news in rpo_update(&controller, &mut watches) {
             if let Err(status) = change(&controller, news).await {
                 tracing::warn!(error = status.message(), "cannot record the state of an RPO");
             }
@@ -210,7 +210,7 @@ pub async fn watch_rpo(controller: Arc<Controller>) {
     }
 }
 
-fn rpo_news(
+fn rpo_update(
     controller: &Arc<Controller>,
     watches: &mut BTreeMap<ReplicationId, Watch>,
 ) -> Vec<DrChange> {

@@ -27,7 +27,7 @@ use crate::tasks::Task;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the client waits for a task to end, or for the link to return.
-const HINDRANCE_MAX: Duration = Duration::from_secs(15);
+const BLOCKED_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Moves the VMs to the other site. If the task is cancelled before they are being stopped, the switchover is aborted.
 pub async fn switchover(
@@ -106,8 +106,8 @@ async fn await_running(
 }
 
 /// A possibly transient reason why a switchover cannot begin yet.
-fn hindrance(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
-    problem(controller, replication).or_else(|| steps::hindrance(replication))
+fn blocker(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
+    problem(controller, replication).or_else(|| steps::blocker(replication))
 }
 
 /// Waits until the replica has a point from after the request. Returns that point, and the updated replication.
@@ -125,9 +125,9 @@ async fn await_point(
         }
         let flow = controller.part::<Outgoing>().flow(&replication);
         if let Some(why) =
-            task.awaited().map(|it| it.text).or_else(|| hindrance(controller, &replication))
+            task.awaited().map(|it| it.text).or_else(|| blocker(controller, &replication))
         {
-            if unhindered.elapsed() >= HINDRANCE_MAX {
+            if unhindered.elapsed() >= BLOCKED_WAIT_MAX {
                 let text = format!("cannot switch {} over: {why}", replication.name);
                 return Err(Status::failed_precondition(text));
             }
@@ -197,7 +197,7 @@ async fn watch(
         sleep(REPORT_INTERVAL).await;
         if let Some(why) = problem(controller, replication) {
             let text = format!("{why}; {}", stranded(name, &site));
-            if surrendered.elapsed() >= HINDRANCE_MAX {
+            if surrendered.elapsed() >= BLOCKED_WAIT_MAX {
                 return Status::deadline_exceeded(text);
             }
             progress.step(text);
@@ -236,7 +236,7 @@ async fn await_arrival(
             },
             Err(status) => status,
         };
-        if first_failure.get_or_insert_with(Instant::now).elapsed() >= HINDRANCE_MAX {
+        if first_failure.get_or_insert_with(Instant::now).elapsed() >= BLOCKED_WAIT_MAX {
             return Err(failure);
         }
         sleep(REPORT_INTERVAL).await;

@@ -35,7 +35,7 @@ pub struct Gate {
 }
 
 #[derive(PartialEq, Eq, Debug)]
-enum Verdict {
+enum GateResult {
     Passed,
     Waiting(String),
     Failed(String),
@@ -79,13 +79,13 @@ impl Gate {
             let guest = controller.inventory.lock().guests.get(&id).cloned();
             let verdict = self.judge(&controller.state(), id, start, guest.as_ref());
             match verdict {
-                Verdict::Passed => return Ok(()),
-                Verdict::Failed(why) => return Err(Status::failed_precondition(why)),
-                Verdict::Waiting(why) if since.elapsed().as_secs() >= self.timeout_s => {
+                GateResult::Passed => return Ok(()),
+                GateResult::Failed(why) => return Err(Status::failed_precondition(why)),
+                GateResult::Waiting(why) if since.elapsed().as_secs() >= self.timeout_s => {
                     let text = format!("it did not pass its gate in {} s: {why}", self.timeout_s);
                     return Err(Status::failed_precondition(text));
                 }
-                Verdict::Waiting(_) => {}
+                GateResult::Waiting(_) => {}
             }
             if matches!(timeout(GUEST_INTERVAL, states.changed()).await, Ok(Err(_))) {
                 return Err(Status::aborted("this controller is stopping"));
@@ -99,32 +99,34 @@ impl Gate {
         id: VmId,
         start: Option<TaskId>,
         guest: Option<&(Epoch, v1::GuestInfo)>,
-    ) -> Verdict {
-        let Some(vm) = state.vms.get(&id) else { return Verdict::Failed("it was deleted".into()) };
+    ) -> GateResult {
+        let Some(vm) = state.vms.get(&id) else {
+            return GateResult::Failed("it was deleted".into());
+        };
         let start = start.and_then(|task| state.tasks.get(&task)?.outcome.as_ref());
         if let Some(Err(error)) = start {
-            return Verdict::Failed(format!("its start failed: {error}"));
+            return GateResult::Failed(format!("its start failed: {error}"));
         }
         let Some(runner) = vm.place.runner().filter(|_| state.is_up(id)) else {
             return match (&vm.halted, &vm.pending) {
-                (Some(why), _) => Verdict::Failed(why.clone()),
-                _ if vm.desired != Desired::Running => Verdict::Failed("it has stopped".into()),
-                (_, Some(why)) => Verdict::Waiting(format!("it is not running: {why}")),
-                _ => Verdict::Waiting("it is not running".into()),
+                (Some(why), _) => GateResult::Failed(why.clone()),
+                _ if vm.desired != Desired::Running => GateResult::Failed("it has stopped".into()),
+                (_, Some(why)) => GateResult::Waiting(format!("it is not running: {why}")),
+                _ => GateResult::Waiting("it is not running".into()),
             };
         };
         // Ignore a report from an earlier boot.
         let guest = guest.filter(|(epoch, _)| *epoch == runner.epoch).map(|(_, info)| info);
         match (&self.condition, guest.filter(|info| info.heartbeat == "ok")) {
-            (Condition::Started, _) | (Condition::Heartbeat, Some(_)) => Verdict::Passed,
-            (_, None) => Verdict::Waiting("its guest agent does not answer".into()),
+            (Condition::Started, _) | (Condition::Heartbeat, Some(_)) => GateResult::Passed,
+            (_, None) => GateResult::Waiting("its guest agent does not answer".into()),
             (Condition::Value(key, wanted), Some(info)) => match info.values.get(key) {
-                Some(value) if value == wanted => Verdict::Passed,
-                Some(value) => Verdict::Waiting(format!(
+                Some(value) if value == wanted => GateResult::Passed,
+                Some(value) => GateResult::Waiting(format!(
                     "the guest reports {key}={}, not {key}={wanted}",
                     excerpt(value)
                 )),
-                None => Verdict::Waiting(format!("the guest does not report {key}")),
+                None => GateResult::Waiting(format!("the guest does not report {key}")),
             },
         }
     }
@@ -153,7 +155,7 @@ mod tests {
     use super::super::fixtures::{id, vm};
     use super::*;
 
-    fn judge(gate: &str, state: &State, guest: Option<(u64, &str, &str)>) -> Verdict {
+    fn judge(gate: &str, state: &State, guest: Option<(u64, &str, &str)>) -> GateResult {
         let guest = guest.map(|(epoch, heartbeat, db)| {
             let (heartbeat, values) = (heartbeat.into(), [("db".into(), db.into())].into());
             (Epoch(epoch), v1::GuestInfo { heartbeat, values, ..Default::default() })
@@ -172,12 +174,12 @@ mod tests {
     #[test]
     fn a_vm_that_nothing_will_start_fails_without_waiting() {
         let (mut state, mut db) = (State::default(), vm(1, "db"));
-        assert_eq!(judge("", &state, None), Verdict::Failed("it was deleted".into()));
+        assert_eq!(judge("", &state, None), GateResult::Failed("it was deleted".into()));
         state.vms.insert(db.id, db.clone());
-        assert_eq!(judge("", &state, None), Verdict::Failed("it has stopped".into()));
+        assert_eq!(judge("", &state, None), GateResult::Failed("it has stopped".into()));
         (db.desired, db.pending) = (Desired::Running, Some("no memory".into()));
         state.vms.insert(db.id, db);
-        let waiting = Verdict::Waiting("it is not running: no memory".into());
+        let waiting = GateResult::Waiting("it is not running: no memory".into());
         assert_eq!(judge("", &state, None), waiting);
     }
 
@@ -197,7 +199,11 @@ mod tests {
             ("web=up", Some((2, "ok", "up")), false),
             ("db=up", Some((2, "ok", "up")), true),
         ] {
-            assert_eq!(judge(gate, &state, guest) == Verdict::Passed, passes, "{gate} {guest:?}");
+            assert_eq!(
+                judge(gate, &state, guest) == GateResult::Passed,
+                passes,
+                "{gate} {guest:?}"
+            );
         }
     }
 }

@@ -109,7 +109,7 @@ fn is_running(controller: &Controller, plan: &str) -> bool {
 }
 
 /// Removes the tests that are over, closes interrupted runs, and begins drills. Runs while this controller leads.
-pub async fn keep(controller: Arc<Controller>) {
+pub async fn supervise_runs(controller: Arc<Controller>) {
     let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Target, AbortHandle>::new());
     let mut changes = Changes::of(&controller);
     loop {

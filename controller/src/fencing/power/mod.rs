@@ -20,7 +20,7 @@ use std::time::Duration;
 use bellwether_core::Observed;
 use bellwether_core::command::Change;
 use bellwether_core::fencing::gate;
-use bellwether_core::fencing::power::{PowerSwitch, is_awaited, to_switch_off};
+use bellwether_core::fencing::power::{FenceDeviceStatus, is_awaited, to_switch_off};
 use bellwether_core::members::voters::{Voters, controller_on};
 use bellwether_core::state::Node;
 use bellwether_power::config::ConfigError;
@@ -49,9 +49,9 @@ impl Device {
         }
     }
 
-    fn known(self, observed: &mut Observed) -> &mut BTreeMap<NodeId, PowerSwitch> {
+    fn known(self, observed: &mut Observed) -> &mut BTreeMap<NodeId, FenceDeviceStatus> {
         match self {
-            Self::Power => &mut observed.switches,
+            Self::Power => &mut observed.fence_devices,
             Self::Storage => &mut observed.gates,
         }
     }
@@ -132,7 +132,7 @@ fn note(
     controller: &Controller,
     device: Device,
     node: NodeId,
-    change: impl FnOnce(&mut PowerSwitch),
+    change: impl FnOnce(&mut FenceDeviceStatus),
 ) {
     controller.note(|observed| {
         if let Some(switch) = device.known(observed).get_mut(&node) {
@@ -142,16 +142,18 @@ fn note(
 }
 
 fn said(controller: &Controller, device: Device, node: NodeId, word: Result<bool, String>) {
-    record(controller, device, node, |switch, now, is_online| switch.hear(now, word, is_online));
+    record(controller, device, node, |switch, now, is_online| {
+        switch.record_report(now, word, is_online)
+    });
 }
 
-/// Records a device's answer through `hear`, which gets the time and whether the node is online, and returns
+/// Records a device's answer through `record_report`, which gets the time and whether the node is online, and returns
 /// whether the device has begun to report an online host as off.
 fn record(
     controller: &Controller,
     device: Device,
     node: NodeId,
-    hear: impl FnOnce(&mut PowerSwitch, u64, bool) -> bool,
+    record_report: impl FnOnce(&mut FenceDeviceStatus, u64, bool) -> bool,
 ) {
     let now = controller.clock.now_ms();
     let name = controller.state().node_name(node);
@@ -159,7 +161,7 @@ fn record(
     let is_online =
         device == Device::Power && controller.state().nodes.get(&node).is_some_and(Node::is_online);
     note(controller, device, node, |switch| {
-        if hear(switch, now, is_online) {
+        if record_report(switch, now, is_online) {
             tracing::warn!(
                 node = name,
                 "fence device reports an online host as powered off; check that its settings refer to this host"
@@ -195,7 +197,7 @@ fn register(
         let mut observed = controller.observed();
         let known = device.known(&mut observed);
         if known.get(&node).is_none_or(|known| known.device != agent) {
-            known.insert(node, PowerSwitch::new(agent));
+            known.insert(node, FenceDeviceStatus::new(agent));
         }
     }
     if let Err(reason) = found {
@@ -223,7 +225,7 @@ pub async fn ask(
     record(controller, device, node, |switch, now, is_online| {
         // If the device was switched meanwhile, this answer may be older than what is known.
         let is_current = !switch.is_switching && before.as_ref() == Some(&*switch);
-        is_current && switch.hear_test(now, word.clone(), is_online)
+        is_current && switch.record_test(now, word.clone(), is_online)
     });
     Some(word)
 }

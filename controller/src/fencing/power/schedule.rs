@@ -5,7 +5,7 @@
 //! at a time, and none starts while a device of its kind is fencing.
 
 use bellwether_core::Observed;
-use bellwether_core::fencing::power::{PowerSwitch, is_of_another_host};
+use bellwether_core::fencing::power::{FenceDeviceStatus, is_of_another_host};
 use bellwether_types::NodeId;
 
 use super::Device;
@@ -37,7 +37,7 @@ impl TestSchedule {
         if is_too_soon || running.len() >= RUNNING_MAX {
             return None;
         }
-        let kinds = [(Device::Storage, &observed.gates), (Device::Power, &observed.switches)];
+        let kinds = [(Device::Storage, &observed.gates), (Device::Power, &observed.fence_devices)];
         let (device, node, _) = kinds
             .into_iter()
             .filter(|(_, known)| !known.values().any(|switch| switch.is_switching))
@@ -50,7 +50,7 @@ impl TestSchedule {
     }
 }
 
-fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &PowerSwitch) -> u64 {
+fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &FenceDeviceStatus) -> u64 {
     let Some((at, result)) = &switch.said else { return 0 };
     let is_retried = match device {
         // The node may be shut out, and its access is restored only once that is known.
@@ -66,15 +66,16 @@ mod tests {
     use super::*;
 
     fn untested(nodes: u64) -> Observed {
-        let devices = || (1..=nodes).map(|n| (NodeId(n), PowerSwitch::new("fence_it".into())));
+        let devices =
+            || (1..=nodes).map(|n| (NodeId(n), FenceDeviceStatus::new("fence_it".into())));
         let mut observed = Observed::default();
-        observed.switches.extend(devices());
+        observed.fence_devices.extend(devices());
         observed.gates.extend(devices());
         observed
     }
 
     fn answer(observed: &mut Observed, of: (Device, NodeId), now: u64, word: Result<bool, String>) {
-        of.0.known(observed).get_mut(&of.1).unwrap().hear_test(now, word, true);
+        of.0.known(observed).get_mut(&of.1).unwrap().record_test(now, word, true);
     }
 
     #[test]
@@ -112,9 +113,9 @@ mod tests {
             answer(&mut observed, (Device::Power, NodeId(node)), 0, Ok(true));
         }
         assert_eq!(schedule.start_next(&observed, &[], INTERVAL_MS - 1), None);
-        observed.switches.get_mut(&NodeId(2)).unwrap().is_switching = true;
+        observed.fence_devices.get_mut(&NodeId(2)).unwrap().is_switching = true;
         assert_eq!(schedule.start_next(&observed, &[], INTERVAL_MS), None);
-        observed.switches.get_mut(&NodeId(2)).unwrap().is_switching = false;
+        observed.fence_devices.get_mut(&NodeId(2)).unwrap().is_switching = false;
         let next = schedule.start_next(&observed, &[], INTERVAL_MS);
         assert_eq!(next, Some((Device::Power, NodeId(1))));
     }

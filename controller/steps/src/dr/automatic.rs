@@ -8,7 +8,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::dr::witness::{Grants, LEASE_MS, SiteLease, Standby, Verdict, is_between};
+use bellwether_core::dr::witness::{
+    Grants, LEASE_MS, SiteLease, Standby, WitnessDecision, is_between,
+};
 use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, Role, Vote};
 use bellwether_core::{Node, State};
 use bellwether_types::{ClusterId, Epoch, VmId};
@@ -284,7 +286,7 @@ pub async fn answer_claim<L: Log>(
 ) -> Result<Answer, L::Error> {
     let wanted = Vote { generation: claim.generation, owner: caller, peer: claim.peer };
     let mut verdict = judge(log, (timers, term), &claim, &wanted)?;
-    if verdict == Verdict::Commit {
+    if verdict == WitnessDecision::Commit {
         let vote = DrChange::Vote { id: claim.id.clone(), vote: wanted.clone() };
         // If this fails, only this claim is refused, and the others still get their leases.
         if change(log, vote).await.is_ok() {
@@ -295,7 +297,7 @@ pub async fn answer_claim<L: Log>(
     let vote = state.dr.votes.get(&claim.id).filter(|vote| is_between(vote, caller, claim.peer));
     Ok(Answer {
         generation: vote.map_or(0, |vote| vote.generation),
-        lease_ms: if verdict == Verdict::Grant { LEASE_MS } else { 0 },
+        lease_ms: if verdict == WitnessDecision::Grant { LEASE_MS } else { 0 },
     })
 }
 
@@ -304,7 +306,7 @@ fn judge<L: Log>(
     (timers, term): (&Timers, u64),
     claim: &Claim,
     wanted: &Vote,
-) -> Result<Verdict, L::Error> {
+) -> Result<WitnessDecision, L::Error> {
     let mut timers = timers.of(log, term)?;
     let (state, site) = (log.state(), wanted.owner);
     let vote = state.dr.votes.get(&claim.id);
@@ -315,7 +317,7 @@ fn judge<L: Log>(
             || !state.dr.sites.contains_key(&claim.peer)
             || votes.count() >= CLAIMS_MAX
         {
-            return Ok(Verdict::Refuse);
+            return Ok(WitnessDecision::Refuse);
         }
     }
     let new = Grants::new(timers.since);

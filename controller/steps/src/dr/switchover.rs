@@ -63,7 +63,7 @@ pub fn refusal(state: &State, replication: &Replication, cold: bool) -> Option<S
 }
 
 /// A possibly transient reason why a switchover cannot begin yet.
-pub fn hindrance(own: &Replication) -> Option<String> {
+pub fn blocker(own: &Replication) -> Option<String> {
     let is_settled = own.role == Role::Owner && own.to_resume.is_empty();
     let settling = (!is_settled).then(|| "the VMs are being started".to_owned());
     own.is_unconfirmed.then(|| "the ownership is unconfirmed".to_owned()).or(settling)

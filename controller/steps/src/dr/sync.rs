@@ -48,7 +48,7 @@ pub async fn exchange<S: Site, T>(
                 extend_lease(site, term, (&own.id, own.generation), asked_at, *promise_ms);
             }
         }
-        news(&state, peer, &reports, Some(&doubted))
+        changes_from_views(&state, peer, &reports, Some(&doubted))
     };
     commit_all(site, changes).await;
     Ok(rest)
@@ -57,7 +57,7 @@ pub async fn exchange<S: Site, T>(
 /// Applies a calling site's views. The reply is made after this, with a [`promise`](super::promise) for each
 /// replication.
 pub async fn answer_sync<L: Log>(log: &L, peer: ClusterId, reports: &Reports) {
-    let changes = news(&log.state(), peer, reports, None);
+    let changes = changes_from_views(&log.state(), peer, reports, None);
     commit_all(log, changes).await;
 }
 
@@ -71,7 +71,7 @@ async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
 
 /// The commands that follow from a site's views. For a reply, `doubted` holds the replications that were unconfirmed
 /// before the request.
-fn news(
+fn changes_from_views(
     state: &State,
     peer: ClusterId,
     reports: &Reports,
@@ -88,7 +88,7 @@ fn news(
             None => PeerView::default(),
         };
         let is_fresh = doubted.is_some_and(|doubted| doubted.contains(&id));
-        if is_news(own, &view, is_fresh) {
+        if is_new(own, &view, is_fresh) {
             changes.push(DrChange::Learn { id, view, is_fresh });
         } else if let Some(&Report { is_paused, .. }) = report.filter(|_| doubted.is_some())
             && own.role == Role::Replica
@@ -102,7 +102,7 @@ fn news(
     changes
 }
 
-fn is_news(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
+fn is_new(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
     let is_peers = (view.generation % 2 == 1) != own.is_home;
     let is_refused = matches!(own.role, Role::Surrendered { .. })
         && view.generation == own.generation

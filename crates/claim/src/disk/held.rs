@@ -71,7 +71,7 @@ impl Drop for HeldLock {
         if let Some(lun) = self.reserved.take() {
             // If this fails, the next runner preempts the reservation. It must precede the unlock, because the LUN
             // cannot tell this runner from the next one on the same host.
-            let _given_back = lun.give_back();
+            let _given_back = lun.release_if_taken();
         }
         // If this fails, the lock ends with the last descriptor of the file: late, but safe.
         let _unlocked = ofd::unlock(&self.file);

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{change_owner, handle, is_locked_by_owner, open_as};
 use crate::ofd::{self, Mode};
-use crate::trial::remove_stale;
+use crate::storage_probe::remove_stale;
 
 const PREFIX: &str = ".bellwether-probe-";
 const BY_HOLDER: [u8; 8] = *b"holder  ";

@@ -94,7 +94,7 @@ fn reserved() -> MutexGuard<'static, Vec<HeldLun>> {
     RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A LUN that this process has reserved. The handle does nothing after `give_back`.
+/// A LUN that this process has reserved. The handle does nothing after `release_if_taken`.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
 
@@ -132,10 +132,10 @@ impl HeldLun {
     }
 
     /// Releases the LUN if it was free before, and invalidates all handles.
-    pub(crate) fn give_back(&self) -> io::Result<()> {
+    pub(crate) fn release_if_taken(&self) -> io::Result<()> {
         reserved().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
         let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };
-        super::give_back(&lun.open_paths()?, reservation)
+        super::release_if_taken(&lun.open_paths()?, reservation)
     }
 
     /// See [`crate::ReservedLun::has_new_path`].

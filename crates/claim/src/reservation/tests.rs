@@ -154,7 +154,7 @@ fn later_runner_preempts_the_earlier_one_permanently() {
         "a preempted runner cannot raise its key"
     );
     assert_eq!(take(&old, key(7, 4)).unwrap(), Taken::Superseded);
-    give_back(&old, earlier).unwrap();
+    release_if_taken(&old, earlier).unwrap();
     assert!(new.may_write() && !old.may_write(), "a late release must not free the LUN");
     assert!(raise(&new, &mut later, key(7, 6)).unwrap());
     assert_eq!(take(&old, key(7, 5)).unwrap(), Taken::Superseded);
@@ -166,9 +166,9 @@ fn released_lun_can_be_reserved_by_another_vm() {
     let (first, next) = (Host::new(1, &lun), Host::new(2, &lun));
     let mut reservation = ours(&first, key(7, 4));
     assert!(raise(&first, &mut reservation, key(7, 5)).unwrap());
-    give_back(&first, reservation).unwrap();
+    release_if_taken(&first, reservation).unwrap();
     assert_eq!(lun.borrow().keys.len(), 0);
-    give_back(&next, ours(&next, key(8, 1))).unwrap();
+    release_if_taken(&next, ours(&next, key(8, 1))).unwrap();
     assert_eq!(lun.borrow().keys.len(), 0);
 }
 
@@ -180,7 +180,7 @@ fn preempted_runner_cannot_write_after_its_successors_exit() {
     let (old, new, last) = (Host::new(1, &lun), Host::new(2, &lun), Host::new(3, &lun));
     ours(&old, key(7, 4));
     for (epoch, host) in [(5, &new), (6, &new), (7, &last)] {
-        give_back(host, ours(host, key(7, epoch))).unwrap();
+        release_if_taken(host, ours(host, key(7, epoch))).unwrap();
         assert!(!old.may_write(), "after epoch {epoch}");
     }
     assert_eq!(lun.borrow().keys.len(), 1, "only the last runner stays registered");

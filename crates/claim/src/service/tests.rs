@@ -9,7 +9,7 @@ use tempfile::{TempDir, tempdir};
 use uuid::Uuid;
 
 use super::*;
-use crate::ownership::{OWNERS, look};
+use crate::ownership::{OWNERS, observe_claim};
 use crate::{Claim, DiskLock, Purpose};
 
 const TERMS: Terms = Terms { pause_ms: 2000, lease_deadline_ns: u64::MAX };
@@ -60,7 +60,7 @@ impl Storage {
     }
 
     fn promise(&self) -> Option<PausePromise> {
-        look(&self.claim).unwrap().and_then(|seen| seen.promise)
+        observe_claim(&self.claim).unwrap().and_then(|seen| seen.promise)
     }
 }
 
@@ -191,12 +191,12 @@ fn a_successor_takes_over_while_the_runner_that_it_shut_out_keeps_its_locks() {
     let at_rest = DiskLock::open(&storage.disk, false, 0).unwrap();
     assert!(DiskLock::acquire(&at_rest, &storage.disk, false, None).unwrap_err().is_held());
 
-    let serial = look(&storage.claim).unwrap().unwrap().serial;
+    let serial = observe_claim(&storage.claim).unwrap().unwrap().serial;
     old.change(Change::Renew, TERMS).unwrap().unwrap();
-    assert_eq!(look(&storage.claim).unwrap().unwrap().serial, serial + 1);
+    assert_eq!(observe_claim(&storage.claim).unwrap().unwrap().serial, serial + 1);
     assert!(!old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
     storage.shut_out();
-    assert_eq!(look(&storage.claim).unwrap(), None, "no holder is left to shut out");
+    assert_eq!(observe_claim(&storage.claim).unwrap(), None, "no holder is left to shut out");
     assert_eq!(storage.runner(4, true).run(&storage).0.predecessor, Some(WITHIN_LEASE));
     assert!(matches!(old.change(Change::Renew, TERMS).unwrap(), Err(ClaimError::ShutOut { .. })));
     assert!(old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
@@ -229,7 +229,7 @@ fn whole_file_lock_blocks_a_takeover_regardless_of_owner() {
     assert!(matches!(next.take(), Err(ClaimError::Held { .. })));
     assert_eq!(fs::metadata(&storage.claim).unwrap().uid(), 0);
     storage.shut_out();
-    assert_eq!(look(&storage.claim).unwrap(), None);
+    assert_eq!(observe_claim(&storage.claim).unwrap(), None);
     assert!(matches!(next.take(), Err(ClaimError::Held { .. })));
     let disk = next.open(&storage.disk, 0).unwrap();
     assert!(next.lock(&disk).unwrap().unwrap_err().is_held());
@@ -266,9 +266,9 @@ fn a_start_without_a_handover_checks_the_owner_and_writes_nothing() {
     let Some(storage) = Storage::as_root() else { return };
     let runner = storage.runner(3, true);
     runner.run(&storage);
-    let before = look(&storage.claim).unwrap();
+    let before = observe_claim(&storage.claim).unwrap();
     runner.change(Change::Begin, TERMS).unwrap().unwrap();
-    assert_eq!(look(&storage.claim).unwrap(), before);
+    assert_eq!(observe_claim(&storage.claim).unwrap(), before);
     storage.shut_out();
     assert!(matches!(
         runner.change(Change::Begin, TERMS).unwrap(),
@@ -283,5 +283,5 @@ fn a_holder_that_has_not_written_the_claim_yet_is_seen() {
     let file = File::options().write(true).open(&storage.claim).unwrap();
     let owner = ownership::ensure_owner(&file).unwrap();
     assert!(crate::ofd::try_lock(&file, crate::ofd::Mode::Byte(owner)).unwrap());
-    assert_eq!(look(&storage.claim).unwrap().map(|seen| seen.promise), Some(None));
+    assert_eq!(observe_claim(&storage.claim).unwrap().map(|seen| seen.promise), Some(None));
 }

@@ -38,7 +38,7 @@ pub async fn back_up(cluster: &Cluster, watch: &Watch, report: &mut Report) -> R
     let is_frozen = full["consistency"] == "file-system";
     report.check("the guest's agent froze its writes for the backup", is_frozen)?;
     let is_record = |line: &Line| matches!(line, Line::Journal(_));
-    watch.heard_since(watch.mark(), "a new journal record", STEP_TIMEOUT, is_record).await?;
+    watch.await_line_since(watch.mark(), "a new journal record", STEP_TIMEOUT, is_record).await?;
     report.check("the guest is thawed, and writes again", true)?;
     let acknowledged = watch.acknowledged();
     let incremental = create(cluster, "incremental backup", report).await?;
@@ -75,7 +75,7 @@ pub async fn lose_and_restore(
         let vm = wait_for("the VM to exist", STEP_TIMEOUT, exists).await?;
         let watch = Watch::start(cluster.runtime_dirs(), &vm.id);
         let is_boot = |line: &Line| *line == Line::Boot;
-        let boot = watch.heard_since(0, "the guest to boot", STEP_TIMEOUT, is_boot).await?;
+        let boot = watch.await_line_since(0, "the guest to boot", STEP_TIMEOUT, is_boot).await?;
         anyhow::Ok((watch, (boot.at - started).as_secs_f64()))
     };
     let restore = cluster.bell().text(&["backup", "restore", VM, "--latest", "--start"]);
@@ -83,7 +83,8 @@ pub async fn lose_and_restore(
     report.row("instant restore", format!("{seconds:.2} s from the command to the guest's boot"));
 
     let is_scan = |line: &Line| matches!(line, Line::Disk { .. });
-    let scan = watch.heard_since(0, "the guest to read its journal", STEP_TIMEOUT, is_scan).await?;
+    let scan =
+        watch.await_line_since(0, "the guest to read its journal", STEP_TIMEOUT, is_scan).await?;
     report.check(
         &format!(
             "the guest finds the {acknowledged} records that it had flushed before the backup"

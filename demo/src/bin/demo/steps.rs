@@ -76,7 +76,9 @@ impl Demo {
         let vm = cluster.bell().json(&["vm", "show", VM]).await?;
         let id = vm["id"].as_str().context("`bell vm show` printed no id")?;
         let watch = Watch::start(cluster.runtime_dirs(), id);
-        watch.heard_since(0, "the guest to boot", STEP_TIMEOUT, |line| *line == Line::Boot).await?;
+        watch
+            .await_line_since(0, "the guest to boot", STEP_TIMEOUT, |line| *line == Line::Boot)
+            .await?;
         watch.ticks_on(STEP_TIMEOUT).await?;
         let node = cluster.admin().vm(VM).await?.node;
         report.check(
@@ -146,7 +148,7 @@ impl Demo {
         self.cluster.node(home).power_off();
         let tick = self.watch.tick_after(killed, mark, STEP_TIMEOUT);
         let booted =
-            self.watch.heard_since(mark, "the guest to boot again", STEP_TIMEOUT, |line| {
+            self.watch.await_line_since(mark, "the guest to boot again", STEP_TIMEOUT, |line| {
                 *line == Line::Boot
             });
         let booted = booted.await?;

@@ -68,7 +68,7 @@ impl Hints {
     }
 
     /// Records the command ID that the driver's following hints belong to.
-    pub fn hear(&self, command: u32) {
+    pub fn set_command_id(&self, command: u32) {
         self.state().heard = command;
     }
 

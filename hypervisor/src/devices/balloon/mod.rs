@@ -100,7 +100,7 @@ impl Balloon {
             hints: Arc::default(),
         });
         let memory = ram.memory().clone();
-        let taker = Taker { ram: Arc::clone(&ram), shared: Arc::clone(&shared) };
+        let taker = BalloonBackend { ram: Arc::clone(&ram), shared: Arc::clone(&shared) };
         let engine = Engine::start("balloon", QUEUES, memory, gate, Arc::clone(&link), taker)?;
         let (asked_ns, queues) = (AtomicU64::new(0), AtomicUsize::new(QUEUES));
         Ok(Self { engine, link, shared, asked_ns, ram, queues })
@@ -190,12 +190,12 @@ impl Shared {
 }
 
 /// The backend that the device's thread runs.
-struct Taker {
+struct BalloonBackend {
     ram: Arc<GuestRam>,
     shared: Arc<Shared>,
 }
 
-impl Backend for Taker {
+impl Backend for BalloonBackend {
     fn host(&self) -> Option<BorrowedFd<'_>> {
         Some(borrow_event(&self.shared.ask))
     }
@@ -207,16 +207,16 @@ impl Backend for Taker {
         let deflated = deflate(queues)?;
         // Without the hinting feature, drivers skip that queue's index and use it for reporting.
         let hinted = match queues.features & FEATURE_HINTS != 0 {
-            true => self.hear_hints(queues)?,
+            true => self.process_hints(queues)?,
             false => self.take_free(queues, HINTS)?,
         };
         let reported = self.take_free(queues, REPORTING)?;
-        self.hear_stats(queues)?;
+        self.process_stats(queues)?;
         Ok([inflated, deflated, hinted, reported].contains(&BURST))
     }
 }
 
-impl Taker {
+impl BalloonBackend {
     fn inflate(&self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         let mut bytes = [0; NUMBERS_MAX * 4];
         for count in 0..BURST {
@@ -247,12 +247,12 @@ impl Taker {
 
     /// Processes the hinting queue. A readable buffer gives the command ID, and the writable buffers that follow
     /// are the free pages.
-    fn hear_hints(&self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
+    fn process_hints(&self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         for count in 0..BURST {
             let Some(chain) = queues.pop(HINTS)? else { return Ok(count) };
             let mut command = [0; 4];
             if chain.gather(queues.memory, &mut command)? == command.len() {
-                self.shared.hints.hear(u32::from_le_bytes(command));
+                self.shared.hints.set_command_id(u32::from_le_bytes(command));
             }
             chain.writable.iter().for_each(|piece| self.shared.hints.note(&self.ram, piece));
             queues.push(HINTS, chain.head, 0)?;
@@ -262,13 +262,13 @@ impl Taker {
 
     /// Frees a range of guest memory. A failure is harmless: the memory just stays allocated.
     fn take(&self, address: u64, length: u64) {
-        if let Err(error) = self.ram.give_back(address, length) {
+        if let Err(error) = self.ram.free_pages(address, length) {
             tracing::debug!(%error, address, length, "cannot release balloon pages");
         }
     }
 
     /// Reads the statistics. The buffer stays in the queue until we want the guest to send new ones.
-    fn hear_stats(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
+    fn process_stats(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         let Some(chain) = queues.pop(STATS)? else { return Ok(()) };
         let mut bytes = [0; STATS_BYTES_MAX];
         let len = chain.gather(queues.memory, &mut bytes)?;

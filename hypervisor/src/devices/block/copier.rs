@@ -11,7 +11,7 @@ use std::time::Duration;
 use bellwether_claim::identity::Naming;
 use bellwether_claim::may_be_cephfs;
 use bellwether_memory::{RateLimit, StopSignal};
-use bellwether_statefile::{AlignedBuf, Room};
+use bellwether_statefile::{AlignedBuf, SpaceReserve};
 use bellwether_tracking::BLOCK_BYTES;
 use rustix::fs::FallocateFlags;
 
@@ -38,7 +38,7 @@ pub struct Copier<'a> {
     limit: Option<RateLimit>,
     /// Never set: a wait lasts a second at most, and the stage is checked after it.
     timer: StopSignal,
-    room: Room,
+    room: SpaceReserve,
     buffer: AlignedBuf,
     unsynced_bytes: u64,
 }
@@ -52,7 +52,7 @@ impl<'a> Copier<'a> {
             mirror,
             limit: (bytes_per_s != 0).then(|| RateLimit::new(bytes_per_s.max(CHUNK_BYTES))),
             timer: StopSignal::default(),
-            room: Room::of(target.file()),
+            room: SpaceReserve::of(target.file()),
             buffer: AlignedBuf::new(CHUNK_BYTES as usize),
             unsynced_bytes: 0,
         }

@@ -41,7 +41,7 @@ impl DiskFaults {
         &self.gate
     }
 
-    /// Pauses the guest, until [`Self::retry`] or [`Self::mended`].
+    /// Pauses the guest, until [`Self::retry`] or [`Self::clear_fault`].
     pub fn hold(&self, disk: usize, fault: Fault) {
         let mut faults = self.lock();
         if faults.get(&disk) != Some(&fault) {
@@ -53,7 +53,7 @@ impl DiskFaults {
         self.gate.hold(Hold::DiskError);
     }
 
-    /// Pauses the guest for a fault that no request caused, until [`Self::retry`] or [`Self::mended`].
+    /// Pauses the guest for a fault that no request caused, until [`Self::retry`] or [`Self::clear_fault`].
     pub fn hold_without_request(&self, slot: usize, why: String) {
         self.hold(slot, Fault { why, may_repeat: false });
     }
@@ -83,7 +83,7 @@ impl DiskFaults {
     }
 
     /// Clears a disk's fault. The hold is released unless another disk also has one.
-    pub fn mended(&self, disk: usize) {
+    pub fn clear_fault(&self, disk: usize) {
         let mut faults = self.lock();
         if faults.remove(&disk).is_some() {
             tracing::info!(disk, "disk error cleared");

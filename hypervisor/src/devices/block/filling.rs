@@ -22,10 +22,10 @@ use crate::gate::{Gate, Hold};
 const BATCH_BLOCKS: usize = 32;
 /// While the guest keeps waiting for blocks, batches are small, so that it does not wait behind a large one.
 const URGENT_BATCH_BLOCKS: usize = 4;
-const URGENT_FOR: Duration = Duration::from_millis(100);
+const URGENCY_DURATION: Duration = Duration::from_millis(100);
 /// Filling continues during a disk error. That error clears only when the waiting requests complete, and one of
 /// them may need a block.
-const DESPITE: Option<Hold> = Some(Hold::DiskError);
+const IGNORED_HOLD: Option<Hold> = Some(Hold::DiskError);
 
 #[derive(Default)]
 pub struct Filling {
@@ -89,7 +89,7 @@ impl Filling {
     pub fn next_batch(&self) -> Vec<Range<u64>> {
         let mut state = self.state();
         let Some(State { map, cursor, awaited }) = state.as_mut() else { return Vec::new() };
-        let urgent = awaited.as_ref().filter(|(_, at)| at.elapsed() < URGENT_FOR);
+        let urgent = awaited.as_ref().filter(|(_, at)| at.elapsed() < URGENCY_DURATION);
         let count = urgent.map_or(BATCH_BLOCKS, |(range, _)| {
             let awaited = (range.end - range.start).div_ceil(BLOCK_BYTES) as usize;
             (awaited + 1).clamp(URGENT_BATCH_BLOCKS, BATCH_BLOCKS)
@@ -105,13 +105,13 @@ impl Filling {
     /// if the gate is closed, and the call must then be repeated.
     pub fn store(&self, disk: &Disk, gate: &Gate, blocks: &[(u64, Vec<u8>)]) -> io::Result<bool> {
         let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(_pass) = gate.try_enter(DESPITE) else { return Ok(false) };
+        let Some(_pass) = gate.try_enter(IGNORED_HOLD) else { return Ok(false) };
         let is_missing =
             |at: u64| self.state().as_ref().is_some_and(|it| it.map.missing.any(&(at..at + 1)));
         let blocks: Vec<_> = blocks.iter().filter(|(offset, _)| is_missing(*offset)).collect();
         let mut buffer = AlignedBuf::new(BLOCK_BYTES as usize);
         for (offset, data) in blocks.iter().filter(|(_, data)| !data.is_empty()) {
-            if !gate.may_submit(DESPITE) {
+            if !gate.may_submit(IGNORED_HOLD) {
                 return Ok(false);
             }
             let aligned = &mut buffer.as_mut_slice()[..data.len()];
@@ -119,7 +119,7 @@ impl Filling {
             disk.file().write_all_at(aligned, *offset)?;
         }
         disk.sync()?;
-        if !gate.may_submit(DESPITE) {
+        if !gate.may_submit(IGNORED_HOLD) {
             return Ok(false);
         }
         let offsets = Vec::from_iter(blocks.iter().map(|(offset, _)| *offset));

@@ -22,7 +22,7 @@ const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
 /// After this long without progress, the copy has failed.
 const STALL_MAX: Duration = Duration::from_secs(120);
 /// Requests are held or throttled only if the copy's progress has been polled this recently.
-const ASKED_WITHIN: Duration = Duration::from_secs(1);
+const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -131,7 +131,7 @@ impl Mirror {
     }
 
     pub(super) fn is_awaited(&self) -> bool {
-        self.state().asked_at.elapsed() < ASKED_WITHIN
+        self.state().asked_at.elapsed() < POLL_AGE_MAX
     }
 
     pub(super) fn dirty_bytes(&self) -> u64 {

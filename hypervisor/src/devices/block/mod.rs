@@ -64,7 +64,7 @@ use super::virtio::{
 use crate::GuestMemory;
 use inbox::Inbox;
 use limits::Limits;
-use submit::Way;
+use submit::IoBackend;
 
 /// The maximum number of queues. A guest with more vCPUs shares them, and one thread serves them all.
 pub const QUEUES_MAX: usize = 4;
@@ -146,13 +146,13 @@ impl Active {
 /// A disk and its I/O backend. Creating it reads from the disk.
 pub struct Backend {
     disk: Disk,
-    way: Way,
+    way: IoBackend,
     is_measured: bool,
 }
 
 impl Backend {
     pub fn new(disk: Disk, cache: DiskCache) -> Self {
-        Self { way: Way::choose(&disk, cache), disk, is_measured: false }
+        Self { way: IoBackend::choose(&disk, cache), disk, is_measured: false }
     }
 
     /// Creates the backend for a file of known length that replaces a running guest's disk. The replacement itself

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use bellwether_broker::fs::{clone_file, seek_data};
-use bellwether_statefile::{AlignedBuf, Room};
+use bellwether_statefile::{AlignedBuf, SpaceReserve};
 
 /// The unit of copying. The guest's first write to a block waits for its copy.
 const BLOCK: u64 = 128 << 10;
@@ -32,7 +32,7 @@ pub struct OldContent {
     to: File,
     /// The disk's length at the checkpoint's instant.
     bytes: u64,
-    room: Room,
+    room: SpaceReserve,
     /// A bit for each block.
     copied: Vec<AtomicU64>,
     /// Set if the file system cloned the whole disk (reflink).
@@ -48,7 +48,7 @@ impl OldContent {
         bellwether_broker::fs::set_len(&to, bytes)?;
         let words = bytes.div_ceil(BLOCK).div_ceil(64);
         Ok(Self {
-            room: Room::of(&to),
+            room: SpaceReserve::of(&to),
             to,
             bytes,
             copied: (0..words).map(|_| AtomicU64::new(0)).collect(),

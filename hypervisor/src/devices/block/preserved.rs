@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_broker::fs::fallocate;
-use bellwether_statefile::{AlignedBuf, Room};
+use bellwether_statefile::{AlignedBuf, SpaceReserve};
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
 use rustix::fs::FallocateFlags;
 
@@ -28,7 +28,7 @@ pub struct Preserved {
     bytes: u64,
     /// Holds each copy at the same offset as in the disk.
     scratch: File,
-    room: Room,
+    room: SpaceReserve,
     budget: Arc<Budget>,
     blocks: Mutex<Blocks>,
 }
@@ -53,7 +53,13 @@ impl Preserved {
             copied: Bitmap::new(unit),
             buffer: AlignedBuf::new(BLOCK_BYTES as usize),
         };
-        Ok(Self { bytes, room: Room::of(&scratch), scratch, budget, blocks: Mutex::new(blocks) })
+        Ok(Self {
+            bytes,
+            room: SpaceReserve::of(&scratch),
+            scratch,
+            budget,
+            blocks: Mutex::new(blocks),
+        })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -139,7 +145,7 @@ impl Preserved {
                 drop(blocks);
                 let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
                 if fallocate(&self.scratch, hole, block.start, BLOCK_BYTES).is_ok() {
-                    self.budget.give_back(copied.iter().map(|run| run.end - run.start).sum());
+                    self.budget.refund(copied.iter().map(|run| run.end - run.start).sum());
                 }
             }
         }

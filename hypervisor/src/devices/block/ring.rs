@@ -156,7 +156,7 @@ impl Drop for Ring {
             }
         }
         // SAFETY: the field is not used again.
-        rings::give_back(unsafe { ManuallyDrop::take(&mut self.ring) });
+        rings::return_to_pool(unsafe { ManuallyDrop::take(&mut self.ring) });
     }
 }
 

@@ -51,7 +51,7 @@ pub fn take() -> io::Result<IoUring> {
 }
 
 /// The ring must have no request in flight.
-pub fn give_back(ring: IoUring) {
+pub fn return_to_pool(ring: IoUring) {
     if is_jailed() {
         pool().push(ring);
     }

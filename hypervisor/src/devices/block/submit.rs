@@ -65,13 +65,13 @@ pub enum Submission {
 pub type Done = (Submission, io::Result<usize>);
 
 /// The I/O backend of a disk.
-pub enum Way {
+pub enum IoBackend {
     Ring(Box<Ring>),
     /// Synchronous system calls. Holds their results until they are collected.
     Calls(Vec<Done>),
 }
 
-impl Way {
+impl IoBackend {
     /// Chooses io_uring with direct I/O, or buffered system calls if either is disabled or unavailable. Direct I/O
     /// without io_uring is not used, because every call would wait for the storage.
     pub fn choose(disk: &Disk, cache: DiskCache) -> Self {

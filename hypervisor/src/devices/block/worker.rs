@@ -25,7 +25,7 @@ use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
 use super::polling::Polling;
 use super::request::{Parsed, Request, parse};
-use super::submit::{Done, Submission, Way};
+use super::submit::{Done, IoBackend, Submission};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
 use crate::clock;
@@ -48,7 +48,7 @@ enum Pass {
     Throttled(Duration),
 }
 
-pub(super) fn run(shared: &Shared, way: Way) {
+pub(super) fn run(shared: &Shared, way: IoBackend) {
     let mut worker = Worker::new(shared, way);
     // Check on every iteration: a dropped device's last notification may be consumed while requests are being served.
     while !shared.is_over.load(Ordering::SeqCst) {
@@ -64,7 +64,7 @@ pub(super) fn run(shared: &Shared, way: Way) {
         loop {
             match worker.serve() {
                 Pass::Idle if worker.despite.is_none() => break,
-                Pass::Idle | Pass::Mended => worker.mended(),
+                Pass::Idle | Pass::Mended => worker.clear_fault(),
                 Pass::Closed => worker.wait_for_the_gate(),
                 Pass::Throttled(rest) => wait(rest),
             }
@@ -104,7 +104,7 @@ impl Active {
 struct Worker<'a> {
     shared: &'a Shared,
     executor: Executor<'a>,
-    way: Way,
+    way: IoBackend,
     /// Number of requests taken but not yet completed.
     under_way: usize,
     /// Operations that are ready to be submitted.
@@ -126,7 +126,7 @@ struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    fn new(shared: &'a Shared, way: Way) -> Self {
+    fn new(shared: &'a Shared, way: IoBackend) -> Self {
         Self {
             shared,
             executor: Executor::new(shared),
@@ -156,9 +156,9 @@ impl<'a> Worker<'a> {
     }
 
     /// Clears this disk's fault, so that it no longer pauses the guest.
-    fn mended(&mut self) {
+    fn clear_fault(&mut self) {
         self.despite = None;
-        self.shared.faults.mended(self.shared.disk.index());
+        self.shared.faults.clear_fault(self.shared.disk.index());
     }
 
     /// Serves requests until none is left, the gate closes or the limits are reached.
@@ -349,21 +349,21 @@ impl<'a> Worker<'a> {
         match submission {
             Submission::One(mut job, io) => {
                 let outcome = self.executor.done(&mut job, io, outcome);
-                self.go_on(active, job, outcome);
+                self.advance_or_fail(active, job, outcome);
             }
             Submission::Sync(jobs) => {
                 self.is_syncing = false;
                 let outcome = self.shared.disk.synced(outcome.map(drop));
                 for mut job in jobs {
                     let outcome = self.executor.synced(&mut job, &outcome);
-                    self.go_on(active, job, outcome);
+                    self.advance_or_fail(active, job, outcome);
                 }
             }
         }
     }
 
     /// Advances a request, or applies the disk's error policy if its last step has failed.
-    fn go_on(&mut self, active: &mut Active, job: Job, outcome: Result<(), Fault>) {
+    fn advance_or_fail(&mut self, active: &mut Active, job: Job, outcome: Result<(), Fault>) {
         match (outcome, self.shared.on_error) {
             (Ok(()), _) => self.advance(active, job),
             (Err(fault), DiskErrorPolicy::Report) => {

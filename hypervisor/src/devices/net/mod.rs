@@ -249,7 +249,7 @@ impl Backend for Cable {
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         self.limits.begin();
         self.announce_if_forwarding();
-        let obeyed = self.obey(queues)?;
+        let obeyed = self.process_control_queue(queues)?;
         let sent = self.transmit(queues)?;
         let received = self.receive(queues)?;
         Ok([obeyed, sent, received].contains(&BURST))
@@ -291,7 +291,7 @@ impl Cable {
     }
 
     /// Executes the commands in the control queue. Once it is empty, requests an announcement if one is due.
-    fn obey(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
+    fn process_control_queue(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         let Some(queue) = self.control(queues.features) else { return Ok(0) };
         for count in 0..BURST {
             let Some(chain) = queues.pop(queue)? else {

@@ -62,9 +62,9 @@ mod tests {
     use crate::layout::PCI_CONFIG_START;
 
     /// Its ports read as their offsets.
-    struct Card(Mutex<ConfigSpace>);
+    struct TestDevice(Mutex<ConfigSpace>);
 
-    impl PciDevice for Card {
+    impl PciDevice for TestDevice {
         fn config_read(&self, register: u8, data: &mut [u8]) {
             lock_config(&self.0).read(register, data);
         }
@@ -89,7 +89,7 @@ mod tests {
         config.add_memory_bar(2, 0x100_0000, true);
         config.add_io_bar(4, 32);
         config.set_interrupt_pin(4);
-        let (card, bus) = (Arc::new(Card(Mutex::new(config))), Arc::new(PciBus::new(vec![])));
+        let (card, bus) = (Arc::new(TestDevice(Mutex::new(config))), Arc::new(PciBus::new(vec![])));
         bus.set_function(1, 2, Some(Arc::clone(&card) as _));
         bus.assign([5, 10, 10, 11]);
         let bars = [0, 1, 2].map(|index| lock_config(&card.0).memory_bar(index));

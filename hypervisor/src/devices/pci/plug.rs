@@ -18,7 +18,7 @@ use crate::devices::{PortDevice, to_number};
 use crate::kvm::GuestEnd;
 use crate::layout::{PLUG_EVENT, PLUG_PORT};
 
-const COME: u16 = 0;
+const INSERTED: u16 = 0;
 const LEAVING: u16 = 4;
 const EJECT: u16 = 8;
 
@@ -98,7 +98,7 @@ impl PortDevice for PlugPorts {
         let Ok(data) = <&mut [u8; 4]>::try_from(data) else { return };
         let mut slots = self.lock();
         *data = match offset {
-            COME => std::mem::take(&mut slots.come).to_le_bytes(),
+            INSERTED => std::mem::take(&mut slots.come).to_le_bytes(),
             LEAVING => std::mem::take(&mut slots.leaving).to_le_bytes(),
             _ => return,
         };

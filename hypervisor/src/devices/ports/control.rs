@@ -43,7 +43,7 @@ pub struct ControlV1 {
 pub type Controls = [ControlV1; PORTS];
 
 /// Processes a control message from the driver. Invalid messages are ignored.
-pub fn hear(controls: &mut Controls, message: [u8; MESSAGE_BYTES]) {
+pub fn process_control(controls: &mut Controls, message: [u8; MESSAGE_BYTES]) {
     let [p0, p1, p2, p3, e0, e1, v0, v1] = message;
     let port = u32::from_le_bytes([p0, p1, p2, p3]) as usize;
     let value = u16::from_le_bytes([v0, v1]);
@@ -94,11 +94,11 @@ mod tests {
     fn repeated_requests_get_one_reply_each() {
         let mut controls = Controls::default();
         for _ in 0..1000 {
-            hear(&mut controls, [9, 9, 9, 9, 0, 0, 1, 0]);
-            hear(&mut controls, [0, 0, 0, 0, 3, 0, 1, 0]);
-            hear(&mut controls, [1, 0, 0, 0, 3, 0, 1, 0]);
-            hear(&mut controls, [2, 0, 0, 0, 3, 0, 1, 0]);
-            hear(&mut controls, [1, 0, 0, 0, 6, 0, 1, 0]);
+            process_control(&mut controls, [9, 9, 9, 9, 0, 0, 1, 0]);
+            process_control(&mut controls, [0, 0, 0, 0, 3, 0, 1, 0]);
+            process_control(&mut controls, [1, 0, 0, 0, 3, 0, 1, 0]);
+            process_control(&mut controls, [2, 0, 0, 0, 3, 0, 1, 0]);
+            process_control(&mut controls, [1, 0, 0, 0, 6, 0, 1, 0]);
         }
         assert_eq!(controls.map(|control| control.is_open), [false, true]);
         for event in [DEVICE_ADD, PORT_IS_CONSOLE, PORT_OPEN] {
@@ -109,7 +109,7 @@ mod tests {
         assert!(owes(&controls));
         assert_eq!(say(&mut controls).unwrap(), [1, 0, 0, 0, 6, 0, 1, 0]);
         assert_eq!(say(&mut controls), None);
-        hear(&mut controls, [1, 0, 0, 0, 6, 0, 0, 0]);
+        process_control(&mut controls, [1, 0, 0, 0, 6, 0, 0, 0]);
         assert!(!controls[AGENT_PORT].is_open && !owes(&controls));
     }
 }

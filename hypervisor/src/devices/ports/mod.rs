@@ -140,7 +140,7 @@ impl Backend for Carrier {
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         // Reset the eventfd first, so that any later signal wakes the thread again.
         let _woken = self.work.read();
-        let heard = self.hear(queues)?;
+        let heard = self.process_control(queues)?;
         self.say(queues)?;
         let ends: [&dyn End; PORTS] = [&*self.terminal, &*self.agent];
         let mut has_more = heard == BURST;
@@ -153,13 +153,13 @@ impl Backend for Carrier {
 }
 
 impl Carrier {
-    fn hear(&self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
+    fn process_control(&self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         for count in 0..BURST {
             let Some(chain) = queues.pop(CONTROL_TO_DEVICE)? else { return Ok(count) };
             let mut message = [0; MESSAGE_BYTES];
             if chain.gather(queues.memory, &mut message)? == MESSAGE_BYTES {
                 let mut controls = lock(&self.controls);
-                control::hear(&mut controls, message);
+                control::process_control(&mut controls, message);
                 self.agent.set_open(controls[AGENT_PORT].is_open);
             }
             queues.push(CONTROL_TO_DEVICE, chain.head, 0)?;

@@ -50,9 +50,9 @@ fn code(response: &[u8]) -> u32 {
 
 /// A disk with a write cache, which can lose power.
 #[derive(Clone)]
-struct Disk(Arc<Mutex<Platter>>);
+struct Disk(Arc<Mutex<FakeDisk>>);
 
-struct Platter {
+struct FakeDisk {
     cached: Vec<u8>,
     durable: Vec<u8>,
     writes: usize,
@@ -66,7 +66,7 @@ impl Disk {
     }
 
     fn holding(durable: Vec<u8>) -> Self {
-        let platter = Platter { cached: durable.clone(), durable, writes: 0, fails_at: None };
+        let platter = FakeDisk { cached: durable.clone(), durable, writes: 0, fails_at: None };
         Self(Arc::new(Mutex::new(platter)))
     }
 
@@ -79,7 +79,7 @@ impl Disk {
         platter.fails_at = Some((platter.writes + writes, kind));
     }
 
-    fn working(&self) -> io::Result<MutexGuard<'_, Platter>> {
+    fn working(&self) -> io::Result<MutexGuard<'_, FakeDisk>> {
         let platter = lock(&self.0);
         match platter.fails_at {
             Some((at, kind)) if platter.writes > at => Err(kind.into()),

@@ -19,7 +19,7 @@ use super::packet::{Header, NO_RECEIVE, NO_SEND, NOTHING_MORE, op};
 
 /// The control packets that are still to be sent to the guest.
 #[derive(Default)]
-struct Owed {
+struct PendingControl {
     /// `REQUEST` or `RESPONSE`.
     greeting: Option<u16>,
     credit_update: bool,
@@ -31,7 +31,7 @@ pub struct Connection {
     flow: Flow,
     /// Data from the guest that the client has not accepted yet.
     outbox: VecDeque<u8>,
-    owed: Owed,
+    owed: PendingControl,
     is_open: bool,
     /// Whether the client's socket may have unread data.
     is_readable: bool,
@@ -53,7 +53,7 @@ impl Connection {
     /// Creates a connection that the guest has made to a listener on the host.
     pub fn accepted(socket: UnixStream, request: &Header) -> Self {
         let mut connection = Self::new(socket, op::RESPONSE, None);
-        connection.flow.hear(request);
+        connection.flow.process_packet(request);
         connection.is_open = true;
         connection
     }
@@ -63,7 +63,7 @@ impl Connection {
             socket,
             flow: Flow::default(),
             outbox: VecDeque::new(),
-            owed: Owed { greeting: Some(greeting), ..Owed::default() },
+            owed: PendingControl { greeting: Some(greeting), ..PendingControl::default() },
             is_open: false,
             is_readable: true,
             is_stalled: false,
@@ -83,8 +83,8 @@ impl Connection {
     }
 
     /// Processes a packet from the guest. Returns false if the connection must be reset.
-    pub fn hear(&mut self, header: &Header, data: &[u8], now: u64) -> bool {
-        self.flow.hear(header);
+    pub fn process_packet(&mut self, header: &Header, data: &[u8], now: u64) -> bool {
+        self.flow.process_packet(header);
         self.is_stalled &= self.flow.room() == 0;
         match header.op {
             op::RESPONSE if !self.is_open => return self.open(header.to_port),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     fn say(connection: &mut Connection, op: u16, flags: u32, data: &[u8]) -> bool {
-        connection.hear(&Header { op, flags, room: 100, ..Header::of_guest() }, data, 0)
+        connection.process_packet(&Header { op, flags, room: 100, ..Header::of_guest() }, data, 0)
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(told(&mut connection).0, op::CREDIT_REQUEST);
         assert_eq!(connection.next(&mut [0; 1000], 0), None);
         let news = Header { op: op::CREDIT_UPDATE, room: 100, passed: 100, ..Header::of_guest() };
-        assert!(connection.hear(&news, &[], 0));
+        assert!(connection.process_packet(&news, &[], 0));
         assert_eq!(told(&mut connection), (op::DATA, 0, vec![7; 50]));
     }
 

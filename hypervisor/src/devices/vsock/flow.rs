@@ -24,7 +24,7 @@ pub struct Flow {
 
 impl Flow {
     /// Records the credit information that every packet from the guest carries.
-    pub fn hear(&mut self, header: &Header) {
+    pub fn process_packet(&mut self, header: &Header) {
         (self.guest_room, self.guest_passed) = (header.room, header.passed);
     }
 
@@ -66,11 +66,11 @@ mod tests {
     fn credit_is_enforced_in_both_directions() {
         let mut flow = Flow { sent: u32::MAX - 9, guest_passed: u32::MAX - 9, ..Flow::default() };
         assert_eq!(flow.room(), 0);
-        flow.hear(&Header { room: 100, passed: u32::MAX - 9, ..Header::default() });
+        flow.process_packet(&Header { room: 100, passed: u32::MAX - 9, ..Header::default() });
         assert_eq!(flow.room(), 100);
         flow.send(60);
         assert_eq!(flow.room(), 40, "the counters wrap around");
-        flow.hear(&Header { room: 100, passed: 51, ..Header::default() });
+        flow.process_packet(&Header { room: 100, passed: 51, ..Header::default() });
         assert_eq!(flow.room(), 0, "the guest claims more than it received");
         assert!(flow.take(BUFFER_BYTES));
         assert!(!flow.take(1));

@@ -110,7 +110,7 @@ impl Switch {
     }
 
     /// Processes the pending socket events. Returns true if there may be more.
-    fn hear_host(&mut self) -> bool {
+    fn process_host_events(&mut self) -> bool {
         let mut events = [Event { flags: EventFlags::empty(), data: EventData::new_u64(0) }; BURST];
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let Ok(count) = epoll::wait(&self.events, &mut events[..], Some(&at_once)) else {
@@ -187,7 +187,7 @@ impl Switch {
     }
 
     /// Processes a batch of packets from the guest. Returns true if there may be more.
-    fn hear_guest(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
+    fn process_guest_packets(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         for _ in 0..BURST {
             if self.is_deaf() {
                 return Ok(false);
@@ -216,7 +216,7 @@ impl Switch {
         let data = data.get(..header.len as usize).filter(|_| is_ours);
         let is_taken = match (data, self.connections.get_mut(&key)) {
             (Some(data), Some(connection)) => {
-                connection.hear(&header, data, self.now) && !connection.is_over()
+                connection.process_packet(&header, data, self.now) && !connection.is_over()
             }
             (Some(_), None) => header.op == op::REQUEST && self.connect(key, &header),
             (None, _) => false,
@@ -251,7 +251,7 @@ impl Switch {
     }
 
     /// Sends a batch of packets to the guest. Returns true if there may be more.
-    fn tell_guest(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
+    fn send_to_guest(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         for _ in 0..BURST {
             let Some(chain) = queues.pop(RECEIVE)? else { return Ok(false) };
             let room: usize = chain.writable.iter().map(|piece| piece.len as usize).sum();
@@ -309,7 +309,7 @@ impl Switch {
     }
 
     /// Sends a pending transport reset event, which tells the guest that all its connections are gone.
-    fn tell_reset(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
+    fn send_transport_reset(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         const TRANSPORT_RESET: [u8; 4] = [0; 4];
         if !self.shared.owes_reset.load(Ordering::SeqCst) {
             return Ok(());
@@ -340,11 +340,11 @@ impl Backend for Switch {
             self.refusals.clear();
         }
         self.look_at_clock();
-        self.tell_reset(queues)?;
-        let has_more = [self.hear_guest(queues)?, self.hear_host()];
+        self.send_transport_reset(queues)?;
+        let has_more = [self.process_guest_packets(queues)?, self.process_host_events()];
         self.sweep();
         let was_deaf = self.is_deaf();
-        let has_more = self.tell_guest(queues)? || has_more.contains(&true);
+        let has_more = self.send_to_guest(queues)? || has_more.contains(&true);
         // Run again if processing was blocked, because the guest will not notify again for packets already queued.
         Ok(has_more || was_deaf && !self.is_deaf())
     }

@@ -17,7 +17,7 @@ pub const REGISTERS_BYTES: u32 = 0x10;
 
 const UNLOCK: [u32; 2] = [0x80, 0x86];
 const RELOAD_NOW: u32 = 1 << 8;
-const HAS_RUN_OUT: u32 = 1 << 9;
+const EXPIRED: u32 = 1 << 9;
 
 /// The counter has 20 bits, all set after power-on.
 const TICKS_MAX: u32 = 0xf_ffff;
@@ -78,7 +78,7 @@ impl Default for TimerV1 {
 
 impl TimerV1 {
     pub fn read(&self, offset: u64) -> u32 {
-        if offset == RELOAD && self.has_run_out { HAS_RUN_OUT } else { 0 }
+        if offset == RELOAD && self.has_run_out { EXPIRED } else { 0 }
     }
 
     /// Handles a register write. Returns true if it restarted the countdown.
@@ -97,7 +97,7 @@ impl TimerV1 {
             FIRST_PRELOAD => self.preloads[0] = value & TICKS_MAX,
             SECOND_PRELOAD => self.preloads[1] = value & TICKS_MAX,
             RELOAD => {
-                self.has_run_out &= value & HAS_RUN_OUT == 0;
+                self.has_run_out &= value & EXPIRED == 0;
                 if value & RELOAD_NOW != 0 && self.is_on {
                     self.begin(mode.is_single, mode);
                     return true;
@@ -212,8 +212,8 @@ mod tests {
         let (mut timer, mode) = started(NO_OUTPUT | MEGAHERTZ, ON | SINGLE);
         assert_eq!(timer.left_ns(), Some(5 * 960));
         assert!(!timer.pass(5 * 960, mode));
-        assert_eq!((timer.read(RELOAD), timer.left_ns()), (HAS_RUN_OUT, None));
-        write(&mut timer, RELOAD, HAS_RUN_OUT | RELOAD_NOW, mode);
+        assert_eq!((timer.read(RELOAD), timer.left_ns()), (EXPIRED, None));
+        write(&mut timer, RELOAD, EXPIRED | RELOAD_NOW, mode);
         assert_eq!((timer.read(RELOAD), timer.left_ns()), (0, Some(5 * 960)));
     }
 }

@@ -35,8 +35,8 @@ impl Change<'_> {
             let disk = unit.device.disk();
             plugs.detach_disk(&unit).map_err(MachineError::from)?;
             plugs.remove(unit.slot);
-            self.machine.disk_faults.mended(disk.index());
-            self.locks.let_go(disk.path());
+            self.machine.disk_faults.clear_fault(disk.index());
+            self.locks.release_disk(disk.path());
             tracing::info!(image = %disk.path().display(), "CD ejected");
         }
         Ok(new)

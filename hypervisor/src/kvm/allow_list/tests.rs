@@ -5,7 +5,7 @@ use bellwether_types::CpuModel;
 use super::*;
 use crate::kvm::cpuid::{adapt, for_boot};
 use crate::kvm::server_cpus::{ALL, GENOA, GRANITE_RAPIDS, ICE_LAKE, SAPPHIRE_RAPIDS, Server};
-use crate::kvm::{msr, processor};
+use crate::kvm::{cpu_model, msr};
 
 type Table = Vec<kvm_cpuid_entry2>;
 
@@ -17,7 +17,7 @@ fn unfiltered(server: &Server) -> Table {
 }
 
 fn cpu(table: &Table) -> Processor {
-    processor::shown(table, 0)
+    cpu_model::shown(table, 0)
 }
 
 fn booted_from(host: Table, model: CpuModel) -> Table {

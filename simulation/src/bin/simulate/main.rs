@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use bellwether_simulation::search::{
     Report, Set, minimise, run_caught, run_second_caught, run_set,
 };
-use bellwether_simulation::{Run, Scenario, Verdict, recovery, rotation, sites, work};
+use bellwether_simulation::{Run, RunResult, Scenario, recovery, rotation, sites, work};
 use serde_json::json;
 
 /// A set of at least this many seeds must cover every expected case.
@@ -146,7 +146,7 @@ fn lose_quorum(seed: u64) -> bool {
     let result = recovery::run(&scenario, loss);
     result.log.iter().for_each(|line| println!("{line}"));
     println!("\nseed {seed}, {loss:?}: {:?}", result.verdict);
-    result.verdict == Verdict::Held
+    result.verdict == RunResult::Held
 }
 
 /// Runs one seed twice.
@@ -160,13 +160,13 @@ fn one(seed: u64, json: bool) -> Result<bool> {
             again.trace_hash
         );
     }
-    let held = first.verdict == Verdict::Held;
+    let held = first.verdict == RunResult::Held;
     let second = held.then(|| run_second_caught(seed)).flatten();
     if json {
         let second = second.map(|(_, run)| run);
-        let result = second.filter(|it| it.verdict != Verdict::Held).unwrap_or(first);
+        let result = second.filter(|it| it.verdict != RunResult::Held).unwrap_or(first);
         println!("{}", describe(seed, &result));
-        return Ok(result.verdict == Verdict::Held);
+        return Ok(result.verdict == RunResult::Held);
     }
     first.log.iter().for_each(|line| println!("{line}"));
     println!(
@@ -187,18 +187,18 @@ fn print_second(seed: u64, name: &str, result: &Run) -> bool {
     println!("\nseed {seed}, {name}:");
     result.log.iter().for_each(|line| println!("{line}"));
     match &result.verdict {
-        Verdict::Held => println!("all invariants held"),
-        Verdict::Broken { what, .. } => {
+        RunResult::Held => println!("all invariants held"),
+        RunResult::Broken { what, .. } => {
             println!("BROKEN {what}\n\nreplay: cargo xtask sim --seed {seed}");
         }
     }
-    result.verdict == Verdict::Held
+    result.verdict == RunResult::Held
 }
 
 fn describe(seed: u64, result: &Run) -> serde_json::Value {
     let (held, broken) = match &result.verdict {
-        Verdict::Held => (true, None),
-        Verdict::Broken { at_ms, what } => (false, Some(json!({ "at_ms": at_ms, "what": what }))),
+        RunResult::Held => (true, None),
+        RunResult::Broken { at_ms, what } => (false, Some(json!({ "at_ms": at_ms, "what": what }))),
     };
     json!({
         "seed": seed,
@@ -289,7 +289,7 @@ fn explain(seed: u64) {
     println!("  all faults end after {} ms", small.heal_at_ms);
     println!("\ndecision log:");
     result.log.iter().for_each(|line| println!("  {line}"));
-    if let Verdict::Broken { at_ms, what } = &result.verdict {
+    if let RunResult::Broken { at_ms, what } = &result.verdict {
         println!("  {:>4}.{:03}  BROKEN   {what}", at_ms / 1_000, at_ms % 1_000);
     }
     println!("\nreplay: cargo xtask sim --seed {seed}");

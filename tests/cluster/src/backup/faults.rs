@@ -90,9 +90,9 @@ impl Run {
         if victim != Victim::Vmm && step.ends_with("frozen") {
             // The guest must thaw before anything is restarted or released, and before the VMM's own deadline.
             let is_thaw = |line: &Line| *line == Line::Thawed;
-            self.subject.watch.heard_since(mark, "the thaw", THAW_TIME, is_thaw).await?;
+            self.subject.watch.await_line_since(mark, "the thaw", THAW_TIME, is_thaw).await?;
         }
-        hold.let_go();
+        hold.release();
         if victim == Victim::Vmm {
             self.subject.boots(mark).await?;
         }
@@ -118,7 +118,7 @@ impl Run {
         let node = self.node_of_process(hold.reached().context("nobody is held")?)?;
         let copy_id = self.site.cluster.admin().vm(COPY).await.map(|vm| vm.id).unwrap_or_default();
         self.kill(victim, node, &copy_id).await?;
-        hold.let_go();
+        hold.release();
         self.heal().await?;
         if running.answer().await?.code != 0 && step == COPYING {
             // The failed restore's leftovers must be removed automatically, which frees the name.

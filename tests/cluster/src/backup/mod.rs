@@ -192,7 +192,7 @@ impl Site {
         let running = self.spawn_json(&format!("backup create {name} --require-freeze"));
         let running = reach(&frozen, running).await?;
         let expected = subject.read()?;
-        frozen.let_go();
+        frozen.release();
         let backup = Backup::only(&running.json().await?)?;
         subject.thaws(mark).await?;
         same_bytes(&self.export(&backup).await?, &expected)?;

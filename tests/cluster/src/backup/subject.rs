@@ -65,19 +65,22 @@ impl Subject {
     /// Waits until the guest has booted since a mark, has opened its agent's port, and writes.
     pub async fn boots(&self, mark: usize) -> Result<()> {
         let is_open = |line: &Line| matches!(line, Line::Other(text) if text == "agent open");
-        self.watch.heard_since(mark, "the guest's agent", SOON, is_open).await?;
+        self.watch.await_line_since(mark, "the guest's agent", SOON, is_open).await?;
         self.writes().await
     }
 
     /// Waits for one more journal record.
     pub async fn writes(&self) -> Result<()> {
         let is_record = |line: &Line| matches!(line, Line::Journal(_));
-        self.watch.heard_since(self.watch.mark(), "a new record", SOON, is_record).await.map(drop)
+        self.watch
+            .await_line_since(self.watch.mark(), "a new record", SOON, is_record)
+            .await
+            .map(drop)
     }
 
     /// Waits until the guest has been thawed since a mark, and writes again.
     pub async fn thaws(&self, mark: usize) -> Result<()> {
-        self.watch.heard_since(mark, "the thaw", SOON, |line| *line == Line::Thawed).await?;
+        self.watch.await_line_since(mark, "the thaw", SOON, |line| *line == Line::Thawed).await?;
         self.writes().await
     }
 

@@ -105,7 +105,7 @@ impl Run {
             Fault::SourceLeader => self.pair.sites[source].cluster.node(1).kill_controller(),
             Fault::TargetLeader => self.pair.sites[target].cluster.node(1).kill_controller(),
         }
-        hold.let_go();
+        hold.release();
         let is_streaming = command.is_none();
         let has_succeeded = self.heal_after(command).await?;
 

@@ -144,7 +144,7 @@ impl Pair {
         .await?;
         watch.verifies_again(SOON).await?;
         let is_record = |line: &Line| matches!(line, Line::Journal(_));
-        let heard = watch.heard_since(watch.mark(), "a new record", SOON, is_record).await?;
+        let heard = watch.await_line_since(watch.mark(), "a new record", SOON, is_record).await?;
         let journal = Journal::scan(&self.disk(site, name).await?)?;
         let is_whole = matches!(heard.line, Line::Journal(newest) if journal.lost(newest) == 0);
         ensure!(is_whole, "broken promise: the journal lacks the records {:?}", journal.holes);

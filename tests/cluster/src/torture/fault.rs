@@ -55,7 +55,7 @@ const MENU: [Fault; 16] = [
 
 /// The state needed to heal an injected fault.
 #[derive(Debug, Default)]
-pub struct Struck {
+pub struct InjectedFault {
     stopped: Vec<Found>,
     ballast: Option<PathBuf>,
     hidden: Option<(PathBuf, PathBuf)>,
@@ -87,8 +87,8 @@ impl Fault {
         cluster: &mut Cluster,
         at: &Move,
         files: Option<&FaultyDir>,
-    ) -> Result<Struck> {
-        let mut struck = Struck::default();
+    ) -> Result<InjectedFault> {
+        let mut struck = InjectedFault::default();
         match self {
             Self::Kill(victim) => {
                 at.kill(cluster, victim).await?;
@@ -117,7 +117,7 @@ impl Fault {
     }
 }
 
-impl Struck {
+impl InjectedFault {
     pub async fn heal(self, cluster: &mut Cluster, files: Option<&FaultyDir>) -> Result<()> {
         if let Some(files) = files {
             files.set(IoMode::Well);

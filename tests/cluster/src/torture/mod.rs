@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 pub use fault::Fault;
-use fault::Struck;
+use fault::InjectedFault;
 use faulty::FaultyDir;
 use plan::{Plan, Round, Verb};
 pub use rng::Rng;
@@ -99,7 +99,7 @@ impl Torture {
     }
 
     /// Returns the task's ID, and the fault to heal.
-    async fn begin_and_strike(&mut self, round: &Round) -> Result<(u64, Struck)> {
+    async fn begin_and_strike(&mut self, round: &Round) -> Result<(u64, InjectedFault)> {
         let home = self.cluster.home_of(VM).await?;
         let to = self.cluster.other_than(&[home])?;
         let hold = self.cluster.failpoints()?.hold(round.step.point)?;
@@ -112,7 +112,7 @@ impl Torture {
         };
         hold.wait_reached(STEP_TIMEOUT).await?;
         if let Some(after) = round.after {
-            hold.let_go();
+            hold.release();
             tokio::time::sleep(after).await;
         }
         let at = Move { home, to, vm_id: self.watch.vm_id().to_owned() };
@@ -171,7 +171,7 @@ async fn start_guest(cluster: &Cluster) -> Result<(Guest, Watch)> {
         .cmdline("tick_ms=10 mem_mib=12 dirty_mib_s=16 verify_mib_s=96 journal_ms=20 fill=100");
     let watch = cluster.run(&guest).await?;
     let is_filled = |line: &Line| *line == Line::Filled;
-    watch.heard_since(0, "the guest to fill its memory", STEP_TIMEOUT, is_filled).await?;
+    watch.await_line_since(0, "the guest to fill its memory", STEP_TIMEOUT, is_filled).await?;
     Ok((guest, watch))
 }
 

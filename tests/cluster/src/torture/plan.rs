@@ -19,7 +19,7 @@ pub enum Verb {
 
 /// The holder of the memory with which the guest continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Keeper {
+enum MemoryHolder {
     Source,
     File,
     /// The source has it, and sends it to the destination.
@@ -33,34 +33,34 @@ pub struct Step {
     pub verb: Verb,
     pub point: &'static str,
     /// The holder of the memory when the step begins.
-    keeper: Keeper,
+    keeper: MemoryHolder,
     /// About how long it takes with the torture's VM.
     lasts_ms: u64,
 }
 
-const fn step(verb: Verb, point: &'static str, keeper: Keeper, lasts_ms: u64) -> Step {
+const fn step(verb: Verb, point: &'static str, keeper: MemoryHolder, lasts_ms: u64) -> Step {
     Step { verb, point, keeper, lasts_ms }
 }
 
 const STEPS: [Step; 14] = [
-    step(Verb::Migrate, "task.migrate.prepare.before", Keeper::Source, 60),
-    step(Verb::Migrate, "task.migrate.pre-copy.before", Keeper::Source, 250),
-    step(Verb::Migrate, "task.migrate.seal.before", Keeper::Source, 20),
+    step(Verb::Migrate, "task.migrate.prepare.before", MemoryHolder::Source, 60),
+    step(Verb::Migrate, "task.migrate.pre-copy.before", MemoryHolder::Source, 250),
+    step(Verb::Migrate, "task.migrate.seal.before", MemoryHolder::Source, 20),
     // The commit of seal and claim, and the load beside it.
-    step(Verb::Migrate, "task.migrate.seal.after", Keeper::File, 10),
-    step(Verb::Migrate, "task.migrate.activate.before", Keeper::File, 10),
+    step(Verb::Migrate, "task.migrate.seal.after", MemoryHolder::File, 10),
+    step(Verb::Migrate, "task.migrate.activate.before", MemoryHolder::File, 10),
     // The last commit, the rest of the memory, and the removal of the file.
-    step(Verb::Migrate, "task.migrate.activate.after", Keeper::Destination, 50),
-    step(Verb::Direct, "task.migrate.pre-copy.before", Keeper::Source, 250),
-    step(Verb::Direct, "task.migrate.seal.before", Keeper::Source, 20),
-    step(Verb::Direct, "task.migrate.seal.after", Keeper::Both, 10),
+    step(Verb::Migrate, "task.migrate.activate.after", MemoryHolder::Destination, 50),
+    step(Verb::Direct, "task.migrate.pre-copy.before", MemoryHolder::Source, 250),
+    step(Verb::Direct, "task.migrate.seal.before", MemoryHolder::Source, 20),
+    step(Verb::Direct, "task.migrate.seal.after", MemoryHolder::Both, 10),
     // Once the leader continues from here, it releases the source.
-    step(Verb::Direct, "task.migrate.activate.before", Keeper::Destination, 10),
-    step(Verb::Direct, "task.migrate.activate.after", Keeper::Destination, 50),
-    step(Verb::Save, "task.save.pre-copy.before", Keeper::Source, 250),
-    step(Verb::Save, "task.save.seal.before", Keeper::Source, 20),
+    step(Verb::Direct, "task.migrate.activate.before", MemoryHolder::Destination, 10),
+    step(Verb::Direct, "task.migrate.activate.after", MemoryHolder::Destination, 50),
+    step(Verb::Save, "task.save.pre-copy.before", MemoryHolder::Source, 250),
+    step(Verb::Save, "task.save.seal.before", MemoryHolder::Source, 20),
     // The commit of the seal, and the release of the source.
-    step(Verb::Save, "task.save.seal.after", Keeper::File, 20),
+    step(Verb::Save, "task.save.seal.after", MemoryHolder::File, 20),
 ];
 
 /// The parameters of one round.
@@ -79,17 +79,17 @@ impl Round {
     pub fn may_lose_memory(&self) -> bool {
         match self.fault {
             Fault::Kill(Victim::SourceVmm) | Fault::TornTail => {
-                matches!(self.step.keeper, Keeper::Source | Keeper::Both)
+                matches!(self.step.keeper, MemoryHolder::Source | MemoryHolder::Both)
             }
             // A migration that is not held may already have finished.
             Fault::Kill(Victim::DestinationVmm) => {
-                self.step.keeper == Keeper::Destination || self.after.is_some()
+                self.step.keeper == MemoryHolder::Destination || self.after.is_some()
             }
             // If the destination is considered lost, there is no file from which another node could resume the guest.
             Fault::Kill(Victim::DestinationAgent)
             | Fault::Stop(Victim::DestinationAgent | Victim::DestinationVmm) => {
                 self.step.verb == Verb::Direct
-                    && (self.step.keeper == Keeper::Destination || self.after.is_some())
+                    && (self.step.keeper == MemoryHolder::Destination || self.after.is_some())
             }
             _ => false,
         }

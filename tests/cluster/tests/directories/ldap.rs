@@ -86,7 +86,7 @@ async fn start_slapd(cluster: &Cluster) -> Result<Server> {
     let mut command = Command::new(tool("slapd")?);
     let urls = format!("ldap://{plain} ldaps://{tls}");
     command.current_dir(cluster.root()).args(["-d", "stats", "-f", &config, "-h", &urls]);
-    let server = cluster.spawn_beside("slapd", command)?;
+    let server = cluster.spawn_server("slapd", command)?;
     listens(tls).await?;
     Ok(server)
 }

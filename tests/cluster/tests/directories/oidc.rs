@@ -28,7 +28,7 @@ pub async fn check(cluster: &mut Cluster) -> Result<()> {
         provider.port().to_string(),
         callback.clone(),
     ]);
-    let _server = cluster.spawn_beside("oidc-provider", command)?;
+    let _server = cluster.spawn_server("oidc-provider", command)?;
     listens(provider).await?;
     let secret = write(cluster, "client-secret", "client-secret\n")?;
     let add = format!("directory add-oidc sso --issuer http://{provider} --client-id bellwether");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 
 use super::Runner;
-use super::run::{DiskVerdict, OwnVm};
+use super::run::{DiskCheck, OwnVm};
 use crate::cluster::retry;
 use crate::debian::{self, Disk, Variant, peer::Log};
 
@@ -52,11 +52,11 @@ impl Runner<'_> {
     }
 
     /// Compares the disk of the stopped VM with what the peer has acknowledged.
-    pub(super) fn judge_debian_disk(&self, vm: &str) -> Result<DiskVerdict> {
+    pub(super) fn judge_debian_disk(&self, vm: &str) -> Result<DiskCheck> {
         let log = debian::peer_log(self.lab)?;
         let disk = Disk::inspect(self.lab, vm)?;
         let faults = [log.lost_at_boots(), log.lost_from(&disk.records), disk.damage];
-        Ok(DiskVerdict {
+        Ok(DiskCheck {
             records: disk.records.lines().count() as u64,
             acknowledged: log.acknowledged().count() as u64,
             faults: faults.into_iter().flatten().collect(),

@@ -56,7 +56,7 @@ pub(super) struct OwnVm {
 }
 
 /// The result of checking the disk of a stopped VM.
-pub(super) struct DiskVerdict {
+pub(super) struct DiskCheck {
     pub records: u64,
     pub acknowledged: u64,
     pub faults: Vec<String>,
@@ -200,7 +200,7 @@ impl<'a> Runner<'a> {
     /// Stops the VM and checks its disk.
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
-        let DiskVerdict { records, acknowledged, mut faults } = match self.is_debian(vm) {
+        let DiskCheck { records, acknowledged, mut faults } = match self.is_debian(vm) {
             true => {
                 // The check replays the file system's journal, so the guest must be gone.
                 ensure!(stopped.is_ok(), "VM {vm} could not be stopped: {stopped:?}");
@@ -225,12 +225,12 @@ impl<'a> Runner<'a> {
         stopped
     }
 
-    fn judge_journal(&mut self, vm: &str) -> Result<DiskVerdict> {
+    fn judge_journal(&mut self, vm: &str) -> Result<DiskCheck> {
         let sectors = cluster::read_journal(self.lab, vm)?;
         let acknowledged = self.lab.watch.vm(&self.vms[vm].id).acknowledged;
         let journal = Journal::judge(&sectors, acknowledged);
         let faults = journal.faults.iter().map(ToString::to_string).collect();
-        Ok(DiskVerdict { records: journal.records, acknowledged, faults })
+        Ok(DiskCheck { records: journal.records, acknowledged, faults })
     }
 }
 

@@ -90,8 +90,8 @@ impl Runner<'_> {
                 .lab
                 .exec_ok(STORAGE, &["systemctl", "restart", "nfs-server"], COMMAND)
                 .map(drop),
-            Step::KillCeph { daemon } => self.lab.order_ceph("kill", &[daemon.as_str()]),
-            Step::HealCeph => self.lab.order_ceph("heal", &[]),
+            Step::KillCeph { daemon } => self.lab.run_ceph_script("kill", &[daemon.as_str()]),
+            Step::HealCeph => self.lab.run_ceph_script("heal", &[]),
             Step::OwnerFencingOff => self.set_owner_fencing(false),
             Step::Revoke { host } => self.revoke(host),
             Step::Lun { action, vm, host } => {

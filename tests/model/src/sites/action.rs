@@ -73,7 +73,7 @@ pub enum Call {
 
 /// The outcome of a call. A lost request, as on a link that is cut, is the same as no call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
+pub enum Delivery {
     Answered,
     ReplyLost,
     RequestHeld,
@@ -94,7 +94,7 @@ pub enum Action {
     Surrender,
     Abort,
     Election,
-    Call(Call, Fate),
+    Call(Call, Delivery),
     Deliver(usize),
     Fault(Fault),
 }

@@ -1,6 +1,6 @@
 //! Switchover and failover between two sites. The calls and their order are those of `controller/src/dr`.
 
-use super::action::{Action, Call, Fate, Message, Point, Side, Stage, World};
+use super::action::{Action, Call, Delivery, Message, Point, Side, Stage, World};
 use super::config::{Config, Fault, Flaw};
 use super::search::{Findings, System, search};
 use super::site::{Facts, Input, Part, Table, View};
@@ -74,7 +74,7 @@ impl Turn<'_> {
             (Action::Plan, _) => return self.commit(at, Input::Plan),
             (Action::Step, _) => return self.commit(at, Input::Step),
             (Action::Start, _) => return self.commit(at, Input::Start),
-            (Action::Call(call, fate), _) => return self.call(call, fate),
+            (Action::Call(call, delivery), _) => return self.call(call, delivery),
             (Action::Fault(fault), _) => return self.fault(fault),
             (Action::Deliver(slot), _) => {
                 let (_, message) =
@@ -144,18 +144,18 @@ impl Turn<'_> {
         }
     }
 
-    fn call(&mut self, call: Call, fate: Fate) -> Option<()> {
+    fn call(&mut self, call: Call, delivery: Delivery) -> Option<()> {
         let (at, request, own) = (self.at, self.request(call)?, self.facts(self.at));
-        if fate == Fate::RequestHeld {
+        if delivery == Delivery::RequestHeld {
             return self.hold(1 - at, request);
         }
         let mut reply = self.receive(1 - at, request, call == Call::RefusedOffer);
         if let Some(Message::View { is_fresh, .. }) = &mut reply {
             *is_fresh = call == Call::Sync && own.is_unconfirmed;
         }
-        match (fate, reply) {
-            (Fate::ReplyHeld, _) => return self.hold(at, reply?),
-            (Fate::Answered, Some(reply)) => {
+        match (delivery, reply) {
+            (Delivery::ReplyHeld, _) => return self.hold(at, reply?),
+            (Delivery::Answered, Some(reply)) => {
                 self.receive(at, reply, false);
             }
             _ if call == Call::Offer && self.has(Flaw::TimeoutIsRefusal) => {
@@ -356,10 +356,11 @@ impl System for Ownership {
         let mut actions = vec![Duty, Plan, Step, Start, Begin, Save, Action::Shutdown, ReadPoint];
         actions.extend([Action::Surrender, Abort, Election, Deliver(0), Deliver(1)]);
         let can_hold = world.held[..self.config.held_max].contains(&None);
-        let fates = [Fate::Answered, Fate::ReplyLost, Fate::RequestHeld, Fate::ReplyHeld];
-        for fate in &fates[..if can_hold { 4 } else { 2 }] {
+        let fates =
+            [Delivery::Answered, Delivery::ReplyLost, Delivery::RequestHeld, Delivery::ReplyHeld];
+        for delivery in &fates[..if can_hold { 4 } else { 2 }] {
             let calls = [Call::Sync, Call::Point, Call::Offer, Call::RefusedOffer, Call::Drop];
-            actions.extend(calls.map(|call| Action::Call(call, *fate)));
+            actions.extend(calls.map(|call| Action::Call(call, *delivery)));
         }
         actions.extend(self.config.faults.iter().copied().map(Action::Fault));
         actions.into_iter().flat_map(|action| [(0, action), (1, action)]).collect()
@@ -378,7 +379,7 @@ impl System for Ownership {
 
     fn helps(&self, (_, action): Self::Action) -> bool {
         use Action::{Abort, Call, Duty, Plan, Step};
-        matches!(action, Duty | Plan | Step | Abort | Call(_, Fate::Answered))
+        matches!(action, Duty | Plan | Step | Abort | Call(_, Delivery::Answered))
     }
 
     fn is_at_rest(&self, world: &World) -> bool {

@@ -4,7 +4,9 @@
 //! because a guest depends only on the lease that allowed its last grant.
 
 use bellwether_core::dr::Vote;
-use bellwether_core::dr::witness::{EXPIRY_MS, Grants, LEASE_MS, SiteLease, Standby, Verdict};
+use bellwether_core::dr::witness::{
+    EXPIRY_MS, Grants, LEASE_MS, SiteLease, Standby, WitnessDecision,
+};
 
 use super::search::{Findings, System, search};
 use super::{ONE_RUNNER, cluster_id};
@@ -117,7 +119,7 @@ impl Witnessed {
         state.standby.fenced_at(if self.has(Flaw::NoFenceWait) { 0 } else { FENCE_MS })
     }
 
-    fn judge(&self, state: &mut State, is_takeover: bool) -> Verdict {
+    fn judge(&self, state: &mut State, is_takeover: bool) -> WitnessDecision {
         let vote = if state.vote == Entry::Committed { &self.new } else { &self.old };
         let claim = if is_takeover { &self.new } else { &self.old };
         state.grants.judge(Some(vote), claim, is_takeover, state.tick * TICK_MS)
@@ -128,7 +130,7 @@ impl Witnessed {
             Call::ToReplica if self.has(Flaw::PromiseNotRecorded) => true,
             Call::ToReplica if state.failover == Entry::Committed => false,
             Call::ToReplica => state.standby.promise(state.tick * TICK_MS) > 0,
-            Call::ToWitness => self.judge(state, false) == Verdict::Grant,
+            Call::ToWitness => self.judge(state, false) == WitnessDecision::Grant,
             Call::None | Call::Granted => return None,
         };
         state.call = if is_granted { Call::Granted } else { Call::None };
@@ -151,7 +153,9 @@ impl Witnessed {
             Action::Poll if state.standby.is_owner_silent(now) => state.poll = Poll::Takeover,
             Action::Poll => state.poll = Poll::Question,
             Action::Judge if matches!(state.poll, Poll::Takeover | Poll::Question) => {
-                if state.poll == Poll::Takeover && self.judge(state, true) == Verdict::Commit {
+                if state.poll == Poll::Takeover
+                    && self.judge(state, true) == WitnessDecision::Commit
+                {
                     state.vote = Entry::Proposed;
                 }
                 let is_voted = state.vote == Entry::Committed || self.has(Flaw::NoVote);
@@ -198,8 +202,9 @@ impl Witnessed {
         let until = |has_run_out: &dyn Fn(u64) -> bool| {
             (0..=LEASE_TICKS).find(|ahead| has_run_out(tick + ahead)).unwrap_or(LEASE_TICKS + 1)
         };
-        let would_vote = |tick| self.judge(&mut State { tick, ..*state }, true) != Verdict::Refuse;
-        let would_grant = self.judge(&mut { *state }, false) == Verdict::Grant;
+        let would_vote =
+            |tick| self.judge(&mut State { tick, ..*state }, true) != WitnessDecision::Refuse;
+        let would_grant = self.judge(&mut { *state }, false) == WitnessDecision::Grant;
         let fence_tick = self.fenced_at(state).map(|at| at.div_ceil(TICK_MS));
         let call_age = if state.call == Call::None { 0 } else { tick - state.asked_tick };
         [

@@ -6,7 +6,7 @@ use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
 
 use super::{Amounts, Pool, PoolChange};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 use crate::storage::catalog::apply::check_size;
@@ -101,11 +101,21 @@ impl State {
         }
         // An event belongs to the pool that its VM is in at that moment.
         if !old.is_empty() {
-            self.event(at, Level::Info, About::vm(id), format!("VM {name} has left pool {old}"));
+            self.event(
+                at,
+                Level::Info,
+                EventSubject::vm(id),
+                format!("VM {name} has left pool {old}"),
+            );
         }
         self.vms.insert(id, vm);
         if !pool.is_empty() {
-            self.event(at, Level::Info, About::vm(id), format!("VM {name} has joined pool {pool}"));
+            self.event(
+                at,
+                Level::Info,
+                EventSubject::vm(id),
+                format!("VM {name} has joined pool {pool}"),
+            );
         }
         Ok(Outcome::Done)
     }

@@ -6,7 +6,7 @@ use bellwether_types::VmId;
 
 use super::limits::{check_counter, check_encoded, valid_tokens};
 use super::{Update, Updated, info};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::dr::{Encoded, Install, Memory, Replication, Role};
 use crate::state::{Desired, Level, Place, State, Vm};
@@ -104,7 +104,7 @@ impl State {
         self.event(
             at,
             Level::Info,
-            About::vm(vm_id),
+            EventSubject::vm(vm_id),
             format!("VM {name} has arrived from site {site}"),
         );
         if !starts {

@@ -12,7 +12,7 @@ mod sites;
 mod switchover;
 
 use super::{DrChange, Replication, Report, Role};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
@@ -192,7 +192,7 @@ impl State {
 }
 
 /// The events of a single VM's replication are listed with that VM.
-fn about(replication: &Replication) -> About<'static> {
+fn about(replication: &Replication) -> EventSubject<'static> {
     let vm = replication.vms.keys().next().copied().filter(|_| replication.vms.len() == 1);
-    About { vm, ..About::default() }
+    EventSubject { vm, ..EventSubject::default() }
 }

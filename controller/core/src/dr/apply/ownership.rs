@@ -6,7 +6,7 @@ use bellwether_types::VmId;
 
 use super::limits::{COUNTER_MAX, reason, valid_tokens};
 use super::{Update, Updated, info, warn};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::Outcome;
 use crate::dr::{PeerView, ReplicaVm, Replication, Role};
 use crate::state::{Level, State, Vm};
@@ -47,7 +47,7 @@ impl State {
             "this site was down, so its replicated VMs start only after the other site or `bell dr confirm` has \
              confirmed that it still owns them; unconfirmed replications: {count}"
         );
-        self.event(at, Level::Warn, About::default(), text);
+        self.event(at, Level::Warn, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 }

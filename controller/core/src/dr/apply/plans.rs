@@ -1,7 +1,7 @@
 //! Recovery plans, the reports of their runs, and test failovers.
 
 use super::limits::{check_count, check_encoded, reason};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::dr::{Encoded, Plan, REPORTS_MAX, Report, Test};
 use crate::state::{Level, State};
@@ -83,7 +83,7 @@ impl State {
             }
         }
         if let Some((level, text)) = news {
-            self.event(at, level, About::default(), text);
+            self.event(at, level, EventSubject::default(), text);
         }
         Ok(Outcome::Done)
     }

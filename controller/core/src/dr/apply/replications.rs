@@ -7,7 +7,7 @@ use bellwether_types::{Arbiter, VmId};
 
 use super::limits::{check_count, check_id, check_vms, reason};
 use super::{Update, Updated, about, info, warn};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::dr::{Automatic, ReplicaVm, Replication, Role, Settings};
 use crate::state::{Level, State, Vm};
@@ -163,7 +163,7 @@ impl State {
             }
         };
         for (vm, text) in notices {
-            self.event(at, Level::Warn, About::vm(vm), text);
+            self.event(at, Level::Warn, EventSubject::vm(vm), text);
         }
         self.dr.replications.remove(id);
         self.index.remove_replication(&old);

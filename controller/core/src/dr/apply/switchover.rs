@@ -7,7 +7,7 @@ use bellwether_types::{Epoch, VmId};
 
 use super::limits::{check_counter, check_encoded, reason};
 use super::{Update, Updated, info, warn};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::dr::{Prepared, Role};
 use crate::state::{Desired, Level, Place, State, Vm};
@@ -192,7 +192,7 @@ impl State {
         if matches!(record.place, Place::Stopped | Place::Sealed { .. }) {
             (record.desired, record.retry_at) = (Desired::Running, 0);
             let text = format!("VM {} is to run at this site again", record.spec.name);
-            self.event(at, Level::Info, About::vm(vm), text);
+            self.event(at, Level::Info, EventSubject::vm(vm), text);
         }
         Ok(Outcome::Done)
     }

@@ -1,7 +1,7 @@
 //! Records the nodes' Ceph clients and their eviction.
 
 use super::{CLIENTS_MAX, CephChange, CephClient};
-use crate::apply::About;
+use crate::apply::EventSubject;
 use crate::command::Outcome;
 use crate::state::{Level, State};
 
@@ -44,7 +44,7 @@ impl State {
                 false => (Level::Info, "has rebooted"),
             };
             let text = format!("{name} {why}: its Ceph client {id} was evicted and blocklisted");
-            self.event(at, level, About::node(&name), text);
+            self.event(at, level, EventSubject::node(&name), text);
         }
         true
     }

@@ -119,7 +119,7 @@ pub struct Evictions {
 
 impl Evictions {
     /// Records the Ceph report of a renewal. `report` is `None` for a node without CephFS.
-    pub fn hear(&mut self, node: NodeId, report: Option<CephReport>) {
+    pub fn record_report(&mut self, node: NodeId, report: Option<CephReport>) {
         let Some(mut report) = report else {
             self.reports.remove(&node);
             return;
@@ -133,7 +133,7 @@ impl Evictions {
     }
 
     /// The commands that record clients which online nodes have reported.
-    pub fn news(&self, state: &State) -> Vec<Change> {
+    pub fn client_updates(&self, state: &State) -> Vec<Change> {
         if state.version < version::STORAGE_FENCING {
             return Vec::new();
         }

@@ -3,7 +3,7 @@
 use bellwether_types::VmId;
 
 use super::{DURATION_MS_MAX, DURATION_MS_MIN, HaChange, Suspension, VMS_MAX};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State, Wait};
 use crate::vm::profile::apply::no_vm;
@@ -45,7 +45,7 @@ impl State {
             Some(id) => self.ha.vms.insert(id, suspension),
             None => self.ha.cluster.replace(suspension),
         };
-        self.event(at, Level::Warn, About { vm, ..About::default() }, text);
+        self.event(at, Level::Warn, EventSubject { vm, ..EventSubject::default() }, text);
         Ok(Outcome::Done)
     }
 
@@ -65,7 +65,7 @@ impl State {
         }
         if vm.is_none_or(|id| self.vms.contains_key(&id)) {
             let text = format!("the suspension of {} {how}", self.suspended(vm));
-            self.event(at, Level::Info, About { vm, ..About::default() }, text);
+            self.event(at, Level::Info, EventSubject { vm, ..EventSubject::default() }, text);
         }
         Outcome::Done
     }

@@ -6,7 +6,7 @@ use super::{
     ClusterShutdown, Leaving, ParkStage, Parked, SHUT_DOWN, ShutdownChange, ShutdownMode,
     ShutdownPhase, TIMEOUT_MS_MAX,
 };
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::tasks::actor::Actor;
@@ -73,7 +73,7 @@ impl State {
         parked.returns = false;
         let (name, kind) = (self.vm_name(*vm), kind.noun());
         let text = format!("VM {name} stays down after the shutdown: {by} requested a {kind}");
-        self.event(at, Level::Info, About::vm(*vm), text);
+        self.event(at, Level::Info, EventSubject::vm(*vm), text);
         if outcome == Outcome::Unchanged { Outcome::Done } else { outcome }
     }
 
@@ -297,7 +297,7 @@ impl State {
         // The mark of an earlier boot may not have been removed yet.
         let is_drained = self.shutdown.leaving.get(&id).map_or(node.cordoned, |it| it.is_drained);
         let name = node.name.clone();
-        self.event(at, Level::Info, About::node(&name), format!("{name} is shutting down"));
+        self.event(at, Level::Info, EventSubject::node(&name), format!("{name} is shutting down"));
         self.cordon(at, id, true)?;
         let mark = Leaving { node: id, boot_id, since: at, timeout_ms, is_drained };
         self.shutdown.leaving.insert(id, mark);

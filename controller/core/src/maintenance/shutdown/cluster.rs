@@ -21,7 +21,7 @@ const LOST_NODE_MS: u64 = 15_000;
 const PENDING_MS: u64 = 30_000;
 
 /// What to do about one VM.
-enum Verdict {
+enum VmAction {
     /// Nothing for now.
     Wait,
     /// A task works on it, and counts against its node's limit.
@@ -48,15 +48,15 @@ pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<C
     let step =
         |vm, stage| Change::Shutdown(ShutdownChange::Step { task: Some(shutdown.task), vm, stage });
     for (parked, vm) in open {
-        let deleted = Verdict::Enter(ParkStage::Done);
+        let deleted = VmAction::Enter(ParkStage::Done);
         match vm.map_or(deleted, |vm| judge(state, shutdown, parked, vm, now)) {
-            Verdict::Wait => {}
-            Verdict::Busy => *busy.entry(parked.node).or_default() += 1,
-            Verdict::Cancel(task) => {
+            VmAction::Wait => {}
+            VmAction::Busy => *busy.entry(parked.node).or_default() += 1,
+            VmAction::Cancel(task) => {
                 changes.push(Change::CancelTask { task, by: Actor::Cluster.into() })
             }
-            Verdict::Enter(stage) if stage.is_final() => changes.push(step(parked.vm, stage)),
-            Verdict::Enter(stage) => ready.push((parked, stage)),
+            VmAction::Enter(stage) if stage.is_final() => changes.push(step(parked.vm, stage)),
+            VmAction::Enter(stage) => ready.push((parked, stage)),
         }
     }
     for (parked, stage) in ready {
@@ -69,71 +69,77 @@ pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<C
     changes
 }
 
-fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now: u64) -> Verdict {
+fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now: u64) -> VmAction {
     let task = task_of(state, vm);
     match &vm.place {
         Place::Stopped | Place::Sealed { .. } => {
             // A task that is waiting for a node will not get one, except a migration that can still finish.
             let is_idle = |it: &Task| it.is_waiting() && state.is_kept_down(vm, Some(it.kind));
-            if task.is_none_or(is_idle) { Verdict::Enter(ParkStage::Done) } else { Verdict::Busy }
+            if task.is_none_or(is_idle) { VmAction::Enter(ParkStage::Done) } else { VmAction::Busy }
         }
         Place::Revoked(runner) => without_runner(state, vm, runner, now),
         Place::Runner(runner) if is_lost(state, runner) => without_runner(state, vm, runner, now),
         Place::Runner(_) => match task {
-            Some(task) if yields_to_shutdown(task, vm) => Verdict::Cancel(task.id),
-            Some(_) => Verdict::Busy,
-            None if state.index.dependents(vm.id).any(|it| is_open(state, it)) => Verdict::Wait,
-            None => Verdict::Enter(parked.stage.escalated(vm, shutdown.mode)),
+            Some(task) if yields_to_shutdown(task, vm) => VmAction::Cancel(task.id),
+            Some(_) => VmAction::Busy,
+            None if state.index.dependents(vm.id).any(|it| is_open(state, it)) => VmAction::Wait,
+            None => VmAction::Enter(parked.stage.escalated(vm, shutdown.mode)),
         },
     }
 }
 
 /// Handles a VM whose runner is unreachable. The VM keeps its place, and fails over at the cluster start if necessary.
-fn without_runner(state: &State, vm: &Vm, runner: &Runner, now: u64) -> Verdict {
+fn without_runner(state: &State, vm: &Vm, runner: &Runner, now: u64) -> VmAction {
     let node = state.nodes.get(&runner.node).filter(|it| it.boot_id == Some(runner.boot_id));
     let since = match node.map(|node| &node.liveness) {
-        None | Some(Liveness::Fenced { .. }) => return Verdict::Enter(ParkStage::Done),
+        None | Some(Liveness::Fenced { .. }) => return VmAction::Enter(ParkStage::Done),
         Some(Liveness::Unknown { since }) => *since,
         Some(Liveness::Online | Liveness::Joining) => vm.changed_at,
     };
     if !has_passed(since, LOST_NODE_MS, now) {
-        return Verdict::Wait;
+        return VmAction::Wait;
     }
     let node = state.node_name(runner.node);
-    Verdict::Enter(ParkStage::Failed(format!("it may still run on {node}, which does not answer")))
+    VmAction::Enter(ParkStage::Failed(format!("it may still run on {node}, which does not answer")))
 }
 
-fn start(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now: u64) -> Verdict {
-    let failed = |why: &str| Verdict::Enter(ParkStage::Failed(why.to_owned()));
+fn start(
+    state: &State,
+    shutdown: &ClusterShutdown,
+    parked: &Parked,
+    vm: &Vm,
+    now: u64,
+) -> VmAction {
+    let failed = |why: &str| VmAction::Enter(ParkStage::Failed(why.to_owned()));
     if !parked.returns {
-        return Verdict::Enter(ParkStage::Done);
+        return VmAction::Enter(ParkStage::Done);
     }
     if let Some(task) = task_of(state, vm) {
         let since = task.created_at.max(shutdown.since);
         return match &vm.pending {
             Some(why) if has_passed(since, PENDING_MS, now) => failed(why),
-            Some(_) => Verdict::Wait,
-            None => Verdict::Busy,
+            Some(_) => VmAction::Wait,
+            None => VmAction::Busy,
         };
     }
     let has_waited = has_passed(shutdown.since, shutdown.node_timeout_ms, now);
     match &vm.place {
-        Place::Runner(runner) if !is_lost(state, runner) => Verdict::Enter(ParkStage::Done),
+        Place::Runner(runner) if !is_lost(state, runner) => VmAction::Enter(ParkStage::Done),
         // A failover follows, unless that is suspended.
         Place::Runner(runner) | Place::Revoked(runner) => {
             match has_passed(shutdown.since, PENDING_MS, now) && state.holds_failover(vm.id, runner)
             {
                 true => failed("its node was lost, and failover is suspended"),
-                false => Verdict::Wait,
+                false => VmAction::Wait,
             }
         }
         _ if parked.stage == ParkStage::Starting && vm.desired != Desired::Running => {
             failed(state.last_error(vm.id).unwrap_or("it stopped again"))
         }
         _ if parked.stage == ParkStage::Starting => failed("it crashed, and is being restarted"),
-        _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => Verdict::Wait,
-        _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, it)) => Verdict::Wait,
-        _ => Verdict::Enter(ParkStage::Starting),
+        _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => VmAction::Wait,
+        _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, it)) => VmAction::Wait,
+        _ => VmAction::Enter(ParkStage::Starting),
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bellwether_types::{ClusterId, TaskId, capability};
 
 use super::{Authority, IdentityChange, Rotation, RotationPhase as Phase};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 use crate::tasks::cluster_task::ClusterTaskKind;
@@ -184,7 +184,7 @@ impl State {
         if !own.is_empty() && site.ca_pin != own {
             let text = format!("site {} has a new CA, with the fingerprint {own}", site.name);
             site.ca_pin = own;
-            self.event(at, Level::Info, About::default(), text);
+            self.event(at, Level::Info, EventSubject::default(), text);
         }
         Outcome::Done
     }
@@ -197,7 +197,7 @@ impl State {
         let text =
             format!("controller {name} changed its address from {} to {address}", member.address);
         member.address = address;
-        self.event(at, Level::Info, About::node(&name), text);
+        self.event(at, Level::Info, EventSubject::node(&name), text);
         Outcome::Done
     }
 }

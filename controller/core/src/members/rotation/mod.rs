@@ -215,7 +215,7 @@ impl State {
     }
 
     /// The command that records what a site has said about the two CAs, if that is new.
-    pub fn site_pin_news(
+    pub fn site_pin_update(
         &self,
         site: ClusterId,
         own: &str,

@@ -32,7 +32,7 @@ pub struct Loads {
 
 impl Loads {
     /// Records the usage of a node's VMs since its last measurement. The measurement is valid for `valid_ms`.
-    pub fn hear(
+    pub fn record_report(
         &mut self,
         node: NodeId,
         cpus: u32,

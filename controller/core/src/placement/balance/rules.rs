@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bellwether_types::{Failback, NodeId, PreCopy};
 
 use super::{COOL_DOWN_MS, Mode, SMOOTHING_MS};
-use crate::placement::planner::{Planner, Wish, keeps_reserve};
+use crate::placement::planner::{PlacementRequest, Planner, keeps_reserve};
 use crate::state::{ALL, Desired, Place, State, Vm};
 use crate::tasks::task::TaskKind;
 
@@ -82,9 +82,15 @@ pub(super) fn may_go(vm: &Vm, from: NodeId, to: NodeId) -> bool {
 pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
     let Some(runner) = vm.place.runner() else { return false };
     let (planner, tried) = (Planner::new(draft), BTreeSet::new());
-    let wish = Wish { vm, wanted: Some(to), tried: &tried, leaving: Some(runner.node), task: None };
+    let request = PlacementRequest {
+        vm,
+        wanted: Some(to),
+        tried: &tried,
+        leaving: Some(runner.node),
+        task: None,
+    };
     let crowding = planner.neighbours_on(vm, runner.node);
-    let is_eligible = planner.choose(&wish).is_ok_and(|choice| choice.neighbours <= crowding);
+    let is_eligible = planner.choose(&request).is_ok_and(|choice| choice.neighbours <= crowding);
     if !is_eligible || draft.used_on(to).dirty_permyriad + vm.dirty_permyriad() > ALL {
         return false;
     }

@@ -1,13 +1,13 @@
 //! A dry run of one migration: its destination and the reason for it, its cost, and anything that would block it.
 //! It runs the real command and planner on a copy of the state.
 
-use bellwether_converge::Verdict;
+use bellwether_converge::RoundDecision;
 use bellwether_types::NodeId;
 
 use super::{DirtyRate, Pace, copy};
 use crate::command::{Change, Command, Outcome};
 use crate::config::Timing;
-use crate::placement::planner::{self, Wish};
+use crate::placement::planner::{self, PlacementRequest};
 use crate::reconcile::too_fast;
 use crate::state::{Dirtying, State, Vm};
 use crate::tasks::task::TaskRequest;
@@ -22,12 +22,12 @@ pub struct Plan {
     /// Why the migration would be rejected or abandoned.
     pub refusals: Vec<String>,
     /// None for a VM that does not run.
-    pub effort: Option<Effort>,
+    pub effort: Option<MigrationCost>,
 }
 
 /// The predicted cost of a migration.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Effort {
+pub struct MigrationCost {
     /// Memory can be written faster than the guest changes it.
     pub converges: bool,
     /// The number of pre-copy rounds. `bytes` is their total size.
@@ -82,7 +82,8 @@ fn choose(state: &State, request: TaskRequest, now: u64) -> Result<(NodeId, Stri
     };
     let task = begun.tasks.get(&task).ok_or("the task no longer exists")?;
     let vm = begun.vms.get(&task.vm).ok_or("the VM no longer exists")?;
-    let choice = planner::choose(&begun, &Wish::of(task, vm)).map_err(|none| none.to_string())?;
+    let choice = planner::choose(&begun, &PlacementRequest::of(task, vm))
+        .map_err(|none| none.to_string())?;
     Ok((choice.node, choice.to_string()))
 }
 
@@ -92,7 +93,7 @@ fn effort(
     pace: &Pace,
     vm: &Vm,
     sampled: Option<DirtyRate>,
-) -> Effort {
+) -> MigrationCost {
     let estimate = copy::estimate(state, timing, pace, vm, memory_bytes(vm, sampled), sampled);
     let us = u64::try_from(estimate.outage.as_micros()).unwrap_or(u64::MAX);
     // After the seal, the commit and the load run concurrently. Locking and resuming follow.
@@ -100,8 +101,8 @@ fn effort(
     let outage_us = us.saturating_add(behind_ms * 1_000);
     let running_ms = pace.prepare_ms.saturating_add(copy::ms(estimate.took));
     let known = vm.dirtying.as_ref();
-    Effort {
-        converges: estimate.verdict == Verdict::Converged,
+    MigrationCost {
+        converges: estimate.verdict == RoundDecision::Converged,
         rounds: estimate.rounds,
         bytes: estimate.bytes,
         duration_ms: running_ms.saturating_add(outage_us / 1_000),

@@ -23,7 +23,7 @@ use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::task::TaskKind;
 
 pub use self::copy::rate_bytes_per_s;
-pub use self::migration::{Effort, Plan, migration};
+pub use self::migration::{MigrationCost, Plan, migration};
 pub use self::pace::Pace;
 pub use bellwether_converge::DirtyRate;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_converge::{Estimate, Verdict};
+use bellwether_converge::{Estimate, RoundDecision};
 use bellwether_types::{Arbiter, FenceProof, NodeId, StateFileRef, TaskId, VmId, VmState};
 
 use super::{Move, Pace, Scenario, copy};
@@ -23,7 +23,7 @@ const HORIZON_MS: u64 = 3_600_000;
 const MOMENTS_MAX: usize = 200_000;
 
 /// A simulated command in flight. `answer` is the time and the result of its reply, or `None` if its node is down.
-struct Order {
+struct PendingCommand {
     step_no: u32,
     node: NodeId,
     answer: Option<(u64, StepEvent)>,
@@ -39,7 +39,7 @@ pub(super) struct Run<'a> {
     pub last_change: u64,
     /// Nodes that do not answer.
     dead: BTreeSet<NodeId>,
-    orders: BTreeMap<TaskId, Order>,
+    orders: BTreeMap<TaskId, PendingCommand>,
     /// When the guest of a task's VM was stopped.
     stopped: BTreeMap<TaskId, u64>,
     /// Nodes whose next report differs from the last one.
@@ -184,11 +184,13 @@ impl<'a> Run<'a> {
     }
 
     fn take_answers(&mut self) -> bool {
-        let due = |order: &Order| order.answer.as_ref().is_some_and(|(at, _)| *at <= self.now);
+        let due =
+            |order: &PendingCommand| order.answer.as_ref().is_some_and(|(at, _)| *at <= self.now);
         let ready: Vec<TaskId> =
             self.orders.iter().filter(|(_, order)| due(order)).map(|(id, _)| *id).collect();
         for task in &ready {
-            if let Some(Order { step_no, answer: Some((_, event)), .. }) = self.orders.remove(task)
+            if let Some(PendingCommand { step_no, answer: Some((_, event)), .. }) =
+                self.orders.remove(task)
             {
                 self.advance(*task, step_no, event);
             }
@@ -263,7 +265,7 @@ impl<'a> Run<'a> {
         if matches!(action, Action::Seal { .. }) {
             self.stopped.insert(id, self.now);
         }
-        self.orders.insert(id, Order { step_no, node, answer });
+        self.orders.insert(id, PendingCommand { step_no, node, answer });
     }
 
     /// Simulates a command: the node that executes it, its duration, and its result.
@@ -281,7 +283,7 @@ impl<'a> Run<'a> {
             }
             Action::PreCopy { source, .. } => {
                 let estimate = self.estimate(vm);
-                let event = match copy::gives_up(vm, estimate.verdict == Verdict::Converged) {
+                let event = match copy::gives_up(vm, estimate.verdict == RoundDecision::Converged) {
                     false => StepEvent::PreCopied { measures },
                     true => StepEvent::Failed {
                         error: "its dirty rate exceeds the storage bandwidth".into(),
@@ -327,9 +329,7 @@ impl<'a> Run<'a> {
                 let file = StateFileRef { path, hash: [0; 32], epoch, bytes };
                 (runner.node, pace.release_ms, StepEvent::Kept { file, bytes, measures })
             }
-            Action::BringBack { attempt, .. } => {
-                (attempt.node, pace.load_ms, StepEvent::BroughtBack)
-            }
+            Action::Revert { attempt, .. } => (attempt.node, pace.load_ms, StepEvent::BroughtBack),
             Action::Wait { .. } | Action::Advance(_) => return None,
         })
     }

@@ -30,8 +30,8 @@ use bellwether_types::capability::NETWORKS;
 use bellwether_types::{NodeId, Processor, Strength, TaskId, VmId};
 
 use self::spread::Spread;
-use self::together::{Fit, Together};
-use super::processor::Need;
+use self::together::{AffinityPeers, Fit};
+use super::cpu::Need;
 use super::topology::Position;
 use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
 use crate::tasks::task::{Task, TaskKind};
@@ -48,7 +48,7 @@ const NAMED_MAX: usize = 4;
 
 /// A request to place one VM.
 #[derive(Clone, Debug)]
-pub struct Wish<'a> {
+pub struct PlacementRequest<'a> {
     pub vm: &'a Vm,
     /// The only eligible node, if the request names one.
     pub wanted: Option<NodeId>,
@@ -60,7 +60,7 @@ pub struct Wish<'a> {
     pub task: Option<TaskId>,
 }
 
-impl<'a> Wish<'a> {
+impl<'a> PlacementRequest<'a> {
     /// The wish of a task that needs a node for its VM.
     pub fn of(task: &'a Task, vm: &'a Vm) -> Self {
         let leaving = match task.kind {
@@ -96,8 +96,8 @@ fn left(node: &Node, used: NodeLoad) -> Free {
 }
 
 /// Chooses a node for one VM, or gives each node's reason for being rejected.
-pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
-    Planner::new(state).choose(wish)
+pub fn choose(state: &State, request: &PlacementRequest<'_>) -> Result<Choice, NoNode> {
+    Planner::new(state).choose(request)
 }
 
 /// Checks a node that was just chosen, and returns why it is no longer eligible: another VM may have taken its
@@ -105,20 +105,20 @@ pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
     let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
-    let (planner, wish) = (Planner::of(state, vec![candidate]), Wish::of(task, vm));
-    let (demand, together) = (planner.demand(vm), planner.together(&wish));
-    let judged = planner.rank(planner.nodes.first()?, &wish, &demand, &together);
+    let (planner, request) = (Planner::of(state, vec![candidate]), PlacementRequest::of(task, vm));
+    let (demand, together) = (planner.demand(vm), planner.together(&request));
+    let judged = planner.rank(planner.nodes.first()?, &request, &demand, &together);
     judged
         .err()
         .map(|reason| format!("{} was selected, but is no longer eligible ({reason})", node.name))
 }
 
 /// Each node's free capacity, or why it is not eligible. Used to explain a placement.
-pub fn judge(state: &State, wish: &Wish<'_>) -> Vec<(NodeId, Result<Free, Reason>)> {
+pub fn judge(state: &State, request: &PlacementRequest<'_>) -> Vec<(NodeId, Result<Free, Reason>)> {
     let planner = Planner::new(state);
-    let (demand, together) = (planner.demand(wish.vm), planner.together(wish));
+    let (demand, together) = (planner.demand(request.vm), planner.together(request));
     let verdict = |candidate: &Candidate<'_>| {
-        let judged = planner.rank(candidate, wish, &demand, &together);
+        let judged = planner.rank(candidate, request, &demand, &together);
         (candidate.node.id, judged.map(|_| left(candidate.node, candidate.used)))
     };
     planner.nodes.iter().map(verdict).collect()
@@ -152,13 +152,13 @@ struct Candidate<'a> {
 
 /// The members of a VM's own anti-affinity groups on a node.
 #[derive(Clone, Copy, Default)]
-struct Near<'a> {
+struct AntiAffinityPeers<'a> {
     others: u32,
     /// A group that is hard for this VM or for a member on the node.
     hard: Option<&'a str>,
 }
 
-type Neighbours<'a> = BTreeMap<NodeId, Near<'a>>;
+type Neighbours<'a> = BTreeMap<NodeId, AntiAffinityPeers<'a>>;
 
 /// A VM's placement requirements beyond its specification, computed once for all nodes.
 struct Demand<'a> {
@@ -257,18 +257,18 @@ impl<'a> Planner<'a> {
     }
 
     /// Selects the node for one VM, without reserving capacity there.
-    pub fn choose(&self, wish: &Wish<'_>) -> Result<Choice, NoNode> {
-        let name = &wish.vm.spec.name;
-        let kind = wish.task.and_then(|id| self.state.tasks.get(&id)).map(|task| task.kind);
-        let barred = self.state.barred_in(wish.vm, kind);
-        let waits_for = waits_for(self.state, wish.vm);
+    pub fn choose(&self, request: &PlacementRequest<'_>) -> Result<Choice, NoNode> {
+        let name = &request.vm.spec.name;
+        let kind = request.task.and_then(|id| self.state.tasks.get(&id)).map(|task| task.kind);
+        let barred = self.state.barred_in(request.vm, kind);
+        let waits_for = waits_for(self.state, request.vm);
         if barred.is_some() || waits_for.is_some() {
             return Err(NoNode { vm: name.clone(), barred, waits_for, reasons: Vec::new() });
         }
-        let (demand, together) = (self.demand(wish.vm), self.together(wish));
+        let (demand, together) = (self.demand(request.vm), self.together(request));
         let mut ballot = Ballot::default();
         for (index, candidate) in self.nodes.iter().enumerate() {
-            match self.rank(candidate, wish, &demand, &together) {
+            match self.rank(candidate, request, &demand, &together) {
                 Ok(rank) => ballot.stand(rank, index),
                 Err(reason) => ballot.refuse(&candidate.node.name, reason),
             }
@@ -276,8 +276,8 @@ impl<'a> Planner<'a> {
         match ballot.best {
             Some((rank, index)) => {
                 let affinity =
-                    together.explain(rank.node, rank.hard_affinity == 0, wish.leaving.is_some());
-                Ok(Choice { affinity, ..self.explain(wish.vm, rank, index, ballot) })
+                    together.explain(rank.node, rank.hard_affinity == 0, request.leaving.is_some());
+                Ok(Choice { affinity, ..self.explain(request.vm, rank, index, ballot) })
             }
             None => Err(NoNode {
                 vm: name.clone(),
@@ -292,15 +292,15 @@ impl<'a> Planner<'a> {
     fn rank(
         &self,
         candidate: &Candidate<'_>,
-        wish: &Wish<'_>,
+        request: &PlacementRequest<'_>,
         demand: &Demand<'_>,
-        together: &Together<'_>,
+        together: &AffinityPeers<'_>,
     ) -> Result<Rank, Reason> {
-        let rank = candidate.judge(wish, demand)?;
+        let rank = candidate.judge(request, demand)?;
         if together.is_empty() {
             return Ok(rank);
         }
-        let Fit { hard, soft } = self.fit(candidate, wish, together)?;
+        let Fit { hard, soft } = self.fit(candidate, request, together)?;
         Ok(Rank { hard_affinity: hard, soft_affinity: soft, ..rank })
     }
 
@@ -332,9 +332,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Like [`Self::choose`], but builds no explanation and ignores start dependencies.
-    fn choose_place(&self, wish: &Wish<'_>) -> Option<NodeId> {
-        let (demand, together) = (self.demand(wish.vm), self.together(wish));
-        let ranks = self.nodes.iter().filter_map(|it| self.rank(it, wish, &demand, &together).ok());
+    fn choose_place(&self, request: &PlacementRequest<'_>) -> Option<NodeId> {
+        let (demand, together) = (self.demand(request.vm), self.together(request));
+        let ranks =
+            self.nodes.iter().filter_map(|it| self.rank(it, request, &demand, &together).ok());
         ranks.min().map(|rank| rank.node)
     }
 
@@ -431,26 +432,26 @@ impl<'a> Candidate<'a> {
     }
 
     /// Ranks this node, or returns why it is not eligible.
-    fn judge(&self, wish: &Wish<'_>, demand: &Demand<'_>) -> Result<Rank, Reason> {
-        let (node, spec) = (self.node, &wish.vm.spec);
-        refuse_outright(node, wish)?;
+    fn judge(&self, request: &PlacementRequest<'_>, demand: &Demand<'_>) -> Result<Rank, Reason> {
+        let (node, spec) = (self.node, &request.vm.spec);
+        refuse_outright(node, request)?;
         if let Some(why) = self.no_storage {
             return Err(Reason::NoStorage { why: why.to_owned() });
         }
         if let Some(why) = demand.processor.refusal(self.processor) {
             return Err(Reason::Processor { why });
         }
-        if let Some(need) = unmet(spec, !wish.vm.resumes(wish.leaving.is_some()), node) {
+        if let Some(need) = unmet(spec, !request.vm.resumes(request.leaving.is_some()), node) {
             return Err(Reason::Hardware(need));
         }
-        if let Some(capability) = wish.vm.lacking_on(node, wish.leaving.is_some()) {
+        if let Some(capability) = request.vm.lacking_on(node, request.leaving.is_some()) {
             return Err(Reason::TooOld { capability: capability.to_owned() });
         }
         if demand.needs_networks && !node.capabilities.contains(NETWORKS) {
             return Err(Reason::NoNetworks);
         }
         let finding = demand.findings.and_then(|it| it.get(&node.id));
-        let is_optional = wish.task.is_none() && wish.leaving.is_some();
+        let is_optional = request.task.is_none() && request.leaving.is_some();
         if let Some(why) = finding.filter(|_| is_optional || demand.are_findings_certain) {
             return Err(Reason::FailedTest { why: why.clone() });
         }
@@ -479,7 +480,7 @@ impl<'a> Candidate<'a> {
             hard_affinity: 0,
             neighbours: demand.spread.at(self.position, near.others),
             soft_affinity: Default::default(),
-            preference: wish.vm.rules.preference(node.id),
+            preference: request.vm.rules.preference(node.id),
             load_permyriad: memory_share.max(vcpu_share).max(dirty_share),
             vms: self.used.vms,
             node: node.id,
@@ -488,8 +489,8 @@ impl<'a> Candidate<'a> {
 }
 
 /// The checks that do not depend on capacity.
-fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
-    if wish.wanted.is_some_and(|wanted| wanted != node.id) {
+fn refuse_outright(node: &Node, request: &PlacementRequest<'_>) -> Result<(), Reason> {
+    if request.wanted.is_some_and(|wanted| wanted != node.id) {
         return Err(Reason::NotWanted);
     }
     if !node.is_online() {
@@ -501,13 +502,13 @@ fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
     if node.quarantined_until.is_some() {
         return Err(Reason::Quarantined);
     }
-    if !wish.vm.may_run_on(node.id) {
+    if !request.vm.may_run_on(node.id) {
         return Err(Reason::NotAnOwner);
     }
-    if wish.leaving == Some(node.id) {
+    if request.leaving == Some(node.id) {
         return Err(Reason::Leaving);
     }
-    match wish.tried.contains(&node.id) {
+    match request.tried.contains(&node.id) {
         true => Err(Reason::TriedBefore),
         false => Ok(()),
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use bellwether_types::{NodeId, RestartPolicy};
 
-use super::{Planner, Wish, free};
+use super::{PlacementRequest, Planner, free};
 use crate::placement::topology::DomainKind;
 use crate::state::{Node, State, Vm};
 use crate::vm::hardware::needs::reserved_mib;
@@ -20,9 +20,9 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
         return Ok(());
     };
     let tried = BTreeSet::new();
-    let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
+    let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
     let planner = Planner::new(state);
-    let home = match (planner.choose_place(&wish), planner.choose(&wish)) {
+    let home = match (planner.choose_place(&request), planner.choose(&request)) {
         (Some(home), _) => home,
         (None, Err(no)) => return Err(format!("{first}; {no}")),
         (None, Ok(choice)) => choice.node,
@@ -119,8 +119,9 @@ impl<'a> Loss<'a> {
         }
         for vm in displaced {
             // Marking the lost nodes as tried excludes them.
-            let wish = Wish { vm, wanted: None, tried: lost, leaving: None, task: None };
-            match planner.choose_place(&wish) {
+            let request =
+                PlacementRequest { vm, wanted: None, tried: lost, leaving: None, task: None };
+            match planner.choose_place(&request) {
                 Some(node) => planner.take(node, vm),
                 None => return Err(vm),
             }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use bellwether_types::NodeId;
 
-use super::{Candidate, Demand, Planner, Reason, Wish};
+use super::{Candidate, Demand, PlacementRequest, Planner, Reason};
 use crate::placement::affinity::names_of;
 use crate::reconcile::is_lost;
 use crate::state::{Desired, State, Vm, nodes_of};
@@ -19,12 +19,12 @@ use crate::tasks::task::Step;
 
 /// The other members of a VM's affinity groups.
 #[derive(Default)]
-pub(super) struct Together<'a> {
-    hard: Vec<Mate<'a>>,
-    soft: Vec<Mate<'a>>,
+pub(super) struct AffinityPeers<'a> {
+    hard: Vec<AffinityMember<'a>>,
+    soft: Vec<AffinityMember<'a>>,
 }
 
-struct Mate<'a> {
+struct AffinityMember<'a> {
     vm: &'a Vm,
     anchor: Option<NodeId>,
     /// Whether the VM that is being placed must go to the anchor.
@@ -86,9 +86,9 @@ impl<'a> Planner<'a> {
                 && self.heading(other).is_none()
                 && self.running_on(other).is_none_or(|at| migrates && at != node)
         });
-        let mates: Vec<Mate<'_>> =
-            bound.iter().map(|other| self.mate(other, None, false)).collect();
-        match self.misfit(candidate.clone(), mates.iter()) {
+        let peers: Vec<AffinityMember<'_>> =
+            bound.iter().map(|other| self.peer(other, None, false)).collect();
+        match self.misfit(candidate.clone(), peers.iter()) {
             None => bound,
             Some(_) => Vec::new(),
         }
@@ -105,30 +105,31 @@ impl<'a> Planner<'a> {
         Some(runner.node).filter(|node| !self.assumed_lost.contains(node))
     }
 
-    pub(super) fn together<'v>(&'v self, wish: &Wish<'_>) -> Together<'v> {
-        if wish.vm.profile.affinity.is_empty() {
-            return Together::default();
+    pub(super) fn together<'v>(&'v self, request: &PlacementRequest<'_>) -> AffinityPeers<'v> {
+        if request.vm.profile.affinity.is_empty() {
+            return AffinityPeers::default();
         }
         // A migration to a named node takes the group with it, wherever that runs.
-        let leads = wish.leaving.is_some() && wish.wanted.is_some();
+        let leads = request.leaving.is_some() && request.wanted.is_some();
         let stays = |node: &NodeId| {
-            wish.leaving != Some(*node) && self.state.nodes.get(node).is_some_and(|it| !it.cordoned)
+            request.leaving != Some(*node)
+                && self.state.nodes.get(node).is_some_and(|it| !it.cordoned)
         };
-        let mate = |vm: &'v Vm| match self.heading(vm) {
-            Some(node) => self.mate(vm, Some(node), true),
-            None => self.mate(vm, self.running_on(vm).filter(stays), !leads),
+        let peer = |vm: &'v Vm| match self.heading(vm) {
+            Some(node) => self.peer(vm, Some(node), true),
+            None => self.peer(vm, self.running_on(vm).filter(stays), !leads),
         };
-        let hard = self.state.bound_to(wish.vm);
-        let mut soft = self.state.grouped_with(wish.vm);
+        let hard = self.state.bound_to(request.vm);
+        let mut soft = self.state.grouped_with(request.vm);
         soft.retain(|vm| hard.iter().all(|other| other.id != vm.id));
-        Together {
-            hard: hard.into_iter().map(mate).collect(),
-            soft: soft.into_iter().map(mate).collect(),
+        AffinityPeers {
+            hard: hard.into_iter().map(peer).collect(),
+            soft: soft.into_iter().map(peer).collect(),
         }
     }
 
-    fn mate<'v>(&'v self, vm: &'v Vm, anchor: Option<NodeId>, pins: bool) -> Mate<'v> {
-        Mate { vm, anchor, pins: pins && anchor.is_some(), demand: self.demand(vm) }
+    fn peer<'v>(&'v self, vm: &'v Vm, anchor: Option<NodeId>, pins: bool) -> AffinityMember<'v> {
+        AffinityMember { vm, anchor, pins: pins && anchor.is_some(), demand: self.demand(vm) }
     }
 
     /// Whether a running VM and its hard group can migrate to a node. Unlike `choose`, it judges no other node.
@@ -137,44 +138,51 @@ impl<'a> Planner<'a> {
             return false;
         };
         let (candidate, tried) = (&self.nodes[index], BTreeSet::new());
-        let wish =
-            Wish { vm, wanted: Some(node), tried: &tried, leaving: vm.runs_on(), task: None };
+        let request = PlacementRequest {
+            vm,
+            wanted: Some(node),
+            tried: &tried,
+            leaving: vm.runs_on(),
+            task: None,
+        };
         self.state.barred_in(vm, None).is_none()
-            && candidate.judge(&wish, &self.demand(vm)).is_ok()
-            && self.fit(candidate, &wish, &self.together(&wish)).is_ok()
+            && candidate.judge(&request, &self.demand(vm)).is_ok()
+            && self.fit(candidate, &request, &self.together(&request)).is_ok()
     }
 
     /// Judges a node that can take the VM itself.
     pub(super) fn fit(
         &self,
         candidate: &Candidate<'_>,
-        wish: &Wish<'_>,
-        Together { hard, soft }: &Together<'_>,
+        request: &PlacementRequest<'_>,
+        AffinityPeers { hard, soft }: &AffinityPeers<'_>,
     ) -> Result<Fit, Reason> {
         let here = Some(candidate.node.id);
-        let pinned = || hard.iter().filter(|mate| mate.pins);
-        if let Some(Mate { vm, anchor: Some(node), .. }) = pinned().next()
-            && pinned().all(|mate| mate.anchor != here)
+        let pinned = || hard.iter().filter(|peer| peer.pins);
+        if let Some(AffinityMember { vm, anchor: Some(node), .. }) = pinned().next()
+            && pinned().all(|peer| peer.anchor != here)
         {
             let (vm, node) = (vm.spec.name.clone(), self.state.node_name(*node));
             return Err(Reason::Together { vm, node });
         }
         let mut with_vm = candidate.clone();
-        if !self.has_room_on(wish.vm, candidate.node.id) {
-            with_vm.add(wish.vm);
+        if !self.has_room_on(request.vm, candidate.node.id) {
+            with_vm.add(request.vm);
         }
-        let migrates = wish.leaving.is_some();
-        let comes = |mate: &&Mate<'_>| mate.anchor.is_none() || migrates && mate.anchor != here;
-        let active = hard.iter().filter(comes).filter(|mate| mate.vm.desired == Desired::Running);
-        let has_finding =
-            |mate: &Mate<'_>| self.state.readiness.finding(mate.vm.id, candidate.node.id).is_some();
+        let migrates = request.leaving.is_some();
+        let comes =
+            |peer: &&AffinityMember<'_>| peer.anchor.is_none() || migrates && peer.anchor != here;
+        let active = hard.iter().filter(comes).filter(|peer| peer.vm.desired == Desired::Running);
+        let has_finding = |peer: &AffinityMember<'_>| {
+            self.state.readiness.finding(peer.vm.id, candidate.node.id).is_some()
+        };
         let of_hard = match self.misfit(with_vm.clone(), active.clone()) {
             Some(reason) if migrates => return Err(reason),
             Some(_) => 2,
             None if active.clone().any(has_finding) => 2,
             None => self.misfit(with_vm.clone(), hard.iter().filter(comes)).is_some().into(),
         };
-        let near = soft.iter().filter(|mate| mate.anchor == here).count();
+        let near = soft.iter().filter(|peer| peer.anchor == here).count();
         let all = hard.iter().filter(comes).chain(soft.iter().filter(|it| it.anchor.is_none()));
         Ok(Fit { hard: of_hard, soft: (Reverse(near), self.misfit(with_vm, all).is_some()) })
     }
@@ -183,13 +191,20 @@ impl<'a> Planner<'a> {
     fn misfit<'m, 'v: 'm>(
         &self,
         mut candidate: Candidate<'_>,
-        mates: impl Iterator<Item = &'m Mate<'v>>,
+        peers: impl Iterator<Item = &'m AffinityMember<'v>>,
     ) -> Option<Reason> {
         let (tried, node) = (BTreeSet::new(), candidate.node.id);
-        for Mate { vm, demand, .. } in mates.filter(|mate| !self.has_room_on(mate.vm, node)) {
-            let wish =
-                Wish { vm, wanted: None, tried: &tried, leaving: self.running_on(vm), task: None };
-            if let Err(reason) = candidate.judge(&wish, demand) {
+        for AffinityMember { vm, demand, .. } in
+            peers.filter(|peer| !self.has_room_on(peer.vm, node))
+        {
+            let request = PlacementRequest {
+                vm,
+                wanted: None,
+                tried: &tried,
+                leaving: self.running_on(vm),
+                task: None,
+            };
+            if let Err(reason) = candidate.judge(&request, demand) {
                 return Some(Reason::Member { vm: vm.spec.name.clone(), why: Box::new(reason) });
             }
             candidate.add(vm);
@@ -204,17 +219,17 @@ impl<'a> Planner<'a> {
     }
 }
 
-impl Together<'_> {
+impl AffinityPeers<'_> {
     pub(super) fn is_empty(&self) -> bool {
         self.hard.is_empty() && self.soft.is_empty()
     }
 
     /// Explains how the groups affected the choice of a node, in sentences that each begin with a space.
     pub(super) fn explain(&self, node: NodeId, all_fit: bool, migrates: bool) -> String {
-        let is_there = |mate: &&Mate<'_>| mate.anchor == Some(node);
+        let is_there = |peer: &&AffinityMember<'_>| peer.anchor == Some(node);
         let there = self.hard.iter().chain(&self.soft).filter(is_there);
-        let there: Vec<&Vm> = there.map(|mate| mate.vm).collect();
-        let rest = self.hard.iter().filter(|mate| !is_there(mate)).map(|mate| mate.vm);
+        let there: Vec<&Vm> = there.map(|peer| peer.vm).collect();
+        let rest = self.hard.iter().filter(|peer| !is_there(peer)).map(|peer| peer.vm);
         let rest: Vec<&Vm> = rest.filter(|vm| vm.desired == Desired::Running).collect();
         let mut text = String::new();
         if !there.is_empty() {

@@ -3,7 +3,7 @@
 use bellwether_types::{NodeId, VmId};
 
 use super::{NotReturned, Origin};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::Outcome;
 use crate::placement::apply::count_failure;
 use crate::state::{Desired, Level, State};
@@ -130,7 +130,7 @@ impl State {
         self.placement.not_returned.push(NotReturned { node, vm, why: why.to_owned() });
         let (name, node) = (self.vm_name(vm), self.node_name(node));
         let text = format!("VM {name} does not return to {node}: {why}");
-        self.event(at, Level::Warn, About::vm(vm), text);
+        self.event(at, Level::Warn, EventSubject::vm(vm), text);
         true
     }
 }

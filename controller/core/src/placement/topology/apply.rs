@@ -4,7 +4,7 @@ use bellwether_types::ClusterPatch;
 use bellwether_types::spec::NAME_LEN_MAX;
 
 use super::{DomainKind, Labels, TopologyChange, positions};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
@@ -31,7 +31,7 @@ impl State {
         if *self.topology.of(host) == labels {
             return Ok(Outcome::Unchanged);
         }
-        self.event(at, Level::Info, About::node(host), format!("{host} is now in {labels}"));
+        self.event(at, Level::Info, EventSubject::node(host), format!("{host} is now in {labels}"));
         match labels.is_empty() {
             true => self.topology.hosts.remove(host),
             false => self.topology.hosts.insert(host.to_owned(), labels),
@@ -62,7 +62,7 @@ impl State {
             Some(kind) => format!("capacity is now reserved for the loss of a {}", kind.as_str()),
             None => "capacity is no longer reserved for the loss of a site or rack".to_owned(),
         };
-        self.event(at, Level::Info, About::default(), text);
+        self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 

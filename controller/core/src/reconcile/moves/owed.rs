@@ -13,7 +13,7 @@ use crate::state::{Desired, State, Vm};
 
 /// How long after the last progress a blocked migration is given up. It is longer than the backoff after a failed
 /// migration, and than the lease of an NFS server.
-const PATIENCE_MS: u64 = 180_000;
+const BLOCKED_TIMEOUT_MS: u64 = 180_000;
 
 impl<'a> Round<'a> {
     /// A follower begins when its leader has arrived, so that a failure of the leader leaves the group together.
@@ -85,7 +85,7 @@ impl<'a> Round<'a> {
             },
         };
         // Another leader's clock may have written the time.
-        let gives_up = is_final || self.now.abs_diff(since) > PATIENCE_MS;
+        let gives_up = is_final || self.now.abs_diff(since) > BLOCKED_TIMEOUT_MS;
         gives_up.then_some(Change::Placement(PlacementChange::GiveUp { vm: vm.id, node, why }))
     }
 

@@ -10,7 +10,7 @@ use super::{
     CatalogChange, DEFAULT_STORAGE, Finished, Storage, VOLUME_BYTES_MAX, Volume, VolumeKind,
     VolumeState, boot_files, check_name, is_low,
 };
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::state::{Index, Level, Place, State};
 
@@ -50,7 +50,7 @@ impl State {
 
     /// Logs an event that is about no VM or node.
     pub(crate) fn done(&mut self, at: u64, text: String) -> Applied {
-        self.event(at, Level::Info, About::default(), text);
+        self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 
@@ -126,7 +126,7 @@ impl State {
             "storage {name} is nearly full: {space}; VMs pause when it fills, so free some space or grow it"
         );
         self.catalog.low_on_space.insert(name);
-        self.event(at, Level::Warn, About::default(), text);
+        self.event(at, Level::Warn, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
 

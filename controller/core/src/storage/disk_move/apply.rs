@@ -7,7 +7,7 @@ use bellwether_types::{TaskId, VmId};
 
 use super::{DiskMove, DiskMoveChange, Relocation};
 use crate::access::pools::Amounts;
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::saga::transition::Next;
 use crate::state::{Level, Place, State, Vm};
@@ -48,7 +48,7 @@ impl State {
                 vm.next_epoch();
                 let text = self.release_source(&vm.spec.name, &disk, keep_source);
                 self.vms.insert(id, vm);
-                self.event(at, Level::Info, About::vm(id), text);
+                self.event(at, Level::Info, EventSubject::vm(id), text);
                 Ok(Outcome::Done)
             }
         }
@@ -207,7 +207,7 @@ impl State {
                 return Next::Done(text);
             }
             task.say(at, &text);
-            self.event(at, Level::Info, About::task(task.vm, task.id), &text);
+            self.event(at, Level::Info, EventSubject::task(task.vm, task.id), &text);
         }
         let Some(failure) = &moving.failure else { return Next::Step(Step::CopyDisk) };
         let left = std::mem::take(&mut moving.disks);
@@ -256,7 +256,7 @@ impl State {
         let name = vm.spec.name.clone();
         if let Some(disk) = moving.disks.first().filter(|_| moving.is_switched) {
             let text = self.release_source(&name, disk, moving.keep_source);
-            self.event(at, Level::Info, About::vm(id), text);
+            self.event(at, Level::Info, EventSubject::vm(id), text);
         }
         self.discard_targets(&moving.disks);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bellwether_types::TaskId;
 
 use super::{ClusterTask, ClusterTaskKind, ENDED_MAX};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Change, Command, Outcome, Rejection};
 use crate::state::{Level, State};
 use crate::tasks::cancel::apply::{ENDED, refused};
@@ -192,7 +192,7 @@ impl State {
         };
         let (text, pool) = (format!("{} failed: {error}", task.subject), task.pool.clone());
         let vm = task.work.as_ref().and_then(|work| work.vms().next());
-        self.event(at, Level::Error, About { vm, task: Some(id), node: None }, text);
+        self.event(at, Level::Error, EventSubject { vm, task: Some(id), node: None }, text);
         if let Some(event) = self.events.back_mut() {
             event.pool = pool;
         }
@@ -229,7 +229,7 @@ impl State {
         let text = format!("{name} {}", predicate(task));
         append_to_log(&mut task.log, at, text.clone());
         if !is_work {
-            self.event(at, level, About { task: Some(id), ..About::default() }, text);
+            self.event(at, level, EventSubject { task: Some(id), ..EventSubject::default() }, text);
         }
     }
 

@@ -247,7 +247,7 @@ impl Transition<'_> {
     }
 
     /// Handles the result of reverting the disks. After a success the VM is an ordinary saved VM.
-    pub(crate) fn brought_back(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+    pub(crate) fn disks_reverted(&mut self, attempt: Attempt, event: StepEvent) -> Next {
         if let StepEvent::NotBroughtBack { error, retry } = event {
             return self.attempt_failed(attempt, StepEvent::Failed { error, retry });
         }

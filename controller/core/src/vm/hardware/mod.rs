@@ -230,7 +230,7 @@ impl HardwareChange {
             Self::SetNic(NicSpec { mac: Some(mac), .. }) | Self::RemoveNic(mac)
                 if !addresses(vm).contains(&mac) =>
             {
-                Err(no_card(name, mac))
+                Err(no_such_nic(name, mac))
             }
             fits => Ok(fits),
         }
@@ -418,7 +418,7 @@ fn remove_disk(disks: &mut Vec<DiskSpec>, path: &Path) {
     set_disks(disks, all);
 }
 
-pub(crate) fn no_card(vm: &str, mac: Mac) -> Rejection {
+pub(crate) fn no_such_nic(vm: &str, mac: Mac) -> Rejection {
     Rejection::not_found(format!(
         "VM {vm} has no NIC {mac}; `bell vm show {vm}` shows its MAC addresses"
     ))
@@ -515,12 +515,12 @@ pub(crate) fn merged(
 impl Vm {
     /// The specification that results from applying `wanted` after the pending changes.
     pub fn spec_with(&self, wanted: &[HardwareChange]) -> Result<VmSpec, Rejection> {
-        let all = merged(self, &self.changes, self.news(wanted))?;
+        let all = merged(self, &self.changes, self.not_yet_pending(wanted))?;
         Ok(changed(self, &all).spec)
     }
 
     /// Those of the changes that are not pending already.
-    pub(crate) fn news(&self, wanted: &[HardwareChange]) -> Vec<HardwareChange> {
+    pub(crate) fn not_yet_pending(&self, wanted: &[HardwareChange]) -> Vec<HardwareChange> {
         let is_new =
             |change: &&HardwareChange| !self.changes.iter().any(|it| change.is_waiting(it));
         wanted.iter().filter(is_new).cloned().collect()

@@ -34,7 +34,7 @@ impl State {
         if let Some(task) = vm.task.filter(|_| vm.place.runner().is_some()) {
             return Err(self.busy(&vm.spec.name, task));
         }
-        let news = vm.news(&hardware);
+        let news = vm.not_yet_pending(&hardware);
         let changed = self.reconfigure(at, request.vm, name, patch, news)?;
         match self.begin_task(at, request, None) {
             Ok(task @ Outcome::Task(_)) => Ok(task),
@@ -47,7 +47,7 @@ impl State {
 impl Transition<'_> {
     /// Adds a step that queries the VMM's devices after a failover or a restore. A guest whose memory outlived its
     /// runner may have devices whose hotplug was in progress then, and only its VMM knows.
-    pub(crate) fn look_at_devices(&mut self, next: Next) -> Next {
+    pub(crate) fn query_devices(&mut self, next: Next) -> Next {
         let text = match next {
             Next::Done(text) => text,
             other => return other,

@@ -7,7 +7,7 @@ use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
 use bellwether_types::{Epoch, Mac, VmId};
 
 use super::{DiskCheckpoint, Profile, ProfileChange};
-use crate::apply::{About, Applied};
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::network::apply::{all_nics, check_rule_count};
 use crate::state::{Desired, Level, State, Vm};
@@ -15,7 +15,7 @@ use crate::storage::catalog::{CopiedAt, Finished, VolumeKind};
 use crate::version;
 use crate::vm::checkpoint::{CHECKPOINTS_MAX, refuse_name};
 use crate::vm::hardware::drives::is_hard_disk;
-use crate::vm::hardware::no_card;
+use crate::vm::hardware::no_such_nic;
 
 impl State {
     /// Creates the VM and completes its volumes, or does neither.
@@ -94,7 +94,7 @@ impl State {
             ProfileChange::NoteThaw { overdue } => {
                 profile.thaw_overdue = overdue;
                 level = if overdue { Level::Warn } else { Level::Info };
-                thaw_news(&name, overdue)
+                thaw_message(&name, overdue)
             }
             ProfileChange::SetFirewall { mac, rules } => {
                 set_firewall(vm, &mut profile, mac, &rules)?;
@@ -140,7 +140,7 @@ impl State {
         }
         self.finish_volumes(&finished);
         self.vms.entry(id).and_modify(|vm| (vm.profile, vm.epoch) = (profile, epoch));
-        self.event(at, level, About::vm(id), text);
+        self.event(at, level, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
 
@@ -263,7 +263,7 @@ pub(crate) fn no_vm(id: VmId) -> Rejection {
     Rejection::not_found(format!("there is no VM {id}"))
 }
 
-fn thaw_news(vm: &str, overdue: bool) -> String {
+fn thaw_message(vm: &str, overdue: bool) -> String {
     match overdue {
         true => format!(
             "the file systems of VM {vm} may still be frozen after a backup, because its guest agent does not \
@@ -294,7 +294,7 @@ fn set_firewall(
     nics.retain(|(known, _)| mac.is_none_or(|mac| mac == *known));
     if nics.is_empty() {
         let none = || Rejection::conflict(format!("VM {name} has no NIC"));
-        return Err(mac.map_or_else(none, |mac| no_card(name, mac)));
+        return Err(mac.map_or_else(none, |mac| no_such_nic(name, mac)));
     }
     for (mac, nic) in nics {
         if !rules.is_empty() && !nic.options.tap.is_empty() {

@@ -69,18 +69,18 @@ impl Device {
     pub fn after_power_failure(&self, seed: u64) -> Vec<Vec<u8>> {
         let inner = self.inner();
         let rest: Vec<&Change> = inner.lost.iter().chain(&inner.unflushed).collect();
-        let mut chance = seed;
+        let mut rng = seed;
         let mut images = vec![inner.durable.clone()];
         if rest.is_empty() {
             return images;
         }
-        let some = u64::MAX / 8 * (2 + random(&mut chance) % 5);
+        let some = u64::MAX / 8 * (2 + random(&mut rng) % 5);
         for odds in [u64::MAX, some] {
             let mut image = inner.durable.clone();
             for change in &rest {
                 for part in sectors(change) {
                     let is_length = matches!(part, Change::Length(_));
-                    if is_length || odds == u64::MAX || random(&mut chance) <= odds {
+                    if is_length || odds == u64::MAX || random(&mut rng) <= odds {
                         apply(&mut image, &part);
                     }
                 }

@@ -238,29 +238,29 @@ async fn a_fault_while_opening_is_an_error_and_loses_nothing() {
 }
 
 /// A script that openraft could ask for.
-fn random_script(chance: &mut u64, length: usize) -> Vec<Step> {
+fn random_script(rng: &mut u64, length: usize) -> Vec<Step> {
     let mut script = Vec::new();
     let (mut contents, mut term) = (Contents::default(), 1);
     while script.len() < length {
         let next = contents.log.keys().next_back().map(|last| last + 1);
         let next = next.or(contents.purged.map(|id| id.index + 1)).unwrap_or(0);
         let kept: Vec<u64> = contents.log.keys().copied().collect();
-        let pick = |chance: &mut u64| kept[random(chance) as usize % kept.len()];
-        let step = match random(chance) % 8 {
+        let pick = |rng: &mut u64| kept[random(rng) as usize % kept.len()];
+        let step = match random(rng) % 8 {
             0 | 1 => {
                 term += 1;
                 Step::Vote(term)
             }
-            2 if kept.len() > 1 => Step::TruncateAfter(pick(chance)),
-            3 if kept.len() > 1 => Step::Purge(pick(chance)),
+            2 if kept.len() > 1 => Step::TruncateAfter(pick(rng)),
+            3 if kept.len() > 1 => Step::Purge(pick(rng)),
             4 if !kept.is_empty() => {
-                let last = pick(chance);
+                let last = pick(rng);
                 if contents.snapshot.is_some_and(|old| old >= last) {
                     continue;
                 }
                 Step::Snapshot(last)
             }
-            _ => Step::Append(term, next..=next + random(chance) % 20),
+            _ => Step::Append(term, next..=next + random(rng) % 20),
         };
         contents = contents.after(&step);
         script.push(step);
@@ -272,19 +272,19 @@ fn random_script(chance: &mut u64, length: usize) -> Vec<Step> {
 #[tokio::test]
 async fn random_scripts_on_a_failing_device() {
     for seed in 1..=20 {
-        let mut chance = seed;
-        let script = random_script(&mut chance, 25);
+        let mut rng = seed;
+        let script = random_script(&mut rng, 25);
         let sound = Device::default();
         let whole = run(&sound, &script).await;
         assert_eq!(whole.acknowledged, script.len(), "seed {seed}: {script:?}");
         let faults = [Fault::Once, Fault::Torn, Fault::Forever];
         for fault in faults {
-            let at = random(&mut chance) % sound.operations();
+            let at = random(&mut rng) % sound.operations();
             let device = Device::default();
             device.fail_at(at, fault);
             let run = run(&device, &script).await;
             let what = format!("seed {seed}: {fault:?} at operation {at} of {script:?}");
-            check(&device, &run, random(&mut chance), &what).await;
+            check(&device, &run, random(&mut rng), &what).await;
         }
     }
 }
@@ -299,16 +299,16 @@ async fn a_flipped_bit_anywhere_is_refused_or_without_effect() {
     let whole = run(&device, &short_script()).await;
     let expected = whole.history.last().unwrap();
     let image = device.after_power_failure(0).swap_remove(0);
-    let mut chance = 7;
+    let mut rng = 7;
     let (mut refused, mut without_effect) = (0, 0);
     for start in (0..image.len()).step_by(CELL) {
         let cell = &image[start..start + CELL];
         if cell.iter().all(|byte| *byte == 0) {
             continue;
         }
-        let at = start + random(&mut chance) as usize % CELL;
+        let at = start + random(&mut rng) as usize % CELL;
         let mut damaged = image.clone();
-        damaged[at] ^= 1 << (random(&mut chance) % 8);
+        damaged[at] ^= 1 << (random(&mut rng) % 8);
         let outcome = match open(&Device::holding(&damaged)) {
             Ok(store) => contents(&store).await.map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),

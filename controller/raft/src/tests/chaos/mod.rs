@@ -36,9 +36,9 @@ const WRITERS: u64 = 3;
 const READERS: u64 = 1;
 
 /// A small RNG (SplitMix64).
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub fn of(seed: u64, purpose: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ purpose.rotate_left(32))
     }
@@ -120,13 +120,13 @@ impl Group {
     }
 
     /// Simulates a power failure: flushed data survives, and so does an arbitrary part of the rest.
-    async fn crash(&self, id: u64, chance: &mut Chance) {
+    async fn crash(&self, id: u64, rng: &mut Rng) {
         let Some(running) = self.world().running.remove(&id) else { return };
         // Fail the device first, so that nothing is flushed after its image is taken.
         running.device.fail_at(0, Fault::Forever);
         self.net.close(id);
-        let mut images = running.device.after_power_failure(chance.below(u64::MAX));
-        let taken = images.swap_remove(chance.below(images.len() as u64) as usize);
+        let mut images = running.device.after_power_failure(rng.below(u64::MAX));
+        let taken = images.swap_remove(rng.below(images.len() as u64) as usize);
         running.server.abort();
         // Wait for the shutdown, and ignore its error: the disk is gone.
         let _ = running.handle.shutdown().await;
@@ -143,9 +143,9 @@ impl Group {
     }
 
     /// A random running controller.
-    fn any(&self, chance: &mut Chance) -> Option<(u64, RaftHandle)> {
+    fn any(&self, rng: &mut Rng) -> Option<(u64, RaftHandle)> {
         let world = self.world();
-        let at = chance.below(world.running.len() as u64) as usize;
+        let at = rng.below(world.running.len() as u64) as usize;
         world.running.iter().nth(at).map(|(id, running)| (*id, running.handle.clone()))
     }
 
@@ -199,11 +199,11 @@ impl Group {
 }
 
 /// Proposes writes one after another, with a short random pause after each.
-async fn write(group: Group, mut chance: Chance) {
+async fn write(group: Group, mut rng: Rng) {
     while !group.is_over() {
-        let target = if chance.below(4) == 0 { group.any(&mut chance) } else { group.leader() };
+        let target = if rng.below(4) == 0 { group.any(&mut rng) } else { group.leader() };
         let Some((_, handle)) = target else {
-            tokio::time::sleep(chance.ms(20, 200)).await;
+            tokio::time::sleep(rng.ms(20, 200)).await;
             continue;
         };
         let number = group.world().history.called();
@@ -217,14 +217,14 @@ async fn write(group: Group, mut chance: Chance) {
                 Err(_) => world.history.nothing_done(number),
             }
         }
-        tokio::time::sleep(chance.ms(20, 250)).await;
+        tokio::time::sleep(rng.ms(20, 250)).await;
     }
 }
 
 /// Confirms the leadership of random controllers, and checks their views.
-async fn read(group: Group, mut chance: Chance) {
+async fn read(group: Group, mut rng: Rng) {
     while !group.is_over() {
-        if let Some((id, handle)) = group.any(&mut chance) {
+        if let Some((id, handle)) = group.any(&mut rng) {
             let asked = group.world().history.now();
             let confirmed = handle.confirm_leadership().await;
             let view = handle.view();
@@ -238,27 +238,27 @@ async fn read(group: Group, mut chance: Chance) {
                 Err(_) => history.look(&view),
             }
         }
-        tokio::time::sleep(chance.ms(30, 300)).await;
+        tokio::time::sleep(rng.ms(30, 300)).await;
     }
 }
 
 /// Injects one temporary fault after another.
-async fn break_things(group: Group, mut chance: Chance) {
+async fn break_things(group: Group, mut rng: Rng) {
     while !group.is_over() {
-        tokio::time::sleep(chance.ms(300, 3_000)).await;
-        let lasts = chance.ms(100, 6_000);
-        let kind = chance.below(8);
+        tokio::time::sleep(rng.ms(300, 3_000)).await;
+        let lasts = rng.ms(100, 6_000);
+        let kind = rng.below(8);
         match kind {
-            0..=2 => crash_some(&group, &mut chance, lasts).await,
-            3 | 4 => cut_some(&group, &mut chance, lasts).await,
+            0..=2 => crash_some(&group, &mut rng, lasts).await,
+            3 | 4 => cut_some(&group, &mut rng, lasts).await,
             5 => {
                 group.net.set_delay_ms_max(400);
                 tokio::time::sleep(lasts).await;
                 group.net.heal();
                 count(&group, "slow");
             }
-            6 => hand_over(&group, &mut chance).await,
-            _ => change_members(&group, &mut chance).await,
+            6 => hand_over(&group, &mut rng).await,
+            _ => change_members(&group, &mut rng).await,
         }
     }
 }
@@ -268,27 +268,27 @@ fn count(group: &Group, what: &'static str) {
 }
 
 /// One, two or all controllers lose power, and restart one after another.
-async fn crash_some(group: &Group, chance: &mut Chance, lasts: Duration) {
-    let many = [1, 1, 1, 2, 9][chance.below(5) as usize];
+async fn crash_some(group: &Group, rng: &mut Rng, lasts: Duration) {
+    let many = [1, 1, 1, 2, 9][rng.below(5) as usize];
     let ids: Vec<u64> = group.world().running.keys().copied().collect();
-    let first = chance.below(ids.len() as u64) as usize;
+    let first = rng.below(ids.len() as u64) as usize;
     let chosen: Vec<u64> =
         ids.iter().cycle().skip(first).take(many.min(ids.len())).copied().collect();
     for id in &chosen {
-        group.crash(*id, chance).await;
+        group.crash(*id, rng).await;
     }
     tokio::time::sleep(lasts).await;
     for id in chosen {
         group.restart(id).await;
-        tokio::time::sleep(chance.ms(0, 500)).await;
+        tokio::time::sleep(rng.ms(0, 500)).await;
     }
 }
 
 /// Cuts one controller off from the others, in one direction or both.
-async fn cut_some(group: &Group, chance: &mut Chance, lasts: Duration) {
-    let Some((id, _)) = group.any(chance) else { return };
-    let id = group.leader().filter(|_| chance.below(2) == 0).map_or(id, |(leader, _)| leader);
-    let ways = chance.below(3);
+async fn cut_some(group: &Group, rng: &mut Rng, lasts: Duration) {
+    let Some((id, _)) = group.any(rng) else { return };
+    let id = group.leader().filter(|_| rng.below(2) == 0).map_or(id, |(leader, _)| leader);
+    let ways = rng.below(3);
     for other in 1..group.world().next_id {
         if ways != 1 {
             group.net.cut(id, other);
@@ -302,8 +302,8 @@ async fn cut_some(group: &Group, chance: &mut Chance, lasts: Duration) {
     group.net.heal();
 }
 
-async fn hand_over(group: &Group, chance: &mut Chance) {
-    let (Some((_, leader)), Some((to, _))) = (group.leader(), group.any(chance)) else { return };
+async fn hand_over(group: &Group, rng: &mut Rng) {
+    let (Some((_, leader)), Some((to, _))) = (group.leader(), group.any(rng)) else { return };
     // Failures are expected here.
     let _ = leader.transfer_leadership(to).await;
     let _ = leader.trigger_snapshot().await;
@@ -311,10 +311,10 @@ async fn hand_over(group: &Group, chance: &mut Chance) {
 }
 
 /// Adds a new controller, or removes one permanently.
-async fn change_members(group: &Group, chance: &mut Chance) {
+async fn change_members(group: &Group, rng: &mut Rng) {
     let Some((_, leader)) = group.leader() else { return };
     let voters: Vec<u64> = leader.status().voters.keys().copied().collect();
-    if voters.len() < MEMBERS_MAX && chance.below(2) == 0 {
+    if voters.len() < MEMBERS_MAX && rng.below(2) == 0 {
         let id = {
             let mut world = group.world();
             world.next_id += 1;
@@ -324,7 +324,7 @@ async fn change_members(group: &Group, chance: &mut Chance) {
         let _ = leader.add_voter(id, node(id)).await;
         count(group, "join");
     } else if voters.len() > 3 {
-        let id = voters[chance.below(voters.len() as u64) as usize];
+        let id = voters[rng.below(voters.len() as u64) as usize];
         if leader.remove_member(id).await.is_ok() {
             count(group, "leave");
         }
@@ -333,7 +333,7 @@ async fn change_members(group: &Group, chance: &mut Chance) {
 
 /// The statistics of a run.
 #[derive(Debug)]
-struct Met {
+struct RunStats {
     acknowledged: u64,
     unknown: u64,
     refused: u64,
@@ -344,7 +344,7 @@ struct Met {
 
 /// Runs one seed: `seconds` of virtual time with faults, then heals everything and checks that no acknowledged write
 /// was lost.
-fn run(seed: u64, seconds: u64) -> Met {
+fn run(seed: u64, seconds: u64) -> RunStats {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -353,17 +353,17 @@ fn run(seed: u64, seconds: u64) -> Met {
     runtime.block_on(live(seed, Duration::from_secs(seconds)))
 }
 
-async fn live(seed: u64, time: Duration) -> Met {
+async fn live(seed: u64, time: Duration) -> RunStats {
     let group = Group::new(seed);
     found(&group).await;
     let mut tasks = Vec::new();
     for lane in 0..WRITERS {
-        tasks.push(tokio::spawn(write(group.clone(), Chance::of(seed, 10 + lane))));
+        tasks.push(tokio::spawn(write(group.clone(), Rng::of(seed, 10 + lane))));
     }
     for lane in 0..READERS {
-        tasks.push(tokio::spawn(read(group.clone(), Chance::of(seed, 20 + lane))));
+        tasks.push(tokio::spawn(read(group.clone(), Rng::of(seed, 20 + lane))));
     }
-    tasks.push(tokio::spawn(break_things(group.clone(), Chance::of(seed, 2))));
+    tasks.push(tokio::spawn(break_things(group.clone(), Rng::of(seed, 2))));
     group.pass(time).await;
     group.world().over = true;
     finish(&group, tasks).await
@@ -389,7 +389,7 @@ async fn found(group: &Group) {
     let there = group.clone();
     let founding = async move {
         there.start(1, Vec::new()).await;
-        let first = there.any(&mut Chance(1)).unwrap().1;
+        let first = there.any(&mut Rng(1)).unwrap().1;
         first.initialize_single(node(1)).await.unwrap();
         first.watch_status().wait_for(|status| status.is_leader()).await.unwrap();
         for id in 2..=FOUNDERS {
@@ -401,7 +401,7 @@ async fn found(group: &Group) {
 }
 
 /// Ends all faults, waits for a leader, and checks that it has every acknowledged write.
-async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> Met {
+async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> RunStats {
     let there = group.clone();
     let ending = async move {
         for task in tasks {
@@ -427,7 +427,7 @@ async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> Met {
     let view = while_time_passes(group, "a write after all faults", ending).await;
     let mut world = group.world();
     world.history.finish(&view);
-    Met {
+    RunStats {
         acknowledged: world.history.acknowledged,
         unknown: world.history.unknown,
         refused: world.history.refused,
@@ -457,7 +457,7 @@ fn seed_after_seed() {
         if begun.elapsed().as_secs() >= seconds {
             break;
         }
-        let Met { acknowledged, unknown, refused, reads, terms, faults } = run(seed, 60);
+        let RunStats { acknowledged, unknown, refused, reads, terms, faults } = run(seed, 60);
         println!(
             "seed {seed}: {acknowledged} writes acknowledged, {refused} refused, {unknown} unknown; \
              {reads} reads, {terms} terms, faults {faults:?}"

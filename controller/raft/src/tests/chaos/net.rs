@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::Chance;
+use super::Rng;
 use crate::ConnectError;
 
 const PIPE_BYTES: usize = 64 << 10;
 /// How often a sender that is blocked by a cut checks again.
-const LOOK: Duration = Duration::from_millis(20);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Inner {
     inboxes: BTreeMap<u64, mpsc::UnboundedSender<DuplexStream>>,
@@ -24,7 +24,7 @@ struct Inner {
     lives: BTreeMap<u64, u64>,
     cut: BTreeSet<(u64, u64)>,
     delay_ms_max: u64,
-    chance: Chance,
+    rng: Rng,
 }
 
 #[derive(Clone)]
@@ -33,8 +33,8 @@ pub struct Net(Arc<Mutex<Inner>>);
 impl Net {
     pub fn new(seed: u64) -> Self {
         let (inboxes, lives, cut) = Default::default();
-        let chance = Chance::of(seed, 1);
-        Self(Arc::new(Mutex::new(Inner { inboxes, lives, cut, delay_ms_max: 2, chance })))
+        let rng = Rng::of(seed, 1);
+        Self(Arc::new(Mutex::new(Inner { inboxes, lives, cut, delay_ms_max: 2, rng })))
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -84,7 +84,7 @@ impl Net {
     fn delay(&self) -> Duration {
         let mut inner = self.inner();
         let most = inner.delay_ms_max * 1_000;
-        Duration::from_micros(inner.chance.below(most.max(1)))
+        Duration::from_micros(inner.rng.below(most.max(1)))
     }
 
     /// A gRPC channel from one controller to another.
@@ -98,7 +98,7 @@ impl Net {
 
     async fn dial(&self, from: u64, to: u64) -> io::Result<DuplexStream> {
         while self.is_cut(from, to) || self.is_cut(to, from) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
         let inbox = self.inner().inboxes.get(&to).cloned();
         let inbox = inbox.ok_or(io::ErrorKind::ConnectionRefused)?;
@@ -133,10 +133,10 @@ impl Net {
             tokio::time::sleep(self.delay()).await;
             while self.is_cut(from, to) {
                 // A connection that stays cut eventually breaks.
-                if self.inner().chance.below(100) == 0 {
+                if self.inner().rng.below(100) == 0 {
                     return;
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
             }
             let gone = self.lives(ends) != lives;
             if gone || writer.write_all(&buffer[..length]).await.is_err() {

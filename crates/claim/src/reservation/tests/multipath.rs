@@ -35,7 +35,7 @@ fn the_runner_writes_on_every_path_and_its_predecessor_on_none() {
     let earlier = ours(&old, key(7, 4));
     assert_eq!((writable(&old), writable(&new)), ([true; 2], [false; 2]));
     ours(&new, key(7, 5));
-    give_back(&old, earlier).unwrap();
+    release_if_taken(&old, earlier).unwrap();
     assert_eq!((writable(&old), writable(&new)), ([false; 2], [true; 2]));
 }
 
@@ -47,7 +47,7 @@ fn releasing_a_previously_free_lun_unregisters_all_paths() {
     let reservation = ours(&host, key(7, 4));
     host.0[0].is_down.set(false);
     assert!(register_again(&host, reservation).unwrap());
-    give_back(&host, reservation).unwrap();
+    release_if_taken(&host, reservation).unwrap();
     assert_eq!((lun.borrow().holder, lun.borrow().keys.len()), (None, 0));
 }
 

@@ -7,7 +7,7 @@ use crate::access::auth::{
     ApiToken, Auth, BuiltInRole, CustomRole, GRANTS_MAX, Grant, Permission, ROLES_MAX,
     SUBJECT_BYTES_MAX, TOKEN_MS_MAX, TOKENS_MAX, TOKENS_PER_USER_MAX,
 };
-use crate::apply::About;
+use crate::apply::EventSubject;
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
@@ -153,7 +153,9 @@ impl State {
                 token.name
             ));
         }
-        texts.into_iter().for_each(|text| self.event(at, Level::Warn, About::default(), text));
+        texts
+            .into_iter()
+            .for_each(|text| self.event(at, Level::Warn, EventSubject::default(), text));
         Outcome::Done
     }
 }

@@ -13,11 +13,11 @@ use crate::raft::DiskFault;
 use crate::scenario::{Event, Fault, Request, Resize, Rules, VmSetup};
 
 /// What may follow the time on an `at` line, for error messages.
-pub const DEEDS: &str = "bell …, power off, shut down, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
+pub const EVENT_SYNTAX: &str = "bell …, power off, shut down, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
                          fill, break, jump clock, bad network, lose answers, disarm";
 
 /// Parses an event, up to the end of the line.
-pub fn deed(words: &mut Words<'_>, known: &mut Known) -> Result<Event> {
+pub fn parse_event(words: &mut Words<'_>, known: &mut Known) -> Result<Event> {
     let event = match words.take("an event")? {
         "bell" => Event::Request(request(words, known)?),
         verb => Event::Fault(fault(verb, words, known)?),
@@ -69,7 +69,7 @@ fn fault(verb: &str, words: &mut Words<'_>, known: &Known) -> Result<Fault> {
             host(words).map(|(node, for_ms)| Fault::LoseAnswers { node, for_ms })
         }
         "disarm" => host(words).map(|(node, for_ms)| Fault::Disarm { node, for_ms }),
-        other => Err(format!("unknown event `{other}`; write one of: {DEEDS}")),
+        other => Err(format!("unknown event `{other}`; write one of: {EVENT_SYNTAX}")),
     }
 }
 

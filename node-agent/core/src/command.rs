@@ -6,7 +6,7 @@ use crate::refusal::Refusal;
 
 /// A command from the leader for one VM on this node (see `agent.proto`).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum AgentCommand {
     /// Create the VMM; nothing runs and nothing is locked.
     Prepare {
         arbiter: Arbiter,
@@ -35,7 +35,7 @@ pub enum Order {
     /// Take a point-in-time copy of the VM while it keeps running.
     Checkpoint,
     /// Revert the disks to a checkpoint.
-    BringBack,
+    Revert,
     /// Run a guest that was sealed here, under the command's higher epoch.
     ClaimBack {
         sealed_epoch: Epoch,
@@ -58,7 +58,7 @@ pub enum Order {
     RemoveState,
 }
 
-impl Order {
+impl AgentCommand {
     /// The command's name in messages, logs and failpoints.
     pub const fn word(&self) -> &'static str {
         match self {
@@ -72,7 +72,7 @@ impl Order {
             Self::LoadAhead => "load-ahead",
             Self::Seal => "seal",
             Self::Checkpoint => "checkpoint",
-            Self::BringBack => "bring-back",
+            Self::Revert => "bring-back",
             Self::ClaimBack { .. } => "claim-back",
             Self::Release => "release",
             Self::HandOver => "hand-over",
@@ -97,7 +97,7 @@ pub struct Stamped {
     pub epoch: Epoch,
     /// The boot of the host for which the command was decided.
     pub boot: BootId,
-    pub order: Order,
+    pub order: AgentCommand,
 }
 
 impl Stamped {
@@ -139,7 +139,7 @@ pub struct SealedState {
 
 impl SealedState {
     /// A sealed file as a later agent reports it, without the timings, which are not persisted.
-    pub fn told_again(file: StateFileRef) -> Self {
+    pub fn without_timings(file: StateFileRef) -> Self {
         Self { file, timings: SaveTimings::default() }
     }
 }

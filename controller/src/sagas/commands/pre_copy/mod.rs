@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Streaming};
 
-use super::{Orders, Result};
+use super::{Commands, Result};
 use crate::base::agents::{SHORT, within};
 use crate::dr::outgoing::Mirror;
 use crate::sagas::answers::{if_implemented, refused, unless_unknown_rpc};
@@ -43,7 +43,7 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pre-copy that the leader follows.
 pub struct PreCopy<'a> {
-    orders: &'a Orders,
+    commands: &'a Commands,
     load_at: Option<Attempt>,
     /// Whether the memory goes over the network, where no pieces are read.
     is_direct: bool,
@@ -64,9 +64,9 @@ pub struct PreCopy<'a> {
 type Load<'a> = Pin<Box<dyn Future<Output = Result<v1::LoadAheadReply>> + Send + 'a>>;
 
 impl<'a> PreCopy<'a> {
-    pub fn new(orders: &'a Orders, load_at: Option<Attempt>, progress: &'a Progress) -> Self {
+    pub fn new(commands: &'a Commands, load_at: Option<Attempt>, progress: &'a Progress) -> Self {
         Self {
-            orders,
+            commands,
             load_at,
             is_direct: false,
             progress,
@@ -85,15 +85,15 @@ impl<'a> PreCopy<'a> {
     pub async fn follow(mut self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
         let plain = (Measures::new(), None);
         if let Some(attempt) = self.load_at
-            && !self.orders.can_load_ahead(attempt).await?
+            && !self.commands.can_prefetch(attempt).await?
         {
             return Ok(plain);
         }
-        let request = self.orders.pre_copy_request(source, self.load_at.is_some())?;
-        let Some(mut stream) = self.orders.start_pre_copy(source, request).await? else {
+        let request = self.commands.pre_copy_request(source, self.load_at.is_some())?;
+        let Some(mut stream) = self.commands.start_pre_copy(source, request).await? else {
             return Ok(plain);
         };
-        let acknowledging = acknowledge(self.orders, source, self.read.subscribe());
+        let acknowledging = acknowledge(self.commands, source, self.read.subscribe());
         let load_at = self.load_at;
         tokio::select! {
             ready = self.until_ready(&mut stream) => ready?,
@@ -109,7 +109,7 @@ impl<'a> PreCopy<'a> {
             if load.is_none() {
                 load = self.next_load();
             }
-            let in_time = timeout_at(self.until(), self.hear(stream, &mut load));
+            let in_time = timeout_at(self.until(), self.next_message(stream, &mut load));
             match in_time.await {
                 Ok(heard) => heard?,
                 Err(_) if self.ready_at.is_some() => return Err(no_answer(LAG_MAX)),
@@ -138,7 +138,7 @@ impl<'a> PreCopy<'a> {
     }
 
     /// Waits for the next message from the source or reply from the destination.
-    async fn hear(
+    async fn next_message(
         &mut self,
         stream: &mut Streaming<v1::PreCopyProgress>,
         load: &mut Option<Load<'a>>,
@@ -186,7 +186,7 @@ impl<'a> PreCopy<'a> {
             return Err(no_answer(HOLD_MAX));
         }
         self.last = message;
-        self.orders.report(self.progress, self.measures());
+        self.commands.report(self.progress, self.measures());
         match self.last.phase.as_str() {
             "copying" => {}
             "ready" => self.ready_at = self.ready_at.or(Some(Instant::now())),
@@ -208,8 +208,8 @@ impl<'a> PreCopy<'a> {
         self.asked_at = Some(Instant::now());
         let pieces = self.waiting.drain(..count).collect();
         let request = request(self.last.clone(), pieces);
-        let orders = self.orders;
-        Some(Box::pin(async move { orders.load_ahead(attempt, request).await }))
+        let commands = self.commands;
+        Some(Box::pin(async move { commands.load_ahead(attempt, request).await }))
     }
 
     fn measures(&self) -> Measures {
@@ -236,11 +236,15 @@ fn no_answer(waited: Duration) -> Failure {
 }
 
 /// Tells the source how many pieces the destination has read, concurrently with the reads, until that fails.
-async fn acknowledge(orders: &Orders, source: &Runner, mut read: watch::Receiver<u64>) -> Failure {
+async fn acknowledge(
+    commands: &Commands,
+    source: &Runner,
+    mut read: watch::Receiver<u64>,
+) -> Failure {
     read.mark_changed();
     while read.changed().await.is_ok() {
         let pieces = *read.borrow_and_update();
-        if let Err(failure) = orders.acknowledge(source, pieces).await {
+        if let Err(failure) = commands.acknowledge(source, pieces).await {
             return failure;
         }
     }
@@ -263,7 +267,7 @@ enum Reader {
 impl Tail {
     /// Has the pieces prefetched until the stream ends. This is only an optimisation: a piece that fails is read from
     /// the sealed file.
-    pub async fn follow(mut self, orders: &Orders) {
+    pub async fn follow(mut self, commands: &Commands) {
         while let Ok(Some(mut message)) = self.stream.message().await {
             let mut pieces = std::mem::take(&mut message.pieces);
             // The pieces of one command are read concurrently, so batch all that have arrived.
@@ -276,7 +280,7 @@ impl Tail {
             match &self.reader {
                 Reader::Site(mirror) => mirror.tell(&message, pieces),
                 Reader::Node(attempt) => {
-                    if orders.load_ahead(*attempt, request(message, pieces)).await.is_err() {
+                    if commands.load_ahead(*attempt, request(message, pieces)).await.is_err() {
                         return;
                     }
                 }
@@ -290,9 +294,9 @@ fn request(about: v1::PreCopyProgress, pieces: Vec<MemoryPiece>) -> v1::LoadPiec
     v1::LoadPiecesRequest { order: None, path, epoch, generation, pieces }
 }
 
-impl Orders {
+impl Commands {
     /// Whether the attempt supports prefetching; an older agent does not.
-    async fn can_load_ahead(&self, attempt: Attempt) -> Result<bool> {
+    async fn can_prefetch(&self, attempt: Attempt) -> Result<bool> {
         let order = self.order(attempt.node, attempt.epoch)?;
         let request = v1::LoadPiecesRequest { order, ..Default::default() };
         let reply = self.agent(attempt.node)?.load_ahead(within(PREFETCH_TIMEOUT, request)).await;

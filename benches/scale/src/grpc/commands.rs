@@ -26,13 +26,13 @@ pub struct Host {
 }
 
 /// What an order is about, checked as an agent checks it.
-struct About {
+struct CommandTarget {
     vm: VmId,
     epoch: Epoch,
 }
 
 impl Host {
-    async fn about(&self, order: Option<v1::Order>) -> Result<About, Status> {
+    async fn about(&self, order: Option<v1::Order>) -> Result<CommandTarget, Status> {
         if self.dark.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
@@ -40,13 +40,13 @@ impl Host {
         if order.boot_id != self.node.boot_id.to_string() {
             return Err(Status::unavailable("the command is for another boot"));
         }
-        let highest = self.node.terms.hear(order.term);
+        let highest = self.node.terms.record_term(order.term);
         if highest.map_err(|error| Status::internal(error.to_string()))? > order.term {
             return Err(Status::failed_precondition("the leader is deposed"));
         }
         let vm = order.vm_id.parse();
         let vm = vm.map_err(|_| Status::invalid_argument("vm_id is not a UUID"))?;
-        Ok(About { vm, epoch: Epoch(order.epoch) })
+        Ok(CommandTarget { vm, epoch: Epoch(order.epoch) })
     }
 
     /// What the next report says; a change is reported at once, as a real agent does.
@@ -80,7 +80,7 @@ impl Agent for Host {
     }
 
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Answered<v1::PrepareReply> {
-        let About { vm, epoch } = self.about(request.into_inner().order).await?;
+        let CommandTarget { vm, epoch } = self.about(request.into_inner().order).await?;
         self.post(vm, epoch, VmState::Starting);
         Ok(Response::new(v1::PrepareReply::default()))
     }
@@ -89,22 +89,22 @@ impl Agent for Host {
         &self,
         request: Request<v1::TakeOverRequest>,
     ) -> Answered<v1::TakeOverReply> {
-        let About { vm, epoch } = self.about(request.into_inner().order).await?;
+        let CommandTarget { vm, epoch } = self.about(request.into_inner().order).await?;
         let taken = self.claims.take(vm, epoch, self.node.id);
         let (held, holder) = (taken.is_ok(), taken.err().unwrap_or_default());
         Ok(Response::new(v1::TakeOverReply { held, holder, ..Default::default() }))
     }
 
     async fn activate(&self, request: Request<v1::ActivateRequest>) -> Answered<v1::ActivateReply> {
-        let About { vm, epoch } = self.about(request.into_inner().order).await?;
+        let CommandTarget { vm, epoch } = self.about(request.into_inner().order).await?;
         self.claims.run(vm, epoch, self.node.id)?;
         self.post(vm, epoch, VmState::Running);
         Ok(Response::new(v1::ActivateReply { timings: None }))
     }
 
     async fn release(&self, request: Request<v1::ReleaseRequest>) -> Answered<v1::ReleaseReply> {
-        let About { vm, epoch } = self.about(request.into_inner().order).await?;
-        self.claims.let_go(vm, epoch, self.node.id);
+        let CommandTarget { vm, epoch } = self.about(request.into_inner().order).await?;
+        self.claims.record_exit(vm, epoch, self.node.id);
         self.node.status_cache.post(vm, None);
         let boot_id = self.node.boot_id.to_string();
         Ok(Response::new(v1::ReleaseReply { boot_id, reason: "stopped".into() }))

@@ -13,7 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::{Handover, StateFileRef, TaskId};
 use tokio::time::sleep;
 
-use super::{Orders, Result, SEAL};
+use super::{Commands, Result, SEAL};
 use crate::base::agents::{SHORT, within};
 use crate::sagas::answers::{refused, unless_unknown_rpc};
 
@@ -21,13 +21,13 @@ use crate::sagas::answers::{refused, unless_unknown_rpc};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Follows a checkpoint until all its files are complete.
-pub async fn take(orders: &Orders, runner: &Runner, progress: &Progress) -> Result<StepEvent> {
+pub async fn take(commands: &Commands, runner: &Runner, progress: &Progress) -> Result<StepEvent> {
     loop {
-        let reply = orders.order_checkpoint(runner).await?;
+        let reply = commands.request_checkpoint(runner).await?;
         let disks = reply.disks.unwrap_or_default();
-        orders.report(progress, copied(disks));
+        commands.report(progress, copied(disks));
         if disks.done {
-            let (file, bytes) = (orders.kept_file(runner, reply.file)?, reply.bytes);
+            let (file, bytes) = (commands.kept_file(runner, reply.file)?, reply.bytes);
             let timings = reply.timings.unwrap_or_default();
             let outage = timings.stop_us + timings.save_us + timings.seal_us + reply.keep_us;
             let mut measures = copied(disks);
@@ -45,20 +45,20 @@ pub async fn take(orders: &Orders, runner: &Runner, progress: &Progress) -> Resu
 }
 
 /// Polls an attempt that holds the locks until its disks are reverted.
-pub async fn bring_back(
-    orders: &Orders,
+pub async fn revert_disks(
+    commands: &Commands,
     attempt: Attempt,
     (checkpoint, file): (TaskId, &StateFileRef),
     progress: &Progress,
 ) -> Result<StepEvent> {
     loop {
-        let disks = match orders.order_bring_back(attempt, checkpoint, file).await {
+        let disks = match commands.request_revert(attempt, checkpoint, file).await {
             Err(Failure::Refused { error, retry: retry @ Retry::Never }) => {
                 return Ok(StepEvent::NotBroughtBack { error, retry });
             }
             answer => answer?,
         };
-        orders.report(progress, copied(disks));
+        commands.report(progress, copied(disks));
         if disks.done {
             return Ok(StepEvent::BroughtBack);
         }
@@ -71,9 +71,9 @@ fn copied(disks: v1::CopyProgress) -> Measures {
     Measures::from([("disk_bytes".into(), copied_bytes), ("disk_total_bytes".into(), total_bytes)])
 }
 
-impl Orders {
+impl Commands {
     /// Starts the checkpoint of this task, or queries its progress.
-    async fn order_checkpoint(&self, runner: &Runner) -> Result<v1::CheckpointReply> {
+    async fn request_checkpoint(&self, runner: &Runner) -> Result<v1::CheckpointReply> {
         let request = v1::CheckpointVmRequest {
             order: self.order(runner.node, runner.epoch)?,
             storage: self.storage(),
@@ -95,7 +95,7 @@ impl Orders {
     }
 
     /// Starts reverting the disks to the checkpoint of a task, or queries the progress.
-    async fn order_bring_back(
+    async fn request_revert(
         &self,
         attempt: Attempt,
         checkpoint: TaskId,

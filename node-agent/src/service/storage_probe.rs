@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use bellwether_claim::trial::{self, Sight, Trial, trial_path};
+use bellwether_claim::storage_probe::{self, ProbeFile, ProbeFileState, probe_path};
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use futures::Stream;
@@ -32,7 +32,7 @@ impl TryFrom<v1::TrialRequest> for Place {
         let id = Uuid::parse_str(&request.trial)
             .map_err(|error| Status::invalid_argument(format!("`trial`: {error}")))?;
         let storage = PathBuf::from(request.storage);
-        Ok(Self { file: trial_path(&storage, id), storage, remove: request.remove })
+        Ok(Self { file: probe_path(&storage, id), storage, remove: request.remove })
     }
 }
 
@@ -45,8 +45,8 @@ pub async fn hold(
     let begun = Instant::now();
     let word = Uuid::new_v4();
     let held = on_storage(place, cluster, move |place| {
-        trial::sweep(&place.storage, SystemTime::now())?;
-        Trial::begin(&place.file, word)
+        storage_probe::sweep(&place.storage, SystemTime::now())?;
+        ProbeFile::begin(&place.file, word)
     })
     .await?;
     let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -64,16 +64,19 @@ pub async fn hold(
     }))
 }
 
-pub async fn look(request: v1::TrialRequest, cluster: ClusterId) -> Result<v1::TrialSight, Status> {
+pub async fn read_probe(
+    request: v1::TrialRequest,
+    cluster: ClusterId,
+) -> Result<v1::TrialSight, Status> {
     let place = Place::try_from(request)?;
     let seen = on_storage(place, cluster, |place| {
-        let seen = trial::look(&place.file)?;
+        let seen = storage_probe::read_probe(&place.file)?;
         if place.remove {
             std::fs::remove_file(&place.file)?;
         }
         Ok(seen)
     });
-    let Sight { word, locked } = seen.await?;
+    let ProbeFileState { word, locked } = seen.await?;
     Ok(v1::TrialSight { word: word.to_string(), locked, wall_ms: clock::wall_ms() })
 }
 

@@ -23,7 +23,7 @@ use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState, VmmReason};
 
 use super::hardware::{actual_spec, moved_spec, open_move};
 use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};
-use super::{EPOCH_MARGIN, RecoveryChange, Verdict};
+use super::{EPOCH_MARGIN, ReconstructedVm, RecoveryChange};
 use crate::command::Change;
 use crate::dr::Role;
 use crate::state::{Desired, Place, Runner, State, Vm};
@@ -126,7 +126,7 @@ impl<'a> Evidence<'a> {
         Self { state, survey, id, traces, seen, claim }
     }
 
-    fn judge(&self, vm: &Vm) -> Verdict {
+    fn judge(&self, vm: &Vm) -> ReconstructedVm {
         let vmm = self.last_vmm();
         let (place, desired, news) = vmm
             .map(|(runner, it)| self.by_vmm(vm, runner, it))
@@ -148,7 +148,7 @@ impl<'a> Evidence<'a> {
         let seen = [Some(vm.epoch), self.traces.highest, self.claim.map(|it| it.by.epoch)];
         let highest = seen.into_iter().flatten().max().unwrap_or(vm.epoch);
         let of_vm = (self.id, TaskId(0))..=(self.id, TaskId(u64::MAX));
-        Verdict {
+        ReconstructedVm {
             vm: self.id,
             epoch: Epoch(highest.0.saturating_add(EPOCH_MARGIN)),
             place,
@@ -178,18 +178,18 @@ impl<'a> Evidence<'a> {
 
     /// The verdict for a VM whose runner's node was surveyed after the recovery had ended. The failover then reinstates
     /// the runner.
-    fn judge_late(&self, vm: &Vm) -> Option<Verdict> {
+    fn judge_late(&self, vm: &Vm) -> Option<ReconstructedVm> {
         let (runner, _) = self.last_vmm()?;
         let place = Place::Revoked(runner.clone());
-        (vm.place == place).then(|| Verdict { place, epoch: vm.epoch, ..self.judge(vm) })
+        (vm.place == place).then(|| ReconstructedVm { place, epoch: vm.epoch, ..self.judge(vm) })
     }
 
     /// The verdict for a VM that was created in the lost part of the log.
-    fn adopt(&self) -> Option<Verdict> {
+    fn adopt(&self) -> Option<ReconstructedVm> {
         let spec = self.last_vmm()?.1.spec.clone().filter(|spec| spec.validate().is_ok())?;
         let vm = Vm::new(self.id, spec.clone(), Default::default(), 0);
         let note = "was not recorded, and is adopted with default rules and no pool".to_owned();
-        Some(Verdict { spec: Some(spec), note, ..self.judge(&vm) })
+        Some(ReconstructedVm { spec: Some(spec), note, ..self.judge(&vm) })
     }
 
     /// The VMM that has the VM's memory, unless it has been superseded or has given the VM up.
@@ -340,7 +340,7 @@ fn saved_unless_running(vm: &Vm) -> Desired {
     if vm.desired == Desired::Running { Desired::Running } else { Desired::Saved }
 }
 
-fn summary(state: &State, survey: &Survey, verdicts: &[Verdict]) -> String {
+fn summary(state: &State, survey: &Survey, verdicts: &[ReconstructedVm]) -> String {
     let count = |test: fn(&Place) -> bool| verdicts.iter().filter(|it| test(&it.place)).count();
     let mut text = format!(
         "VMs running: {}, saved: {}, stopped: {}, waiting for their node or a fence proof: {}",

@@ -37,14 +37,14 @@ impl Pace {
 type Outcome<T> = OnceLock<io::Result<T>>;
 
 /// A background copy. Dropping it cancels the copy and waits for its thread.
-pub struct Beside<T> {
+pub struct BackgroundCopy<T> {
     pace: Arc<Pace>,
     outcome: Arc<Outcome<T>>,
     thread: Option<JoinHandle<()>>,
     of_bytes: u64,
 }
 
-impl<T: Send + Sync + 'static> Beside<T> {
+impl<T: Send + Sync + 'static> BackgroundCopy<T> {
     pub fn start(
         of_bytes: u64,
         rate_bytes_per_s: Option<u64>,
@@ -81,7 +81,7 @@ impl<T: Send + Sync + 'static> Beside<T> {
     }
 }
 
-impl<T> Drop for Beside<T> {
+impl<T> Drop for BackgroundCopy<T> {
     fn drop(&mut self) {
         self.pace.stop.set();
         if let Some(thread) = self.thread.take() {

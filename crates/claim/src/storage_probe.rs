@@ -24,26 +24,26 @@ const PREFIX: &str = "trial-";
 const STALE_AGE: Duration = Duration::from_secs(3600);
 
 /// The path of a probe file: next to the claims, on the same mount.
-pub fn trial_path(storage: &Path, trial: Uuid) -> PathBuf {
+pub fn probe_path(storage: &Path, trial: Uuid) -> PathBuf {
     storage.join("claims").join(format!("{PREFIX}{trial}"))
 }
 
 /// A probe file that is locked until this is dropped or the process exits. The file remains for other hosts to
 /// check, and the last of them removes it.
 #[derive(Debug)]
-pub struct Trial {
+pub struct ProbeFile {
     _locked: File,
 }
 
 /// The content and lock state of a probe file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sight {
+pub struct ProbeFileState {
     pub word: Uuid,
     /// Another open file holds the lock.
     pub locked: bool,
 }
 
-impl Trial {
+impl ProbeFile {
     /// Creates the file, writes `word` to it, syncs it and locks it.
     ///
     /// # Errors
@@ -61,12 +61,12 @@ impl Trial {
 }
 
 /// Reads a probe file, and briefly tests its lock.
-pub fn look(path: &Path) -> io::Result<Sight> {
+pub fn read_probe(path: &Path) -> io::Result<ProbeFileState> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let locked = !ofd::try_lock(&file, Mode::Write)?;
     let mut word = [0; 16];
     file.read_exact_at(&mut word, 0)?;
-    Ok(Sight { word: Uuid::from_bytes(word), locked })
+    Ok(ProbeFileState { word: Uuid::from_bytes(word), locked })
 }
 
 /// Removes the probe files of hosts that died during a probe. Failure to remove one is ignored: it occupies only
@@ -98,12 +98,12 @@ mod tests {
     fn probe_file_shows_its_token_and_is_locked_until_dropped() {
         let storage = tempfile::tempdir().unwrap();
         fs::create_dir(storage.path().join("claims")).unwrap();
-        let (path, word) = (trial_path(storage.path(), Uuid::from_u128(1)), Uuid::from_u128(7));
-        let trial = Trial::begin(&path, word).unwrap();
-        assert_eq!(look(&path).unwrap(), Sight { word, locked: true });
-        assert!(Trial::begin(&path, word).is_err(), "a probe must not reuse a file");
+        let (path, word) = (probe_path(storage.path(), Uuid::from_u128(1)), Uuid::from_u128(7));
+        let trial = ProbeFile::begin(&path, word).unwrap();
+        assert_eq!(read_probe(&path).unwrap(), ProbeFileState { word, locked: true });
+        assert!(ProbeFile::begin(&path, word).is_err(), "a probe must not reuse a file");
         drop(trial);
-        assert_eq!(look(&path).unwrap(), Sight { word, locked: false });
+        assert_eq!(read_probe(&path).unwrap(), ProbeFileState { word, locked: false });
     }
 
     #[test]
@@ -111,8 +111,8 @@ mod tests {
         let storage = tempfile::tempdir().unwrap();
         let claims = storage.path().join("claims");
         fs::create_dir(&claims).unwrap();
-        let path = trial_path(storage.path(), Uuid::from_u128(1));
-        drop(Trial::begin(&path, Uuid::nil()).unwrap());
+        let path = probe_path(storage.path(), Uuid::from_u128(1));
+        drop(ProbeFile::begin(&path, Uuid::nil()).unwrap());
         fs::write(claims.join("vm.claim"), b"").unwrap();
         sweep(storage.path(), SystemTime::now()).unwrap();
         assert!(path.exists());

@@ -11,7 +11,7 @@ use bellwether_proto::v1;
 use bellwether_types::{Mac, MacError};
 use tokio::time::{Instant, sleep};
 
-use super::{Orders, Result};
+use super::{Commands, Result};
 use crate::base::agents::{SHORT, within};
 use crate::network::nodes;
 use crate::sagas::answers::unless_unknown_rpc;
@@ -23,21 +23,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Hotplugs the pending changes if `ask` is set, and then queries the devices. That last reply decides, whichever
 /// leader requested the changes. The query also withdraws the removals that the guest has not completed.
-pub async fn plug(orders: &Orders, runner: &Runner, ask: bool) -> Result<StepEvent> {
-    let problems = if ask { change(orders, runner).await? } else { Vec::new() };
-    let told = order(orders, runner, false).await?;
+pub async fn plug(commands: &Commands, runner: &Runner, ask: bool) -> Result<StepEvent> {
+    let problems = if ask { change(commands, runner).await? } else { Vec::new() };
+    let told = order(commands, runner, false).await?;
     let has = read(told).map_err(|error| Failure::Unknown(error.to_string()))?;
     Ok(StepEvent::Plugged { has, problems })
 }
 
 /// Repeats the hotplug request until the guest has released the devices or timed out. Returns the problems.
-async fn change(orders: &Orders, runner: &Runner) -> Result<Vec<String>> {
-    if let Err(problem) = nodes::prepare_for(&orders.controller, runner.node, orders.vm()?).await {
+async fn change(commands: &Commands, runner: &Runner) -> Result<Vec<String>> {
+    if let Err(problem) =
+        nodes::prepare_for(&commands.controller, runner.node, commands.vm()?).await
+    {
         return Ok(vec![problem]);
     }
     let until = Instant::now() + EJECT_MAX;
     loop {
-        let v1::PlugReply { waits, mut problems, .. } = match order(orders, runner, true).await {
+        let v1::PlugReply { waits, mut problems, .. } = match order(commands, runner, true).await {
             Err(Failure::Refused { error, .. }) => return Ok(vec![error]),
             reply => reply?,
         };
@@ -54,14 +56,14 @@ async fn change(orders: &Orders, runner: &Runner) -> Result<Vec<String>> {
 }
 
 /// Requests the pending changes from the runner or, without `ask`, only queries its devices.
-async fn order(orders: &Orders, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
-    let order = orders.order(runner.node, runner.epoch)?;
+async fn order(commands: &Commands, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
+    let order = commands.order(runner.node, runner.epoch)?;
     let wanted = match ask {
-        true => Some((&orders.vm()?.to_plug().spec).into()),
+        true => Some((&commands.vm()?.to_plug().spec).into()),
         false => None,
     };
     let request = within(SHORT, v1::PlugVmRequest { order, wanted });
-    let reply = orders.agent(runner.node)?.plug_vm(request).await.map_err(unless_unknown_rpc)?;
+    let reply = commands.agent(runner.node)?.plug_vm(request).await.map_err(unless_unknown_rpc)?;
     Ok(reply.into_inner())
 }
 

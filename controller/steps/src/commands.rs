@@ -13,25 +13,25 @@ use bellwether_core::{Attempt, Place, Runner, StepEvent, Task, TaskKind, Vm};
 use bellwether_types::{Epoch, FencingMethod, NodeId, PausePromise, StateFileRef, TaskId};
 use futures::future::join;
 
-use crate::io::no_such_order;
+use crate::io::unsupported_command;
 use crate::{Agents, Leader, Locks, Progress, Result};
 
 /// The pause before the source of a migration over the network is asked again to release the VM.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The agent commands of one step of a task.
-pub struct Orders<'a, L: Leader> {
+pub struct Commands<'a, L: Leader> {
     leader: &'a L,
     task: &'a Task,
     pub agents: L::Agents,
 }
 
-impl<'a, L: Leader> Orders<'a, L> {
+impl<'a, L: Leader> Commands<'a, L> {
     pub fn new(leader: &'a L, task: &'a Task) -> Self {
         Self { leader, task, agents: leader.agents(task) }
     }
 
-    pub async fn give(&self, action: Action, progress: &Progress) -> Result<StepEvent> {
+    pub async fn execute_action(&self, action: Action, progress: &Progress) -> Result<StepEvent> {
         match action {
             Action::Prepare(attempt) => self.prepare(attempt).await,
             Action::TakeOver(attempt) => self.take_over(attempt).await,
@@ -58,8 +58,8 @@ impl<'a, L: Leader> Orders<'a, L> {
                 self.sweep(runner.node, Epoch(0)).await;
                 self.agents.checkpoint(&runner, progress).await
             }
-            Action::BringBack { attempt, checkpoint, file } => {
-                self.bring_back(attempt, (checkpoint, &file), progress).await
+            Action::Revert { attempt, checkpoint, file } => {
+                self.revert_disks(attempt, (checkpoint, &file), progress).await
             }
             Action::MoveDisk { runner, disk, verb } => {
                 self.agents.move_disk(&runner, (&disk, verb), progress).await
@@ -68,7 +68,7 @@ impl<'a, L: Leader> Orders<'a, L> {
             Action::Wait { .. }
             | Action::Advance(_)
             | Action::PreCopy { .. }
-            | Action::Seal { .. } => no_such_order(),
+            | Action::Seal { .. } => unsupported_command(),
         }
     }
 
@@ -135,7 +135,7 @@ impl<'a, L: Leader> Orders<'a, L> {
     }
 
     /// Reverts the disks to a checkpoint. The attempt writes to no disk unless it holds the locks.
-    async fn bring_back(
+    async fn revert_disks(
         &self,
         attempt: Attempt,
         checkpoint: (TaskId, &StateFileRef),
@@ -145,7 +145,7 @@ impl<'a, L: Leader> Orders<'a, L> {
             let error = format!("the VM's locks are held ({holder})");
             return Ok(StepEvent::NotBroughtBack { error, retry: Retry::OtherNode });
         }
-        self.agents.bring_back(attempt, checkpoint, progress).await
+        self.agents.revert_disks(attempt, checkpoint, progress).await
     }
 
     /// Releases the source and starts the attempt concurrently: the attempt waits for the locks.

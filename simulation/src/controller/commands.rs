@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::rc::Rc;
 
-use bellwether_agent_core::{Answer, Order as What, Stamped};
+use bellwether_agent_core::{AgentCommand as What, Answer, Stamped};
 use bellwether_controller_steps::{Agents, Locks, Progress, Result, Sealed};
 use bellwether_core::fencing::shut_out::Terms;
 use bellwether_core::saga::answer::{self, Failure, Kind};
@@ -20,13 +20,13 @@ use super::lead::Leadership;
 use super::{Controller, This};
 use crate::kernel::{MS, Nanos, SECOND};
 use crate::net::Address;
-use crate::wire::{Code, Details, Order, OrderReply, Request, Response, Status, disk_of};
+use crate::wire::{AgentCommand, Code, CommandReply, Details, Request, Response, Status, disk_of};
 
 pub const SHORT: Nanos = 15 * SECOND;
 const SEAL: Nanos = 600 * SECOND;
 
 /// Sends commands on behalf of one task.
-pub struct Orders {
+pub struct Commands {
     controller: This,
     term: u64,
     task: TaskId,
@@ -36,7 +36,7 @@ pub struct Orders {
     vm: Option<Vm>,
 }
 
-impl Agents for Orders {
+impl Agents for Commands {
     type Tail = ();
 
     fn vm(&self) -> Result<&Vm> {
@@ -55,8 +55,8 @@ impl Agents for Orders {
         let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
         Ok(match self.ask(attempt, What::TakeOver, details).await? {
             // The modelled takeover does not watch the claim, so no holder is taken for dead.
-            OrderReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
-            OrderReply::Answer(Answer::TakenOver { handover, predecessor }) => {
+            CommandReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
+            CommandReply::Answer(Answer::TakenOver { handover, predecessor }) => {
                 let file = |it| state_file::handed_over(Path::new(""), self.vm_id, &it);
                 Locks::Held { handover: handover.map(file), predecessor }
             }
@@ -77,7 +77,8 @@ impl Agents for Orders {
         let may_give_up = self.vm()?.rules.pre_copy == PreCopy::GiveUp;
         let to = load_at.filter(|_| self.via == Via::Network);
         let details = Details::PreCopy { may_give_up, to };
-        let OrderReply::Copied(copied) = self.ask(of(source), What::PreCopy, details).await? else {
+        let CommandReply::Copied(copied) = self.ask(of(source), What::PreCopy, details).await?
+        else {
             return Ok((Measures::new(), None));
         };
         let measures = Measures::from([
@@ -102,7 +103,7 @@ impl Agents for Orders {
 
     async fn seal(&self, source: &Runner, _: Option<()>) -> Result<Sealed> {
         match self.ask(of(source), What::Seal, Details::Seal).await? {
-            OrderReply::Answer(Answer::Sealed(sealed)) => {
+            CommandReply::Answer(Answer::Sealed(sealed)) => {
                 Ok(Sealed { file: sealed.file, measures: Measures::new() })
             }
             _ => Err(Failure::Unknown("the answer has no file".into())),
@@ -120,7 +121,7 @@ impl Agents for Orders {
         let paused = file.is_some() && self.vm()?.stays_paused();
         let details = Details::Activate { wait_ms, paused };
         let what = What::Activate { hash: file.map(|file| file.hash) };
-        match self.give(attempt, what, details).await {
+        match self.send_command(attempt, what, details).await {
             Ok(_) => Ok(StepEvent::Activated { measures: Measures::new() }),
             Err(status) => self.uncertain(status),
         }
@@ -133,7 +134,7 @@ impl Agents for Orders {
         file: &StateFileRef,
     ) -> Result<StepEvent> {
         let details = Details::ClaimBack { file: file.clone() };
-        match self.give(source, What::ClaimBack { sealed_epoch: sealed }, details).await {
+        match self.send_command(source, What::ClaimBack { sealed_epoch: sealed }, details).await {
             Ok(_) => Ok(StepEvent::ClaimedBack { measures: Measures::new() }),
             Err(status) => self.uncertain(status),
         }
@@ -141,7 +142,7 @@ impl Agents for Orders {
 
     async fn release(&self, attempt: Attempt) -> Result<StepEvent> {
         match self.ask(attempt, What::Release, Details::Plain).await? {
-            OrderReply::Released { reason, boot_id } => {
+            CommandReply::Released { reason, boot_id } => {
                 let proof = FenceProof::Released { node: attempt.node, boot_id };
                 Ok(StepEvent::Released { proof, reason })
             }
@@ -163,7 +164,7 @@ impl Agents for Orders {
         let details = Details::MoveDisk { to, verb };
         loop {
             match (self.ask(of(runner), What::Adjust, details.clone()).await?, verb) {
-                (OrderReply::DiskReady, _) => {
+                (CommandReply::DiskReady, _) => {
                     return Ok(StepEvent::DiskCopied { bytes: crate::provisioning::VOLUME_BYTES });
                 }
                 (_, MoveVerb::Switch | MoveVerb::Abort) => return Ok(StepEvent::DiskSettled),
@@ -197,7 +198,7 @@ fn of(runner: &Runner) -> Attempt {
     Attempt { node: runner.node, epoch: runner.epoch }
 }
 
-impl Orders {
+impl Commands {
     pub fn new(leadership: &Leadership, task: &Task) -> Self {
         let Leadership { this, term } = leadership;
         let vm = this.state().vms.get(&task.vm).cloned();
@@ -212,16 +213,22 @@ impl Orders {
         }
     }
 
-    async fn give(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply, Status> {
+    async fn send_command(
+        &self,
+        to: Attempt,
+        what: What,
+        details: Details,
+    ) -> Result<CommandReply, Status> {
         let at_most = if matches!(what, What::PreCopy | What::Seal) { SEAL } else { SHORT };
         let (term, task, boot) = (self.term, self.task.0, self.controller.boot_of(to.node));
         let stamped = Stamped { term, task, epoch: to.epoch, boot, order: what };
-        send(&self.controller, to.node, Order { vm: self.vm_id, stamped, details }, at_most).await
+        send(&self.controller, to.node, AgentCommand { vm: self.vm_id, stamped, details }, at_most)
+            .await
     }
 
     /// Sends a command that cannot start a guest.
-    async fn ask(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply> {
-        self.give(to, what, details).await.map_err(|status| self.failure(status))
+    async fn ask(&self, to: Attempt, what: What, details: Details) -> Result<CommandReply> {
+        self.send_command(to, what, details).await.map_err(|status| self.failure(status))
     }
 
     fn read(&self, status: &Status) -> (Kind, String) {
@@ -251,9 +258,9 @@ impl Orders {
 pub async fn send(
     controller: &Controller,
     node: NodeId,
-    order: Order,
+    order: AgentCommand,
     at_most: Nanos,
-) -> Result<OrderReply, Status> {
+) -> Result<CommandReply, Status> {
     let request = Request::Order(Box::new(order));
     let net = controller.world.net.clone();
     match net.call(controller.host(), Address::Agent(node), request, at_most).await {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bellwether_core::command::Change;
 use bellwether_core::fencing::power::{
-    PowerSwitch as Known, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
+    FenceDeviceStatus, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
 };
 use bellwether_core::state::Node;
 use bellwether_types::{BootId, NodeId};
@@ -13,7 +13,7 @@ use bellwether_types::{BootId, NodeId};
 use super::This;
 use crate::faults;
 use crate::kernel::{HostId, MS, Nanos, SECOND};
-use crate::scenario::PowerSwitch;
+use crate::scenario::FenceDeviceBehaviour;
 use crate::world::Shared;
 
 /// The name of the simulated fence agent.
@@ -34,14 +34,14 @@ pub fn learn(this: &This) {
             continue;
         }
         this.note(|observed| {
-            observed.switches.insert(node, Known::new(DEVICE.to_owned()));
+            observed.fence_devices.insert(node, FenceDeviceStatus::new(DEVICE.to_owned()));
         });
         let there = Rc::clone(this);
         this.world.kernel.spawn(this.process, async move {
             let word = Switch::of(&there, node).status().await;
             let is_online = there.state().nodes.get(&node).is_some_and(Node::is_online);
             there.note_switch(node, |switch| {
-                switch.hear_test(there.now_ms(), word, is_online);
+                switch.record_test(there.now_ms(), word, is_online);
             });
         });
     }
@@ -79,9 +79,9 @@ async fn switch_off(this: This, node: NodeId, boot_id: BootId) {
 }
 
 impl super::Controller {
-    fn note_switch(&self, node: NodeId, change: impl FnOnce(&mut Known)) {
+    fn note_switch(&self, node: NodeId, change: impl FnOnce(&mut FenceDeviceStatus)) {
         self.note(|observed| {
-            if let Some(switch) = observed.switches.get_mut(&node) {
+            if let Some(switch) = observed.fence_devices.get_mut(&node) {
                 change(switch);
             }
         });
@@ -91,7 +91,7 @@ impl super::Controller {
         let now = self.now_ms();
         let is_online = self.state().nodes.get(&node).is_some_and(Node::is_online);
         self.note_switch(node, |switch| {
-            switch.hear(now, word, is_online);
+            switch.record_report(now, word, is_online);
         });
     }
 }
@@ -101,7 +101,7 @@ struct Switch {
     world: Shared,
     asker: HostId,
     node: NodeId,
-    kind: Option<PowerSwitch>,
+    kind: Option<FenceDeviceBehaviour>,
 }
 
 impl Switch {
@@ -111,13 +111,13 @@ impl Switch {
     }
 
     async fn takes(&self, low: Nanos, high: Nanos) {
-        let duration = self.world.chance.borrow_mut().within(low, high);
+        let duration = self.world.shared_rng.borrow_mut().within(low, high);
         self.world.sleep(self.asker, duration).await;
     }
 
     /// Whether the host is powered on. A booting host counts as on.
     async fn status(&self) -> Result<bool, String> {
-        if self.kind == Some(PowerSwitch::Hangs) {
+        if self.kind == Some(FenceDeviceBehaviour::Hangs) {
             self.world.sleep(self.asker, STATUS_MAX).await;
             return Err(self.failed("switch hangs", "it did not answer in time"));
         }
@@ -127,7 +127,7 @@ impl Switch {
 
     /// Runs `off`, then polls `status` as the core directs.
     async fn off(&self) -> Result<(), String> {
-        self.order_off().await?;
+        self.request_power_off().await?;
         let done = self.world.kernel.monotonic(self.asker);
         let mut answer = SwitchAnswer::Off;
         loop {
@@ -147,26 +147,26 @@ impl Switch {
         }
     }
 
-    async fn order_off(&self) -> Result<(), String> {
+    async fn request_power_off(&self) -> Result<(), String> {
         match self.kind {
-            Some(PowerSwitch::Works) => {
+            Some(FenceDeviceBehaviour::Works) => {
                 self.takes(200 * MS, 3 * SECOND).await;
                 self.cut_power();
                 Ok(())
             }
-            Some(PowerSwitch::Lies) => {
+            Some(FenceDeviceBehaviour::Lies) => {
                 self.takes(50 * MS, 500 * MS).await;
                 Ok(())
             }
-            Some(PowerSwitch::Hangs) => {
+            Some(FenceDeviceBehaviour::Hangs) => {
                 // The outcome is unknown: the host may or may not be off.
                 self.takes(OFF_MAX / 2, OFF_MAX).await;
-                if self.world.chance.borrow_mut().below(2) == 0 {
+                if self.world.shared_rng.borrow_mut().below(2) == 0 {
                     self.cut_power();
                 }
                 Err(self.failed("switch hangs", "it did not answer in time"))
             }
-            Some(PowerSwitch::Fails) | None => {
+            Some(FenceDeviceBehaviour::Fails) | None => {
                 self.takes(50 * MS, SECOND).await;
                 Err(self.failed("switch fails", "the connection was lost"))
             }

@@ -15,14 +15,14 @@ const CHECKS_PER_RESERVE: u64 = 8;
 
 /// Keeps the writes to one file from using the free space that is reserved for disks.
 #[derive(Debug)]
-pub struct Room {
+pub struct SpaceReserve {
     /// The size of the reserve in bytes, or 0 if the storage does not report its size.
     kept: u64,
     /// Bytes written since the last check.
     unseen: AtomicU64,
 }
 
-impl Room {
+impl SpaceReserve {
     /// The reserve of the file system that holds this file.
     pub fn of(file: &File) -> Self {
         let size =
@@ -78,8 +78,8 @@ mod tests {
     #[test]
     fn reserve_is_enforced_and_small_writes_are_checked_in_batches() {
         let file = tempfile::tempfile().unwrap();
-        let room = |kept| Room { kept, unseen: AtomicU64::new(0) };
-        assert!(Room::of(&file).take(&file, 4096).is_ok());
+        let room = |kept| SpaceReserve { kept, unseen: AtomicU64::new(0) };
+        assert!(SpaceReserve::of(&file).take(&file, 4096).is_ok());
         let refused = room(u64::MAX).take(&file, u64::MAX / 2).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
         let text = refused.to_string();
@@ -89,6 +89,8 @@ mod tests {
         let room = room(1 << 60);
         let steps = (0..64).filter(|_| room.take(&file, 1 << 55).is_err()).count();
         assert_eq!(steps, 64 / 4);
-        assert!(Room { kept: 0, unseen: AtomicU64::new(0) }.take(&file, u64::MAX / 2).is_ok());
+        assert!(
+            SpaceReserve { kept: 0, unseen: AtomicU64::new(0) }.take(&file, u64::MAX / 2).is_ok()
+        );
     }
 }

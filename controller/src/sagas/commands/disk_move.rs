@@ -11,20 +11,20 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
 use tokio::time::sleep;
 
-use super::{Orders, Result};
+use super::{Commands, Result};
 use crate::base::agents::{SHORT, within};
 use crate::sagas::answers::{if_implemented, unimplemented};
 
 /// Short, because the VMM holds the disk's requests from the end of its copy until it is asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn give(
-    orders: &Orders,
+pub async fn send_command(
+    commands: &Commands,
     runner: &Runner,
     (disk, verb): (&Relocation, MoveVerb),
     progress: &Progress,
 ) -> Result<StepEvent> {
-    let ask = |verb, bytes_per_s| order(orders, runner, disk, verb, bytes_per_s);
+    let ask = |verb, bytes_per_s| order(commands, runner, disk, verb, bytes_per_s);
     match verb {
         MoveVerb::Copy { bytes_per_s } => loop {
             let reply = ask(Verb::Copy, bytes_per_s).await?.ok_or_else(unimplemented)?;
@@ -35,7 +35,7 @@ pub async fn give(
                 ("disk_bytes".into(), reply.copied_bytes),
                 ("disk_total_bytes".into(), reply.total_bytes),
             ]);
-            orders.report(progress, measures);
+            commands.report(progress, measures);
             sleep(POLL_INTERVAL).await;
         },
         MoveVerb::Switch => {
@@ -47,7 +47,7 @@ pub async fn give(
 }
 
 async fn order(
-    orders: &Orders,
+    commands: &Commands,
     runner: &Runner,
     disk: &Relocation,
     verb: Verb,
@@ -55,9 +55,9 @@ async fn order(
 ) -> Result<Option<v1::MirrorDiskReply>> {
     let Relocation { from, to } = disk.clone();
     let request = v1::MirrorVmDiskRequest {
-        order: orders.order(runner.node, runner.epoch)?,
+        order: commands.order(runner.node, runner.epoch)?,
         mirror: Some(v1::MirrorDiskRequest { verb: verb.into(), from, to, bytes_per_s }),
     };
-    let reply = orders.agent(runner.node)?.mirror_vm_disk(within(SHORT, request)).await;
+    let reply = commands.agent(runner.node)?.mirror_vm_disk(within(SHORT, request)).await;
     if_implemented(reply)
 }

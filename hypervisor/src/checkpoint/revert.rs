@@ -13,7 +13,7 @@ use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Doubt;
 use rustix::fs::FallocateFlags;
 
-use super::beside::{Beside, Copied, Pace};
+use super::background::{BackgroundCopy, Copied, Pace};
 use super::{about, disk_path};
 use crate::devices::block::{Disk, DiskError, SECTOR_BYTES, data_from, is_zero};
 use crate::machine::Machine;
@@ -22,13 +22,13 @@ use crate::machine::Machine;
 const PART: usize = 1 << 20;
 
 /// A revert of a machine's disks that is in progress.
-pub struct BringingBack {
+pub struct RunningRevert {
     /// The checkpoint's state file.
     from: PathBuf,
-    copy: Beside<()>,
+    copy: BackgroundCopy<()>,
 }
 
-impl BringingBack {
+impl RunningRevert {
     /// Starts to revert the disks in the background, and then to hard-link the checkpoint's state file as `to`. The
     /// load and start consume that link, so the checkpoint keeps its own. If this returns an error, no disk was
     /// written. [`ErrorKind::InvalidInput`] means that the disks cannot be reverted on any host.
@@ -51,11 +51,11 @@ impl BringingBack {
         let of_bytes =
             files.iter().filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
         let (state_file, known_as) = (from.to_owned(), to.to_owned());
-        let copy = Beside::start(of_bytes, None, move |pace| {
+        let copy = BackgroundCopy::start(of_bytes, None, move |pace| {
             for (unit, file) in disks.iter().zip(&files) {
                 let disk = unit.device.disk();
                 disk.tracker().forget(Doubt::Reverted);
-                bring_back(disk, file, pace).map_err(about(disk.path()))?;
+                revert_disk(disk, file, pace).map_err(about(disk.path()))?;
                 // The content is the checkpoint's again, but the modification time is not.
                 if let Some(version) = DiskVersion::of(disk.file()).map_err(about(disk.path()))? {
                     version.accept_for(&known_as).map_err(about(&known_as))?;
@@ -98,7 +98,7 @@ fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
     }
 }
 
-fn bring_back(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
+fn revert_disk(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
     let bytes = set_length(disk, file)?;
     // Clone the file (reflink) if the file system supports that.
     if fs::clone_file(file, disk.file()).is_err() {

@@ -42,7 +42,7 @@ const SEAL: Duration = Duration::from_secs(600);
 
 /// Sends the commands of one task. It copies what it needs from the state when it is created, and does not keep the
 /// state.
-pub struct Orders {
+pub struct Commands {
     controller: Arc<Controller>,
     term: u64,
     task: Task,
@@ -57,7 +57,7 @@ pub struct Orders {
     checkpoints: Vec<u64>,
 }
 
-impl Orders {
+impl Commands {
     pub fn new(leadership: &Leadership, task: &Task) -> Self {
         let state = leadership.controller.state();
         let vm = state.vms.get(&task.vm).cloned();
@@ -120,7 +120,7 @@ impl Orders {
         self.controller.note_progress(self.task.id, measures);
     }
 
-    async fn order_seal(&self, source: &Runner) -> Result<Sealed> {
+    async fn request_seal(&self, source: &Runner) -> Result<Sealed> {
         let request = v1::SealRequest {
             order: self.order(source.node, source.epoch)?,
             storage: self.storage(),
@@ -177,7 +177,7 @@ impl Orders {
     }
 }
 
-impl Agents for Orders {
+impl Agents for Commands {
     type Tail = Tail;
 
     fn vm(&self) -> Result<&Vm> {
@@ -261,7 +261,7 @@ impl Agents for Orders {
             std::future::pending().await
         };
         tokio::select! {
-            sealed = self.order_seal(source) => sealed,
+            sealed = self.request_seal(source) => sealed,
             never = reading => never,
         }
     }
@@ -356,7 +356,7 @@ impl Agents for Orders {
         order: (&Relocation, MoveVerb),
         progress: &Progress,
     ) -> Result<StepEvent> {
-        disk_move::give(self, runner, order, progress).await
+        disk_move::send_command(self, runner, order, progress).await
     }
 
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent> {
@@ -367,13 +367,13 @@ impl Agents for Orders {
         checkpoint::take(self, runner, progress).await
     }
 
-    async fn bring_back(
+    async fn revert_disks(
         &self,
         attempt: Attempt,
         checkpoint: (TaskId, &StateFileRef),
         progress: &Progress,
     ) -> Result<StepEvent> {
-        checkpoint::bring_back(self, attempt, checkpoint, progress).await
+        checkpoint::revert_disks(self, attempt, checkpoint, progress).await
     }
 }
 

@@ -5,7 +5,7 @@ use bellwether_core::state::Runner;
 use bellwether_core::tasks::task::Measures;
 use bellwether_proto::v1;
 
-use super::{Orders, PreCopy, Result, SHORT, Tail, within};
+use super::{Commands, PreCopy, Result, SHORT, Tail, within};
 use crate::sagas::answers::if_implemented;
 
 impl PreCopy<'_> {
@@ -15,15 +15,17 @@ impl PreCopy<'_> {
         source: &Runner,
         attempt: Attempt,
     ) -> Result<(Measures, Option<Tail>)> {
-        let destination = self.orders.receive(attempt).await?;
+        let destination = self.commands.receive(attempt).await?;
         if destination.is_none() {
             return self.follow(source).await;
         }
         // The destination acknowledges to the source itself.
         (self.load_at, self.is_direct) = (None, true);
-        let request =
-            v1::StartPreCopyRequest { destination, ..self.orders.pre_copy_request(source, false)? };
-        let Some(mut stream) = self.orders.start_pre_copy(source, request).await? else {
+        let request = v1::StartPreCopyRequest {
+            destination,
+            ..self.commands.pre_copy_request(source, false)?
+        };
+        let Some(mut stream) = self.commands.start_pre_copy(source, request).await? else {
             return Ok((Measures::new(), None));
         };
         self.until_ready(&mut stream).await?;
@@ -31,7 +33,7 @@ impl PreCopy<'_> {
     }
 }
 
-impl Orders {
+impl Commands {
     /// Has the attempt listen; `None` if it does not support that. The reply holds a secret, and is only passed on.
     async fn receive(&self, attempt: Attempt) -> Result<Option<v1::MigrationTarget>> {
         let network = self.controller.state().policy.migration_network;

@@ -12,7 +12,7 @@ use bellwether_types::PreCopy as Policy;
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use super::{Orders, PreCopy, Reader, Result, Tail};
+use super::{Commands, PreCopy, Reader, Result, Tail};
 use crate::dr::outgoing::Mirror;
 use crate::sagas::answers::refused;
 
@@ -25,7 +25,7 @@ const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
 impl PreCopy<'_> {
     /// Follows until the switchover stops its VMs. Every failure ends the task, and the guest keeps running.
     pub async fn follow_mirrored(self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
-        let mirror = Mirror::join(&self.orders.controller, self.orders.task.vm);
+        let mirror = Mirror::join(&self.commands.controller, self.commands.task.vm);
         let mirror = mirror.ok_or_else(|| refused("the switchover was interrupted".into()))?;
         self.mirror(source, mirror).await.map_err(|failure| match failure {
             Failure::Unknown(error) => refused(error),
@@ -34,18 +34,18 @@ impl PreCopy<'_> {
     }
 
     async fn mirror(mut self, source: &Runner, mirror: Mirror) -> Result<(Measures, Option<Tail>)> {
-        let orders = self.orders;
+        let commands = self.commands;
         let request = v1::StartPreCopyRequest {
             distant: true,
             finish_anyway: true,
-            ..orders.pre_copy_request(source, true)?
+            ..commands.pre_copy_request(source, true)?
         };
         let too_old = || refused("the VMM is too old for a warm switchover; use --cold".into());
-        let mut stream = orders.start_pre_copy(source, request).await?.ok_or_else(too_old)?;
+        let mut stream = commands.start_pre_copy(source, request).await?.ok_or_else(too_old)?;
         tokio::select! {
             released = mirror.released() => released.map_err(refused)?,
             Err(failure) = self.pass_on(&mut stream, &mirror) => return Err(failure),
-            Err(failure) = acknowledge(orders, source, &mirror) => return Err(failure),
+            Err(failure) = acknowledge(commands, source, &mirror) => return Err(failure),
         }
         Ok((self.measures(), Some(Tail { reader: Reader::Site(mirror), stream })))
     }
@@ -68,7 +68,7 @@ impl PreCopy<'_> {
 
     /// Applies the rule `give-up` at the speed of the link, if that is known.
     fn check_downtime(&self, bytes_per_s: u64) -> Result<()> {
-        let rules = &self.orders.vm()?.rules;
+        let rules = &self.commands.vm()?.rules;
         let downtime_ms = (self.last.residue_bytes * 1_000).checked_div(bytes_per_s).unwrap_or(0);
         if rules.pre_copy != Policy::GiveUp
             || downtime_ms <= u64::from(rules.downtime_ms.max(DOWNTIME_MS_ACCEPTED))
@@ -83,10 +83,10 @@ impl PreCopy<'_> {
 }
 
 /// Tells the source how many pieces the other site has, until that fails.
-async fn acknowledge(orders: &Orders, source: &Runner, mirror: &Mirror) -> Result<()> {
+async fn acknowledge(commands: &Commands, source: &Runner, mirror: &Mirror) -> Result<()> {
     let mut count = 0;
     loop {
-        orders.acknowledge(source, count).await?;
+        commands.acknowledge(source, count).await?;
         count = timeout(ACKNOWLEDGE_INTERVAL, mirror.marked_beyond(count)).await.unwrap_or(count);
     }
 }
