@@ -8,7 +8,7 @@ use std::process::Command;
 /// Everything in `guest/` that affects the kernel. Not the whole directory, which may contain a `target`.
 const SOURCES: [&str; 7] =
     ["Cargo.toml", "Cargo.lock", "build.rs", "link.ld", "src", "logic/Cargo.toml", "logic/src"];
-/// What the inner cargo inherits: the location of the toolchain, and the outer cargo's job server.
+/// The environment variables that the inner cargo inherits: the toolchain's location, and the outer job server.
 const INHERITED: [&str; 9] = [
     "PATH",
     "HOME",
@@ -20,7 +20,8 @@ const INHERITED: [&str; 9] = [
     "RUSTUP_HOME",
     "RUSTUP_TOOLCHAIN",
 ];
-/// These override cargo's configuration files, whose flags and wrappers are meant for programs of the host.
+/// Environment variables that override cargo's configuration files, whose flags and wrappers are meant for host
+/// programs.
 const OVERRIDES: [(&str, &str); 5] = [
     ("CARGO_ENCODED_RUSTFLAGS", ""),
     ("RUSTC_WRAPPER", ""),
@@ -47,7 +48,7 @@ fn build(workspace: &Path, target: &str, output: &Path) -> Result<(), Box<dyn Er
         .env_clear()
         .envs(inherited)
         .envs(OVERRIDES)
-        // A build directory shared with the outer cargo would be locked by it.
+        // Give the inner cargo its own build directory, because the outer cargo holds the lock on its own.
         .envs([("CARGO_TARGET_DIR", output), ("CARGO_BUILD_BUILD_DIR", output)])
         .args(["build", "--release", "--locked", "--offline", "--bin", "bellwether-guest"])
         .args(["--target", target])

@@ -16,7 +16,7 @@ use crate::wait::wait_for;
 
 /// The timeout of one request to one controller.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Long enough for an election, and for the restart of a process that was killed before it.
+/// How long a request is retried: long enough for a killed controller to restart, and for an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub type Client = AdminClient<Channel>;
@@ -115,7 +115,7 @@ impl Admin {
         self.migrate_via(vm, node, "").await
     }
 
-    /// See `MigrateVmRequest.via`.
+    /// Requests a migration over the given transport (see `MigrateVmRequest.via`).
     pub async fn migrate_via(&self, vm: &str, node: &str, via: &str) -> Result<u64, Status> {
         let request = v1::MigrateVmRequest { vm: vm.into(), node: node.into(), via: via.into() };
         Ok(self.ask(async |mut c| c.migrate_vm(request.clone()).await).await?.task)
@@ -206,7 +206,8 @@ impl Admin {
     }
 }
 
-/// Whether the error is transient, so that a retry can help. Only a connection failure has a source.
+/// Whether the error is transient, so that a retry can help. An `Unknown` status counts only if it has a source error,
+/// which marks a connection failure.
 fn is_passing(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
         || (status.code() == Code::Unknown && std::error::Error::source(status).is_some())

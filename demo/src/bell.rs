@@ -11,7 +11,7 @@ use tokio::process::Command;
 /// A command that takes longer than this is assumed to hang.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// `bell` with the contexts of one cluster.
+/// Runs `bell` with the configuration file of one cluster.
 #[derive(Clone, Debug)]
 pub struct Bell {
     program: PathBuf,
@@ -54,7 +54,7 @@ impl Bell {
     /// Runs a command with the given standard input.
     pub async fn run_with_input(&self, arguments: &[&str], input: Stdio) -> Result<Answer> {
         let mut command = Command::new(&self.program);
-        // Not `--config`, which `bell` would add to each command that it suggests.
+        // Use the environment variable, because `bell` would repeat a `--config` flag in each command that it suggests.
         command.env("BELLWETHER_CONFIG", &self.config).args(arguments);
         command.stdin(input).kill_on_drop(true);
         let output = tokio::time::timeout(self.timeout, command.output()).await;
@@ -98,9 +98,9 @@ impl Bell {
                 answer.err
             );
         }
-        let said = answer.err.to_lowercase();
-        let is_said = |word: &&&str| word.split('|').any(|one| said.contains(&one.to_lowercase()));
-        match words.iter().find(|word| !is_said(word)) {
+        let stderr_text = answer.err.to_lowercase();
+        let is_shown = |word: &&&str| word.split('|').any(|one| stderr_text.contains(&one.to_lowercase()));
+        match words.iter().find(|word| !is_shown(word)) {
             None => Ok(answer),
             Some(word) => bail!("`bell {line}` did not print `{word}`: {}", answer.err),
         }

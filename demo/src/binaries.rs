@@ -20,9 +20,9 @@ pub struct Binaries {
     pub agent: PathBuf,
     pub vmm: PathBuf,
     pub bell: PathBuf,
-    /// This program is also the cluster's reaper.
+    /// The demo program, which also serves as the reaper that cleans up if the harness dies.
     pub demo: PathBuf,
-    /// In the build directory, until [`Binaries::unpack_guest`].
+    /// The guest kernel. The path is in the build directory until [`Binaries::unpack_guest`] is called.
     pub guest: PathBuf,
 }
 
@@ -75,7 +75,8 @@ fn directories() -> Result<Vec<PathBuf>> {
     }
     let own = std::env::current_exe().context("find the running program")?;
     let beside = own.parent().context("the running program has no parent directory")?;
-    // Test programs are in `deps`, below the others. They must never test an installed release instead.
+    // Test programs are in `deps`, one level below the other programs. Search only that parent directory, so that a
+    // test never runs an installed release.
     if beside.ends_with("deps") {
         return Ok(vec![beside.parent().unwrap_or(beside).to_owned()]);
     }

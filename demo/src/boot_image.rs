@@ -9,7 +9,7 @@ const IMAGE_BYTES: usize = 4 << 20;
 /// The maximum size that the loader reads.
 const GUEST_BYTES_MAX: usize = 0x7_0000;
 const LOAD_ADDRESS: usize = 0x10_0000;
-/// The journal is off, because it would overwrite the loader.
+/// The guest's command line. The journal is off, because it would overwrite the loader.
 const CMDLINE: &str =
     "tick_ms=100 tick_quiet_ms=5000 journal_ms=0 dirty_mib_s=1 verify_mib_s=0 agent=1";
 
@@ -73,7 +73,7 @@ pub fn build(elf: &[u8]) -> Result<Vec<u8>> {
     let cmdline = 0x7c00 + AT_CMDLINE as u64;
     let parts: [(usize, &[u8]); 8] = [
         (0, LOADER),
-        // 64 sectors to 1000:0000, from sector 1.
+        // The BIOS disk address packet: read 64 sectors to 1000:0000, starting at sector 1.
         (AT_PACKET, &words(&[0x1000_0000_0040_0010, 1])),
         (AT_GDT, &words(&[0, 0x00cf_9b00_0000_ffff, 0x00cf_9300_0000_ffff])),
         (AT_GDT_POINTER, &words(&[(0x7c00 + AT_GDT as u64) << 16 | 23])),

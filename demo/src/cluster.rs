@@ -24,7 +24,7 @@ use crate::vmm::{self, Incarnation};
 use crate::wait::wait_for;
 use crate::watch::Watch;
 
-/// A cluster is up within seconds; a loaded machine with debug builds takes longer.
+/// The timeout for the cluster to come up. That normally takes seconds, but longer with debug builds under load.
 const UP: Duration = Duration::from_secs(60);
 
 /// A cluster of real processes. Dropping it ends all of them.
@@ -43,7 +43,7 @@ pub struct Cluster {
     failpoints: Option<Failpoints>,
     binaries: Binaries,
     reaper: Reaper,
-    /// Set by [`Cluster::finish`]. Nothing then needs to be kept for debugging.
+    /// Set by [`Cluster::finish`], after which no logs need to be kept for debugging.
     finished: bool,
 }
 
@@ -98,7 +98,7 @@ impl Cluster {
         let node = |number| Node::create(number, subnet.address(number), setting.clone());
         let nodes: Vec<Node> = (1..=options.nodes).map(node).collect::<Result<_>>()?;
         let bell = Bell::new(&binaries.bell, &root.join("bell/bell.toml"));
-        // Without endpoints until `found` has made the administrator's identity.
+        // The admin client has no endpoints until `found` has created the administrator's identity.
         let (admin, identity) = (Admin::none(), PathBuf::new());
         Ok(Self {
             name: options.name,
@@ -224,7 +224,8 @@ impl Cluster {
         .await
     }
 
-    /// Queries each controller directly, because one that is down is still listed as a voter.
+    /// Checks that every controller responds. The member list is not enough, because a controller that is down is still
+    /// listed as a voter.
     async fn all_answer(&self) -> Result<()> {
         for node in &self.nodes {
             let mut client = self.admin.of(node.number);
@@ -279,7 +280,7 @@ impl Cluster {
         node.map(|node| node.number).with_context(|| format!("there is no node `{name}`"))
     }
 
-    /// A node that is none of these.
+    /// The number of a node that is not in `not`.
     pub fn other_than(&self, not: &[usize]) -> Result<usize> {
         let mut numbers = self.nodes.iter().map(|node| node.number);
         numbers.find(|number| !not.contains(number)).context("there is no other node")
@@ -299,7 +300,7 @@ impl Cluster {
         self.nodes.iter_mut().try_for_each(Node::ensure_running)
     }
 
-    /// SIGKILL to every process of every node.
+    /// Sends SIGKILL to every process of every node.
     pub fn power_off(&mut self) {
         kill_all_of(&self.root);
         self.nodes.iter_mut().for_each(Node::power_off);
@@ -333,7 +334,7 @@ impl Cluster {
         running
     }
 
-    /// SIGKILL to the VMMs of one VM on a node. Returns how many there were.
+    /// Sends SIGKILL to the VMMs of one VM on a node. Returns how many there were.
     pub fn kill_vmm(&self, number: usize, vm_id: &str) -> usize {
         let vmms: Vec<_> = processes_of(self.nodes[number - 1].dir())
             .into_iter()
@@ -361,7 +362,7 @@ impl Cluster {
         Ok(watch)
     }
 
-    /// The node on which a VM may run now, by its number.
+    /// The number of the node to which a VM is currently assigned.
     pub async fn home_of(&self, vm: &str) -> Result<usize> {
         self.number_of(&self.admin.vm(vm).await?.node)
     }
@@ -416,7 +417,7 @@ impl Cluster {
         for node in &self.nodes {
             logs.extend(["controller", "agent"].map(|program| (node, node.log(program))));
         }
-        // Anyone can guess this name in /tmp, so a directory that exists already is not ours.
+        // Anyone can guess this name in /tmp, so do not write into a directory that already exists.
         if std::fs::create_dir(&kept).is_err() {
             return;
         }

@@ -37,7 +37,7 @@ impl Failpoints {
         write(&self.dir.join(format!("{point}.kill")), "")
     }
 
-    /// The step fails at the point until [`Failpoints::clear`].
+    /// Makes the failpoint return an error with this text, until [`Failpoints::clear`].
     pub fn fail(&self, point: &str, text: &str) -> Result<()> {
         write(&self.dir.join(format!("{point}.error")), text)
     }
@@ -84,7 +84,7 @@ impl Hold {
         }
     }
 
-    /// The process that waits at the point now, if one does.
+    /// The PID of the process that is waiting at the failpoint, if any.
     pub fn reached(&self) -> Option<u32> {
         std::fs::read_to_string(self.file("reached")).ok()?.trim().parse().ok()
     }

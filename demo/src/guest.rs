@@ -47,7 +47,7 @@ impl Guest {
         self
     }
 
-    /// With a new, empty raw disk on the storage.
+    /// Adds a new, empty raw disk on the storage.
     pub fn with_disk(mut self, storage: &Path) -> Result<Self> {
         let path = storage.join(format!("{}.raw", self.name));
         let made = File::create(&path).and_then(|file| file.set_len(DISK_BYTES));

@@ -1,6 +1,6 @@
 //! Parses the lines that the test guest prints on its serial port.
 
-/// One line of the guest.
+/// One line of the guest's output.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Line {
     Boot,
@@ -14,7 +14,7 @@ pub enum Line {
         number: u64,
         ns: u64,
     },
-    /// No tick between these two times.
+    /// The guest did not tick between these two times.
     Pause {
         from_ns: u64,
         to_ns: u64,
@@ -36,7 +36,7 @@ pub enum Line {
     Thawed,
     /// A `change` command has rewritten and flushed this many bytes of the disk.
     Changed(u64),
-    /// A rate was changed as asked.
+    /// The guest has applied a `rate` command.
     Rate,
     Filled,
     FillVerified,
@@ -65,7 +65,7 @@ impl Line {
                 let mut numbers = rest.split(' ');
                 let number = numbers.next()?.parse().ok()?;
                 let ns = numbers.next()?.parse().ok()?;
-                // The third number confirms that all was well. A line without it is torn.
+                // A tick line always ends in 1. A line without that field was cut short, so it is not parsed as a tick.
                 (numbers.next()? == "1").then_some(Self::Tick { number, ns })?
             }
             "pause" => {

@@ -26,11 +26,11 @@ pub struct Setting {
     pub environment: Vec<(String, String)>,
     pub memory_mib: u64,
     pub controller_toml: String,
-    /// More lines of `agent.toml`.
+    /// Additional lines for `agent.toml`.
     pub agent_toml: String,
     /// See [`crate::Options::agent_wrapper`].
     pub agent_wrapper: Vec<String>,
-    /// The library that lets wall clocks jump.
+    /// The preloaded library with which tests shift a node's wall clock.
     pub clock_library: Option<PathBuf>,
 }
 
@@ -193,7 +193,7 @@ impl Node {
         self.clock.as_ref().context("this cluster was started without wall clocks")?.set(seconds)
     }
 
-    /// SIGKILL to the controller alone.
+    /// Sends SIGKILL to the controller alone.
     pub fn kill_controller(&mut self) {
         if let Some(daemon) = self.controller.take() {
             daemon.kill();
@@ -217,14 +217,14 @@ impl Node {
         Ok(ended)
     }
 
-    /// Restarts the controller as that of another release.
+    /// Switches to the controller program of another release, and restarts the controller.
     pub fn install_controller(&mut self, release: &Binaries) -> Result<()> {
         self.setting.binaries.controller.clone_from(&release.controller);
         self.kill_controller();
         self.start_controller()
     }
 
-    /// Restarts the agent as that of another release. Running VMs keep their VMMs.
+    /// Switches to the agent program of another release, and restarts the agent. Running VMs keep their VMMs.
     pub fn install_agent(&mut self, release: &Binaries) -> Result<()> {
         self.setting.binaries.agent.clone_from(&release.agent);
         self.setting.binaries.vmm.clone_from(&release.vmm);
@@ -259,7 +259,7 @@ impl Node {
         Ok(())
     }
 
-    /// SIGKILL to everything that runs on this node, VMMs included.
+    /// Sends SIGKILL to everything that runs on this node, VMMs included.
     pub fn power_off(&mut self) {
         kill_all_of(&self.dir);
         self.kill_controller();

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 /// The location of the cluster's shared storage.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum StorageKind {
-    /// A directory of the cluster's temporary directory.
+    /// A subdirectory of the cluster's temporary directory.
     #[default]
     Directory,
     /// A separate file system of this size, so that it can fill up. It needs permission to mount.
     Tmpfs { mib: u64 },
-    /// A directory made below this one, on the storage that is to be measured.
+    /// A new directory below this path, for benchmarks of a particular storage.
     Below(PathBuf),
 }
 

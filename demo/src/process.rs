@@ -21,7 +21,7 @@ const PROGRAMS: [&str; 4] = ["bellwether-controller", "bellwether-agent", "bellw
 pub const JAILER: &str = "jailer";
 /// A killed process exits within this time, unless the kernel is in trouble.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The search is repeated, because an agent that is being killed may start one more VMM.
+/// How many times to search for processes to kill, because an agent that is being killed may start one more VMM.
 const ROUNDS: usize = 20;
 
 /// A controller or an agent that the harness started. Killed when dropped.
@@ -49,7 +49,7 @@ impl Daemon {
         self.child.id()
     }
 
-    /// SIGKILL to this process alone.
+    /// Sends SIGKILL to this process alone.
     pub fn kill(mut self) {
         self.kill_and_reap();
     }
@@ -97,7 +97,7 @@ impl Held {
     }
 
     fn signal(&self, signal: Signal) {
-        // It may have ended meanwhile.
+        // Ignore errors, because the process may have exited meanwhile.
         let _ = pidfd_send_signal(&self.fd, signal);
     }
 
@@ -118,7 +118,7 @@ pub struct Found {
 }
 
 impl Found {
-    /// Whether an argument names something in this directory.
+    /// Whether one of the process's arguments contains this directory's path.
     pub fn names(&self, dir: &Path) -> bool {
         self.arguments.iter().any(|argument| argument.contains(&*dir.to_string_lossy()))
     }
@@ -169,14 +169,14 @@ pub fn status_field(pid: u32, name: &str) -> Option<String> {
     status.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim().into()))
 }
 
-/// The process ID of its jailer, if it is jailed.
+/// The PID of a process's jailer, if the process is jailed.
 pub fn jailer_of(found: &Found) -> Option<u32> {
     let parent = status_field(found.pid, "PPid")?.parse().ok()?;
     let cmdline = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
     (cmdline.split(|byte| *byte == 0).nth(1)? == JAILER.as_bytes()).then_some(parent)
 }
 
-/// SIGKILL to one process, if it is still the one that was found. Also waits for its jailer, which holds its claim.
+/// Sends SIGKILL to a process, unless its PID has been reused. Also waits for its jailer, which holds its claim.
 pub fn kill(found: &Found) {
     let Some(held) = hold(found) else { return };
     let is_frozen = |pid: &u32| status_field(*pid, "State").is_some_and(|it| it.starts_with('T'));

@@ -11,7 +11,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::process::{kill_all_of, remove_root};
 
-/// Short, and not in TMPDIR, because the VMMs' sockets lie below it. Eight hexadecimal digits follow.
+/// The prefix of a cluster's directory; eight hexadecimal digits follow. It is short and ignores TMPDIR, because the
+/// VMMs' sockets lie below it and socket paths have a length limit.
 const ROOT_PREFIX: &str = "/tmp/bw-";
 /// The message that tells the reaper that there is nothing to remove.
 const DISMISSED: &[u8] = b"dismissed";
@@ -24,7 +25,7 @@ pub fn create_root() -> Result<PathBuf> {
     Ok(root)
 }
 
-/// The harness's end of a reaper.
+/// The harness's handle to the reaper process.
 #[derive(Debug)]
 pub struct Reaper {
     child: Child,
@@ -37,7 +38,7 @@ impl Reaper {
             .arg(root)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
-            // A signal to the harness's group, such as ^C, must not end it.
+            // Use a separate process group, so that a signal to the harness's group, such as ^C, spares the reaper.
             .process_group(0)
             .spawn()
             .with_context(|| format!("start {}", demo.display()))?;
@@ -62,7 +63,7 @@ pub fn reap(root: &Path) -> Result<()> {
 
 /// Kills a cluster's processes and removes its files. Users type this path, so any other directory is refused.
 pub fn remove_cluster(root: &Path) -> Result<()> {
-    // Without a trailing slash, which would follow a symbolic link.
+    // Strip any trailing slash, which would make the checks below follow a symbolic link.
     let root: PathBuf = root.components().collect();
     let shown = root.display();
     let digits = root.to_str().and_then(|path| path.strip_prefix(ROOT_PREFIX));

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::Cluster;
 use crate::process::Daemon;
 
-/// Killed when dropped.
+/// A server process, which is killed when dropped.
 pub type Server = Daemon;
 
 impl Cluster {

@@ -70,7 +70,7 @@ pub async fn points(site: &Cluster, name: &str) -> Result<Vec<v1::RecoveryPoint>
     Ok(site.admin().ask_over(list).await?.collect::<Result<Vec<_>, _>>().await?)
 }
 
-/// Waits until a site is the replica, and has a point that was taken after this call.
+/// Waits until a site is the replica, and has a recovery point that was taken after this call began.
 pub async fn caught_up(replica: &Cluster, name: &str, timeout: Duration) -> Result<()> {
     let started = Instant::now();
     wait_for(&format!("a new point of {name} at {}", replica.name()), timeout, async || {
@@ -97,9 +97,9 @@ pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<
 /// record to the newest that was acknowledged. `None` if that record was not seen.
 pub fn lost_time(watch: &Watch, mark: usize, last: u64) -> Option<Duration> {
     let record = watch.record();
-    let is_record = |heard: &&GuestLine| matches!(heard.line, Line::Journal(_));
+    let is_record = |entry: &&GuestLine| matches!(entry.line, Line::Journal(_));
     let mut records = record.lines[..mark].iter().rev().filter(is_record).peekable();
     let newest = records.peek()?.at;
-    let kept = records.find(|heard| matches!(heard.line, Line::Journal(seq) if seq <= last))?;
+    let kept = records.find(|entry| matches!(entry.line, Line::Journal(seq) if seq <= last))?;
     Some(newest - kept.at)
 }

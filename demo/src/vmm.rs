@@ -12,7 +12,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-/// A healthy VMM replies in microseconds, and one that is being killed never does.
+/// The timeout of a query. A healthy VMM replies in microseconds, and one that is being killed never does.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One incarnation of a VM on one node: a VMM process, or what is left of it.
@@ -20,7 +20,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Incarnation {
     pub node: usize,
     pub vm_id: String,
-    /// The epoch under which it was prepared.
+    /// The epoch under which the VMM was prepared.
     pub home: u64,
     pub socket: PathBuf,
 }

@@ -26,7 +26,7 @@ pub async fn wait_for<T>(
             Ok(Ok(Some(found))) => return Ok(found),
             Ok(Ok(None)) => "the condition is not met".clone_into(&mut last),
             Ok(Err(error)) => last = format!("{error:#}"),
-            // The deadline may have passed just after the probe began, so the previous result is more informative.
+            // Keep the previous probe's result in the message: this probe may have begun just before the deadline.
             Err(_) => last.push_str(" (and the last probe timed out)"),
         }
     }

@@ -30,7 +30,7 @@ const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub round_trip: Duration,
-    /// In each direction.
+    /// The bandwidth in each direction.
     pub bytes_per_s: u64,
 }
 
@@ -53,7 +53,7 @@ pub enum Cut {
 #[derive(Clone, Copy, Default, Debug)]
 struct Condition {
     cut: Option<Cut>,
-    /// A counter, so that no connection misses a brief outage.
+    /// The number of resets so far. It is a counter rather than a flag, so that no connection misses a brief outage.
     resets: u64,
 }
 
@@ -67,7 +67,7 @@ struct Direction {
 struct Link {
     shape: Shape,
     condition: watch::Sender<Condition>,
-    /// Indexed by the receiving end.
+    /// The two directions of the link, indexed by the receiving end.
     towards: [Direction; 2],
 }
 
@@ -142,7 +142,7 @@ impl Link {
         let is_reset = |now: &Condition| now.cut == Some(Cut::Reset) || now.resets != resets;
         let reset = async { drop(condition.wait_for(is_reset).await) };
         let carry = async {
-            // The handshake.
+            // Simulate the round trip of the TCP handshake.
             sleep(self.shape.round_trip).await;
             self.is_up().await;
             let server = server.insert(socket()?.connect(address).await?);
@@ -205,7 +205,7 @@ impl Link {
 }
 
 impl Direction {
-    /// Returns when the last byte has left.
+    /// Reserves the link for `seconds` after the data that is already queued. Returns the time at which that ends.
     fn occupy(&self, seconds: f64) -> Instant {
         let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         *busy_until = Instant::now().max(*busy_until) + Duration::from_secs_f64(seconds);

@@ -96,7 +96,7 @@ fn the_target_reaches_the_guest_and_its_statistics_reach_the_host() {
     eventually("the statistics", || {
         rig.balloon.stats() == Some(Stats { free: 5, ..Stats::default() })
     });
-    // Reading the statistics requests new ones, by returning the buffer to the guest.
+    // When the host reads the statistics, the device returns the buffer to the guest, which requests new ones.
     eventually("the buffer comes back", || used(&rig.ram) == 1);
 }
 

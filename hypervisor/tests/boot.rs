@@ -39,7 +39,7 @@ async fn pci_config_space_is_the_same_through_ports_and_mmio() {
     let mut console = vmm.console().await;
     console.wait_for("tick 1 ").await;
     console.send("config").await;
-    // The host bridge, a disk, entropy, virtio ports, balloon, vsock and watchdog.
+    // The seven functions are the host bridge, a disk, entropy, virtio ports, balloon, vsock and watchdog.
     let expected = "config functions=7 differing=0 beyond=0x0 absent=0xffffffff";
     assert_eq!(console.wait_for("config ").await, expected);
 }
@@ -156,7 +156,7 @@ async fn a_disk_is_resized_online_and_keeps_its_size_after_a_restore() {
     };
     let refused = vmm.client.adjust(resize(4 * MIB)).await;
     assert_refused(refused, Code::FailedPrecondition, &["disk.raw", "can only grow"]);
-    // The destination opens the disk before it grows.
+    // The destination opens the disk before the disk is resized.
     let mut target = Vmm::created(directory.path(), &config).await;
     vmm.client.adjust(resize(16 * MIB)).await.unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().len(), 16 * MIB);

@@ -58,7 +58,7 @@ impl Session {
         Ok(self.replies.message().await?.unwrap().kind.unwrap())
     }
 
-    /// Leaves the guest paused.
+    /// Cuts a new point-in-time capture of the disk, and leaves the guest paused.
     async fn cut(&mut self, directory: &Path, since: &str, scratch_bytes_max: u64) {
         let cut = CutPoint {
             consumer: "test".into(),

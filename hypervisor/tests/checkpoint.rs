@@ -157,7 +157,7 @@ fn last_record(disk: &Path) -> u64 {
 async fn memory_and_disk_are_consistent_despite_concurrent_writes() {
     let mut busy = Busy::new().await;
     busy.pre_copy(2).await;
-    // The copy is so slow that the guest writes its journal while it is being copied.
+    // The disk copy is rate-limited, so that the guest writes its journal while the copy is in progress.
     let taken = busy.ask(2, 8 * MIB).await.unwrap();
     assert!(busy.can_clone() || !taken.disks.unwrap().done && taken.bytes == 0, "{taken:?}");
     let taken = busy.complete(2).await;
@@ -170,7 +170,7 @@ async fn memory_and_disk_are_consistent_despite_concurrent_writes() {
     let file = taken.file.unwrap();
     for epoch in [2, 3] {
         let first = busy.go_back(&file, epoch).await;
-        // The guest submits a record before it prints the acknowledgement of the previous one.
+        // The numbers may be off by one: the guest submits a record before it reports the previous one.
         assert!(
             (last - 1..=last + 1).contains(&first),
             "the disk ends with {last}, memory continues with {first}"
@@ -257,7 +257,7 @@ async fn a_refused_revert_writes_no_disk_even_when_retried() {
     assert!(fs::read(&busy.disk).unwrap() == now, "a disk was written");
 }
 
-/// Otherwise the disks would be reverted, with no memory to match them.
+/// Reverting the disks when the memory cannot be loaded would leave them without matching memory.
 #[tokio::test]
 async fn no_disk_is_written_for_a_checkpoint_whose_memory_cannot_be_loaded() {
     let mut busy = Busy::new().await;

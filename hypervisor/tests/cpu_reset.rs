@@ -33,7 +33,7 @@ async fn every_vcpu_has_fast_strings_and_only_allowed_leaves_however_it_boots() 
             assert_eq!(vcpu.msr(MSR_IA32_MISC_ENABLE).unwrap() & 1, 1, "vCPU {}", vcpu.id);
             let leaf = |function| vcpu.cpuid.iter().find(|leaf| leaf.function == function);
             assert_eq!(leaf(0x6).unwrap().eax, 1 << 2, "ARAT");
-            // Every KVM lists the leaf of the processor serial number.
+            // Every KVM lists leaf 3 (the CPU serial number), so its absence shows that the VMM filters leaves.
             assert!(leaf(0x3).is_none());
         }
     }

@@ -50,7 +50,7 @@ async fn a_disk_deleted_during_the_save_is_noticed() {
     fs::create_dir(&states).unwrap();
     let mut vmm = Vmm::running(directory.path(), &Config::new().with_disk(&path), 1).await;
     vmm.console().await.wait_for("journal 2").await;
-    // The state file appears after the first check of the disks.
+    // Delete the disk as soon as the state file appears, which is after the save's first check of the disks.
     let watched = states.clone();
     let remover = std::thread::spawn(move || {
         while fs::read_dir(&watched).unwrap().next().is_none() {
@@ -76,7 +76,7 @@ async fn a_replaced_read_only_image_blocks_a_save_but_causes_no_warning() {
     replace_by_copy(&image);
     let refused = vmm.save(directory.path(), 1).await;
     assert_refused(refused, Code::FailedPrecondition, &["read-only disk", "was replaced"]);
-    // Disks are checked in order, so a warning about the image would hide this one.
+    // Disks are checked in order, so a warning about the image would hide the warning about the data disk.
     fs::remove_file(&data).unwrap();
     let status = vmm.wait_state("running", "disk-file: ").await;
     assert!(status.reason.contains("data.raw"), "{}", status.reason);

@@ -33,7 +33,7 @@ pub async fn copy(vmm: &mut Vmm, paths: [&Path; 2]) -> Result<(), Status> {
     .await
 }
 
-/// The guest writes its second disk.
+/// Configures a VM with two disks, whose guest writes to the second.
 fn config(first: &Path, second: &Path) -> Config {
     let mut config = Config::new().with_disk(first).with_disk(second);
     config.spec().cmdline += " device=1";

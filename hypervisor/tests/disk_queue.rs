@@ -235,12 +235,12 @@ fn random_concurrent_requests_match_the_model() {
 
 /// Waits for `count` requests, and asserts that each completes once and without an error.
 fn hear_all(driver: &mut Driver, count: u16) {
-    let mut heard = vec![false; usize::from(count)];
+    let mut is_completed = vec![false; usize::from(count)];
     for _ in 0..count {
         let (slot, status) = driver.wait();
         assert_eq!(status, 0, "slot {slot}");
         assert!(
-            !std::mem::replace(&mut heard[usize::from(slot)], true),
+            !std::mem::replace(&mut is_completed[usize::from(slot)], true),
             "slot {slot} completed twice"
         );
     }
@@ -319,7 +319,7 @@ fn failed_requests_wait_and_the_others_complete() {
 #[test]
 fn nothing_is_submitted_without_permission() {
     const SLOTS: u16 = 64;
-    // In total, twice as much as may be in flight at once.
+    // With this request size, all slots together hold twice as much data as may be in flight at once.
     const BYTES: u64 = 128 << 10;
     for words in WAYS {
         let image = image(u64::from(SLOTS) * BYTES);
@@ -369,7 +369,7 @@ fn whole(ram: &GuestRam) -> Vec<u8> {
 
 #[test]
 fn a_reset_waits_for_requests_in_flight() {
-    // More requests than a disk keeps in flight, so that a reset precedes the submission of some.
+    // Use more requests than a disk keeps in flight, so that some are not yet submitted when the reset comes.
     const SLOTS: u16 = 80;
     const BYTES: u64 = 16 << 10;
     for words in WAYS {
@@ -383,7 +383,7 @@ fn a_reset_waits_for_requests_in_flight() {
                 driver.put(slot, READ, u64::from(slot) * BYTES / SECTOR, BYTES as u32);
             }
             device.start(&driver);
-            // Sometimes at once, sometimes when a part is done.
+            // In odd rounds, reset at once. In even rounds, first wait until a request has completed.
             eventually("nothing is answered", || round % 2 == 1 || driver.under_way() < SLOTS);
             device.block.reset();
             early += u32::from(driver.under_way() > 0);

@@ -49,7 +49,7 @@ struct Driver {
 }
 
 impl Driver {
-    /// The NIC is set up to receive only frames for its own address.
+    /// Creates a NIC, and sets it up to receive only frames for its own address.
     fn new(spec: &str) -> Self {
         let (spec, ram) = (spec.parse::<NicSpec>().unwrap(), GuestRam::new(2 << 20).unwrap());
         let (gate, is_raised) = (Arc::new(Gate::new()), Arc::new(AtomicBool::new(false)));
@@ -112,7 +112,7 @@ impl Driver {
         self.ram.memory().read_obj(GuestAddress(2 * BUFFERS + 14)).unwrap()
     }
 
-    fn heard(&self) -> Option<u8> {
+    fn received_mark(&self) -> Option<u8> {
         let deadline = Instant::now() + LONG;
         std::iter::from_fn(|| next_mark(&self.peer, deadline)).find(|mark| *mark != 1)
     }
@@ -128,7 +128,7 @@ fn an_e1000_exchanges_frames_but_does_not_spoof() {
         let driver = Driver::new("bridge=br0");
         driver.send(&packet(Mac([2; 6]), 2));
         driver.send(&packet(GUEST, 3));
-        assert_eq!(driver.heard(), Some(3));
+        assert_eq!(driver.received_mark(), Some(3));
         for mark in [4, 5] {
             let mut packet = packet(PEER, mark);
             packet[TAP_HEADER_BYTES..][..6].copy_from_slice(&GUEST.0);
@@ -158,7 +158,7 @@ fn an_e1000_waits_for_the_gate_and_then_announces_itself() {
         assert_eq!(driver.nic.save(), saved);
         driver.nic.restore(&saved).unwrap();
         driver.gate.release(Hold::Save);
-        assert_eq!(driver.heard(), Some(2));
+        assert_eq!(driver.received_mark(), Some(2));
         driver.nic.connect();
         eventually("a RARP request", || {
             let mut packet = [0; 2048];

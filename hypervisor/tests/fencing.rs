@@ -339,7 +339,7 @@ async fn a_guest_without_a_lease_is_saved_under_its_locks() {
     assert!(vmm.status().await.locked, "a sealed VMM must hold its claim");
 }
 
-/// A file without an epoch would be refused by every destination, although it holds the guest's memory.
+/// The state file must have an epoch even after the lease has expired, or every destination would refuse it.
 #[tokio::test]
 async fn a_pre_copy_without_a_lease_uses_the_epoch_of_the_locks() {
     let directory = tempdir().unwrap();
@@ -410,7 +410,7 @@ async fn a_corrupt_page_is_an_expired_lease() {
     console.wait_for("tick 2 ").await;
     let file = std::fs::File::options().write(true).open(page.path()).unwrap();
     file.write_all_at(b"X", 0).unwrap();
-    // A disk submission notices at once, the timer at the deadline.
+    // The VMM notices the corrupt page at its next disk submission, or at the latest at the lease's deadline.
     vmm.wait_state("paused", "lease").await;
     file.write_all_at(b"B", 0).unwrap();
     page.grant(4, boottime_ns() + 60_000 * MS).unwrap();

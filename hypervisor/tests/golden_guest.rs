@@ -31,7 +31,7 @@ fn state_files() -> Vec<PathBuf> {
     files
 }
 
-/// The configuration of the saved VM. The kernel may differ, because the guest's own is in the saved memory.
+/// The configuration of the saved VM. The kernel file may differ, because the running kernel is in the saved memory.
 fn config(directory: &Path) -> Config {
     let mut config = Config::new().with_disk(&disk(directory, "disk.raw", DISK_BYTES));
     let spec = config.spec();

@@ -303,7 +303,7 @@ impl Backend for Interrupted {
         self.reset_begins.recv().unwrap();
         let mut next = Some(first);
         while let Some(chain) = next {
-            // Give a reset that wrongly does not wait the time to return.
+            // Yield, so that a faulty reset that does not wait for this work has time to return.
             std::thread::yield_now();
             let written = chain.scatter(queues.memory, &[7; 4096])?;
             queues.push(0, chain.head, written)?;
@@ -331,7 +331,7 @@ fn memory_is_not_touched_after_a_reset_that_interrupts_work() {
         reset.send(()).unwrap();
         engine.reset();
         let after_reset = whole(&ram);
-        // The device must not still be inside the gate.
+        // The device must have left the gate, which means that it has no work in progress.
         gate.hold(Hold::Save);
         assert!(gate.wait_disks_idle(LONG));
         assert!(whole(&ram) == after_reset, "round {round}");

@@ -180,7 +180,7 @@ fn a_device_survives_any_accesses_and_works_after_a_reset() {
     outcome.unwrap();
 }
 
-/// Otherwise a guest could keep its host from being drained.
+/// A guest that could make its device unrestorable could prevent its host from being drained.
 #[test]
 fn any_state_that_a_driver_can_cause_can_be_migrated() {
     let device = Device::new();
@@ -227,7 +227,7 @@ fn disabling_bus_mastering_resets_the_device() {
     let device = Device::new();
     let command = |bits| device.transport.config_write(COMMAND, &[bits, 0]);
     device.assert_works();
-    // Bus mastering is first off without ever having been on, then on, then off again.
+    // Test three cases: bus mastering was never enabled, is enabled, and is disabled again.
     for (bits, is_active) in [(MEMORY, true), (MEMORY | MASTER, true), (MEMORY, false)] {
         command(bits);
         assert_eq!(device.transport.is_active(), is_active);

@@ -49,7 +49,7 @@ impl Storage {
 
 impl Drop for Storage {
     fn drop(&mut self) {
-        // Waiting closes its standard input.
+        // `wait` closes the shell's standard input, which ends the shell and its mounts.
         let _ended = self.shell.wait();
     }
 }

@@ -11,7 +11,7 @@ use tempfile::tempdir;
 const MIB: u64 = 1 << 20;
 const MOVES: u64 = 6;
 
-/// A line of `/proc/<pid>/status`, KiB.
+/// Returns the value of a field of `/proc/<pid>/status`, in KiB.
 fn status_kib(pid: u32, field: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = text.lines().find(|line| line.starts_with(field)).unwrap();

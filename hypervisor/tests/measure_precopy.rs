@@ -67,15 +67,15 @@ struct Move {
 }
 
 const TICK_MS: u64 = 2;
-/// More ticks than the guest's output queue can hold.
+/// The number of ticks to read after a migration. It is more than the guest's output queue can hold.
 const TICKS_AFTER: usize = 400;
 
-/// The time of the last tick that was printed whole.
+/// The timestamp of the last complete tick line.
 fn last_tick(console: &Console) -> u64 {
     console.lines.iter().rev().find_map(|line| whole_tick(line)).unwrap()
 }
 
-/// The time in a tick's line, if the line was printed whole.
+/// The timestamp in a tick line, or `None` if the line is incomplete.
 fn whole_tick(line: &str) -> Option<u64> {
     let words: Vec<_> = line.split_whitespace().collect();
     (words.len() == 4 && words[0] == "tick").then(|| words[2].parse().ok())?

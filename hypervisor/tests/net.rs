@@ -91,8 +91,8 @@ fn cards_of_one_vlan_hear_each_other_and_no_other() {
 fn isolated_cards_hear_all_but_each_other() {
     in_a_network_of_its_own("isolated_cards_hear_all_but_each_other", || {
         let tap = |words: &str| {
-            let card: NicSpec = words.parse().unwrap();
-            Tap::of(&card, 1).map(|mut taps| taps.remove(0))
+            let nic: NicSpec = words.parse().unwrap();
+            Tap::of(&nic, 1).map(|mut taps| taps.remove(0))
         };
         let first = tap("bridge=br0,isolated=yes").unwrap();
         let second = tap("bridge=br0,isolated=yes").unwrap();
@@ -211,21 +211,21 @@ fn what_comes_from_a_false_address_goes_nowhere() {
     in_a_network_of_its_own("what_comes_from_a_false_address_goes_nowhere", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
-        let card = TestNic::new(&NicOptions::default());
+        let nic = TestNic::new(&NicOptions::default());
         let begun = Instant::now();
-        let heard = loop {
-            card.send(&[packet(mac(5), 1), packet(mac(9), 2), vec![0; 13]]);
+        let received = loop {
+            nic.send(&[packet(mac(5), 1), packet(mac(9), 2), vec![0; 13]]);
             if let Some(mark) = next_mark(&listener, Instant::now() + Duration::from_millis(10)) {
                 break mark;
             }
             assert!(begun.elapsed() < LONG, "nothing arrives");
         };
-        assert_eq!(heard, 2);
+        assert_eq!(received, 2);
         let options: NicOptions = "bridge=br0,spoofing=allow".parse::<NicSpec>().unwrap().options;
-        let card = TestNic::new(&options);
+        let nic = TestNic::new(&options);
         while next_mark(&listener, Instant::now() + Duration::from_millis(10)) != Some(1) {
             assert!(begun.elapsed() < LONG, "a NIC that may spoof cannot");
-            card.send(&[packet(mac(5), 1)]);
+            nic.send(&[packet(mac(5), 1)]);
         }
     });
 }
@@ -235,17 +235,17 @@ fn a_cable_is_pulled_and_plugged_in_again() {
     in_a_network_of_its_own("a_cable_is_pulled_and_plugged_in_again", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
-        let card = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
-        card.send(&[packet(mac(9), 1)]);
-        assert_eq!((card.status(), next_mark(&listener, Instant::now() + SOON)), (0, None));
-        card.net.set_link(LinkState::Up);
+        let nic = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
+        nic.send(&[packet(mac(9), 1)]);
+        assert_eq!((nic.status(), next_mark(&listener, Instant::now() + SOON)), (0, None));
+        nic.net.set_link(LinkState::Up);
         let begun = Instant::now();
         while next_mark(&listener, Instant::now() + SOON) != Some(2) {
             assert!(begun.elapsed() < LONG, "nothing arrives");
-            card.send(&[packet(mac(9), 2)]);
+            nic.send(&[packet(mac(9), 2)]);
         }
-        card.net.set_link(LinkState::Down);
-        assert_eq!(card.status(), 0);
+        nic.net.set_link(LinkState::Down);
+        assert_eq!(nic.status(), 0);
     });
 }
 
@@ -256,7 +256,7 @@ fn sysfs(interface: &str, name: &str) -> String {
 #[test]
 fn a_bridge_keeps_its_mtu_and_its_address() {
     in_a_network_of_its_own("a_bridge_keeps_its_mtu_and_its_address", || {
-        // The host's NIC, with an address above nearly all random ones.
+        // Simulate the host's NIC. A bridge adopts the lowest MAC address of its ports, so give this one a high one.
         ip("tuntap add uplink mode tap");
         ip("link set uplink address fc:ff:ff:00:00:01 mtu 9000 master br0");
         for ends in [1, 2, 1] {
@@ -289,22 +289,22 @@ fn a_jumbo_frame_arrives_whole_or_not_at_all() {
         ip("link set br0 mtu 9000");
         let peer = Tap::plug("br0", 0).unwrap();
         peer.set_up(true).unwrap();
-        let card = TestNic::new(&NicOptions::default());
+        let nic = TestNic::new(&NicOptions::default());
         let begun = Instant::now();
         while !peer.is_forwarding() || next_mark(&peer, Instant::now() + SOON) != Some(3) {
             assert!(begun.elapsed() < LONG, "the bridge does not forward");
-            card.send(&[packet(mac(9), 3)]);
+            nic.send(&[packet(mac(9), 3)]);
         }
         let mut jumbo = packet(mac(1), 1);
         jumbo.resize(12 + 14 + 9000, 1);
         let byte =
-            |at: usize| card.ram.memory().read_obj::<u8>(GuestAddress(DATA + at as u64)).unwrap();
+            |at: usize| nic.ram.memory().read_obj::<u8>(GuestAddress(DATA + at as u64)).unwrap();
         // Sends a jumbo frame and a small one. Returns the mark of the first that arrives.
         let receive = |buffer_bytes| {
             peer.send(&jumbo).unwrap();
             peer.send(&packet(mac(1), 2)).unwrap();
             loop {
-                card.serve(0, &[at(DATA, buffer_bytes, WRITE, 0)]);
+                nic.serve(0, &[at(DATA, buffer_bytes, WRITE, 0)]);
                 if [byte(24), byte(25)] == [0x88, 0xb5] {
                     return byte(26);
                 }
@@ -321,10 +321,10 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
         ip("link set br0 type bridge forward_delay 3000 stp_state 1");
-        let card = TestNic::new(&NicOptions::default());
-        card.net.activate(1 << 32, vec![None, None, None]);
+        let nic = TestNic::new(&NicOptions::default());
+        nic.net.activate(1 << 32, vec![None, None, None]);
         assert_ne!(sysfs("bw1", "brport/state"), "3", "STP holds a new port");
-        // This stands in for the end of the forward delay.
+        // Simulate the end of STP's forward delay, by putting the port into the forwarding state.
         ip("link set br0 type bridge stp_state 0");
         ip("link set bw1 type bridge_slave state 3");
         let mut frame = [0; 2048];
@@ -339,23 +339,23 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
 fn a_limited_card_takes_its_time() {
     in_a_network_of_its_own("a_limited_card_takes_its_time", || {
         // The limit is 125,000 bytes per second, with a burst of a tenth of that.
-        let card = TestNic::new(&NicOptions { mbit_s: 1, ..NicOptions::default() });
+        let nic = TestNic::new(&NicOptions { mbit_s: 1, ..NicOptions::default() });
         let begun = Instant::now();
         let large: Vec<u8> = packet(mac(9), 1).into_iter().chain([0; 1400]).collect();
         for _ in 0..3 {
-            card.send(&vec![large.clone(); 16]);
+            nic.send(&vec![large.clone(); 16]);
         }
-        // 70,848 bytes at 125,000 a second, less the burst and the last packet.
+        // The minimum time: 70,848 bytes at 125,000 bytes per second, minus the burst and the last packet.
         assert!(begun.elapsed() >= Duration::from_millis(430), "{:?}", begun.elapsed());
     });
 }
 
 /// Sets the number of queue pairs through the control queue. Returns whether the NIC accepted it.
-fn command(card: &TestNic, pairs: u16) -> bool {
+fn command(nic: &TestNic, pairs: u16) -> bool {
     let [low, high] = pairs.to_le_bytes();
-    card.ram.memory().write_slice(&[4, 0, low, high, 0xff], GuestAddress(DATA)).unwrap();
-    card.serve(4, &[at(DATA, 4, NEXT, 1), at(DATA + 4, 1, WRITE, 0)]);
-    card.ram.memory().read_obj::<u8>(GuestAddress(DATA + 4)).unwrap() == 0
+    nic.ram.memory().write_slice(&[4, 0, low, high, 0xff], GuestAddress(DATA)).unwrap();
+    nic.serve(4, &[at(DATA, 4, NEXT, 1), at(DATA + 4, 1, WRITE, 0)]);
+    nic.ram.memory().read_obj::<u8>(GuestAddress(DATA + 4)).unwrap() == 0
 }
 
 #[test]
@@ -363,30 +363,30 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
     in_a_network_of_its_own("a_connection_is_answered_by_the_pair_that_it_has_sent_by", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
-        let card = TestNic::with_pairs(2, &NicOptions::default());
+        let nic = TestNic::with_pairs(2, &NicOptions::default());
         assert_eq!(
-            (card.net.queue_sizes().len(), command(&card, 0), command(&card, 3)),
+            (nic.net.queue_sizes().len(), command(&nic, 0), command(&nic, 3)),
             (5, false, false)
         );
-        assert!(command(&card, 2));
+        assert!(command(&nic, 2));
         // A bridge port starts forwarding shortly after it comes up.
         let begun = Instant::now();
         let send = |queue| {
-            card.ram.memory().write_slice(&packet(mac(9), 1), GuestAddress(DATA)).unwrap();
-            card.serve(queue, &[at(DATA, 76, 0, 0)]);
+            nic.ram.memory().write_slice(&packet(mac(9), 1), GuestAddress(DATA)).unwrap();
+            nic.serve(queue, &[at(DATA, 76, 0, 0)]);
         };
         while next_mark(&listener, Instant::now() + SOON).is_none() {
             assert!(begun.elapsed() < LONG, "the second pair sends nothing");
             send(3);
         }
-        // The kernel treats all test packets as one flow.
+        // The kernel treats all test packets as one flow, so it delivers to the queue pair that sent last.
         for (pairs, by, queue) in [(2, 3, 2), (2, 1, 0), (2, 3, 2), (1, 1, 0)] {
-            assert!(command(&card, pairs));
+            assert!(command(&nic, pairs));
             send(by);
             listener.send(&packet(mac(1), 7)).unwrap();
             let mark = || {
-                card.serve(queue, &[at(DATA, 2048, WRITE, 0)]);
-                card.ram.memory().read_obj::<u8>(GuestAddress(DATA + 26)).unwrap()
+                nic.serve(queue, &[at(DATA, 2048, WRITE, 0)]);
+                nic.ram.memory().read_obj::<u8>(GuestAddress(DATA + 26)).unwrap()
             };
             while mark() != 7 {
                 assert!(begun.elapsed() < LONG, "nothing arrives by queue {queue}");
@@ -449,19 +449,19 @@ fn a_card_shows_no_more_queues_than_its_driver_knows() {
         let (gate, memory) = (Arc::new(Gate::new()), ram.memory().clone());
         let (taps, options) = (vec![Tap::plug("br0", 0).unwrap()], NicOptions::default());
         let net = Net::new(taps, mac(9), &options, memory.clone(), gate, Arc::clone(&link));
-        let card = VirtioPci::new(Arc::new(net.unwrap()), link, vm, memory, 1).unwrap();
+        let nic = VirtioPci::new(Arc::new(net.unwrap()), link, vm, memory, 1).unwrap();
         let found = || {
             let (mut queues, mut features) = ([0; 2], [0; 4]);
-            card.bar_read(0x12, &mut queues);
-            card.bar_read(0x04, &mut features);
+            nic.bar_read(0x12, &mut queues);
+            nic.bar_read(0x04, &mut features);
             (u16::from_le_bytes(queues), u64::from(u32::from_le_bytes(features)) & CAN_ANNOUNCE)
         };
         assert_eq!(found(), (3, CAN_ANNOUNCE & 0xffff_ffff));
-        let mut earlier = card.save();
+        let mut earlier = nic.save();
         earlier.queues.truncate(2);
-        card.make_way(&earlier).unwrap();
+        nic.make_way(&earlier).unwrap();
         assert_eq!(found(), (2, 0));
-        card.restore(&card.save()).unwrap();
+        nic.restore(&nic.save()).unwrap();
     });
 }
 

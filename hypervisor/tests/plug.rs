@@ -92,7 +92,7 @@ async fn a_disk_is_hotplugged_used_migrated_and_unplugged() {
     console.wait_for("journal 3").await;
 }
 
-/// If an agent is interrupted during a hotplug, the sealed guest has other devices than the VM's specification.
+/// If an agent is interrupted during a hotplug, the sealed guest's devices differ from the VM's specification.
 #[tokio::test]
 async fn a_restored_guest_gets_the_disks_that_it_was_saved_with() {
     let directory = tempdir().unwrap();
@@ -116,8 +116,8 @@ async fn a_restored_guest_gets_the_disks_that_it_was_saved_with() {
         .unwrap();
     target.start(2).await.unwrap();
     assert!(target.console().await.number("journal").await > 2);
-    let told = target.client.plug(PlugRequest { wanted: None }).await.unwrap().into_inner();
-    assert_eq!(told.disks, [first.display().to_string()]);
+    let current = target.client.plug(PlugRequest { wanted: None }).await.unwrap().into_inner();
+    assert_eq!(current.disks, [first.display().to_string()]);
     let mut other = Vmm::created(directory.path(), &config.clone().with_disk(&first)).await;
     assert_refused(other.start(1).await, Code::FailedPrecondition, &["first.raw", "in use"]);
     Vmm::running(directory.path(), &config.with_disk(&second), 1).await;
@@ -184,14 +184,14 @@ fn a_network_card_comes_and_goes() {
         runtime.block_on(async {
             let directory = tempdir().unwrap();
             let mut vmm = listening(directory.path(), &Config::new()).await;
-            let card = |bridge: &str| Devices {
+            let one_nic = |bridge: &str| Devices {
                 nics: vec![Nic { bridge: bridge.into(), isolated: true, ..Default::default() }],
                 disks: vec![],
             };
-            let refused = plug(&mut vmm, card("nowhere")).await;
+            let refused = plug(&mut vmm, one_nic("nowhere")).await;
             assert_eq!(refused.nics.len(), 0);
             assert!(refused.problems[0].contains("nowhere"), "{:?}", refused.problems);
-            assert_eq!(plug(&mut vmm, card("br0")).await.nics.len(), 1);
+            assert_eq!(plug(&mut vmm, one_nic("br0")).await.nics.len(), 1);
             let port = Path::new("/sys/class/net/br0/brif").read_dir().unwrap().next().unwrap();
             let tap = Path::new("/sys/class/net").join(port.unwrap().file_name());
             let isolated = std::fs::read_to_string(tap.join("brport/isolated")).unwrap();
@@ -203,7 +203,7 @@ fn a_network_card_comes_and_goes() {
     });
 }
 
-/// The registers by themselves, without a guest.
+/// Creates the hotplug registers, without a guest.
 fn ports() -> (Arc<AcpiPm>, PlugPorts) {
     let acpi_pm = Arc::new(AcpiPm::new(Line::unconnected()));
     (Arc::clone(&acpi_pm), PlugPorts::new(acpi_pm))

@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 /// The maximum throttling, as the percentage of time for which the guest is paused.
 const SLOWED_MAX: u32 = 90;
 
-/// A guest of 128 MiB that rewrites its patterned memory at this rate, its disk, and its directory.
+/// A 128 MiB guest that keeps rewriting its patterned memory, with its disk and its directory.
 struct Busy {
     directory: TempDir,
     config: Config,
@@ -168,7 +168,7 @@ async fn a_sample_measures_the_dirty_rate_and_yields_to_a_pre_copy() {
     assert!((MIB..100 * MIB).contains(&rate.bytes_per_s), "{rate:?}");
     assert!(rate.in_use_bytes > Some(MIB), "{rate:?}");
 
-    // Once one of two samples is refused, the other one is running.
+    // Start two samples. Once one is refused, the other is known to be running.
     let mut samples = tokio::task::JoinSet::new();
     samples.spawn(sample());
     samples.spawn(sample());
@@ -254,7 +254,7 @@ async fn stream_end(stream: &mut Streaming<PreCopyProgress>) -> PreCopyProgress 
 #[tokio::test]
 async fn a_diverging_pre_copy_fails_with_numbers_or_finishes_with_an_estimate() {
     let mut busy = Busy::new(100_000).await;
-    // No round meets 1 ms, however little the guest dirties on a busy machine.
+    // No round can meet a downtime of 1 ms, even if the guest dirties little memory on a busy machine.
     let rate = PreCopyRequest { rate_bytes_per_s: 80 * MIB, downtime_ms: 1, ..busy.request(2) };
     let strict = PreCopyRequest { finish_anyway: false, ..rate.clone() };
     let mut stream = busy.pre_copy(strict).await.unwrap();
@@ -282,7 +282,7 @@ async fn round_zero_waits_only_briefly_for_a_silent_destination() {
             break progress.bytes_written / MIB;
         }
     };
-    // The window, plus one piece per thread.
+    // The source waits once it is 64 MiB ahead of the destination, plus one piece per thread.
     let held = written_when(|progress| progress.held_back_us > 0).await;
     assert!((64..=68).contains(&held), "{held} MiB");
     let later = written_when(|progress| progress.held_back_us > 1_300_000).await;
@@ -325,7 +325,7 @@ async fn a_fast_guest_is_throttled_if_that_is_allowed() {
     let mut busy = Busy::new(100_000).await;
     let request = PreCopyRequest {
         rate_bytes_per_s: 80 * MIB,
-        // No round meets this, however little the guest dirties on a busy machine.
+        // No round can meet this downtime, even if the guest dirties little memory on a busy machine.
         downtime_ms: 1,
         slow_down: true,
         ..busy.request(2)
@@ -395,7 +395,7 @@ async fn a_pre_copy_fails_on_full_storage_and_the_guest_keeps_running() {
     let missing = PreCopyRequest { directory: "/nowhere".into(), ..busy.request(2) };
     assert_refused(busy.pre_copy(missing).await, Code::NotFound, &["/nowhere"]);
     busy.limit_files(Some(160 * MIB));
-    // Round 0 fits, but the later rounds do not.
+    // Round 0 fits within the file size limit, but the later rounds do not.
     let mut request = busy.request(2);
     (request.downtime_ms, request.rate_bytes_per_s) = (1, 300 * MIB);
     let mut stream = busy.pre_copy(request).await.unwrap();
@@ -481,14 +481,14 @@ async fn a_load_does_not_wait_for_a_destination_that_is_behind() {
     let request = PreCopyRequest { tell_pieces: true, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
     // Collect all reported pieces, none of which the destination has begun to read.
-    let mut told = PreCopyProgress::default();
-    while told.phase != "ready" {
+    let mut collected = PreCopyProgress::default();
+    while collected.phase != "ready" {
         let mut progress = stream.message().await.unwrap().expect("a report until it is ready");
-        progress.pieces.splice(..0, told.pieces);
-        told = progress;
+        progress.pieces.splice(..0, collected.pieces);
+        collected = progress;
     }
     let file = busy.save(2).await.unwrap().file.unwrap();
-    let PreCopyProgress { path, epoch, generation, pieces, .. } = told;
+    let PreCopyProgress { path, epoch, generation, pieces, .. } = collected;
     let (request, mut late) =
         (LoadAheadRequest { path, epoch, generation, pieces }, target.client.clone());
     let behind = tokio::spawn(async move { late.load_ahead(request).await.unwrap().into_inner() });

@@ -106,7 +106,7 @@ async fn background_loading_of_memory_obeys_its_rate_limit() {
     config.request.fill_bytes_per_s_max = 1;
     let mut limited = Vmm::created(directory.path(), &config).await;
     limited.load(&file).await.unwrap();
-    // The unlimited VMM starts later, and finishes when the limited one has hardly begun.
+    // The VMM without a rate limit starts loading later, yet finishes when the limited one has hardly begun.
     free.load(&file).await.unwrap();
     free.wait_memory().await;
     let status = limited.status().await;
@@ -299,7 +299,7 @@ async fn memory_that_cannot_be_read_pauses_the_guest() {
     state.write_all_at(&page, offset).unwrap();
     let mut target = Vmm::created(sealed.path(), &sealed.config).await;
     if let Err(status) = target.load(&file).await {
-        // Memory loading starts with the load, so the damaged page may be found before the load returns.
+        // `Load` starts reading memory in the background, so it may find the damaged page before it returns.
         assert_refused(Err::<(), _>(status), Code::DataLoss, &["chunk", "damaged"]);
         assert!(Path::new(&file.path).exists());
         return;
@@ -354,7 +354,7 @@ async fn the_guest_keeps_running_if_the_state_file_cannot_grow() {
     vmm.save(directory.path(), 2).await.unwrap();
 }
 
-/// A small file system of its own; unmounted when dropped.
+/// A small, separate file system, which is unmounted when dropped.
 struct SmallStorage(TempDir);
 
 impl SmallStorage {

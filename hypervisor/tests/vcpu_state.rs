@@ -96,7 +96,7 @@ fn saved_registers_read_back_unchanged_after_a_restore() {
 #[test]
 fn a_rejected_register_is_named_with_its_value() {
     let mut good = Cpus::new().save();
-    // A register that this host does not know, and that its guest has not used.
+    // Add an MSR that this host does not know. Its value is zero, as if the guest had never used it.
     good[1].msrs.insert(5, kvm_msr_entry { index: 0x1234_5678, ..Default::default() });
     let refused = |change: &dyn Fn(&mut VcpuStateV1), words: &[&str]| {
         let mut states = good.clone();
@@ -159,7 +159,7 @@ fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
     states[0].tsc_khz = Some(host.tsc_khz / 100 * 104);
     assert_eq!(host.refusal(&states[0].processor()), None);
     guest.restore(&states).unwrap();
-    // The boot frequency is kept, so the next host is checked against the same value as the scheduler uses.
+    // The state keeps the boot TSC frequency, so the next host is checked against the value that the scheduler uses.
     assert_eq!(guest.save()[0].tsc_khz, states[0].tsc_khz);
 }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-/// Several times the size of each side's stream buffer.
+/// The size of a bulk transfer, which is several times the size of each side's stream buffer.
 const BULK: usize = 300_000;
 
 /// A guest that echoes on every port, and connects to port 5000 of its host.
@@ -37,14 +37,14 @@ async fn connect(vmm: &Vmm, port: u32) -> BufReader<UnixStream> {
 async fn assert_echoes(client: BufReader<UnixStream>) {
     let sent: Vec<u8> = (0..BULK).map(|at| (at * 7 + at / 251) as u8).collect();
     let (mut from, mut to) = tokio::io::split(client);
-    let mut heard = Vec::new();
+    let mut echoed = Vec::new();
     let send = async {
         to.write_all(&sent).await.unwrap();
         to.shutdown().await.unwrap();
     };
-    let both = async { tokio::join!(send, from.read_to_end(&mut heard)).1 };
+    let both = async { tokio::join!(send, from.read_to_end(&mut echoed)).1 };
     soon("an echo", both).await.unwrap();
-    assert!(heard == sent, "{} bytes of {BULK} came back", heard.len());
+    assert!(echoed == sent, "{} bytes of {BULK} came back", echoed.len());
 }
 
 /// Accepts the guest's connection, and reads its first line.
@@ -102,7 +102,7 @@ async fn invalid_and_silent_clients_are_dropped_without_blocking_others() {
     let silent: Vec<_> = (0..300).map(|_| std::os::unix::net::UnixStream::connect(&path)).collect();
     assert_echoes(connect(&vmm, 7).await).await;
     drop(silent);
-    // If each of these kept its slot until the timeout, the next client would wait for minutes.
+    // If each of these clients kept its slot until the timeout, the next client would wait for minutes.
     for _ in 0..4000 {
         let mut client = std::os::unix::net::UnixStream::connect(&path).unwrap();
         std::io::Write::write_all(&mut client, b"CONNECT 7").unwrap();

@@ -6,7 +6,7 @@ use crate::common::{Config, Vmm};
 use bellwether_proto::v1::{PauseRequest, ResumeRequest};
 use tempfile::tempdir;
 
-/// Long enough for a guest that shares its CPU with a whole build.
+/// The watchdog's timeout, long enough for a guest that competes with a whole build for the CPU.
 const WATCHDOG_MS: u64 = 4000;
 
 fn config() -> Config {

@@ -5,7 +5,7 @@ use core::ptr::with_exposed_provenance;
 
 const BIOS_AREA: Range<usize> = 0xe_0000..0x10_0000;
 const POINTER: u64 = u64::from_le_bytes(*b"RSD PTR ");
-/// Earlier revisions have no table with 64-bit addresses (XSDT).
+/// The minimum revision of the root pointer (RSDP). Earlier ones have no table with 64-bit addresses (XSDT).
 const REVISION: u8 = 2;
 const HEADER_BYTES: usize = 36;
 
@@ -21,7 +21,7 @@ pub fn find(signature: [u8; 4]) -> Option<usize> {
     tables.find(|table| read::<[u8; 4]>(*table) == signature)
 }
 
-/// A field of a table.
+/// Reads a field of an ACPI table at this address.
 pub fn read<T: Copy>(at: usize) -> T {
     // SAFETY: the first 4 GiB are mapped, and tables are reserved memory that holds any bit pattern.
     unsafe { with_exposed_provenance::<T>(at).read_unaligned() }

@@ -4,7 +4,7 @@ use crate::virtio::port::{BUFFER_BYTES, Port};
 use crate::{power, println};
 use core::fmt::Write;
 
-/// Resets the parser, discarding any partial request.
+/// The byte that resets the parser, discarding any partial request.
 const SENTINEL: u8 = 0xff;
 
 /// A text buffer that silently truncates.
@@ -41,7 +41,7 @@ impl Write for Text {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Freeze {
     Thawed,
-    /// The reply is held back until the record in flight is on the disk.
+    /// A freeze was requested. The reply is delayed until the journal record in flight is on the disk.
     Freezing,
     Frozen,
 }
@@ -72,7 +72,7 @@ impl Agent {
         }
     }
 
-    /// A deaf agent drops all requests, and so leaves a frozen disk frozen.
+    /// Simulates a hung agent, which drops all requests and so never thaws a frozen disk.
     pub fn set_deaf(&mut self, is_deaf: bool) {
         self.is_deaf = is_deaf;
         self.question.len = 0;
@@ -83,7 +83,8 @@ impl Agent {
         self.freeze != Freeze::Thawed
     }
 
-    /// Called each tick. Like `qemu-guest-agent`, it reads nothing while a freeze is in progress.
+    /// Reads requests from the host, each tick. Like `qemu-guest-agent`, it reads nothing while a freeze is in
+    /// progress.
     pub fn receive(&mut self) {
         if self.freeze == Freeze::Freezing {
             return;
@@ -100,7 +101,7 @@ impl Agent {
         }
     }
 
-    /// Called each tick, after [`Agent::forbids_writes`] has been applied to the disk.
+    /// Sends the pending reply. Called each tick, after [`Agent::forbids_writes`] has been applied to the disk.
     pub fn answer(&mut self, is_disk_quiet: bool) {
         if self.freeze == Freeze::Freezing {
             if !is_disk_quiet {

@@ -9,7 +9,7 @@ use bellwether_guest_logic::pvclock::{TimeInfo, ticks_to_ns};
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
 const HYPERVISOR_LEAF: u32 = 0x4000_0000;
-/// KVM moves its leaves here when Hyper-V's leaves come first.
+/// KVM's CPUID leaves start here if Hyper-V's leaves occupy the first hypervisor range.
 const HYPERVISOR_LEAF_SECOND: u32 = 0x4000_0100;
 const KVM_FEATURE_CLOCKSOURCE2: u32 = 1 << 3;
 const MSR_KVM_SYSTEM_TIME_NEW: u32 = 0x4b56_4d01;
@@ -57,7 +57,7 @@ impl Clock {
         }
     }
 
-    /// Never returns less than the previous value. A large step backwards is fatal.
+    /// The nanoseconds since boot, never less than the previous result. A large step backwards is fatal.
     pub fn now_ns(&mut self) -> u64 {
         let raw = self.source.ns();
         let now = raw.wrapping_sub(self.base_ns).cast_signed();

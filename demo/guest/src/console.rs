@@ -1,4 +1,4 @@
-//! The serial console: lines out through a bounded queue, command lines in.
+//! The serial console: prints lines through a bounded queue, and receives commands.
 //!
 //! The queue keeps a slow reader of the serial port from stopping the guest. A line that does not fit is
 //! dropped as a whole and counted; a fatal report waits instead.

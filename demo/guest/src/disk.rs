@@ -15,7 +15,7 @@ pub struct Disk {
     journal: Journal,
     journal_ms: u64,
     load: Load,
-    /// The request in flight, if it is the load's.
+    /// The request in flight, if it belongs to the write load rather than the journal.
     load_request: Option<load::Request>,
     is_frozen: bool,
     submitted_ns: u64,
@@ -88,7 +88,7 @@ impl Disk {
         self.load.change(percent, now_ns);
     }
 
-    /// A frozen disk finishes the record in flight, and then writes nothing.
+    /// Freezes or thaws the disk. A frozen disk finishes the record in flight, and then writes nothing.
     pub fn set_frozen(&mut self, is_frozen: bool, now_ns: u64) {
         if core::mem::replace(&mut self.is_frozen, is_frozen) != is_frozen {
             self.schedule_journal(now_ns);
@@ -119,7 +119,7 @@ impl Disk {
         if self.blk.is_in_flight() { now_ns - self.submitted_ns } else { 0 }
     }
 
-    /// When the disk next needs attention that no interrupt will signal.
+    /// The time at which `drive` must be called next, even if no interrupt arrives.
     pub fn due_ns(&self, now_ns: u64) -> Option<u64> {
         if self.blk.is_in_flight() {
             return (!self.blk.interrupts).then_some(now_ns + POLL_NS);

@@ -1,12 +1,12 @@
 //! Calls from ring 3 into the ring-0 gates of `boot.s`.
 //!
-//! CPUID goes through ring 0, because where ring 3 runs without hardware virtualization it would show the
-//! host's CPU. RDTSC does not need to: such a KVM gives every guest the host's counter unchanged, in
-//! ring 0, too (writes of the counter are ignored there), and elsewhere the offset applies in every ring.
+//! CPUID goes through ring 0, because on a KVM that runs ring 3 without hardware virtualization it would show the
+//! host's CPU. RDTSC can run in ring 3. Such a KVM gives every guest the host's counter unchanged, even in ring 0, and
+//! ignores writes to the counter. Any other KVM applies the TSC offset in every ring.
 
 use core::arch::asm;
 
-// The order of the table `gates` in boot.s.
+// The gate numbers, which are indexes into the table `gates` in boot.s.
 const IDLE: u64 = 0;
 const RDMSR: u64 = 1;
 const WRMSR: u64 = 2;
@@ -65,7 +65,7 @@ pub struct Cpuid {
 
 pub fn cpuid(leaf: u32) -> Cpuid {
     let (eax, ebx, ecx, edx): (u64, u64, u64, u64);
-    // SAFETY: rbx belongs to the compiler, so it is put back; the others are declared.
+    // SAFETY: the compiler reserves rbx, so it is saved and restored; the other registers are declared as operands.
     unsafe {
         asm!("mov {ebx}, rbx", "2:", "xor r10d, r10d", "int3", "test r10d, r10d", "jz 2b",
              "xchg {ebx}, rbx", ebx = out(reg) ebx, out("r10") _,

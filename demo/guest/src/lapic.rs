@@ -73,7 +73,7 @@ fn enable() {
 }
 
 fn mask_legacy_controllers() {
-    // SAFETY: the guest uses no interrupt of the two 8259.
+    // SAFETY: the guest uses no interrupts from the two 8259 PICs.
     unsafe {
         outb(0x21, 0xff);
         outb(0xa1, 0xff);
@@ -92,7 +92,8 @@ fn measure(clock: &mut Clock) -> u64 {
     u64::from(start_count - end_count) * 1_000_000_000 / (end_ns - start_ns)
 }
 
-/// Reads the timer's count. Returns it with the midpoint of the read, which may be slow under emulation.
+/// Returns a timestamp and the timer's count. The timestamp is the midpoint of the read, which may be slow under
+/// emulation.
 fn sample(clock: &mut Clock) -> (u64, u32) {
     let before = clock.now_ns();
     let count = read(CURRENT_COUNT);

@@ -29,7 +29,8 @@ const BEAT_NS_MAX: u64 = 10 * NS_PER_MS;
 const OUTPUT_RETRY_NS: u64 = NS_PER_MS;
 /// A sleep shorter than this is not worth its interrupt.
 const SLEEP_NS_MIN: u64 = 20_000;
-/// The minimum interval between lines about full passes, which would flood the log with little memory.
+/// The minimum interval between reports of a full verification pass. With little memory, passes are so short that
+/// reporting each would flood the log.
 const PATTERN_LINE_NS_MIN: u64 = 100 * NS_PER_MS;
 /// Bounds the input that one tick processes.
 const RECEIVE_BYTES_MAX: usize = 1024;
@@ -178,8 +179,8 @@ impl Machine {
         agent.answer(self.disk.as_ref().is_none_or(Disk::is_quiet));
     }
 
-    /// Prints a tick, unless ticks are quiet. Each byte causes a VM exit, so a line for every tick of a fast rate
-    /// would disturb what the ticks measure.
+    /// Prints a tick line, at most once per `tick_quiet_ms`. Each printed byte causes a VM exit, so printing every tick
+    /// at a fast rate would disturb the timing that the ticks measure.
     fn print_tick(&mut self, now: u64, pause_ns: u64) {
         let quiet_ns = self.params.tick_quiet_ms * NS_PER_MS;
         let before = core::mem::replace(&mut self.last_tick_ns, now);
@@ -188,7 +189,7 @@ impl Machine {
         }
         if now >= self.tick_line_ns {
             self.tick_line_ns = now + quiet_ns;
-            // A wrong byte stops the guest, so a tick that is printed at all has seen none.
+            // The final 1 means that no corruption was found. It is constant, because corruption stops the guest.
             println!("tick {} {now} 1", self.stats.ticks);
         }
     }
@@ -395,7 +396,7 @@ fn warn_refused(word: &str, why: Refused) {
     }
 }
 
-/// Without patterned memory, every rate is 0.
+/// Returns `mib_s`, or 0 if there is no patterned memory to work on.
 fn rate(params: &Params, mib_s: u64) -> u64 {
     if params.mem_mib == 0 { 0 } else { mib_s }
 }

@@ -1,6 +1,6 @@
 //! The four functions that the compiler expects of a C library.
 //!
-//! String instructions rather than loops: a loop would be compiled back into a call of itself.
+//! They use string instructions, because the compiler would turn a loop into a call of the same function.
 
 use core::arch::asm;
 

@@ -57,7 +57,8 @@ pub fn map_mmio(start: u64, len: u64) {
     }
 }
 
-/// Fills the directory before linking it, because linked tables are slow to write if the host shadows page tables.
+/// Maps one GiB. The page directory is filled before it is linked, because writes to linked tables are slow if the host
+/// uses shadow page tables.
 fn map_gib(start: u64, leaf: &dyn Fn(u64) -> u64) {
     let page_directory = new_table();
     set_leaves(Some(page_directory), start, leaf);

@@ -19,7 +19,7 @@ const MEMORY_DECODE: u32 = 0x2;
 const HOLE: core::ops::Range<u64> = 0xe800_0000..0xf000_0000;
 static HOLE_NEXT: Lock<u64> = Lock::new(HOLE.start);
 
-/// A function 0 of bus 0.
+/// Function 0 of a device on bus 0.
 #[derive(Clone, Copy)]
 pub struct Function {
     pub slot: u8,
@@ -36,7 +36,7 @@ pub fn functions() -> impl Iterator<Item = Function> {
 }
 
 impl Function {
-    /// The vendor in the low half, the device in the high half.
+    /// The vendor ID in the low 16 bits, and the device ID in the high 16 bits.
     pub fn vendor_device(self) -> u32 {
         self.read(0)
     }
@@ -93,7 +93,7 @@ impl Function {
         Some(address)
     }
 
-    /// Sizes the BAR, with decoding off so that the probe is never a live address.
+    /// Measures the BAR's size. Decoding is off meanwhile, so that the device never responds at the probe value.
     fn bar_size(self, offset: u8, wide: bool) -> u64 {
         let command = self.read(COMMAND) & 0xffff;
         self.write(COMMAND, command & !MEMORY_DECODE);

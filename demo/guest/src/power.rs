@@ -41,7 +41,7 @@ impl PowerButton {
     }
 }
 
-/// The ACPI PM1a control block where QEMU has it, and Bellwether's VMM, too.
+/// The port of the ACPI PM1a control block, in both QEMU and Bellwether's VMM.
 const PM1A_CONTROL: u16 = 0x604;
 const SLEEP_ENABLE: u16 = 0x2000;
 const KEYBOARD_CONTROLLER: u16 = 0x64;

@@ -33,7 +33,7 @@ impl Ram {
         self.regions().map(|r| (r.end - r.start) / PAGE_BYTES).sum()
     }
 
-    /// Contiguous pages.
+    /// Allocates contiguous pages, and returns the address of the first.
     pub fn take_contiguous(&mut self, pages: u64) -> Option<u64> {
         let bytes = pages * PAGE_BYTES;
         let region = self.free[..self.count].iter_mut().find(|r| r.end - r.start >= bytes)?;

@@ -1,4 +1,4 @@
-//! Device hotplug: polls the registers behind the VMM's ACPI tables.
+//! Device hotplug: polls the hotplug registers that the VMM's ACPI tables describe.
 
 use crate::ports::{inl, inw, outl, outw};
 

@@ -42,7 +42,7 @@ impl Watchdog {
         self.write(RELOAD, RELOAD_NOW);
     }
 
-    /// Each write must be preceded by the unlock sequence.
+    /// Writes a register, after the unlock sequence that the device requires before each write.
     fn write(&self, offset: u64, value: u32) {
         for (offset, value) in
             UNLOCK.map(|word| (RELOAD, word)).into_iter().chain([(offset, value)])

@@ -5,7 +5,7 @@ use core::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 use crate::pci::{self, Function};
 use crate::{acpi, println};
 
-/// The offset, in the table, of the first window's address.
+/// The offset of the MCFG field that holds the address of the first memory-mapped configuration space.
 const WINDOW: usize = 44;
 const ABSENT_FUNCTION: usize = 7 << 12;
 const BEYOND: usize = 0x100;

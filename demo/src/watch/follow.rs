@@ -42,7 +42,7 @@ async fn follow_one(incarnation: Incarnation, who: usize, record: Shared) {
     );
 }
 
-/// The VMM may start or respond again for as long as its directory exists.
+/// Whether the VMM may still start or respond again, which is the case as long as its directory exists.
 fn may_answer(socket: &Path) -> bool {
     socket.parent().is_some_and(Path::exists)
 }
@@ -60,7 +60,7 @@ async fn read_console(socket: &Path, who: usize, record: &Shared) {
 
 async fn attach(socket: &Path, reader: &mut Reader, record: &Shared) -> Result<()> {
     let mut client = vmm::connect(socket).await?;
-    // The input's sender stays open, because its end would end the console.
+    // Keep the input's sender alive, because dropping it would close the console.
     let (_input, receiver) = tokio::sync::mpsc::channel::<v1::ConsoleInput>(1);
     let input = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut output = client.console(input).await?.into_inner();
@@ -80,7 +80,7 @@ async fn attach(socket: &Path, reader: &mut Reader, record: &Shared) -> Result<(
 /// Splits console output into lines.
 struct Reader {
     who: usize,
-    /// How many bytes of the console's whole output have been taken.
+    /// The number of bytes of console output that have been consumed, over all connections.
     position: u64,
     line: Vec<u8>,
 }

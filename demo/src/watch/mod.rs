@@ -64,7 +64,7 @@ impl Watch {
     ) -> Result<GuestLine> {
         let seen = wait_for(what, timeout, async || {
             let record = self.record();
-            Ok(record.lines[mark..].iter().find(|heard| wanted(&heard.line)).cloned())
+            Ok(record.lines[mark..].iter().find(|entry| wanted(&entry.line)).cloned())
         });
         seen.await.with_context(|| format!("the last lines: {}", self.record().tail(5)))
     }
@@ -80,8 +80,8 @@ impl Watch {
         let mark = self.mark();
         wait_for("the guest to verify its memory", timeout, async || {
             let record = self.record();
-            let is_pass = |heard: &&GuestLine| matches!(heard.line, Line::Pattern { .. });
-            // The first line may be about a pass that had begun before.
+            let is_pass = |entry: &&GuestLine| matches!(entry.line, Line::Pattern { .. });
+            // Wait for two reports, because the first may be for a pass that began before this call.
             Ok((record.lines[mark..].iter().filter(is_pass).count() >= 2).then_some(()))
         })
         .await
@@ -118,7 +118,7 @@ impl Watch {
         wait_for("the guest's next tick", timeout, async || {
             let record = self.record();
             let is_it =
-                |heard: &&GuestLine| heard.at > time && matches!(heard.line, Line::Tick { .. });
+                |entry: &&GuestLine| entry.at > time && matches!(entry.line, Line::Tick { .. });
             Ok(record.lines[mark..].iter().find(is_it).cloned())
         })
         .await
@@ -128,14 +128,14 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.task.abort();
-        // Report this whatever the test's result: `cargo xtask test` then does not accept a pass on retry.
+        // Report a violation whatever the test's result, so that `cargo xtask test` does not accept a pass on retry.
         if let Err(error) = self.check() {
             eprintln!("broken promise: VM {}: {error:#}", self.vm_id);
         }
     }
 }
 
-/// A poisoned lock is harmless, because no line of the record changes after it is added.
+/// Locks the record. Poisoning is ignored, because no line of the record changes after it is added.
 fn lock(record: &Shared) -> MutexGuard<'_, Record> {
     record.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,10 +12,10 @@ use crate::vmm::Incarnation;
 /// line of its successor.
 const DRAIN: Duration = Duration::from_millis(500);
 
-/// A record of several sites adds this to the node numbers of each further site.
+/// In a record that covers several sites, each site's node numbers are offset by this times the site's index.
 pub const NODES_PER_SITE: usize = 100;
 
-/// One line of the guest.
+/// One line of the guest's output, with its origin and time of arrival.
 #[derive(Clone, Debug)]
 pub struct GuestLine {
     /// When the line arrived at the host.
@@ -25,7 +25,7 @@ pub struct GuestLine {
     pub line: Line,
 }
 
-/// A tick with both clocks.
+/// A tick of the guest, timed by both the host's clock and the guest's.
 #[derive(Clone, Copy, Debug)]
 pub struct Tick {
     pub at: Instant,
@@ -35,7 +35,7 @@ pub struct Tick {
 }
 
 impl Tick {
-    /// When the guest's clock was at zero, or slightly later because of the tick's latency.
+    /// The host time at which the guest's clock was zero. The tick's latency makes the estimate slightly late.
     fn zero(&self) -> Instant {
         self.at.checked_sub(Duration::from_nanos(self.ns)).unwrap_or(self.at)
     }
@@ -44,7 +44,7 @@ impl Tick {
 /// A period without ticks, as reported by a guest that prints only some of its ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
-    /// By the guest's own clock.
+    /// The length of the pause by the guest's clock.
     pub inside: Duration,
     /// When it began and ended, by the host's clock.
     pub from: Instant,
@@ -53,19 +53,19 @@ pub struct Pause {
     pub who: usize,
 }
 
-/// A time without ticks.
+/// The interval between two consecutive tick lines.
 #[derive(Clone, Copy, Debug)]
 pub struct Gap {
-    /// By the guest's own clock.
+    /// The length of the gap by the guest's clock.
     pub inside: Duration,
-    /// Between the arrivals of the same two ticks.
+    /// The length of the gap by the host's clock, between the arrivals of the two ticks.
     pub outside: Duration,
-    /// The incarnations before and after it.
+    /// The incarnations that printed the ticks before and after the gap.
     pub from: usize,
     pub to: usize,
 }
 
-/// One VMM process.
+/// The observations of one VMM process.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub incarnation: Incarnation,
@@ -73,7 +73,7 @@ pub struct Seen {
     first_running: Option<Instant>,
     /// When the last query that was answered with "running" was sent.
     last_running: Option<Instant>,
-    /// How many forced failovers have begun since it was found. It may overlap with the VMMs that they start.
+    /// The number of forced failovers since this VMM was found. It may run alongside the VMMs that those start.
     failovers_since: u32,
 }
 
@@ -123,15 +123,15 @@ impl Record {
     }
 
     pub fn ticks(&self, mark: usize) -> impl Iterator<Item = Tick> {
-        self.lines[mark.min(self.lines.len())..].iter().filter_map(|heard| match heard.line {
-            Line::Tick { number, ns } => Some(Tick { at: heard.at, who: heard.who, number, ns }),
+        self.lines[mark.min(self.lines.len())..].iter().filter_map(|entry| match entry.line {
+            Line::Tick { number, ns } => Some(Tick { at: entry.at, who: entry.who, number, ns }),
             _ => None,
         })
     }
 
-    /// Journal numbers continue across boots, so the highest is the newest.
+    /// The newest acknowledged journal record. Record numbers continue across boots, so that is the highest one.
     pub fn acknowledged(&self) -> u64 {
-        let numbers = self.lines.iter().filter_map(|heard| match heard.line {
+        let numbers = self.lines.iter().filter_map(|entry| match entry.line {
             Line::Journal(number) => Some(number),
             _ => None,
         });
@@ -139,7 +139,7 @@ impl Record {
     }
 
     pub fn boots(&self) -> usize {
-        self.lines.iter().filter(|heard| heard.line == Line::Boot).count()
+        self.lines.iter().filter(|entry| entry.line == Line::Boot).count()
     }
 
     pub fn node_of(&self, who: usize) -> usize {
@@ -150,19 +150,19 @@ impl Record {
     pub fn pauses(&self, mark: usize) -> Vec<Pause> {
         // The tick with the lowest latency gives the best estimate of the guest's clock.
         let Some(zero) = self.ticks(mark).map(|tick| tick.zero()).min() else { return Vec::new() };
-        let pause = |heard: &GuestLine| match heard.line {
+        let pause = |entry: &GuestLine| match entry.line {
             Line::Pause { from_ns, to_ns } => Some(Pause {
                 inside: Duration::from_nanos(to_ns.saturating_sub(from_ns)),
                 from: zero + Duration::from_nanos(from_ns),
                 to: zero + Duration::from_nanos(to_ns),
-                who: heard.who,
+                who: entry.who,
             }),
             _ => None,
         };
         self.lines[mark.min(self.lines.len())..].iter().filter_map(pause).collect()
     }
 
-    /// All times between two ticks.
+    /// The gaps between all consecutive ticks after a mark.
     fn gaps(&self, mark: usize) -> Vec<Gap> {
         let ticks: Vec<Tick> = self.ticks(mark).collect();
         let gap = |pair: &[Tick]| Gap {
@@ -193,15 +193,15 @@ impl Record {
     pub fn tail(&self, count: usize) -> String {
         let first = self.lines.len().saturating_sub(count);
         let lines: Vec<String> =
-            self.lines[first..].iter().map(|heard| format!("{:?}", heard.line)).collect();
+            self.lines[first..].iter().map(|entry| format!("{:?}", entry.line)).collect();
         lines.join(", ")
     }
 
     /// Fails if the guest found anything wrong, or if two incarnations ever ran together.
     pub fn check(&self) -> Result<()> {
-        for heard in &self.lines {
-            match &heard.line {
-                Line::Fatal(text) => bail!("on node{}: FATAL {text}", self.node_of(heard.who)),
+        for entry in &self.lines {
+            match &entry.line {
+                Line::Fatal(text) => bail!("on node{}: FATAL {text}", self.node_of(entry.who)),
                 Line::Disk { bad, .. } if *bad > 0 => bail!("the guest found {bad} bad records"),
                 _ => {}
             }
@@ -212,22 +212,22 @@ impl Record {
     /// Checks that an incarnation never runs again once its successor has: in epoch order, their running times must not
     /// overlap.
     fn check_one_runner(&self) -> Result<()> {
-        let heard = self.output_of_each();
-        let order = self.order(&heard);
+        let outputs = self.output_of_each();
+        let order = self.order(&outputs);
         for (position, &later) in order.iter().enumerate() {
-            // A cold boot between the two restarts the tick count at 1.
-            let mut booted = heard[later].booted;
+            // Track whether the guest booted between the two incarnations, which restarts the tick count at 1.
+            let mut booted = outputs[later].booted;
             for &earlier in order[..position].iter().rev() {
-                self.check_pair(earlier, later, &heard, booted)?;
-                booted |= heard[earlier].booted;
+                self.check_pair(earlier, later, &outputs, booted)?;
+                booted |= outputs[earlier].booted;
             }
         }
         Ok(())
     }
 
     /// Orders incarnations by epoch within a site. The epochs of two sites are unrelated, so the sites are interleaved
-    /// by their first signs of life.
-    fn order(&self, heard: &[IncarnationOutput]) -> Vec<usize> {
+    /// by when each incarnation was first seen running or ticking.
+    fn order(&self, outputs: &[IncarnationOutput]) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.incarnations.len()).collect();
         order.sort_by_key(|who| self.incarnations[*who].incarnation.home);
         let (never, mut earliest) = (Instant::now(), BTreeMap::new());
@@ -235,7 +235,7 @@ impl Record {
         for &who in order.iter().rev() {
             let seen = &self.incarnations[who];
             let turn = earliest.entry(seen.site()).or_insert(never);
-            let signs = seen.first_running.into_iter().chain(heard[who].first.map(|tick| tick.at));
+            let signs = seen.first_running.into_iter().chain(outputs[who].first.map(|tick| tick.at));
             *turn = signs.fold(*turn, Instant::min);
             turns[who] = *turn;
         }
@@ -243,14 +243,14 @@ impl Record {
         order
     }
 
-    /// In one pass, because a long test has hundreds of incarnations and their lines.
+    /// Summarises the output of all incarnations at once, because a long test has hundreds of them and many lines.
     fn output_of_each(&self) -> Vec<IncarnationOutput> {
         let mut all = vec![IncarnationOutput::default(); self.incarnations.len()];
         for tick in self.ticks(0) {
             all[tick.who].first.get_or_insert(tick);
             all[tick.who].last = Some(tick);
         }
-        for boot in self.lines.iter().filter(|heard| heard.line == Line::Boot) {
+        for boot in self.lines.iter().filter(|entry| entry.line == Line::Boot) {
             all[boot.who].booted = true;
         }
         all
@@ -260,7 +260,7 @@ impl Record {
         &self,
         earlier: usize,
         later: usize,
-        heard: &[IncarnationOutput],
+        outputs: &[IncarnationOutput],
         booted: bool,
     ) -> Result<()> {
         let (one, two) = (&self.incarnations[earlier], &self.incarnations[later]);
@@ -278,7 +278,7 @@ impl Record {
         {
             bail!("two VMMs ran at once: {}, by {:?}", names(), last - first);
         }
-        let (Some(last), Some(first)) = (heard[earlier].last, heard[later].first) else {
+        let (Some(last), Some(first)) = (outputs[earlier].last, outputs[later].first) else {
             return Ok(());
         };
         if last.at > first.at + DRAIN {
@@ -296,7 +296,7 @@ impl Record {
     }
 }
 
-/// What one incarnation has printed.
+/// A summary of one incarnation's output.
 #[derive(Clone, Default)]
 struct IncarnationOutput {
     first: Option<Tick>,
@@ -334,14 +334,14 @@ mod tests {
     #[test]
     fn migration_and_failover_pass_the_check() {
         let mut record = record(&[(1, 1), (2, 2), (3, 3)]);
-        let said = [
+        let script = [
             (0, "boot x"),
             (0, "tick 1 10 1"),
             (1, "tick 2 20 1"),
             (2, "boot x"),
             (2, "tick 1 9 1"),
         ];
-        said.iter().for_each(|(who, text)| record.record_line(*who, text));
+        script.iter().for_each(|(who, text)| record.record_line(*who, text));
         record.check().unwrap();
         assert_eq!(record.boots(), 2);
         let gap = record.largest_gap(1).unwrap();
@@ -351,9 +351,9 @@ mod tests {
     #[test]
     fn reported_pause_is_timed_by_the_lowest_latency_tick() {
         let mut record = record(&[(1, 1), (2, 2)]);
-        let said = ["tick 1 1000000 1", "pause 3000000 9000000", "tick 9 9000000 1"];
+        let script = ["tick 1 1000000 1", "pause 3000000 9000000", "tick 9 9000000 1"];
         let before = Instant::now();
-        said.iter().for_each(|text| record.record_line(1, text));
+        script.iter().for_each(|text| record.record_line(1, text));
         let pauses = record.pauses(0);
         let ms = Duration::from_millis;
         assert_eq!((pauses.len(), pauses[0].inside, pauses[0].who), (1, ms(6), 1));
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn two_sites_take_turns_whatever_their_epochs_and_overlap_only_in_a_forced_failover() {
+    fn sites_have_independent_epochs_and_may_overlap_only_in_a_forced_failover() {
         let ms = Duration::from_millis;
         let t0 = Instant::now().checked_sub(ms(100)).unwrap();
         for is_forced in [false, true] {

@@ -24,7 +24,7 @@ pub enum Phase {
     Empty,
     Created,
     Loaded,
-    /// Running, or paused by a hold.
+    /// The guest has been started. It may be paused, for example by an operator or an expired lease.
     Running,
     Sealed,
     Exited,
@@ -51,7 +51,7 @@ pub enum Verb {
     Stop,
 }
 
-/// The verb is not possible in this phase.
+/// The error for a request that the current phase does not allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{verb} is not possible while the VMM is {phase}; {}", hint(*verb))]
 pub struct Refused {

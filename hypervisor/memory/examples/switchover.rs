@@ -120,7 +120,7 @@ fn measure(
     let mut ahead = Ahead::open(target, writer.path(), &identity, Some(&key))?;
     ahead.load(&pieces.lock().map_err(|_| "a thread has panicked")?, &|| false);
     writer.flush()?;
-    let residue = next_round(rounds + 1, late)?;
+    let final_round = next_round(rounds + 1, late)?;
     // The device state of a VM with four vCPUs: 12 KiB per vCPU, and some small devices.
     for section in 0..24 {
         let length = if section < 4 { 12 << 10 } else { 200 };
@@ -142,5 +142,5 @@ fn measure(
     let started = begun.elapsed() - opened;
     restore.wait_done()?;
     std::fs::remove_file(&sealed.path)?;
-    Ok([residue, seal, opened, started].map(|time| time.as_micros()))
+    Ok([final_round, seal, opened, started].map(|time| time.as_micros()))
 }

@@ -85,7 +85,7 @@ pub(crate) struct Placed {
     segments: SegmentTable,
     /// The page index of `segments`, until it is passed to the reader of the sealed file.
     index: Option<Rounds>,
-    /// Rounds with a segment that was only partly copied into memory.
+    /// Rounds with a segment that was only partly copied into memory. Their pages cannot be trusted.
     torn: HashSet<u32>,
 }
 
@@ -166,13 +166,14 @@ impl Ahead {
             }
             Ok(())
         };
-        // The caller does none of the work, because other threads may be waiting for it.
+        // The calling thread only waits, because other threads may need it promptly.
         let threads = THREADS.min(pieces.len());
         let Ok(()) = workers::run::<Infallible>("ram-ahead", threads, Caller::Waits, work);
         done.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a piece is already in memory. The process that announces pieces starts over after a crash.
+    /// Whether a piece is already in memory. Pieces can be announced twice, because the announcing process starts over
+    /// after a crash.
     fn has(&self, piece: &Piece) -> bool {
         let placed = self.placed();
         match piece {
@@ -192,7 +193,7 @@ impl Ahead {
         match piece {
             Piece::Chunks { first, entries } => {
                 self.file.read_chunks(*first, entries, buffer).map_err(|e| text(&e))?;
-                // This takes longer than copying the pages. It changes no contents, so it runs outside the lock.
+                // Allocating a huge page is slower than copying its data. It changes no contents, so it needs no lock.
                 if let Some(place) = self.file.layout().place(*first) {
                     self.huge.ensure_for(&self.ram, place, entries);
                 }
@@ -268,7 +269,8 @@ impl Ahead {
             placed.torn.remove(&segment.at.round);
         }
         placed.segments.insert(segment.at);
-        // If two announced segments of a round overlap, the sealed table lists only one. It is read after the seal.
+        // The index rejects a segment that overlaps another of its round. The sealed table lists only one of the two,
+        // and if the index lacks that one, its header is read after the seal.
         if let Some(index) = &mut placed.index
             && let Err(error) = index.insert(segment)
         {

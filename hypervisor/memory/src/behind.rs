@@ -37,8 +37,8 @@ struct Held {
     to: u64,
 }
 
-/// Unmaps the ranges that cover `chunks` and registers them for both missing and minor faults. The guest accesses
-/// all other memory without userfaultfd. If that is not possible, returns a source for the fallback to use.
+/// Unmaps the ranges that cover `chunks` and registers them for both missing and minor faults. The guest accesses all
+/// other memory without userfaultfd. On failure, returns the `UserfaultSource` for the caller's fallback.
 pub(crate) fn hold_back(
     ram: &GuestRam,
     chunks: impl Iterator<Item = ChunkPlace>,

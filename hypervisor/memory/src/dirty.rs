@@ -84,7 +84,7 @@ impl PageSet {
         })
     }
 
-    /// The words that are not zero: the region and number of each, and its bits.
+    /// Yields the non-zero bitmap words, as (region, word index, bits).
     pub(crate) fn words(&self) -> impl Iterator<Item = (usize, usize, u64)> + '_ {
         self.regions.iter().enumerate().flat_map(|(region, set)| {
             set.words.iter().map(move |(number, word)| (region, *number, *word))

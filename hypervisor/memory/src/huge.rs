@@ -12,8 +12,8 @@ use crate::ram::{GuestRam, RamError};
 
 /// A transparent huge page of x86-64.
 pub(crate) const HUGE_PAGE: u64 = 2 << 20;
-/// A piece gets a huge page only if it has this many pages: seven eighths of its maximum. So memory that the guest
-/// never touched or has released stays cheap on the destination too.
+/// A 1 MiB piece gets a huge page only if at least this many of its pages (seven eighths) are non-zero. So memory that
+/// the guest never touched or has released stays unallocated on the destination too.
 const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
 /// Stop requesting huge pages after this many consecutive failures. The kernel may search its memory for a long
 /// time before each failure.
@@ -39,7 +39,7 @@ pub fn probe_huge_pages() -> Result<(), HugePageError> {
     GuestRam::new(HUGE_PAGE)?.make_huge(0, 0).map_err(HugePageError::Refused)
 }
 
-/// `MADV_COLLAPSE` ignores the host's policy, so we read it ourselves, once.
+/// Whether the host allows transparent huge pages. `MADV_COLLAPSE` ignores that policy, so it is read here, once.
 pub(crate) fn are_enabled() -> bool {
     static ARE_ENABLED: LazyLock<bool> = LazyLock::new(|| {
         std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
@@ -61,9 +61,9 @@ impl HugePages {
         Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
     }
 
-    /// Backs the piece that starts at chunk `first` with a huge page before it is filled, if the piece is dense
-    /// enough. A thread that brings the other half of the huge page meanwhile waits, so that its data is not copied
-    /// twice.
+    /// Backs the piece that starts at chunk `first` with a huge page before it is filled, if the piece is dense enough.
+    /// A thread that loads the other half of the same huge page waits until it is allocated, so that the kernel does
+    /// not have to copy that thread's data again.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
         let pages = entries.iter().map(ChunkEntry::page_count).sum();
         self.ensure(ram, (first.region, first.offset), pages);

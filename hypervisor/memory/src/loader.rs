@@ -65,13 +65,13 @@ impl Sink {
 
 /// The result of an attempt to claim a chunk for loading.
 pub(crate) enum Claim {
-    /// The caller must load it.
+    /// The caller has claimed the chunk, and must load it.
     Ours,
-    /// Another thread is loading it, and will wake the waiters.
+    /// Another thread is loading the chunk, and will wake the waiters.
     Theirs,
-    /// It is already loaded.
+    /// The chunk is already loaded.
     Loaded,
-    /// It is corrupt or unreadable. Its waiters stay blocked.
+    /// The chunk is corrupt or unreadable. Its waiters stay blocked.
     Failed,
 }
 

@@ -88,7 +88,7 @@ pub struct Copier<'a> {
     pub log: Option<&'a dyn DirtyLog>,
     /// Number of threads, at least one.
     pub threads: usize,
-    /// Shared by all rounds of a file.
+    /// The segment buffers, shared by all rounds of a file.
     pub buffers: &'a Buffers,
     pub pace: Pace<'a>,
     /// Ends a round early.

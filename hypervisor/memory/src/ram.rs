@@ -75,7 +75,7 @@ pub struct GuestRam {
     content: AtomicU8,
 }
 
-/// Where a region is, in the guest, in the memfd and in this process.
+/// The location of a region in the guest, in the memfd and in this process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MappedRegion {
     pub(crate) guest: MemoryRegion,
@@ -117,7 +117,7 @@ impl GuestRam {
         Ok(Self { memfd, memory, regions: places, content: AtomicU8::new(Content::Whole as u8) })
     }
 
-    /// The memory as devices read and write it. Its regions have what a KVM memory slot needs.
+    /// The memory as devices access it. Its regions also give the addresses and sizes for KVM's memory slots.
     pub fn memory(&self) -> &GuestMemory {
         &self.memory
     }
@@ -247,7 +247,7 @@ impl GuestRam {
         self.advise(region, offset..offset + HUGE_PAGE, Advice::Collapse)
     }
 
-    /// Does nothing for a range that is not within the region.
+    /// Calls madvise(2) on a range of a region. Does nothing if the range is not within the region.
     fn advise(&self, region: usize, range: Range<u64>, advice: Advice) -> io::Result<()> {
         let place = self.regions.get(region).filter(|place| range.end <= place.guest.length);
         let Some(place) = place else { return Ok(()) };

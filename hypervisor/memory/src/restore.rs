@@ -81,11 +81,12 @@ pub struct LazyOptions {
     /// The combined rate limit of the fill threads while the guest runs. Faults are not limited.
     pub fill_bytes_per_s_max: Option<u64>,
     pub userfaultfd: UserfaultSource,
-    /// If at most this much is missing after a prefetch, it is loaded before the guest runs. The guest touches
-    /// exactly these pages first. They are contiguous in the file, but on demand it would wait for them one by one.
+    /// If at most this many bytes are missing after a prefetch, they are loaded before the guest runs. The guest
+    /// touches exactly these pages first. They are contiguous in the file and so quick to read together, whereas on
+    /// demand the guest would wait for them one by one.
     pub at_once_bytes_max: u64,
-    /// The same limit for kernels without userfaultfd minor faults, where reading the pages is faster than removing
-    /// the stale ones individually.
+    /// Like `at_once_bytes_max`, for kernels without userfaultfd minor faults. Up to this size, reading the missing
+    /// pages is faster than removing the stale ones individually.
     pub at_once_instead_bytes_max: u64,
     /// How long a failed read is retried before the load fails.
     pub read_timeout: Duration,

@@ -35,7 +35,7 @@ impl Default for SaveOptions {
 pub struct SaveStats {
     /// The size of guest memory.
     pub memory_bytes: u64,
-    /// The pages that are in the file.
+    /// The number of pages in the file, which omits zero pages.
     pub present_pages: u64,
     /// The bytes written, including gaps.
     pub written_bytes: u64,
@@ -84,7 +84,7 @@ pub fn save_memory(
     }
     let before = writer.counts();
     let save = Save { ram, writer, position: Mutex::new(Some(0)), pages: AtomicU64::new(0) };
-    // The caller does none of the work, because other threads may be waiting for it.
+    // The calling thread only waits, because other threads may need it promptly.
     workers::run("save", options.threads, Caller::Waits, || save.work())?;
     let present_pages = save.pages.into_inner();
     let counts = writer.counts();

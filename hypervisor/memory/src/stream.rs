@@ -83,7 +83,7 @@ fn count(words: Words) -> usize {
     words.iter().map(|word| word.count_ones() as usize).sum()
 }
 
-/// The source's side. Like [`Copier`], it clears a page in the dirty log before it copies the page.
+/// Sends batches from the source. Like [`Copier`], it clears a page in the dirty log before it copies the page.
 pub struct BatchSender<S> {
     pub sink: S,
     buffer: AlignedBuf,
@@ -194,7 +194,7 @@ pub enum BatchError {
     Ram(#[from] RamError),
 }
 
-/// The destination's side. Nothing else may use the memory until [`Self::finish`].
+/// Receives batches on the destination. Nothing else may use the memory until [`Self::finish`].
 pub struct BatchReceiver {
     ram: Arc<GuestRam>,
     huge: HugePages,
@@ -222,7 +222,7 @@ impl BatchReceiver {
             from.read_exact(pages)?;
             self.ram.copy_in(region, offset + start, pages)?;
         }
-        // Overwrite zero pages, because punching a hole would split their huge page.
+        // Write zeros over pages that have become zero, because punching a hole would split their huge page.
         for (start, length) in runs(zero) {
             if !self.ram.is_hole(region, offset + start, length as u64)? {
                 let zeros = &mut self.buffer.as_mut_slice()[..length];
@@ -284,7 +284,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn the_destination_ends_with_the_memory_of_the_source(
+        fn received_memory_equals_the_source_memory(
             rounds in prop::collection::vec(prop::collection::vec((0..370u64, 0..3u8), 0..400), 1..4),
         ) {
             let (source, destination) = (ram(), ram());

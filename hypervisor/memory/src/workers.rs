@@ -6,9 +6,10 @@ use std::thread;
 /// The role of the calling thread.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// It is one of the workers.
+    /// The calling thread is one of the workers.
     Works,
-    /// It only waits, because other threads may need it promptly. It works only if no thread can be spawned.
+    /// The calling thread only waits, because other threads may need it promptly. It does the work only if no thread
+    /// can be spawned.
     Waits,
 }
 

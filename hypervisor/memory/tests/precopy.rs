@@ -331,7 +331,8 @@ fn source(seed: u64) -> UserfaultSource {
     }
 }
 
-/// Six consecutive seeds combine each `source` with both eager and on-demand loading of the missing pages.
+/// Chooses restore options by seed. Six consecutive seeds combine each `source` with both eager and on-demand loading
+/// of the missing pages.
 fn way(seed: u64) -> LazyOptions {
     let most = if seed.is_multiple_of(2) { 0 } else { u64::MAX };
     LazyOptions {
@@ -351,18 +352,18 @@ fn prefetched_memory_equals_the_memory_at_the_pause() {
         let mut copying = Copying::new(Arc::clone(&ram));
         copying.round_zero();
         let (target, ahead) = copying.ahead();
-        let mut told = Vec::new();
+        let mut backlog = Vec::new();
         for _ in 0..random.random_range(1..5u32) {
             let count = random.random_range(0..600);
             scribble(&ram, &mut random, count);
             copying.next_round();
-            told.extend(copying.take_pieces());
+            backlog.extend(copying.take_pieces());
             // Announce a random subset, with duplicates, and sometimes an old piece after a newer one.
-            let heard: Vec<_> =
-                told.iter().filter(|_| random.random_range(0..3u32) != 0).cloned().collect();
-            let stats = ahead.load(&heard, &never);
+            let subset: Vec<_> =
+                backlog.iter().filter(|_| random.random_range(0..3u32) != 0).cloned().collect();
+            let stats = ahead.load(&subset, &never);
             assert_eq!(stats.left_out, 0);
-            told.retain(|_| random.random_range(0..4u32) == 0);
+            backlog.retain(|_| random.random_range(0..4u32) == 0);
         }
         scribble(&ram, &mut random, 50);
         copying.next_round();

@@ -134,17 +134,17 @@ fn without_userfaultfd_all_is_loaded_before_the_start() {
     let pages = populate(&ram, 4);
     let (sealed, _) = save(directory.path(), &ram, &SaveOptions::default());
     let target = Arc::new(GuestRam::with_regions(&several_regions()).unwrap());
-    let (tell, told) = mpsc::channel();
+    let (sender, events) = mpsc::channel();
     let options = LazyOptions {
         userfaultfd: UserfaultSource::Never,
-        on_event: Some(Box::new(move |event| tell.send(event).unwrap())),
+        on_event: Some(Box::new(move |event| sender.send(event).unwrap())),
         ..LazyOptions::default()
     };
     let restore = LazyRestore::start(Arc::clone(&target), open(&sealed), options).unwrap();
     assert!(
         matches!(restore.mode(), RestoreMode::Eager { reason } if reason == "disabled by the caller")
     );
-    assert_eq!(told.recv_timeout(LONG).unwrap(), LazyEvent::Complete);
+    assert_eq!(events.recv_timeout(LONG).unwrap(), LazyEvent::Complete);
     assert_eq!(restore.wait_done_for(Duration::ZERO).unwrap().ok(), Some(()));
     assert_same(&target, &pages);
 }
@@ -250,9 +250,9 @@ fn corrupt_chunk_is_reported_and_blocks_its_reader() {
     let (sealed, pages, regions) = damaged(directory.path());
     let bad = *pages.range(9 * MIB..).next().unwrap().0;
     let target = Arc::new(GuestRam::with_regions(&regions).unwrap());
-    let (tell, told) = mpsc::channel();
+    let (sender, events) = mpsc::channel();
     let options = LazyOptions {
-        on_event: Some(Box::new(move |event| tell.send(event).unwrap())),
+        on_event: Some(Box::new(move |event| sender.send(event).unwrap())),
         ..LazyOptions::default()
     };
     let restore = LazyRestore::start(Arc::clone(&target), open(&sealed), options).unwrap();
@@ -264,7 +264,7 @@ fn corrupt_chunk_is_reported_and_blocks_its_reader() {
             passed.store(true, Ordering::SeqCst);
         })
     };
-    let event = told.recv_timeout(LONG).unwrap();
+    let event = events.recv_timeout(LONG).unwrap();
     assert!(matches!(&event, LazyEvent::Failed { chunk: Some(36), .. }), "{event:?}");
     let error = restore.wait_done().unwrap_err().to_string();
     assert!(error.contains("chunk 36") && error.contains("bad checksum"), "{error}");
@@ -274,7 +274,7 @@ fn corrupt_chunk_is_reported_and_blocks_its_reader() {
         assert!(&page_at(&target, *address) == expected);
     }
     drop(restore);
-    let end = told.recv_timeout(Duration::from_millis(200));
+    let end = events.recv_timeout(Duration::from_millis(200));
     assert!(end.is_err(), "one event only");
     assert!(!passed.load(Ordering::SeqCst) && !reader.is_finished());
     let again = StateFileWriter::create(
@@ -323,14 +323,14 @@ fn failed_load_can_be_retried() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, pages, regions, file, whole) = cut(directory.path());
     let target = Arc::new(GuestRam::with_regions(&regions).unwrap());
-    let (tell, told) = mpsc::channel();
+    let (sender, events) = mpsc::channel();
     let options = LazyOptions {
         read_timeout: Duration::from_millis(20),
-        on_event: Some(Box::new(move |event| tell.send(event).unwrap())),
+        on_event: Some(Box::new(move |event| sender.send(event).unwrap())),
         ..LazyOptions::default()
     };
     let restore = LazyRestore::start(Arc::clone(&target), file, options).unwrap();
-    assert!(matches!(told.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
+    assert!(matches!(events.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
     // A thread blocks on a missing page. The retry must serve it too.
     let last = *pages.keys().last().unwrap();
     let reader = {
@@ -338,18 +338,18 @@ fn failed_load_can_be_retried() {
         thread::spawn(move || page_at(&target, last))
     };
     assert!(restore.retry(|| {}).unwrap(), "the retry must be accepted");
-    assert!(matches!(told.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
+    assert!(matches!(events.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
     repair(&sealed, &whole);
     let mut accepted = false;
     assert!(restore.retry(|| accepted = true).unwrap() && accepted);
-    assert_eq!(told.recv_timeout(LONG).unwrap(), LazyEvent::Complete);
+    assert_eq!(events.recv_timeout(LONG).unwrap(), LazyEvent::Complete);
     restore.wait_done().unwrap();
     assert_eq!(&reader.join().unwrap(), &pages[&last]);
     assert_same(&target, &pages);
     assert!(!restore.retry(|| panic!("there is nothing to retry")).unwrap());
 }
 
-/// KVM touches some pages within an ioctl, so its caller must learn of corruption beforehand.
+/// KVM touches some pages within an ioctl, which would hang on a corrupt page. So the VMM must be able to check first.
 #[test]
 fn wait_page_returns_an_error_for_a_corrupt_page() {
     let directory = tempfile::tempdir().unwrap();
@@ -433,7 +433,7 @@ fn system_calls_on_guest_memory_are_served() {
     let target = Arc::new(GuestRam::new(16 * MIB).unwrap());
     let options = LazyOptions { fill_bytes_per_s_max: Some(1), ..LazyOptions::default() };
     let _restore = LazyRestore::start(Arc::clone(&target), open(&sealed), options).unwrap();
-    // A device that writes guest memory to its disk: the kernel itself touches the missing pages.
+    // Act as a device that writes guest memory to its disk, so that the kernel itself touches the missing pages.
     let mut disk = tempfile::tempfile().unwrap();
     target.memory().write_all_volatile_to(GuestAddress(0), &mut disk, 16 << 20).unwrap();
     for (address, expected) in &pages {

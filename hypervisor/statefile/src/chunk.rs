@@ -17,11 +17,11 @@ use crate::cipher::Cipher;
 
 /// The format's page size, which is the only base page size of x86-64.
 pub const PAGE_SIZE: u64 = 4096;
-/// The pages of a chunk, one bit each.
+/// The number of pages in a chunk. Each has one bit in the presence bitmap.
 pub const CHUNK_PAGES: u64 = 64;
 /// The size of a chunk in bytes.
 pub const CHUNK_SIZE: u64 = PAGE_SIZE * CHUNK_PAGES;
-/// The bytes of a chunk table entry: presence bitmap, checksum.
+/// The size of a chunk table entry, which holds the presence bitmap and the checksum.
 pub(crate) const CHUNK_ENTRY_SIZE: u64 = 16;
 
 /// The page size as a `usize`.
@@ -72,7 +72,7 @@ impl ChunkEntry {
         }
     }
 
-    /// The number of pages in the file.
+    /// The number of this chunk's pages that are present in the file.
     pub fn page_count(&self) -> u64 {
         u64::from(self.present.count_ones())
     }

@@ -41,7 +41,7 @@ pub struct Encryption {
     pub salt: [u8; 16],
 }
 
-/// The two halves of a tag.
+/// An AES-GCM authentication tag, split into two 64-bit halves.
 pub(crate) type TagHalves = [u64; 2];
 
 /// The key of one file, which may be given to another cluster.

@@ -55,7 +55,7 @@ pub const FORMAT_ENCRYPTED: u32 = 3;
 pub const FORMAT_PACKED: u32 = 4;
 /// The length of a header slot.
 pub(crate) const SLOT: usize = 4096;
-/// Both slots together; the chunk table follows.
+/// The size of both header slots together. The chunk table follows them.
 pub(crate) const HEADER_AREA: u64 = 2 * SLOT as u64;
 
 const MAGIC: [u8; 8] = *b"BWSTATE\n";
@@ -238,7 +238,7 @@ struct Envelope<'a> {
     body: &'a [u8],
 }
 
-/// The envelope of a whole, undamaged slot.
+/// Decodes a slot's version-independent fields. Returns `None` if the slot is truncated or damaged.
 fn envelope(slot: &[u8]) -> Option<Envelope<'_>> {
     let mut d = Decoder::new(slot);
     if d.raw(MAGIC.len())? != MAGIC || slot.len() != SLOT {

@@ -58,7 +58,7 @@ impl DirectFile {
         !self.refused.load(Ordering::Relaxed)
     }
 
-    /// The system calls made so far.
+    /// The number of read and write system calls so far.
     pub(crate) fn requests(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
     }

@@ -57,7 +57,8 @@ impl ClusterKey {
         (salt, std::array::from_fn(|at| key[at] ^ pad.as_bytes()[at]))
     }
 
-    /// A mask does not depend on the VM, so the second half of its salt authenticates the first half for one VM.
+    /// Binds a salt to one VM, by replacing its second half with a keyed hash of the first half and the VM's ID. This
+    /// is needed because the mask itself does not depend on the VM.
     fn salt_of(&self, vm: VmId, salt: &[u8; 16]) -> [u8; 16] {
         let mut hasher =
             blake3::Hasher::new_derive_key("Bellwether 2026-12-26 VM of an adopted file");
@@ -91,8 +92,8 @@ pub(crate) fn id_of_jailer() -> io::Result<Option<[u8; 8]>> {
     }
 }
 
-/// Asks the jailer, and caches the last result. The destination of a migration has already prefetched from the same
-/// file, so it makes no call during the downtime.
+/// Asks the jailer to derive a key, and caches the last result. The destination of a migration has already derived the
+/// file's key for the prefetch, so it makes no call during the downtime.
 pub(crate) fn derive_in_jailer(vm: VmId, derivation: Derivation) -> io::Result<Salted> {
     static LAST: Mutex<Option<(VmId, Derivation, Salted)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);

@@ -5,11 +5,11 @@ use std::ops::Range;
 use crate::chunk::{CHUNK_ENTRY_SIZE, CHUNK_SIZE, PAGE_SIZE};
 use crate::header::HEADER_AREA;
 
-/// The most memory regions of one VM.
+/// The maximum number of memory regions of one VM.
 pub const REGIONS_MAX: usize = 32;
 /// The most guest memory that one file can hold: 2 TiB, twice the largest VM.
 pub const MEMORY_MAX: u64 = 2 << 40;
-/// Memory starts at a multiple of this, so that requests do not straddle stripes needlessly.
+/// Memory starts at a multiple of this file offset, so that requests do not needlessly straddle storage stripes.
 const DATA_ALIGNMENT: u64 = 64 << 10;
 
 /// A piece of guest physical memory.
@@ -36,7 +36,7 @@ pub enum LayoutError {
     TooLarge { length: u64 },
 }
 
-/// Where a chunk belongs, in the guest and in the file.
+/// The location of a chunk in guest memory and in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkPlace {
     /// The index of the memory region.

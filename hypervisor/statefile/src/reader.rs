@@ -29,7 +29,7 @@ use crate::writer::{GAP_PAGES_MAX, GROUP_CHUNKS};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Expect {
     pub vm_id: VmId,
-    /// The epoch of the runner that sealed it.
+    /// The epoch of the runner that sealed the file.
     pub epoch: Epoch,
     /// The generation, if known. The hash identifies the file even without it.
     pub generation: Option<u64>,
@@ -179,7 +179,7 @@ impl StateFile {
         self.rounds.table()
     }
 
-    /// The page numbers in `segments`, in no particular order.
+    /// The numbers of the pages that `segments` contain, in no particular order.
     pub fn pages_of(&self, segments: &BTreeSet<SegmentRef>) -> impl Iterator<Item = u64> {
         self.rounds.pages_of(segments)
     }
@@ -316,7 +316,7 @@ impl StateFile {
     }
 }
 
-/// The file offset of a group that exists, lies in one region and fits into the buffer.
+/// Checks that a group of chunks exists, lies in one region and fits into the buffer. Returns its file offset.
 pub(crate) fn check_group(
     layout: &Layout,
     path: &Path,

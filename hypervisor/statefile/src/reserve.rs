@@ -85,7 +85,7 @@ mod tests {
         let text = refused.to_string();
         assert!(text.starts_with("No space left: the last ") && text.contains("disks of VMs"));
         assert!(text.ends_with(&format!("up to {} are to be written", 1u64 << 43)), "{text}");
-        // Small steps add up.
+        // Small writes add up: each is a 32nd of the reserve, so every fourth one triggers a check, which fails.
         let room = room(1 << 60);
         let steps = (0..64).filter(|_| room.take(&file, 1 << 55).is_err()).count();
         assert_eq!(steps, 64 / 4);

@@ -25,14 +25,14 @@ const HEADS_PER_READER: usize = 8;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Segment {
     pub at: SegmentRef,
-    /// Its pages, ascending.
+    /// The segment's pages, in ascending order.
     pub pages: Vec<PageVersion>,
 }
 
 /// The segments of later rounds, with an index from each page to its newest version.
 #[derive(Clone, Debug, Default)]
 pub struct Rounds {
-    /// In insertion order.
+    /// The segments, in insertion order.
     segments: Vec<Segment>,
     table: SegmentTable,
     /// For each page, the position of its newest version plus one (see `PLACES`), or 0 if it has none.
@@ -69,15 +69,16 @@ impl Rounds {
         Ok(())
     }
 
-    /// Removes the `foreign` segments. Usually there are none, and the index does not have to be rebuilt.
+    /// Removes the `foreign` segments, which the sealed file does not list. Usually there are none, and the index does
+    /// not have to be rebuilt.
     fn without(self, foreign: &BTreeSet<SegmentRef>, page_count: u64) -> Result<Self, FormatError> {
         if foreign.is_empty() && self.newest.page_count() == page_count {
             return Ok(self);
         }
-        let mut anew = Self::new(page_count);
+        let mut rebuilt = Self::new(page_count);
         let mut others = self.segments.into_iter().filter(|segment| !foreign.contains(&segment.at));
-        others.try_for_each(|segment| anew.insert(segment))?;
-        Ok(anew)
+        others.try_for_each(|segment| rebuilt.insert(segment))?;
+        Ok(rebuilt)
     }
 
     pub(crate) fn table(&self) -> &SegmentTable {
@@ -117,7 +118,7 @@ impl Rounds {
         self.newest.has_any(pages)
     }
 
-    /// The newest versions among the pages of a chunk: (page of the chunk, version).
+    /// Yields the newest version of each page of a chunk that is in a later round, with its index in the chunk.
     pub(crate) fn among(&self, pages: Range<u64>) -> impl Iterator<Item = (usize, &PageVersion)> {
         let pages = if self.has_any(pages.clone()) { pages } else { 0..0 };
         pages.enumerate().filter_map(|(index, page)| Some((index, self.newest(page)?)))

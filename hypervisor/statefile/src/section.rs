@@ -34,7 +34,7 @@ const KIND_MEMORY_LENGTHS: u32 = 5;
 pub const NAME_LENGTH_MAX: usize = 128;
 /// The largest payload of one section, 64 MiB: real devices take kilobytes.
 pub const PAYLOAD_MAX: u64 = 64 << 20;
-/// The most sections of one file.
+/// The maximum number of sections in one file.
 pub const SECTIONS_MAX: usize = 4096;
 /// The largest section table that is read.
 pub(crate) const TABLE_MAX: u64 = (SECTIONS_MAX * (NAME_LENGTH_MAX + 36)) as u64;
@@ -42,7 +42,7 @@ pub(crate) const TABLE_MAX: u64 = (SECTIONS_MAX * (NAME_LENGTH_MAX + 36)) as u64
 /// The saved state of one device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Section {
-    /// Which device, like `virtio-blk.0`; unique in its file.
+    /// The device's name, such as `virtio-blk.0`. It is unique within the file.
     pub kind: String,
     /// The version of the payload's format, which the device defines.
     pub version: u32,
@@ -61,13 +61,13 @@ impl Sections {
         Self { path: path.to_owned(), left }
     }
 
-    /// Takes a section that must be there.
+    /// Takes a required section. Fails if it is missing.
     pub fn take(&mut self, kind: &str) -> Result<Section, StateFileError> {
         let missing = || FormatError::SectionMissing { kind: kind.to_owned() };
         self.take_if_present(kind).ok_or_else(missing).map_err(invalid(&self.path))
     }
 
-    /// Takes a section that may be there.
+    /// Takes an optional section.
     pub fn take_if_present(&mut self, kind: &str) -> Option<Section> {
         let index = self.left.iter().position(|section| section.kind == kind)?;
         Some(self.left.swap_remove(index))
@@ -147,7 +147,7 @@ pub(crate) struct Table {
     pub(crate) lengths: Option<Record>,
 }
 
-/// The section table: the memory, its later rounds, then the devices.
+/// Encodes the section table: the records of the memory, of its later rounds, and then of the devices.
 pub(crate) fn encode_table(
     header: &Header,
     rounds: Option<&Record>,
@@ -195,7 +195,7 @@ fn memory_record(header: &Header) -> Record {
     }
 }
 
-/// The records of a section table, all checked against the header. Never panics.
+/// Decodes a section table, and checks each record against the header. Never panics.
 pub(crate) fn decode_table(header: &Header, bytes: &[u8]) -> Result<Table, FormatError> {
     let inconsistent = |what| FormatError::Inconsistent { what };
     let (mut table, mut memory) = (Table::default(), false);

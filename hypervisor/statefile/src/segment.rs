@@ -33,9 +33,9 @@ use crate::tables::SegmentTable;
 
 /// Number of pages in a full segment. Its header is then 16 KiB, and the whole segment 4 MiB.
 pub const SEGMENT_PAGES_MAX: usize = 1020;
-/// The bytes of a row of the segment table.
+/// The size of a row of the segment table.
 pub(crate) const ROW_SIZE: u64 = 24;
-/// The longest segment table that is read: 4 TiB of later rounds.
+/// The maximum size of a segment table that is read, enough for 4 TiB of later rounds.
 pub(crate) const TABLE_MAX: u64 = (1 << 20) * ROW_SIZE;
 
 const MAGIC: [u8; 8] = *b"BWROUND\n";
@@ -54,10 +54,10 @@ const OFFSET_MAX: u64 = 1 << 60;
 /// announces for a new segment. The ordering is that of the table: by round, then by offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SegmentRef {
-    /// The round that wrote it, 1 or higher.
+    /// The round that wrote the segment, 1 or higher.
     pub round: u32,
     pub offset: u64,
-    /// Number of pages that it covers, including zero pages.
+    /// Number of pages in the segment, including zero pages.
     pub pages: u32,
     /// XXH3-64 of the header, which holds the checksum of each page.
     pub checksum: u64,
@@ -67,9 +67,9 @@ pub struct SegmentRef {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PageVersion {
     pub page: u64,
-    /// The round that wrote it.
+    /// The round that wrote this version of the page.
     pub round: u32,
-    /// Where its bytes are in the file; `None` for a page of zeros.
+    /// The file offset of the page's data; `None` for a page of zeros.
     pub offset: Option<u64>,
     checksum: u64,
     tag_rest: u64,

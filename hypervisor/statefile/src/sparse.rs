@@ -5,8 +5,8 @@ use std::ops::Range;
 /// Number of pages per summary flag in `marks`.
 const PAGES_PER_MARK: usize = 64;
 
-/// A number for each page, 0 if it has none. A lookup in an empty range reads only its mark, which avoids faulting
-/// in `numbers` when memory is large.
+/// Stores a `u32` for each page, 0 by default. A lookup in an empty range reads only the range's flag in `marks`, which
+/// avoids faulting in `numbers` when memory is large.
 #[derive(Clone, Debug, Default)]
 pub struct SparsePages {
     numbers: Vec<u32>,
@@ -23,7 +23,7 @@ impl SparsePages {
         self.numbers.len() as u64
     }
 
-    /// The page's number. Also returns 0 for a page that is out of range.
+    /// The value stored for a page. Returns 0 if it has none or is out of range.
     pub fn get(&self, page: u64) -> u32 {
         let page = page as usize;
         match self.marks.get(page / PAGES_PER_MARK) {
@@ -32,13 +32,13 @@ impl SparsePages {
         }
     }
 
-    /// The page must exist.
+    /// Stores a value for a page, which must be in range.
     pub fn set(&mut self, page: u64, number: u32) {
         self.numbers[page as usize] = number;
         self.marks[page as usize / PAGES_PER_MARK] = true;
     }
 
-    /// Whether any of these pages has a number.
+    /// Whether a value is stored for any of these pages.
     pub fn has_any(&self, pages: Range<u64>) -> bool {
         let (start, end) = (pages.start as usize, pages.end as usize);
         let marks = self.marks.get(start / PAGES_PER_MARK..end.div_ceil(PAGES_PER_MARK));

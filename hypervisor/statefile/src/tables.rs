@@ -146,12 +146,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn differences_equal_the_set_differences(told in segments(), sealed in segments()) {
+        fn differences_equal_the_set_differences(seen in segments(), sealed in segments()) {
             let mut table = SegmentTable::default();
-            told.iter().for_each(|at| table.insert(*at));
+            seen.iter().for_each(|at| table.insert(*at));
             let found = table.differences(&sealed.clone().into());
-            let [told, sealed] = [told, sealed].map(BTreeSet::from_iter);
-            prop_assert_eq!(found, Differences { foreign: &told - &sealed, late: &sealed - &told });
+            let [seen, sealed] = [seen, sealed].map(BTreeSet::from_iter);
+            prop_assert_eq!(found, Differences { foreign: &seen - &sealed, late: &sealed - &seen });
         }
     }
 }

@@ -256,8 +256,8 @@ impl StateFileWriter {
         Some(self.entries.get(usize::try_from(chunk).ok()?)?.load())
     }
 
-    /// Ends the writing of chunks: writes their table, so that the seal need not. Later versions of
-    /// pages go into segments.
+    /// Ends round 0 by writing the chunk table, so that the seal does not have to. Later versions of pages go into
+    /// segments.
     pub fn freeze_fixed(&mut self) -> Result<(), StateFileError> {
         if self.fixed.is_some() {
             return Ok(());
@@ -281,7 +281,7 @@ impl StateFileWriter {
         Ok(())
     }
 
-    /// Makes durable what was written so far, so that the seal has less to wait for.
+    /// Syncs the data written so far, so that the seal has less to wait for.
     pub fn flush(&self) -> Result<(), StateFileError> {
         self.sync("fdatasync of the memory")
     }
@@ -499,7 +499,7 @@ impl MemoryWriter<'_> {
         Ok(segment)
     }
 
-    /// The file offset of a group that is whole, in one region, and not too long.
+    /// Checks that a group consists of whole chunks of one region, and is not too long. Returns its file offset.
     fn check_group(&self, first: u64, length: u64) -> Result<u64, StateFileError> {
         assert!(self.writer.fixed.is_none(), "after freeze_fixed pages go into segments");
         let layout = &self.writer.layout;

@@ -11,7 +11,7 @@ use bellwether_statefile::*;
 use common::*;
 use proptest::prelude::*;
 
-/// The pages of one round, by number: their seeds (0 is a page of zeros).
+/// Maps each page number of a round to the seed of its contents. Seed 0 gives a page of zeros.
 type Round = BTreeMap<u64, u8>;
 
 /// A file being written, and the memory that it must restore to.
@@ -130,7 +130,8 @@ fn known_segments_are_reused_only_if_they_match_the_sealed_table() {
         segment.at.checksum ^= u64::from(index == 0);
         other.insert(segment).unwrap();
     }
-    // Corruption in a known header goes unnoticed, because it is not read. One that differs from the table is read.
+    // Corrupt a segment header. A reader that has it cached does not read it again, and so notices nothing. A reader
+    // whose cached checksum differs from the sealed table reads it, and fails.
     let at = open(&sealed).segments()[0];
     let file = OpenOptions::new().read(true).write(true).open(&sealed.path).unwrap();
     flip(&file, at.offset + 60, 1);

@@ -69,7 +69,7 @@ fn zero_pages_are_holes() {
 }
 
 #[test]
-fn each_mistaken_identity_has_its_own_error() {
+fn each_identity_mismatch_has_its_own_error() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, _) = sample(directory.path());
     let right = expect(&sealed);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! sector 0     boot.img, with the partition table
-//! sector 1     core.img: GRUB with what it needs to read the partition
+//! sector 1     core.img: GRUB with the modules that it needs to read the partition
 //! sector 1024  the text printed by the loader that GRUB can start (`loader.rs`)
 //! sector 2048  the partition, with GRUB's modules, that loader, and a text
 //! ```
@@ -41,7 +41,7 @@ pub fn disk(directory: &Path) -> Vec<u8> {
     image
 }
 
-/// GRUB's code, and a table with one partition.
+/// Builds a boot sector from GRUB's code and a partition table with one partition.
 fn boot_sector(code: &[u8]) -> Vec<u8> {
     let mut sector = code[..TABLE].to_vec();
     sector.extend([0x80, 0, 0, 0, LINUX, 0, 0, 0]);

@@ -46,11 +46,11 @@ pub fn guest() -> PathBuf {
 /// Returns the CPU features that this host can expose to guests.
 pub fn host_processor() -> Processor {
     let program = env!("CARGO_BIN_EXE_bellwether-vmm");
-    let told = Command::new(program).arg("processor").output().unwrap();
-    serde_json::from_slice(&told.stdout).unwrap()
+    let output = Command::new(program).arg("processor").output().unwrap();
+    serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// A file of zeros.
+/// Creates a disk image that contains only zeros.
 pub fn disk(directory: &Path, name: &str, bytes: u64) -> PathBuf {
     let path = directory.join(name);
     std::fs::File::create(&path).unwrap().set_len(bytes).unwrap();
@@ -64,7 +64,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// One vCPU, 64 MiB, no disk, a tick each 10 ms.
+    /// Creates the default configuration: one vCPU, 64 MiB, no disk, and a tick every 10 ms.
     pub fn new() -> Self {
         let spec = VmSpec {
             name: "test".into(),
@@ -176,8 +176,8 @@ impl Vmm {
     }
 
     /// Prefetches the pieces that a pre-copy progress message lists.
-    pub async fn load_ahead(&mut self, told: PreCopyProgress) -> Result<LoadAheadReply, Status> {
-        let PreCopyProgress { path, epoch, generation, pieces, .. } = told;
+    pub async fn load_ahead(&mut self, progress: PreCopyProgress) -> Result<LoadAheadReply, Status> {
+        let PreCopyProgress { path, epoch, generation, pieces, .. } = progress;
         let request = LoadAheadRequest { path, epoch, generation, pieces };
         Ok(self.client.load_ahead(request).await?.into_inner())
     }
@@ -354,7 +354,7 @@ impl Console {
         }
     }
 
-    /// The number in the next line of this kind, such as `tick 7 ...`.
+    /// Waits for the next line that starts with `kind`, and returns its number: 7 for `tick 7 ...`.
     pub async fn number(&mut self, kind: &str) -> u64 {
         number(&self.wait_for(&format!("{kind} ")).await)
     }

@@ -28,7 +28,7 @@ const QUEUE_SIZE: u16 = 256;
 const TABLE: u64 = 0x1000;
 const AVAILABLE: u64 = 0x2000;
 const USED: u64 = 0x3000;
-/// A header of 16 bytes, a range of 16 and a status for each slot.
+/// The address of the slots' control data. Each slot has a 16-byte header, a 16-byte range and a status.
 const HEADERS: u64 = 0x4000;
 const HEADER_BYTES: u64 = 64;
 const DATA: u64 = 1 << 20;
@@ -49,7 +49,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Slots are numbered from 0. The maximum is 85 slots.
+    /// Creates a driver with `slots` request slots, numbered from 0. The maximum is 85.
     pub fn new(slots: u16, slot_bytes: u64) -> Self {
         Self::several(1, slots, slot_bytes).remove(0)
     }
@@ -172,7 +172,7 @@ impl Driver {
     }
 }
 
-/// The device, with an open gate of its own.
+/// The block device under test, with its own gate, which is initially open.
 pub struct Device {
     pub block: Block,
     pub gate: Arc<Gate>,
@@ -181,7 +181,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// `words` are the disk's options besides its path and format.
+    /// Creates a device with one queue. `words` are the disk's options besides its path and format.
     pub fn new(path: &Path, words: &str, ram: &Arc<GuestRam>) -> Self {
         Self::with_queues(1, path, words, ram)
     }

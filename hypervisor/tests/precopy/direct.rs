@@ -59,7 +59,7 @@ async fn copy_at(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> std::io::Result<()> {
-    /// The maximum delay that the relay catches up on, because timers are coarse.
+    /// Timers are coarse, so the relay may send in a burst to make up for at most this much lost time.
     const BURST: Duration = Duration::from_millis(10);
     let (mut buffer, mut due) = (vec![0; 256 << 10], Instant::now());
     loop {
@@ -112,9 +112,9 @@ async fn a_busy_guest_arrives_intact_and_no_file_is_written() {
     }
 }
 
-/// On any host, the link has a third of the guest's dirty rate, and the downtime allows for half of the guest's
-/// pattern. So the guest is three times too fast unthrottled, and three times slower than necessary at maximum
-/// throttling.
+/// The link's bandwidth is a third of the guest's measured dirty rate, and the allowed downtime is enough to send half
+/// of its patterned memory. So on any host the pre-copy diverges without throttling, and converges with a threefold
+/// margin at maximum throttling.
 #[tokio::test]
 async fn a_guest_that_outruns_its_link_converges_by_being_slowed() {
     let mut busy = Busy::new(100_000).await;

@@ -65,7 +65,7 @@ async fn a_sata_disk_boots_and_is_moved_resized_and_migrated() {
     mirror(&mut source, Verb::Switch, [&first, &second]).await.unwrap();
     std::fs::write(&first, []).unwrap();
     config.spec().disks = vec![on("sata", &second)];
-    // The target has opened the disk before it grows.
+    // The target opens the disk before the disk is resized.
     let mut target = Vmm::created(directory.path(), &config).await;
     let disk = Some(DiskSize { path: second.display().to_string(), bytes: 8 << 20 });
     source.client.adjust(AdjustRequest { spec: None, disk }).await.unwrap();
@@ -106,6 +106,6 @@ async fn a_shared_cd_boots_and_is_swapped_and_other_images_are_refused() {
     let wanted = Devices { disks: vec![on("cdrom", &second)], nics: vec![] };
     let swapped = plug(&mut target, wanted).await;
     assert_eq!((swapped.disks, swapped.problems), (vec![second.display().to_string()], vec![]));
-    // The loader prints this when a read fails, as the first one from a new CD does.
+    // The loader prints `!` when a read fails, which the first read after a CD change does.
     console.wait_text("!").await;
 }

@@ -66,7 +66,7 @@ fn the_drive_describes_itself_without_a_medium() {
 
 #[test]
 fn a_cd_is_described_and_read() {
-    // What follows the last whole block is not part of the disc.
+    // The bytes after the last whole block are not part of the disc.
     let image = file(&[iso(40, 0), vec![1; 100]].concat());
     let (hba, _cd) = loaded(&image);
     let ask = |command: &[u8]| scsi(&hba, command).unwrap();

@@ -18,7 +18,7 @@ const SIG: u64 = 0x24;
 const SSTS: u64 = 0x28;
 const SCTL: u64 = 0x2c;
 
-/// In the build directory, because a temporary one may lack direct I/O.
+/// Creates an image in the build directory, because a temporary directory may lack direct I/O.
 pub fn image(bytes: u64) -> NamedTempFile {
     let image = NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     image.as_file().set_len(bytes).unwrap();
@@ -104,7 +104,7 @@ fn each_kind_of_write_is_read_back() {
         hba.put(DATA, &[0; 1024]);
         assert_eq!(hba.ask(PORT, &ata(read_back, 0, lba, 2)), Ok(vec![write; 1024]));
     }
-    // The last write again, and its address in a 28-bit LBA and as cylinder 1, head 2, sector 3.
+    // Repeat the last write command with a 28-bit LBA, and with a CHS address (cylinder 1, head 2, sector 3).
     for (address, device, lba) in [(5, 0x43, 0x300_0005), (0x103, 2, (16 + 2) * 63 + 2)] {
         let mut table = ata(0xca, 0, address, 1);
         table[7] = device;

@@ -18,7 +18,7 @@ use tempfile::{NamedTempFile, tempdir};
 use super::disk::{MIB, PORT, image, read, started};
 use super::hba::*;
 
-/// A limit that lets one request through at once, and the next after a second.
+/// Disk options for a rate limit that allows one request immediately, and the next after a second.
 const SLOW: &str = ",iops=1,burst-ms=1";
 
 /// Prepares NCQ writes in the first slots. Each fills its own 4 KiB with its slot number plus 1. Returns the slot
@@ -37,7 +37,7 @@ fn written(image: &NamedTempFile) -> u32 {
     (0..32).filter(is_written).map(|slot| 1 << slot).sum()
 }
 
-/// Another controller on the same memory and file continues from a saved state.
+/// Creates a second controller on the same memory and image, and restores `state` into it.
 fn restored(hba: &Hba, image: &NamedTempFile, state: &AhciV1) -> Hba {
     let next = Hba::on(Arc::clone(&hba.ram));
     next.attach(image.path(), "bus=sata");

@@ -16,7 +16,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 const LONG: Duration = Duration::from_secs(60);
 pub const RAM: u64 = 8 << 20;
-/// Command lists and tables lie below this.
+/// The guest address of the data buffers. Command lists and tables lie below it.
 pub const DATA: u64 = 2 << 20;
 
 pub const GHC: u64 = 0x04;
@@ -53,7 +53,7 @@ pub fn packet(bytes: &[u8]) -> Table {
     table
 }
 
-/// Each block of 2048 bytes is filled with its number plus `first`.
+/// Builds a CD image in which each 2048-byte block is filled with its number plus `first`.
 pub fn iso(blocks: u8, first: u8) -> Vec<u8> {
     let mut image = Vec::from_iter((0..blocks).flat_map(|block| [first + block; 2048]));
     image[16 * 2048..][..6].copy_from_slice(b"\x01CD001");
@@ -80,7 +80,7 @@ impl Hba {
         Self::on(Arc::new(GuestRam::new(RAM).unwrap()))
     }
 
-    /// `words` are the disk's options, with its bus.
+    /// Opens a disk. `words` are its options, including its bus.
     pub fn open(&self, path: &Path, words: &str) -> Arc<Block> {
         let spec: DiskSpec = format!("path={},format=raw,{words}", path.display()).parse().unwrap();
         let disk = Disk::open(spec.slot_at(0), &spec, Caching::UntilFlush).unwrap();
@@ -132,7 +132,7 @@ impl Hba {
         self.ahci.bar_write(0x100 + 0x80 * port + register, &value.to_le_bytes());
     }
 
-    /// Where a port's command list is. Its received FISes are 0x400 bytes further on.
+    /// The guest address of a port's command list. The area for received FISes is 0x400 bytes after it.
     pub fn list(port: u64) -> u64 {
         0x1000 * (port + 1)
     }

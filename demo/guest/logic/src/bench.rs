@@ -7,12 +7,12 @@ pub const DEPTH_MAX: u64 = 64;
 pub const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 const DURATION_MS_MAX: u64 = 60_000;
 
-/// `virtio_net_hdr_v1`
+/// The size of `virtio_net_hdr_v1`.
 pub const NET_HEADER_BYTES: usize = 12;
-/// That header, and those of Ethernet, IPv4 and TCP.
+/// The combined size of the virtio-net, Ethernet, IPv4 and TCP headers.
 pub const HEADERS_BYTES: usize = NET_HEADER_BYTES + TCP_START + TCP_BYTES;
 pub const FRAME_BYTES_MIN: u64 = 60;
-/// The most whole TCP segments that fit into one IPv4 packet.
+/// The length of a frame with as many whole TCP segments as fit into one IPv4 packet.
 pub const FRAME_BYTES_MAX: u64 = (TCP_START + TCP_BYTES) as u64 + 45 * SEGMENT_BYTES as u64;
 /// The address of the host's end of the network.
 pub const HOST_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
@@ -106,7 +106,7 @@ pub fn headers(source: [u8; 6], destination: [u8; 6], frame_bytes: u64) -> [u8; 
     let sum: u32 = ip.iter().copied().map(u32::from).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
     ip[5] = !((sum + (sum >> 16)) as u16);
-    // An ACK between two discard ports.
+    // The TCP header: an ACK from and to the discard port (9).
     let tcp = [9, 9, 0, 1, 0, 1, 0x5010, 0xffff, 0, 0];
     for (bytes, word) in frame[IP_START..].chunks_exact_mut(2).zip(ip.into_iter().chain(tcp)) {
         bytes.copy_from_slice(&word.to_be_bytes());

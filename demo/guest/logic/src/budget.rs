@@ -3,14 +3,14 @@
 use crate::pages::PAGE_BYTES;
 
 const NS_PER_S: u128 = 1_000_000_000;
-/// The cap on the credit, so that the guest does not catch up on all of a long pause.
+/// The most time for which credit accumulates, so that the guest does not work in a long burst after a pause.
 const CREDIT_NS_MAX: u64 = 100_000_000;
 
 /// A rate in MiB/s, and its unspent credit.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     mib_s: u64,
-    /// In byte-nanoseconds, so that slow rates lose nothing to rounding.
+    /// The unspent credit, in bytes times 10^9, so that slow rates lose nothing to rounding.
     credit: u128,
 }
 

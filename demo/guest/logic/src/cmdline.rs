@@ -14,7 +14,7 @@ pub struct Params {
     /// Random writes per second to the part of the disk after the journal.
     pub load_iops: u64,
     pub seed: u64,
-    /// The percentage of the remaining RAM to fill.
+    /// The percentage of the remaining RAM that is filled with data once, to enlarge the saved state.
     pub fill: u64,
     /// Accepted but unused: the other CPUs stay parked.
     pub cpus: u64,

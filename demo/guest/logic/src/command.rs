@@ -6,7 +6,7 @@ const LINE_BYTES_MAX: usize = 256;
 pub enum Command<'a> {
     Ping,
     Stats,
-    /// One `key=value`.
+    /// Change one parameter, given as `key=value`.
     Rate(&'a str),
     VerifyFill,
     /// Rewrite this percentage of the disk.

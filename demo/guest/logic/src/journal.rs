@@ -1,4 +1,4 @@
-//! The journal on the guest's disk: what to submit next, and what a completion means. No I/O happens here.
+//! The state machine of the journal on the guest's disk. It chooses requests and handles completions, without I/O.
 //!
 //! # Record layout
 //!
@@ -33,7 +33,7 @@ use crate::journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode, e
 /// How much one read of the scan covers.
 pub const SCAN_SECTORS: u64 = 512;
 
-/// There is no heap to put the record on, and one request exists at a time.
+/// A disk request. `Write` holds its data inline, because there is no heap and only one request exists at a time.
 #[allow(clippy::large_enum_variant)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
@@ -68,7 +68,7 @@ pub struct Scan {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// `single_until`: up to here sectors are read one by one, because a larger read failed.
+    /// Reading the journal at boot. Sectors before `single_until` are read one by one, because a larger read failed.
     Scanning {
         next: u64,
         single_until: u64,
@@ -86,7 +86,7 @@ pub struct Config {
     pub seed: u64,
     pub read_only: bool,
     pub flush: bool,
-    /// 0: no records are written.
+    /// The interval between records. With 0, no records are written.
     pub interval_ns: u64,
 }
 

@@ -28,7 +28,7 @@ pub struct Record {
     pub ns: u64,
     pub seed: u64,
     pub boot: u64,
-    /// The checksum of the record before.
+    /// The checksum of the previous record.
     pub previous: u64,
 }
 
@@ -39,7 +39,7 @@ pub enum BadRecord {
     Blank,
     Magic,
     Checksum,
-    /// The checksum is right but the filler is not: it was computed over wrong data.
+    /// The checksum matches but the filler is wrong, so the data was already corrupt when it was checksummed.
     Filler,
 }
 

@@ -4,11 +4,11 @@ use crate::journal_format::SECTOR_BYTES;
 
 /// The size of one write of the steady load, and the alignment of every write.
 pub const WRITE_BYTES: u64 = 4096;
-/// The size of one write of a change.
+/// The size of each write of the `change` command, which rewrites a percentage of the disk.
 pub const EXTENT_BYTES: u64 = 256 * 1024;
 
 const NS_PER_S: u64 = 1_000_000_000;
-/// After a pause, the load makes up for at most this much time.
+/// After a pause, the load catches up on at most this much time's worth of missed writes.
 const BACKLOG_NS_MAX: u64 = 100_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,13 +17,14 @@ pub enum Request {
         sector: u64,
         bytes: u64,
     },
-    /// Ends a change of `changed_bytes` bytes.
+    /// The flush that ends a `change` command, which has rewritten `changed_bytes` bytes.
     Flush {
         changed_bytes: u64,
     },
 }
 
-/// Splits the area into `extents` equal parts, and rewrites one extent at a random place in each.
+/// A running `change` command. It splits the disk area after the journal into `extents` equal parts, and rewrites one
+/// extent at a random offset in each.
 #[derive(Clone, Copy)]
 struct Change {
     extents: u64,
@@ -35,7 +36,7 @@ pub struct Load {
     first: u64,
     count: u64,
     random: u64,
-    /// 0: there is no steady load.
+    /// The interval between writes of the steady load. With 0, there is no steady load.
     interval_ns: u64,
     due_ns: u64,
     change: Option<Change>,
@@ -57,12 +58,12 @@ impl Load {
     /// Begins to rewrite a percentage of the area, rounded up to whole extents.
     pub fn change(&mut self, percent: u64, now_ns: u64) {
         let extents = (self.count * WRITE_BYTES / EXTENT_BYTES * percent.min(100)).div_ceil(100);
-        // Otherwise a guest that has rebooted would write the same data to the same places again.
+        // Mix in the time, or a guest that has rebooted would write the same data to the same offsets again.
         self.random ^= now_ns;
         self.change = Some(Change { extents, written: 0 });
     }
 
-    /// When `next_request` will return one.
+    /// The time at which `next_request` will next return a request.
     pub fn due_ns(&self) -> Option<u64> {
         match self.change {
             Some(_) => Some(0),
@@ -91,7 +92,7 @@ impl Load {
         Request::Write { sector: at * WRITE_BYTES / SECTOR_BYTES as u64, bytes }
     }
 
-    /// SplitMix64.
+    /// Returns the next pseudo-random word (SplitMix64).
     pub fn next_word(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -14,7 +14,7 @@ pub struct Mismatch {
     pub expected: u8,
     pub found: u8,
     pub key: Key,
-    /// What the page claims to be: its first two words.
+    /// The generation and page number that were found in the page's first two words.
     pub found_generation: u64,
     pub found_page: u64,
 }
@@ -53,7 +53,7 @@ pub unsafe fn verify_page(address: u64, key: Key) -> Result<(), Mismatch> {
     Ok(())
 }
 
-/// What a verification step did.
+/// The result of a successful verification step.
 pub enum Verified {
     Page,
     /// The page was the last one of a full pass.

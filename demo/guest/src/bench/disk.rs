@@ -29,7 +29,7 @@ pub struct Disk {
     control: Dma,
     data: Dma,
     blocks: u64,
-    /// Sequential jobs continue here.
+    /// The disk position at which the next sequential request starts.
     position: u64,
     random: u64,
     /// The first block of each slot's request.
@@ -50,7 +50,8 @@ impl Disk {
             data,
             blocks: transport.device_u64(0) / SECTORS_PER_BLOCK,
             position: 0,
-            // Two guests on one disk must not find each other's blocks in a cache.
+            // Seed from the TSC, so that two guests on one disk do not hit blocks that the other has brought into a
+            // cache.
             random: crate::gates::rdtsc() | 1,
             first_blocks: [0; DEPTH_MAX as usize],
         })

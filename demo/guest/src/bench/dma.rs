@@ -21,13 +21,13 @@ impl Dma {
         Ok(dma)
     }
 
-    /// Fills it with bytes that no layer below can compress, or recognise as zeros.
+    /// Fills the memory with random bytes, which the storage can neither compress nor recognise as zeros.
     pub fn scramble(&self) {
         let mut state = self.address;
         (0..self.len / 8).for_each(|word| self.write(word * 8, next_random(&mut state)));
     }
 
-    /// `T` is an integer, or an array of them.
+    /// Reads the value at `offset`. `T` must be an integer, or an array of integers.
     pub fn read<T: Copy>(&self, offset: u64) -> T {
         // SAFETY: `at` has checked the pointer, and any bit pattern is an integer.
         unsafe { self.at::<T>(offset).read_volatile() }
@@ -43,7 +43,7 @@ impl Dma {
         Buffer { address: self.address + offset, len: len as u32, device_writes }
     }
 
-    /// A range, as buffers of at most `piece` bytes.
+    /// Splits a range of the memory into buffers of at most `piece` bytes.
     pub fn pieces(
         &self,
         range: core::ops::Range<u64>,

@@ -1,7 +1,7 @@
 //! Network jobs, with the offloads of checksums and of TCP segmentation.
 //!
-//! Receive buffers are those of Linux: single pages if the device merges them, and otherwise chains of pages that
-//! hold the longest frame.
+//! Receive buffers are laid out as in Linux: single pages if the device supports mergeable buffers, and otherwise
+//! chains of pages that hold the longest frame.
 
 use super::dma::Dma;
 use super::ring::{self, Ring};
@@ -13,7 +13,7 @@ use crate::virtio::transport::{DRIVER_OK, Reason};
 use bellwether_guest_logic::bench::{FRAME_BYTES_MAX, HOST_MAC, NET_HEADER_BYTES, headers};
 use bellwether_guest_logic::pages::PAGE_BYTES;
 
-/// `CSUM`, `GUEST_CSUM`, `MAC`, `GUEST_TSO4` and `HOST_TSO4`
+/// The required virtio-net features: `CSUM`, `GUEST_CSUM`, `MAC`, `GUEST_TSO4` and `HOST_TSO4`.
 const REQUIRED: u64 = 1 | 1 << 1 | 1 << 5 | 1 << 7 | 1 << 11;
 const FEATURE_MERGEABLE: u64 = 1 << 15;
 const RECEIVE: u16 = 0;
@@ -23,7 +23,7 @@ const HEADER_BYTES: u64 = NET_HEADER_BYTES as u64;
 /// The offset of the header's `num_buffers` field.
 const BUFFER_COUNT: u64 = 10;
 const PACKET_BYTES_MAX: u64 = HEADER_BYTES + FRAME_BYTES_MAX;
-/// The size of the fragments of Linux's TCP.
+/// Packets are sent in buffers of this size, as Linux's TCP stack does.
 const FRAGMENT_BYTES: u64 = 32 << 10;
 /// Receive buffers are returned to the device in batches of this many.
 const REFILL: u64 = 32;
@@ -31,7 +31,7 @@ const REFILL: u64 = 32;
 pub struct Nic {
     mac: [u8; 6],
     transmit: Ring,
-    /// All frames of a job are the same, so they share this.
+    /// The transmit buffer. All frames of a job are identical, so they share one.
     packet: Dma,
     receive: Ring,
     buffers: Dma,

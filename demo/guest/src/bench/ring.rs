@@ -1,7 +1,8 @@
 //! A split virtqueue with many requests in flight (virtio 1.2, 2.7).
 //!
-//! Like Linux, it puts every chain of several buffers into an indirect table, notifies the device only if that asks
-//! for it, and suppresses interrupts while it polls. It uses event indexes for both if the device offers them.
+//! Like Linux, it puts every chain of several buffers into an indirect table, notifies the device only if the device
+//! asks for that, and suppresses interrupts while it polls. If the device offers event indexes, they control both
+//! notifications and interrupts.
 //!
 //! A request occupies a *slot*, which owns a fixed part of the descriptors.
 
@@ -113,7 +114,7 @@ impl Ring {
         self.available.write(INDEX, self.next_available);
     }
 
-    /// Tells the device of the requests added since the last call, unless it has suppressed that.
+    /// Notifies the device of the requests added since the last call, unless the device has suppressed notifications.
     pub fn notify(&mut self) {
         fence(Ordering::SeqCst);
         let new = self.next_available;
@@ -145,7 +146,8 @@ impl Ring {
         Some((head / self.stride, written))
     }
 
-    /// An event index needs no change: the device passes it only once.
+    /// Suppresses interrupts. With event indexes this needs no write, because the device interrupts only once, when it
+    /// passes the index.
     pub fn disable_interrupts(&self) {
         if !self.has_event_index {
             self.available.write(FLAGS, SUPPRESS);

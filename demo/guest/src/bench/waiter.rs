@@ -26,7 +26,7 @@ impl Waiter {
         self.clock.now_ns()
     }
 
-    /// The interrupts of all queues so far.
+    /// The number of interrupts so far, from all queues.
     pub fn interrupts(&self) -> u32 {
         interrupts::counts().disk
     }
@@ -47,8 +47,8 @@ impl Waiter {
     pub fn wait(&mut self) {
         let mut silent_periods = 0;
         loop {
-            // Clear the flag, or an interrupt that was already seen would end the next halt and cost a trip to ring
-            // 0.
+            // Clear the wake flag. Otherwise an interrupt that was already handled would end the next halt, which
+            // wastes a call into ring 0.
             // SAFETY: it is an atomic, which the handlers set after they have incremented their counter.
             unsafe { boot::wake.store(0, Ordering::SeqCst) };
             let counts = interrupts::counts();

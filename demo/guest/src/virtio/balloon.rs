@@ -28,7 +28,7 @@ pub struct Balloon {
     deflate: Lane,
     stats: Lane,
     hints: Option<Hints>,
-    /// The first `given` of these pages belong to the host.
+    /// The pages that the balloon can use. The first `given` of them currently belong to the host.
     spare: PageSet,
     given: u64,
     /// The pages from `given` up to this one are being deflated, and the host has not acknowledged that yet.

@@ -1,4 +1,4 @@
-//! Queues that carry one buffer at a time, always the same one. Polled.
+//! Polled virtqueues that carry one request at a time, and reuse a single buffer.
 
 use super::queue::{self, Buffer, Memory, Queue};
 use super::transport::{QueueNotifier, Reason, Transport};

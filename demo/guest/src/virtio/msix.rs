@@ -15,7 +15,7 @@ pub struct Msix {
 }
 
 impl Msix {
-    /// `None` if the table has fewer entries than a disk needs.
+    /// Locates the MSI-X table. Returns `None` if it has fewer entries than a disk needs.
     pub fn find(function: Function, capability: u8) -> Option<Self> {
         let entries = (function.read(capability) >> 16 & 0x7ff) + 1;
         let table = function.read(capability + 4);

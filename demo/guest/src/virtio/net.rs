@@ -23,7 +23,7 @@ pub struct Net {
 }
 
 impl Net {
-    /// `None` without such a device. Called once.
+    /// Starts the driver. Returns `None` if there is no such NIC. Call it only once.
     pub fn start(index: usize) -> Option<Self> {
         let function =
             pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)?;
@@ -38,7 +38,8 @@ impl Net {
         Ok(Self { transport, control })
     }
 
-    /// Called each tick. The device clears an acknowledged request before it returns the command's buffer.
+    /// Acknowledges an announcement request, each tick. No request is acknowledged twice, because the device clears the
+    /// status bit before it returns the command's buffer.
     pub fn drive(&mut self) {
         let is_asked = || self.transport.device_u64(0) >> STATUS_SHIFT & STATUS_ANNOUNCE != 0;
         if self.control.is_free() && is_asked() {

@@ -32,7 +32,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// `None` without such a device. Called once.
+    /// Finds and starts the console device. Returns `None` if there is none. Call it only once.
     pub fn find() -> Option<Result<Self, Reason>> {
         let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
         let features = FEATURE_VERSION_1 | FEATURE_MULTIPORT;
@@ -81,7 +81,7 @@ impl Port {
         self.input.receive(take);
     }
 
-    /// Returns false while the host has not consumed the previous data.
+    /// Sends `bytes`. Returns false if the host has not consumed the previous data yet.
     pub fn send(&mut self, bytes: &[u8]) -> bool {
         let is_free = self.output.is_free();
         if is_free {

@@ -84,7 +84,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// `memory` must not be used by another queue.
+    /// Creates a queue in `memory`, which no other queue may use.
     pub const fn new(memory: &'static Memory) -> Self {
         Self { memory, index: 0, in_flight: false }
     }

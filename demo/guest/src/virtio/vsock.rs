@@ -160,7 +160,7 @@ pub struct Vsock {
 }
 
 impl Vsock {
-    /// `None` without such a device. Called once.
+    /// Starts the driver. Returns `None` if there is no vsock device. Call it only once.
     pub fn start(call: u32) -> Option<Self> {
         let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
         match Self::begin(function, call) {

@@ -15,7 +15,7 @@ use crate::steps::{STEP_TIMEOUT, VM};
 
 const DATA_BYTES: usize = 28 << 20;
 
-/// The data on the disk after the guest's journal.
+/// The test data that is written to the disk after the guest's journal.
 fn data() -> Vec<u8> {
     let piece = |number| format!("{number:63}\n").repeat(1024).into_bytes();
     (0..DATA_BYTES >> 16).map(piece).collect::<Vec<_>>().concat()

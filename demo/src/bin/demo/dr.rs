@@ -20,7 +20,8 @@ const RPO: Duration = Duration::from_secs(5);
 const EAST: usize = 0;
 const WEST: usize = 1;
 
-/// Returns the two sites. If they are to be kept, they no longer need the link, which ends with this process.
+/// Runs all steps, and returns the two sites. With `keep`, the sites are finally connected directly, because the
+/// simulated link ends with this process.
 pub async fn all(report: &mut Report, keep: bool) -> Result<[Cluster; 2]> {
     let mut demo = Demo::create(report).await?;
     demo.replicate(report).await?;
@@ -108,7 +109,7 @@ impl Demo {
         report.check("the copy is removed", true)
     }
 
-    /// Runs the command at the site that the VM leaves.
+    /// Runs a switchover command at the site that the VM leaves.
     async fn switch(&self, command: &[&str], to: usize, report: &mut Report) -> Result<()> {
         let (from, name) = (&self.sites[1 - to], self.sites[to].name());
         let (mark, boots) = (self.watch.mark(), self.watch.record().boots());

@@ -92,7 +92,7 @@ async fn run(cli: &Cli) -> ExitCode {
     if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// With --keep, returns the instructions for using the cluster that is left running.
+/// Runs the demo. With --keep, returns the instructions for using the cluster that is left running.
 async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     kvm::check(Path::new("/dev/kvm"))?;
     let (clusters, commands) = match cli.dr {
@@ -119,7 +119,7 @@ async fn one_cluster(report: &mut Report) -> Result<Cluster> {
     steps::all(cluster, report).await
 }
 
-/// Adds a user and an image, and returns the instructions.
+/// Adds a user and an image to a cluster that is left running, and returns the instructions for using it.
 async fn prepare_for_use(cluster: &Cluster, commands: &[&str]) -> Result<String> {
     let password = cluster.user("admin", "admin").await?;
     cluster.boot_image("test-guest").await?;

@@ -16,7 +16,7 @@ use crate::report::Report;
 
 pub const VM: &str = "web-1";
 const CMDLINE: &str = "tick_ms=5 mem_mib=160 dirty_mib_s=16 verify_mib_s=128 journal_ms=20 agent=1";
-/// Longer than anything here takes on a slow machine.
+/// The timeout of a step, longer than any step takes on a slow machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// A write that no leader has accepted is retried after this time.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -123,7 +123,7 @@ impl Demo {
         report.row("downtime (host clock)", format!("{outside:.1} ms between the same two ticks"));
         let task = last_task(self.cluster.admin(), "migrate").await?;
         report.row("downtime by phase", parts(&task));
-        // A guest whose clock paused with it would never notice the downtime.
+        // Check that the guest's clock advanced during the downtime, or the guest would never notice the pause.
         let stopped = task.measures.get("outage_us").map_or(0.0, |us| *us as f64 / 1_000.0);
         let claim = format!("the guest's clock accounts for the {stopped:.1} ms of downtime");
         report.check(&claim, inside > 0.8 * stopped && stopped > 0.0)?;
@@ -208,7 +208,7 @@ impl Demo {
         )
     }
 
-    /// Seconds until a write is accepted again.
+    /// Returns the seconds from `killed` until a surviving controller accepts a write.
     async fn first_write(&self, dead: usize, killed: Instant) -> Result<f64> {
         let living: Vec<usize> = (1..=self.cluster.nodes().len()).filter(|n| *n != dead).collect();
         wait_for("a write to be accepted", STEP_TIMEOUT, async || {

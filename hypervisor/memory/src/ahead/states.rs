@@ -4,14 +4,14 @@ use std::collections::{BTreeSet, HashSet};
 
 use bellwether_statefile::{PAGE_SIZE, PageVersion};
 
-/// The pages of a chunk, one bit each.
+/// The state of a chunk's pages, as bitmaps with one bit per page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ChunkState {
-    /// Not zero in the sealed file.
+    /// The pages that are not zero in the sealed file.
     pub(super) want: u64,
-    /// Present in memory, whether valid or stale.
+    /// The pages that are present in memory, whether valid or stale.
     pub(super) filled: u64,
-    /// Present in memory and equal to the sealed file.
+    /// The pages that are present in memory and equal to the sealed file.
     pub(super) good: u64,
 }
 
@@ -68,7 +68,7 @@ impl States {
         }
     }
 
-    /// The chunk must exist.
+    /// Applies `change` to a chunk's state, and updates the summaries. The chunk must exist.
     pub(super) fn change(&mut self, chunk: u64, change: impl FnOnce(&mut ChunkState)) {
         let state = &mut self.all[chunk as usize];
         self.wanted_pages -= u64::from(state.want.count_ones());
