@@ -11,10 +11,10 @@ use crate::command::{output, run};
 /// Shared by the simulation and the installation, so that both resolve to the same packages.
 const INSTALL: [&str; 3] = ["install", "-q", "--no-install-recommends"];
 
-/// What apt would do to install some packages.
+/// The changes that apt would make to install some packages.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Changes {
-    /// Each as `name=version`, like `upgraded`.
+    /// The newly installed packages. Each is given as `name=version`, as in `upgraded`.
     pub installed: Vec<String>,
     pub upgraded: Vec<String>,
     pub removed: Vec<String>,
@@ -57,7 +57,7 @@ pub fn update() -> Result<()> {
     run(as_root().args(["update", "-q"]))
 }
 
-/// Changes nothing. Holds are ignored, so that a conflict with a held package shows as its removal.
+/// Simulates an installation. Holds are ignored, so that a conflict with a held package shows as its removal.
 pub fn simulate(packages: &[&str]) -> Result<Changes> {
     let mut apt = Command::new("apt-get");
     apt.args(INSTALL).args(["--simulate", "--ignore-hold"]).args(packages).env("LC_ALL", "C");
@@ -88,7 +88,7 @@ pub fn unpack(changes: &Changes, tree: &Path) -> Result<()> {
     fs::remove_dir_all(&archives).with_context(|| format!("remove {}", archives.display()))
 }
 
-/// Only root may install; sudo must not stop to ask for a password.
+/// An apt command that runs as root, through sudo if needed. Sudo must not stop to ask for a password.
 fn as_root() -> Command {
     let is_root = Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout == b"0\n");
     let mut command = match is_root {

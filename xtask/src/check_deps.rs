@@ -99,7 +99,7 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 6] = [
     ("bell", &["bellwether-controller", "bellwether-agent", "bellwether-core", "bellwether-raft"]),
 ];
 
-/// Where unsafe code may be.
+/// The crates that may contain unsafe code.
 const MAY_BE_UNSAFE: [&str; 9] = [
     "bellwether-broker",
     "bellwether-jail",
@@ -112,7 +112,8 @@ const MAY_BE_UNSAFE: [&str; 9] = [
     "bellwether-schedule",
 ];
 
-/// Their types cross crate boundaries, so two versions would be incompatible.
+/// The dependencies that must have a single version. Their types cross crate boundaries, so two versions would be
+/// incompatible.
 const ONE_VERSION: [&str; 6] = ["vm-memory", "kvm-bindings", "tonic", "prost", "rustls", "zstd"];
 
 pub fn run() -> Result<()> {

@@ -40,13 +40,13 @@ pub fn guest_cargo(arguments: &[&str]) -> Command {
     command
 }
 
-/// Where programs are built.
+/// The directory into which cargo builds the programs.
 pub fn target_dir(debug: bool) -> PathBuf {
     let profile = if debug { Profile::Dev } else { Profile::Release };
     profile.directory()
 }
 
-/// How programs are built.
+/// The cargo profile with which programs are built.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
     Release,
@@ -68,7 +68,7 @@ impl Profile {
         }
     }
 
-    /// Where cargo leaves the programs.
+    /// The directory into which cargo builds the programs of this profile.
     pub fn directory(self) -> PathBuf {
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
@@ -121,7 +121,7 @@ pub fn is_installed(program: &str) -> bool {
     find(program).is_some()
 }
 
-/// Where in PATH a program is.
+/// Finds a program in PATH or in cargo's `bin` directory.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let cargo_bin = std::env::var_os("CARGO_HOME").map(|home| PathBuf::from(home).join("bin"));
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_given_is_forwarded() {
+    fn only_given_options_are_forwarded() {
         let options = [("sizes", &Some("1,2".into())), ("moves", &None)];
         assert_eq!(
             forwarded(&[("json", true), ("quick", false)], &options),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn another_cargo_hears_nothing_of_this_package() {
+    fn child_cargo_does_not_inherit_package_variables() {
         // Cargo sets the package's variables for this test, as it does for `cargo xtask`.
         assert!(std::env::var_os("CARGO_PKG_NAME").is_some());
         let removed = |command: &Command, name: &str| {

@@ -65,10 +65,10 @@ Debian packages; LAB_MIRROR names another mirror. docs/dev/lab.md explains steps
 
 /// The directory whose contents determine the image.
 const RECIPE: &str = "tests/lab/hosts";
-/// Commands that boot something.
+/// The lab commands that boot hosts.
 const BOOTING: [&str; 4] = ["up", "run", "image", TESTS];
 const TESTS: &str = "tests";
-/// What `--storage ceph` needs on this machine.
+/// The programs that `--storage ceph` needs on this machine, with their Debian packages.
 const CEPH_PACKAGES: [(&str, &[&str]); 5] = [
     ("ceph", &["ceph-common"]),
     ("ceph-mon", &["ceph-mon"]),
@@ -174,7 +174,7 @@ fn is_help(word: &str) -> bool {
     matches!(word, "-h" | "--help")
 }
 
-/// The lab's own program, if it was not built together with everything else.
+/// Builds `bellwether-lab`, unless it was built together with everything else.
 fn build_lab(profile: Profile) -> Result<()> {
     match profile.directory().join("bellwether-lab").is_file() && profile != Profile::Release {
         true => Ok(()),

@@ -24,7 +24,7 @@ pub const JOBS: [&str; 13] = [
     "hyperv",
     CLUSTER_JOB,
 ];
-/// It needs the programs of a cluster, and a VNC client.
+/// The job that needs the programs of a cluster, and a VNC client.
 const CLUSTER_JOB: &str = "installer";
 
 const PACKAGES: [(&str, &[&str]); 18] = [

@@ -35,7 +35,7 @@ struct Downtime {
     p99_ms: f64,
 }
 
-/// By the size of memory in MiB.
+/// Downtimes, keyed by memory size in MiB.
 type Downtimes = BTreeMap<u64, Downtime>;
 
 struct Series {
@@ -44,7 +44,7 @@ struct Series {
     downtimes: Downtimes,
 }
 
-/// A logarithmic axis: the values at its ends, and where those are.
+/// A logarithmic axis: the values at its two ends, and their pixel positions.
 struct Axis {
     values: (f64, f64),
     pixels: (f64, f64),
@@ -69,7 +69,7 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// By the dirty fraction in thousandths.
+/// The benchmark's results, keyed by the dirty fraction in thousandths.
 #[derive(Default)]
 struct Cells {
     pre_copy: BTreeMap<u32, Downtimes>,
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn several_reports_make_one_picture() {
+    fn several_reports_are_merged_into_one_chart() {
         let mut cells = Cells::default();
         let measured = [(256, 0.0, 9.0), (256, 0.0, 12.0), (256, 0.5, 20.0), (11008, 0.5, 40.0)];
         for (memory_mib, dirty, ms) in measured {

@@ -14,7 +14,7 @@ const MARK: &str = "#[ignore = \"needs ";
 
 #[derive(PartialEq, Eq, Debug)]
 pub struct Prerequisite {
-    /// What follows "needs" in the attribute.
+    /// The text that follows "needs" in the attribute.
     pub name: &'static str,
     /// A shell command without side effects that succeeds if the prerequisite is met.
     probe: &'static str,
@@ -66,7 +66,7 @@ pub struct Test {
     pub needs: &'static Prerequisite,
 }
 
-/// All such tests of the workspace.
+/// Finds all tests in the workspace that have a prerequisite.
 pub fn tests() -> Result<Vec<Test>> {
     let mut grep = Command::new("grep");
     grep.args([

@@ -17,7 +17,8 @@ pub const PACKAGE: &str = "qemu-system-x86";
 
 /// The directory of the launcher, inside the copy.
 const LAUNCHER_DIR: &str = "launcher";
-/// Libraries and firmware that were installed already are not in the copy, so both places are searched.
+/// The script that starts the copy. Libraries and firmware that were already installed are not in the copy, so it
+/// searches both the copy and the system.
 const LAUNCHER: &str = r#"#!/bin/sh
 tree=${0%/*}/..
 export LD_LIBRARY_PATH="$tree/usr/lib/x86_64-linux-gnu:$tree/lib/x86_64-linux-gnu"

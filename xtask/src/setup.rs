@@ -1,4 +1,4 @@
-//! What a machine needs: a C compiler and linker, Rust's own tools, and `/dev/kvm`.
+//! Checks and installs a machine's prerequisites: a C compiler and linker, Rust's own tools, and `/dev/kvm`.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -239,7 +239,8 @@ pub fn ensure_cargo_tool(name: &str) -> Result<PathBuf> {
     find(name).with_context(|| format!("{name} is installed, but not in PATH; add its directory"))
 }
 
-/// Prefers the build of conda-forge, because compiling it takes minutes. Returns its path.
+/// Installs cargo-deny if it is missing, and returns its path. Prefers conda-forge's build, because compiling it takes
+/// minutes.
 pub fn ensure_cargo_deny() -> Result<PathBuf> {
     let prefix = root().join("target/tools").join(DENY);
     let program = prefix.join("bin").join(DENY);

@@ -47,7 +47,7 @@ fn expand_tree<'a>(mut rest: &'a str, prefix: &str, found: &mut Vec<String>) -> 
             return after;
         }
         rest = expand(rest, prefix, found);
-        // What is between a name and the next comma is `as other` or nothing.
+        // Skip to the next comma. Only `as other` can stand between a name and that comma.
         let Some(end) = rest.find([',', '}']) else { return "" };
         rest = rest[end..].strip_prefix(',').unwrap_or(&rest[end..]);
     }
@@ -73,7 +73,7 @@ pub fn without_comments_and_strings(source: &str) -> String {
     code
 }
 
-/// How many bytes at the beginning are a comment or a string.
+/// The length in bytes of the comment or string at the start of `rest`, or 0 if there is none.
 fn skipped(rest: &str) -> usize {
     if rest.starts_with("//") {
         return rest.find('\n').unwrap_or(rest.len());

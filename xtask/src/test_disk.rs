@@ -21,8 +21,8 @@ use crate::{prerequisites, sim};
 
 /// Packages whose tests start VMs without a cluster. The lab's scenarios cover clusters.
 const PACKAGES: [&str; 2] = ["hypervisor", "node-agent"];
-/// This test's leases last a tenth of a second, which is too short for an emulated host. The scenarios with `under
-/// lease` replace it.
+/// The test module that is skipped. Its leases last a tenth of a second, which is too short for an emulated host. The
+/// scenarios with `under lease` replace it.
 const IN_REAL_TIME: &str = "fencing";
 /// Programs that these tests start.
 const PROGRAMS: [&str; 3] = ["bellwether-vmm", "bellwether-agent", "examples/stand_in_vmm"];
@@ -93,7 +93,7 @@ fn named(mut modules: Vec<Value>, names: &[&str]) -> Result<Vec<Value>> {
     Ok(modules)
 }
 
-/// The programs' tests, by module. An emulated host meets the prerequisites of all of them.
+/// Lists the programs' tests by module. Tests with prerequisites are included, because an emulated host meets them all.
 fn modules_of(programs: &[Value]) -> Result<Vec<Value>> {
     let with_prerequisites = prerequisites::tests()?;
     let has_prerequisite = |test: &str| {
@@ -119,7 +119,7 @@ fn listed(list: &str) -> impl Iterator<Item = &str> {
     list.lines().filter_map(|line| line.strip_suffix(": test"))
 }
 
-/// Tests outside a module go by the name of their program.
+/// Groups a program's tests by module. Tests outside any module are grouped under the program's name.
 fn by_module<'a>(program: &'a Value, tests: impl Iterator<Item = &'a str>) -> Result<Vec<Value>> {
     let own_name = text(program, "name")?;
     let mut modules = BTreeMap::<&str, Vec<&str>>::new();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn only_test_programs_are_taken_from_what_cargo_says() {
+    fn only_test_programs_are_taken_from_cargo_output() {
         let line = |kind: &str| {
             format!(
                 r#"{{"reason":"compiler-artifact","manifest_path":"/w/hypervisor/Cargo.toml","target":{{"kind":["{kind}"],"name":"boot"}},"executable":"/w/target/debug/deps/boot-1"}}"#

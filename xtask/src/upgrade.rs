@@ -51,7 +51,7 @@ impl Release {
     }
 }
 
-/// Each is built by the package of the same name.
+/// The programs of a release. Each is built by the package of the same name.
 const PROGRAMS: [&str; 6] = [
     "bell",
     "bellwether-agent",
@@ -126,7 +126,7 @@ fn check_out(commit: &str, source: &Path) -> Result<()> {
         .context(
             "this needs the repository's history; in a shallow clone run `git fetch --unshallow`",
         )?;
-    // Extract with new timestamps, or cargo could mistake an earlier build for this one.
+    // Extract with new timestamps, or cargo could treat stale artifacts as up to date.
     run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(source))
 }
 

@@ -32,7 +32,8 @@ pub fn quick_checks() -> Result<()> {
     web::verify()
 }
 
-/// Skips the advisories: their database is in no package registry, and it changes independently of the code.
+/// Runs cargo-deny, but skips the advisories: their database is in no package registry, and it changes independently of
+/// the code.
 fn check_licences() -> Result<()> {
     let mut deny = Command::new(setup::ensure_cargo_deny()?);
     run(deny.args(["--locked", "check", "licenses", "bans", "sources"]).current_dir(root()))

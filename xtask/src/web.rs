@@ -90,7 +90,7 @@ pub fn ensure_python_tool(program: &str, requirement: &str) -> Result<PathBuf> {
     Ok(bin)
 }
 
-/// Debian has no PowerShell. That of conda-forge has to be told where .NET is.
+/// Installs PowerShell from conda-forge, because Debian has none. That build has to be told where .NET is.
 fn ensure_powershell(tools: &Path) -> Result<()> {
     let script = tools.join("bin/pwsh");
     if script.exists() || is_installed("pwsh") {

@@ -1,5 +1,5 @@
-//! What the integration tests and the benchmarks add to the cluster of `bellwether-demo`: test cases, checks of a
-//! migration, measurements and the torture test.
+//! Support code for the integration tests and benchmarks, on top of the cluster of `bellwether-demo`: test cases,
+//! checks of a migration, measurements and the torture test.
 #![forbid(unsafe_code)]
 // This output is meant for the terminal and for test logs.
 #![allow(clippy::print_stderr)]

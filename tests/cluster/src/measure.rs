@@ -66,7 +66,7 @@ pub fn processor_s(root: &Path) -> f64 {
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// From `/proc/PID/stat` (proc(5)).
+/// The fields of `/proc/PID/stat` that are needed here (proc(5)).
 #[derive(PartialEq, Eq, Debug)]
 struct Stat {
     pid: u32,
@@ -92,7 +92,7 @@ impl Stat {
 /// The storage's single-threaded sequential throughput with O_DIRECT, in MiB per second.
 #[derive(Clone, Copy, Debug)]
 pub struct Plain {
-    /// This includes the final sync.
+    /// The write throughput, including the final sync.
     pub writer_mib_s: f64,
     pub reader_mib_s: f64,
 }

@@ -14,7 +14,7 @@ pub enum Victim {
     DestinationAgent,
     SourceVmm,
     DestinationVmm,
-    /// The leader.
+    /// The controller that is the leader.
     Leader,
 }
 

@@ -14,7 +14,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// `details`: an object with the measurements from which `value` comes.
+    /// Adds a figure with its goal. `details` is a JSON object with the measurements from which `value` was derived.
     pub fn add(&mut self, name: &str, value: f64, goal: Goal, mut details: Value) {
         let (key, limit, is_met) = match goal {
             Goal::AtLeast(limit) => ("goal_min", limit, value >= limit),

@@ -37,7 +37,7 @@ pub struct Reply {
     pub headers: HeaderMap,
     pub bytes: Bytes,
     pub text: String,
-    /// Null if the body is not JSON.
+    /// The parsed body, or null if the body is not JSON.
     pub json: Value,
 }
 
@@ -112,7 +112,7 @@ impl Rest {
         reply.map_err(anyhow::Error::from).flatten().with_context(|| format!("{method} {path}"))
     }
 
-    /// For gRPC on the same port. It adds no header.
+    /// Returns a gRPC channel to the same port. It does not send the client's headers.
     pub fn channel(&self) -> Channel {
         let client = self.clone();
         let connector = tower::service_fn(move |_| {

@@ -13,9 +13,10 @@ use anyhow::{Context, Result};
 use bellwether_schedule::be_on_time;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// More frequent wake-ups would use up the CPU quota, because the host polls for a vCPU that never sleeps for long.
+/// The interval at which the monitor threads wake. More frequent wake-ups would use up the CPU quota, because the host
+/// polls for a vCPU that never sleeps for long.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
-/// Ordinary scheduling delays are shorter than this.
+/// The shortest delay that counts as a stall. Ordinary scheduling delays are shorter.
 const SHORTEST: Duration = Duration::from_millis(1);
 /// A real-time priority above everything but the kernel's migration threads.
 const PRIORITY: u8 = 98;
@@ -30,7 +31,8 @@ pub struct Stalls {
 }
 
 impl Stalls {
-    /// Fails if threads cannot get real-time priority, because they would then be late for other reasons.
+    /// Starts the monitor threads. Fails if they cannot get real-time priority, because they would then also wake late
+    /// without a stall.
     pub fn watch() -> Result<Self> {
         let allowed = sched_getaffinity(None).context("read this thread's CPU affinity")?;
         // On an error, dropping this stops the threads that have already started.

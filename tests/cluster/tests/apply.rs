@@ -63,7 +63,7 @@ fn titles(result: &Value) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_is_applied_once_and_its_edits_follow() -> anyhow::Result<()> {
+async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::patient(1)).await?;
     cluster.boot_image("guest").await?;
     let bell = cluster.bell();

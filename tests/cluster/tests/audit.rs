@@ -61,7 +61,7 @@ async fn set_pool(web: &Rest, description: &str) -> Result<Reply> {
     web.with_header("idempotency-key", "pool").send("PUT", POOL, Some(pool)).await
 }
 
-/// Returns the session's secret.
+/// Makes a valid login, a failed login and some forbidden requests. Returns the session's secret.
 async fn log_in_and_be_refused(stranger: &Rest) -> Result<String> {
     let login = |user, password| {
         stranger.post("/api/v1/login", json!({"user": user, "password": password}))
@@ -146,7 +146,8 @@ async fn chain(cluster: &Cluster, before: &str, secrets: &[&str]) -> Result<()> 
     bell.refused(&["audit", "verify", file], 1, &["missing"]).await.map(drop)
 }
 
-/// Every user may try to revoke a token, and each try is recorded.
+/// Checks that a flood of audited requests is throttled. Any user may try to revoke a token, and each attempt is
+/// recorded in the audit log.
 async fn flood(viewer: &Rest) -> Result<()> {
     let tries = (0..60).map(|_| viewer.send("DELETE", "/api/v1/tokens/missing", None));
     let replies = try_join_all(tries).await?;

@@ -64,7 +64,7 @@ async fn one_vm(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The suspension lasts longer than the node needs to find itself isolated.
+/// Suspends failover for longer than a node needs to detect its isolation, and checks that the VM stays until then.
 async fn isolated(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let (bell, home) = (cluster.bell(), cluster.home_of(VMS[0]).await?);
     let reply = bell.json(&["cluster", "ha", "off", "--for", "10s"]).await?;

@@ -10,10 +10,11 @@ use bellwether_cluster_tests::backup::{
 use bellwether_cluster_tests::journal::Journal;
 use bellwether_cluster_tests::{Cases, Options};
 
-/// The kernel, a few changed blocks, and those of the journal.
+/// The most that an incremental backup should read or store: the kernel, a few changed blocks, and the journal's
+/// blocks.
 const FEW_BYTES: u64 = 3 << 20;
-/// A crash adds the marked regions of 4 MiB: the journal's, and at most two for the last change. With so few marks, the
-/// regions are never widened.
+/// The same limit after a crash, when the backup also reads every 4 MiB region that is marked as changed: the
+/// journal's, and at most two for the last change. With so few marks, the regions are never widened.
 const AFTER_A_CRASH_BYTES: u64 = FEW_BYTES + 3 * (4 << 20);
 
 #[tokio::test]
@@ -52,7 +53,7 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
     site.finish().await
 }
 
-/// The mover of a backup is jailed if the agent is root, and always yields to guests.
+/// Checks that a backup's data mover is jailed if the agent is root, and always has an OOM score that spares guests.
 fn mover_is_confined(site: &Site) -> Result<()> {
     let mut movers = site.movers();
     movers.retain(|mover| mover.arguments.iter().any(|it| it == "--background"));
@@ -67,7 +68,7 @@ fn mover_is_confined(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// The guest overwrites a third of its disk between the point and the upload.
+/// The guest overwrites a third of its disk after the backup's point is taken and before it is uploaded.
 async fn first_backup(site: &Site, web: &Subject) -> Result<()> {
     ensure!(site.status("web").await?["last_at_ms"].as_u64().unwrap_or(0) == 0);
     let points = site.cluster.failpoints()?;
@@ -115,7 +116,8 @@ async fn is_incremental(site: &Site, web: &Subject, read_bytes_max: u64) -> Resu
     Ok(())
 }
 
-/// The first backup of the new file compares it, and tracking then continues across a migration.
+/// After a disk moves to another storage, the first backup compares the whole disk. Changed-block tracking then works
+/// again, also across a migration.
 async fn moves_disk(site: &Site, web: &mut Subject) -> Result<()> {
     let fast = site.cluster.root().join("fast");
     fs::create_dir(&fast)?;
@@ -179,7 +181,7 @@ async fn a_point_is_consistent_and_says_how_far() -> Result<()> {
     site.finish().await
 }
 
-/// Both guests are frozen at the same time.
+/// A backup of a group freezes both guests at the same time.
 async fn group(site: &Site, vms: [&Subject; 2]) -> Result<()> {
     let frozen = site.cluster.failpoints()?.hold("backup-frozen")?;
     let marks = vms.map(|vm| vm.watch.mark());
@@ -219,7 +221,7 @@ async fn without_agent(site: &Site) -> Result<()> {
     site.bell("vm stop plain --yes").await.map(drop)
 }
 
-/// The agent stops answering while the guest is frozen.
+/// The guest agent stops answering while the guest is frozen.
 async fn deaf_agent(site: &Site, db: &Subject) -> Result<()> {
     let (frozen, mark) = (site.cluster.failpoints()?.hold("mover-frozen")?, db.watch.mark());
     let running = reach(&frozen, site.spawn_json("backup create db")).await?;

@@ -1,5 +1,4 @@
-//! Whatever goes wrong during a backup costs at most that backup. `cargo xtask torture backup` kills each process at
-//! each step.
+//! A fault during a backup loses at most that backup. `cargo xtask torture backup` kills each process at each step.
 
 use std::fs;
 use std::path::Path;
@@ -41,7 +40,7 @@ async fn a_backup_can_be_disturbed_and_damage_is_found() -> Result<()> {
     site.finish().await
 }
 
-/// At 1 KiB/s the upload would take half an hour.
+/// Cancels a backup that is limited to 1 KiB/s, and so would take half an hour.
 async fn stalls_and_is_cancelled(site: &Site, web: &Subject) -> Result<()> {
     web.change(site, 5).await?;
     let mark = web.watch.mark();
@@ -57,7 +56,7 @@ async fn stalls_and_is_cancelled(site: &Site, web: &Subject) -> Result<()> {
     site.back_up_exactly(web).await?.expect("file-system", "tracked")
 }
 
-/// The leader takes a new point on the other node.
+/// The VM migrates during its backup, so the leader takes a new point on the destination node.
 async fn migrates(site: &Site, web: &Subject) -> Result<()> {
     web.change(site, 5).await?;
     let (before, cut) = (web.read()?, site.cluster.failpoints()?.hold("mover-cut")?);
@@ -69,7 +68,7 @@ async fn migrates(site: &Site, web: &Subject) -> Result<()> {
     web.writes().await
 }
 
-/// All the backups on which a running one builds are deleted, and their space is freed.
+/// While a backup is running, all the backups on which it builds are deleted, and their space is freed.
 async fn is_pruned(site: &Site, web: &Subject) -> Result<()> {
     web.change(site, 5).await?;
     let (before, older) = (web.read()?, site.list("web").await?);
@@ -97,7 +96,7 @@ async fn wrong_key(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// The damaged data is in two backups, but not in the one before them.
+/// Flips a bit in data that two backups share. The backup before them must not be reported as damaged.
 async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     let (sound, old_files) = (site.back_up("web").await?, files_below(&site.repository()));
     web.change(site, 10).await?;
@@ -108,8 +107,8 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     flip_a_bit(&pack.context("nothing was stored")?)?;
 
     let answer = site.refused("backup verify", damaged[0].id()).await?;
-    let said = format!("{}{}", answer.out, answer.err);
-    ensure!(said.contains(damaged[1].id()) && !said.contains(sound.id()), "{said}");
+    let output = format!("{}{}", answer.out, answer.err);
+    ensure!(output.contains(damaged[1].id()) && !output.contains(sound.id()), "{output}");
     let listed = site.bell("backup list web").await?;
     let marked = listed.as_array().into_iter().flatten().filter(|it| it["is_damaged"] == true);
     let marked = Vec::from_iter(marked.filter_map(|it| it["id"].as_str()));

@@ -88,7 +88,8 @@ async fn over_nbd(site: &Site, backup: &Backup, expected: &[u8]) -> Result<()> {
     same_bytes(&fs::read(copy)?, expected)
 }
 
-/// The VM keeps its identity, and its tracking does not mistake the restored disk for the old one.
+/// Restores a backup over its VM. The VM keeps its identity, and changed-block tracking does not mistake the restored
+/// disk for the old one.
 async fn replaces(site: &Site, web: &Subject, expected: &[u8]) -> Result<()> {
     web.change(site, 5).await?;
     site.refused("backup restore web --latest --replace", "stop").await?;
@@ -111,7 +112,7 @@ async fn replaces(site: &Site, web: &Subject, expected: &[u8]) -> Result<()> {
 }
 
 async fn instantly(site: &mut Site, expected: &[u8]) -> Result<()> {
-    // The guest gets its journal, in the first half of the disk.
+    // Hold the restore halfway. The guest can still boot, because its journal is in the first half of the disk.
     let half = site.cluster.failpoints()?.hold("mover-fed-half")?;
     site.bell("backup restore web --latest --as fast --start --no-wait").await?;
     let fast = Subject::restored(site, "fast").await?;
@@ -202,7 +203,7 @@ async fn settings_follow_a_vm_into_its_copies() -> Result<()> {
     let cloned = site.spawn("vm clone web twin").answer().await?;
     ensure!(cloned.code == 0 && cloned.err.contains("affinity group near"), "{cloned:?}");
 
-    // The backup is older than the quarantine.
+    // The copy must be quarantined although its backup was taken before the quarantine.
     site.back_up("web").await?;
     site.bell("vm quarantine web").await?;
     site.bell("backup restore web --latest --as copy").await?;

@@ -134,7 +134,7 @@ async fn sizes(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// An operator's start that has failed is final: the error was reported, and nothing retries it.
+/// Checks that the VM stays stopped. When an operator's start fails, the error is reported and nothing retries it.
 async fn is_left_alone(cluster: &Cluster, name: &str) -> Result<()> {
     wait_for("the VM to be left stopped", Duration::from_secs(10), async || {
         let vm = cluster.admin().vm(name).await?;
@@ -168,7 +168,7 @@ async fn huge_segments(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Copies an ELF image and makes its last loadable segment as large as this in memory.
+/// Copies an ELF image, and sets the memory size of its last loadable segment to `bytes`.
 fn enlarge_segment(from: &Path, to: &Path, bytes: u64) -> Result<()> {
     let mut image = std::fs::read(from)?;
     let number = |image: &[u8], at: usize, len: usize| {

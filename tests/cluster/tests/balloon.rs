@@ -15,10 +15,10 @@ async fn gives(cluster: &Cluster, mib: u64) -> Result<()> {
     wait_for(&format!("a guest that gives {mib} MiB"), SOON, async || {
         let vm = cluster.bell().json(&["vm", "show", VM]).await?;
         let balloon = &vm["balloon"];
-        let said = |key: &str| balloon[key].as_u64();
-        ensure!(said("actual_bytes") == Some(mib << 20), "{balloon}");
-        ensure!(said("target_bytes") == Some(mib << 20), "{balloon}");
-        ensure!(said("free_bytes") > Some(0), "{balloon}");
+        let reported = |key: &str| balloon[key].as_u64();
+        ensure!(reported("actual_bytes") == Some(mib << 20), "{balloon}");
+        ensure!(reported("target_bytes") == Some(mib << 20), "{balloon}");
+        ensure!(reported("free_bytes") > Some(0), "{balloon}");
         Ok(Some(()))
     })
     .await
@@ -43,7 +43,7 @@ async fn balloon_target_survives_migration_save_and_restart() -> Result<()> {
     cluster.migrate(VM, cluster.other_than(&[cluster.home_of(VM).await?])?).await?;
     gives(&cluster, 40).await?;
     bell.text(&["vm", "save", VM]).await?;
-    // The saved memory has a different balloon target.
+    // Change the target while the VM is saved, so that it differs from the one in the state file.
     set("108M").await?;
     bell.text(&["vm", "restore", VM]).await?;
     gives(&cluster, 20).await?;

@@ -43,7 +43,7 @@ async fn the_console_works_in_chromium() -> Result<()> {
     cluster.finish()
 }
 
-/// Each connection carries one command.
+/// Executes one power command from the browser tests. Each connection carries one command.
 async fn obey(cluster: &mut Cluster, stream: UnixStream) -> Result<()> {
     let (mut stream, mut line) = (BufReader::new(stream), String::new());
     stream.read_line(&mut line).await?;

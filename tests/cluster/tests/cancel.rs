@@ -62,7 +62,7 @@ async fn cancelled_tasks_leave_nothing(cluster: &Cluster, watch: &Watch) -> Resu
     Ok(())
 }
 
-/// The second migration seals a guest that never ran in its VMM.
+/// A paused VM stays paused through two migrations. The second one seals a guest that never ran in its current VMM.
 async fn a_paused_vm_stays_paused(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let home_name = format!("node{home}");
@@ -111,8 +111,8 @@ async fn a_clone_is_cancelled(cluster: &Cluster) -> Result<()> {
         });
         let task = task.await?;
         ensure!(task["kind"] == "copy" && task["subject"] == "clone of VM web as twin", "{task}");
-        let said = bell.text(&["task", "cancel", &task["id"].to_string()]).await?;
-        ensure!(said.contains("was cancelled"), "{said}");
+        let output = bell.text(&["task", "cancel", &task["id"].to_string()]).await?;
+        ensure!(output.contains("was cancelled"), "{output}");
         Ok(())
     };
     tokio::try_join!(clone, cancel)?;

@@ -20,9 +20,9 @@ use crate::validate::{validate, verdict_of};
 /// Ceph's directory. It is set only inside the namespaces.
 const DIR_ENV: &str = "BELLWETHER_TEST_CEPH";
 const TEST: &str = "ceph::with_servers_hosts_on_cephfs_are_evicted_and_readmitted";
-/// The mount of the test itself. Each agent has its node's mount at this path.
+/// The directory of the test's own CephFS mount. Each agent sees its node's mount at the same path.
 const SHARED: &str = "shared";
-/// Six seconds of the guest's journal: longer than an eviction takes.
+/// The number of journal records that the guest writes in six seconds, which is longer than an eviction takes.
 const RECORDS: usize = 60;
 
 #[tokio::test]
@@ -75,7 +75,7 @@ fn signal(pid: u32, signal: Signal) -> Result<()> {
 
 struct Ceph {
     dir: PathBuf,
-    /// The test's own client, then that of each node.
+    /// The ceph-fuse processes: first the test's own, then one for each node.
     clients: Vec<Server>,
 }
 
@@ -148,7 +148,7 @@ async fn moves_and_copies(site: &Site, web: &Subject) -> Result<()> {
     is_intact(site, web).await
 }
 
-/// CephFS first has the VM, then its replica, then the VM again.
+/// Switches a VM to the other site and back, so that CephFS holds the VM, then its replica, then the VM again.
 async fn replicates(pair: &Pair) -> Result<()> {
     let db = pair.protected("db").await?;
     for (from, to) in [(EAST, WEST), (WEST, EAST)] {
@@ -241,14 +241,14 @@ async fn fails_over(ceph: &mut Ceph, site: &mut Site, web: &Subject) -> Result<(
     cut_power(ceph, site, home)?;
     let cut = std::time::Instant::now();
     web.boots(mark).await?;
-    // Ceph by itself would take 60 s.
+    // Without the eviction, Ceph would take 60 s to drop the dead client.
     ensure!(cut.elapsed().as_secs() < 30, "the failover took {:?}", cut.elapsed());
     restore_power(ceph, site, home).await?;
     is_intact(site, web).await
 }
 
 fn cut_power(ceph: &Ceph, site: &mut Site, node: usize) -> Result<()> {
-    // Nothing on the node notices that its client dies first.
+    // Freeze the node's processes first, so that they do not notice that the Ceph client dies before them.
     processes_of(site.cluster.node(node).dir()).iter().for_each(process::freeze);
     signal(ceph.clients[node].pid(), Signal::KILL)?;
     site.cluster.node(node).power_off();

@@ -54,7 +54,7 @@ struct TestVm {
     name: &'static str,
     watch: Watch,
     journal: PathBuf,
-    /// The guest does not write this disk, and nothing else may either.
+    /// The disk that the guest does not use. Nothing may write to it.
     other: PathBuf,
 }
 
@@ -146,10 +146,10 @@ async fn empty_a_node(cluster: &Cluster) -> Result<()> {
         cluster.migrate("beta", home),
         try_join_all((0..6).map(|number| start(format!("more-{number}"))))
     )?;
-    let told = cluster.bell().run(&["node", "drain", &node]).await?;
-    ensure!(told.code == 0 && told.out.contains("maintenance"), "{told:?}");
+    let drain = cluster.bell().run(&["node", "drain", &node]).await?;
+    ensure!(drain.code == 0 && drain.out.contains("maintenance"), "{drain:?}");
     let is_course = |line: &str| line.contains("of 8 VMs migrated, about");
-    ensure!(told.err.lines().any(is_course), "no word on how long it takes: {}", told.err);
+    ensure!(drain.err.lines().any(is_course), "no word on how long it takes: {}", drain.err);
     let vms = cluster.admin().node(&to).await?.vms;
     ensure!(vms.len() == 8, "{to} has {vms:?}");
     try_join_all(others.iter().map(goes_on)).await?;

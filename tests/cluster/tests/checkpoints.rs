@@ -50,9 +50,9 @@ fn last_tick(watch: &Watch) -> Result<u64> {
 
 async fn take(cluster: &Cluster, watch: &Watch, name: &str) -> Result<Moment> {
     let before = last_tick(watch)?;
-    let said = cluster.bell().json(&["vm", "checkpoint", "create", VM, "--name", name]).await?;
+    let created = cluster.bell().json(&["vm", "checkpoint", "create", VM, "--name", name]).await?;
     let measures =
-        cluster.admin().task(said["task_id"].as_u64().context("no task")?).await?.measures;
+        cluster.admin().task(created["task_id"].as_u64().context("no task")?).await?.measures;
     let part = |name: &str| measures.get(name).copied();
     ensure!(part("precopy_bytes") > Some(0), "it was not pre-copied: {measures:?}");
     let parts = ["stop_us", "save_us", "seal_us", "keep_us"].map(part);
@@ -108,7 +108,7 @@ async fn came_back(cluster: &Cluster, moment: &Moment) -> Result<()> {
     watch.check()
 }
 
-/// The leader dies when all files are complete, but before that is committed.
+/// The leader dies when all the checkpoint's files are complete, but before it commits the checkpoint.
 async fn leader_dies(cluster: &mut Cluster) -> Result<()> {
     let hold = cluster.failpoints()?.hold("task.checkpoint.checkpoint.after")?;
     let bell = cluster.bell().clone();
@@ -155,9 +155,9 @@ async fn vmm_dies(cluster: &Cluster) -> Result<()> {
     .await?;
     let home = cluster.home_of(VM).await?;
     ensure!(cluster.kill_vmm(home, &vm.id) == 1, "there is no VMM");
-    let said = create.await??;
+    let answer = create.await??;
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "0"]).await?;
-    ensure!(said.code != 0, "it was taken of a dead guest: {said:?}");
+    ensure!(answer.code != 0, "it was taken of a dead guest: {answer:?}");
     // The VM restarts as after any crash, and its start deletes the partial checkpoint.
     cluster.admin().settled(VM, &["running"], SOON).await?;
     ensure!(checkpoints(cluster).await?.len() == 3, "half a checkpoint is listed");
@@ -174,7 +174,7 @@ fn directories(cluster: &Cluster) -> Result<usize> {
     Ok(entries.iter().filter(|entry| entry.path().is_dir()).count())
 }
 
-/// The disks are half reverted when their writer dies. No guest may start from them, and the revert must continue.
+/// The process that reverts the disks dies halfway. No guest may start from those disks, and the revert must continue.
 async fn back_is_cut_off(cluster: &Cluster, moment: &Moment) -> Result<()> {
     let vm = cluster.admin().vm(VM).await?;
     cluster.bell().text(&["vm", "stop", VM, "--yes"]).await?;
@@ -189,8 +189,8 @@ async fn back_is_cut_off(cluster: &Cluster, moment: &Moment) -> Result<()> {
     let start = ["vm", "start", VM];
     cluster.bell().refused(&start, CONFLICT, &[]).await?;
     hold.release();
-    let said = restore.await??;
-    ensure!(said.code == 0, "nobody went on: {said:?}");
+    let answer = restore.await??;
+    ensure!(answer.code == 0, "nobody went on: {answer:?}");
     came_back(cluster, moment).await
 }
 

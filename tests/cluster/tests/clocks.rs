@@ -13,7 +13,7 @@ const SOON: Duration = Duration::from_secs(40);
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 const VM: &str = "web";
-/// Several leases. Any action that a wrong clock causes has started by then.
+/// A wait of several lease periods. Any action that a wrong clock causes has started by then.
 const LEASES: Duration = Duration::from_secs(5);
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn a_clock_that_jumps_makes_nothing_happen_twice() -> Result<()> {
     cluster.finish()
 }
 
-/// The day has passed for the guest, too, and its clock does not go back when the hosts' do.
+/// The restored guest's clock must include the day that has passed, and must not go back when the hosts' clocks do.
 #[tokio::test]
 async fn guest_saved_for_a_day_resumes_with_the_correct_time() -> Result<()> {
     let options = Options { wall_clocks: true, ..Options::default() };
@@ -49,7 +49,7 @@ async fn guest_saved_for_a_day_resumes_with_the_correct_time() -> Result<()> {
         admin.task_done(admin.save(VM).await?, SOON).await?;
         cluster.nodes().iter().try_for_each(|node| node.set_clock(seconds))?;
         admin.task_done(admin.restore(VM, "").await?, SOON).await?;
-        // The first tick that it prints there may be one from before the save.
+        // The first tick that the guest prints after the restore may date from before the save.
         watch.verifies_again(SOON).await?;
         let gap = watch.largest_gap(mark).context("the guest never stood still")?;
         ensure!((passed..passed + SOON).contains(&gap.inside), "{seconds} s: {gap:?}");

@@ -71,8 +71,8 @@ impl Console {
             self.output.push(line);
         }
         let ended = self.child.wait_with_output().await?;
-        let said = String::from_utf8_lossy(&ended.stderr);
-        ensure!(ended.status.success() && said.contains(notice), "{}: {said}", ended.status);
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        ensure!(ended.status.success() && stderr.contains(notice), "{}: {stderr}", ended.status);
         Ok(self.output)
     }
 }

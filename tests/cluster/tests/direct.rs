@@ -40,11 +40,11 @@ async fn other_node(cluster: &Cluster) -> Result<usize> {
 }
 
 async fn there_and_back(cluster: &Cluster, watch: &Watch) -> Result<()> {
-    // Creating or removing any file would change this time.
+    // Reset the directory's modification time, so that creating or removing any state file is detected.
     let state = cluster.storage().join("state");
     File::open(&state)?.set_modified(SystemTime::UNIX_EPOCH)?;
-    let said = cluster.bell().text(&["vm", "migrate", VM, "--via", "network"]).await?;
-    ensure!(said.contains("via network"), "{said}");
+    let output = cluster.bell().text(&["vm", "migrate", VM, "--via", "network"]).await?;
+    ensure!(output.contains("via network"), "{output}");
     verifies_all(cluster, watch, SOON).await?;
 
     let settings = ["--migrate-via", "network", "--migration-network", "127.0.0.0/8"];
@@ -74,7 +74,7 @@ async fn no_address(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// First between the destination's reply and the source's connection, and then after the last round.
+/// Kills the destination twice: between its reply and the source's connection, and after the last pre-copy round.
 async fn killed_destination(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let (home, to) = (cluster.home_of(VM).await?, other_node(cluster).await?);
     for point in ["agent.pre-copy.before", "task.migrate.pre-copy.after"] {
@@ -93,7 +93,7 @@ async fn killed_destination(cluster: &Cluster, watch: &Watch) -> Result<()> {
 
 async fn cancelled(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let home = cluster.home_of(VM).await?;
-    // The guest dirties its memory faster than this.
+    // The guest dirties its memory faster than this rate limit, so the pre-copy does not converge.
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "1"]).await?;
     let id = cluster.admin().migrate(VM, "").await?;
     let copying = wait_for("the pre-copy", SOON, async || {

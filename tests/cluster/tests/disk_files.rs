@@ -73,7 +73,8 @@ impl Setup {
         }
         fs::remove_file(hard)?;
 
-        // The link leads to a file of its own when the VM gets it, and to the other VM's disk afterwards.
+        // The symlink points to an unused file when it is added to the VM `other`, and is then redirected to web's
+        // disk.
         fs::remove_file(&soft)?;
         symlink(empty_disk(cluster, "other.raw")?, &soft)?;
         bell.text(&["vm", "disk", "add", "other", &option(&soft)]).await?;
@@ -129,7 +130,7 @@ impl Setup {
         self.journal_grows().await
     }
 
-    /// Runs the commands that a refusal prints, as printed.
+    /// Runs the rescue commands from a refusal's message, exactly as printed.
     async fn rescue(&self, refusal: &str) -> Result<()> {
         let steps = refusal.split_once("To rescue it").context("no rescue is described")?.1;
         let commands: Vec<&str> = steps.split('`').skip(1).step_by(2).take(4).collect();

@@ -13,9 +13,9 @@ const SOON: Duration = Duration::from_secs(40);
 const CONFLICT: i32 = 4;
 const NOT_FOUND: i32 = 3;
 const VM: &str = "web";
-/// The VMM has reported the copy as ready, and nothing is committed.
+/// The failpoint at which the VMM has reported the copy as ready, and nothing is committed yet.
 const READY: &str = "task.move-disk.copy-disk.after";
-/// The target is committed, and the VMM does not know that.
+/// The failpoint at which the switch to the new file is committed, but the VMM has not been told yet.
 const COMMITTED: &str = "task.move-disk.switch-disk.before";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +52,7 @@ async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result
     cluster.finish()
 }
 
-/// The guest writes its second disk. The first is read-only, so `--all` leaves it out.
+/// Starts a guest that writes to its second disk. The first disk is read-only, so `--all` leaves it out.
 async fn run(cluster: &Cluster) -> Result<Watch> {
     let (mut spec, first) = (cluster.guest(VM)?.spec(), cluster.storage().join("first.raw"));
     std::fs::write(&first, [0; 4096])?;
@@ -87,7 +87,7 @@ async fn begin(cluster: &Cluster) -> Result<u64> {
     Ok(cluster.bell().text(&words).await?.trim().parse()?)
 }
 
-/// The guest writes, the VM's disk has all that was acknowledged, and no other managed disk is left.
+/// Checks that the guest still writes, its disk has every acknowledged record, and no other managed disk is left.
 async fn intact(cluster: &Cluster, watch: &Watch) -> Result<()> {
     cluster.admin().settled(VM, &["running"], SOON).await?;
     let before = watch.acknowledged();
@@ -111,8 +111,8 @@ async fn moves(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let to = |disk, storage| ["vm", "disk", "move", VM, disk, "--to", storage];
     bell.refused(&to("--all", "nowhere"), NOT_FOUND, &["no storage"]).await?;
     bell.refused(&to("nothing", "fast"), NOT_FOUND, &["no disk"]).await?;
-    let said = bell.text(&to("--all", "fast")).await?;
-    ensure!(said.contains("left in place") && source.exists(), "{said}");
+    let output = bell.text(&to("--all", "fast")).await?;
+    ensure!(output.contains("left in place") && source.exists(), "{output}");
     let (old, new) = (source.metadata()?, disk(cluster).await?.metadata()?);
     ensure!(new.len() == old.len() && new.blocks() * 512 < new.len(), "not sparse: {new:?}");
     intact(cluster, watch).await?;
@@ -148,7 +148,7 @@ async fn crash(cluster: &mut Cluster, watch: &Watch, victim: Victim, point: &str
         Victim::Vmm => ensure!(cluster.kill_vmm(home, watch.vm_id()) > 0, "there is no VMM"),
     }
     hold.release();
-    // Without its agent the runner is revoked, so another task has to deliver the decision.
+    // If the agent was killed, the runner is revoked, so another task has to tell the VMM which file to use.
     cluster.admin().task_ended(task, SOON).await?;
     match victim {
         Victim::Leader => cluster.node(leader).start_controller()?,
@@ -166,7 +166,8 @@ async fn crash(cluster: &mut Cluster, watch: &Watch, victim: Victim, point: &str
     Ok(())
 }
 
-/// The VMM that has switched to the file takes the checkpoint, which then follows another move.
+/// Moves the disk, takes a checkpoint with the same VMM, and moves the disk again. A revert must then restore the disk
+/// at its new path.
 async fn reverts(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
     let bell = cluster.bell();
     cluster.admin().task_done(begin(cluster).await?, SOON).await?;
@@ -178,7 +179,7 @@ async fn reverts(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
     let file = std::fs::File::options().write(true).open(&path)?;
     file.write_all_at(&[1], file.metadata()?.len() - 1)?;
     bell.text(&["vm", "checkpoint", "restore", VM, "moved", "--stop", "--yes"]).await?;
-    // The guest's ticks and records have gone back.
+    // The revert has reset the guest's tick and record numbers, so start a new watch.
     *watch = Watch::start(cluster.runtime_dirs(), watch.vm_id());
     bell.text(&["vm", "checkpoint", "delete", VM, "moved", "--yes"]).await?;
     let is_reverted = disk(cluster).await? == path && std::fs::read(&path)?.ends_with(&[0]);
@@ -192,8 +193,8 @@ async fn stopped(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let source = disk(cluster).await?;
     let words =
         ["vm", "disk", "move", VM, "--all", "--to", to, "--keep-source", "--bandwidth", "50M"];
-    let (said, target) = (bell.text(&words).await?, disk(cluster).await?);
-    ensure!(said.contains("was kept as disk") && target != source, "{said}");
+    let (output, target) = (bell.text(&words).await?, disk(cluster).await?);
+    ensure!(output.contains("was kept as disk") && target != source, "{output}");
     ensure!(std::fs::read(&source)? == std::fs::read(&target)?, "the copy differs");
     ensure!(Journal::scan(&target)?.lost(watch.acknowledged()) == 0, "records were lost");
     Ok(())

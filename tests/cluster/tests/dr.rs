@@ -14,7 +14,7 @@ use bellwether_cluster_tests::{Options, sites, wait_for};
 const VM: &str = "web";
 
 #[tokio::test]
-async fn a_token_pairs_once_and_in_time_and_a_quota_limits_the_peer() -> Result<()> {
+async fn pairing_token_is_single_use_and_expires_and_a_quota_limits_the_peer() -> Result<()> {
     let (east, west, north) = tokio::try_join!(
         start_site("east", Options::patient(1)),
         start_site("west", Options::patient(1)),
@@ -97,7 +97,7 @@ async fn replication_resumes_without_a_full_copy_and_follows_the_disks() -> Resu
     pair.finish()
 }
 
-/// Returns the link's byte count from before the change.
+/// Makes the guest change its disk. Returns the link's byte count from before the change.
 async fn change(pair: &Pair, web: &Subject) -> Result<u64> {
     let sent = pair.wan.bytes();
     web.change(&pair.sites[EAST], 5).await?;

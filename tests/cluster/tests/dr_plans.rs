@@ -48,14 +48,14 @@ async fn a_plan_starts_its_tiers_in_order_in_every_mode() -> Result<()> {
     let marks = [db.watch.mark(), web.watch.mark()];
     pair.sites[EAST].bell("dr plan run shop --failover --yes").await?;
     reported(&pair, EAST, "failover").await?;
-    let gate = heard(&db, marks[0], Line::parse("agent open")).await?;
-    ensure!(gate < heard(&web, marks[1], Line::Boot).await?, "the second tier did not wait");
+    let gate = printed_at(&db, marks[0], Line::parse("agent open")).await?;
+    ensure!(gate < printed_at(&web, marks[1], Line::Boot).await?, "the second tier did not wait");
     tokio::try_join!(pair.runs_at(EAST, &db), pair.runs_at(EAST, &web))?;
     drop((db, web));
     pair.finish()
 }
 
-async fn heard(vm: &Subject, mark: usize, wanted: Line) -> Result<Instant> {
+async fn printed_at(vm: &Subject, mark: usize, wanted: Line) -> Result<Instant> {
     Ok(vm.watch.await_line_since(mark, "the guest's boot", SOON, |line| *line == wanted).await?.at)
 }
 

@@ -110,7 +110,7 @@ async fn a_site_that_restarts_starts_its_vms_only_if_it_still_owns_them() -> Res
         fail_back(&pair, &web).await?;
     }
 
-    // Without a failover and without the link, only an operator can tell.
+    // No failover has happened, but with the link cut the restarted site cannot know that. An operator must confirm.
     pair.caught_up(WEST, VM).await?;
     pair.wan.cut(Cut::Reset);
     pair.sites[EAST].cluster.power_off();
@@ -136,12 +136,12 @@ async fn a_restart_of_the_leader_alone_is_no_outage_of_its_site() -> Result<()> 
         let leader = pair.cluster(EAST).leader().await?;
         let node = pair.sites[EAST].cluster.node(leader);
         node.kill_controller();
-        // It calls an election sooner than the others, and so usually wins.
+        // With these timeouts the restarted controller calls an election before the others, and so usually wins.
         let settings = node.controller_dir().join("controller.toml");
         let raft = "[raft]\nheartbeat_ms = 100\nelection_ms_min = 500\nelection_ms_max = 600\n";
         fs::write(&settings, fs::read_to_string(&settings)? + raft)?;
         node.start_controller()?;
-        // A leader decides whether its site was down before it carries out a task.
+        // Wait for a task to succeed: a leader decides whether its site was down before it carries out any task.
         wait_for("a stop", SOON, async || {
             pair.sites[EAST].bell("vm stop web --yes").await.map(Some)
         })

@@ -33,7 +33,7 @@ async fn everyday_work_disturbs_no_guest() -> Result<()> {
     cluster.finish()
 }
 
-/// Two VMs that must live through everything.
+/// Two VMs that must keep running through all test cases.
 struct Guests {
     web: Watch,
     db: Watch,
@@ -61,7 +61,8 @@ impl Guests {
     }
 }
 
-/// Each start boots once: a report from before the guest ran must not be mistaken for its exit.
+/// Checks that each start boots the guest once. A status report from before the guest ran must not be mistaken for its
+/// exit.
 async fn starts(cluster: &Cluster) -> Result<()> {
     for number in 0..4 {
         let name = format!("start-{number}");
@@ -133,8 +134,8 @@ async fn console(cluster: &Cluster, guests: &Guests) -> Result<()> {
 
 async fn pause(cluster: &Cluster, guests: &Guests) -> Result<()> {
     let bell = cluster.bell();
-    let said = bell.text(&["vm", "pause", "web"]).await?;
-    ensure!(said.contains("paused"), "the answer tells the state before the pause: {said}");
+    let output = bell.text(&["vm", "pause", "web"]).await?;
+    ensure!(output.contains("paused"), "the answer tells the state before the pause: {output}");
     cluster.admin().settled("web", &["paused"], SOON).await?;
     wait_for("the guest to stand still", SOON, async || {
         Ok(cluster.running_instances(guests.web.vm_id()).await.is_empty().then_some(()))
@@ -233,8 +234,8 @@ async fn restart_controllers(cluster: &mut Cluster, guests: &Guests) -> Result<(
     }
     cluster.wait_whole().await?;
     let after = cluster.admin().settled("web", &["running"], SOON).await?;
-    let told = (after.node, after.epoch) == (before.node, before.epoch);
-    ensure!(told, "the controllers forgot who runs the VM");
+    let is_unchanged = (after.node, after.epoch) == (before.node, before.epoch);
+    ensure!(is_unchanged, "the controllers forgot who runs the VM");
     guests.tick().await?;
     guests.undisturbed()
 }

@@ -1,5 +1,5 @@
-//! A node that alone is cut off from the controllers hands its VMs over. They resume elsewhere with their memory,
-//! whichever process dies or returns in the middle.
+//! A node that is the only one cut off from the controllers hands its VMs over. They resume elsewhere with their
+//! memory, whichever process dies or returns in the middle.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ async fn it_lasts(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// Waits until the state names no runner on the node any more.
+/// Waits until the cluster's state no longer has the VM running on the node `home`.
 async fn leaves(cluster: &Cluster, home: usize) -> Result<()> {
     let name = format!("node{home}");
     wait_for("a VM that runs elsewhere", SOON, async || {
@@ -103,7 +103,7 @@ async fn contact_back(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// Once the handover is in the claim, it needs no process on the old node.
+/// The agent dies after it has recorded the handover in the claim. The handover then needs no process on the old node.
 async fn agent_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     cluster.failpoints()?.kill("agent.hand-over.after")?;

@@ -41,7 +41,7 @@ async fn disks(cluster: &Cluster) -> Result<(usize, usize)> {
     Ok((vm.spec.context("the VM has no specification")?.disks.len(), vm.next_changes.len()))
 }
 
-/// The guest writes and flushes records on its disk.
+/// Waits until the guest has written and flushed new records on its disk.
 async fn journal_goes_on(watch: &Watch) -> Result<()> {
     let before = watch.acknowledged();
     wait_for("records on the disk", SOON, async || {
@@ -62,8 +62,8 @@ async fn refusals(cluster: &Cluster) -> Result<()> {
     File::create(&held)?.set_len(1 << 20)?;
     let holder = File::options().read(true).write(true).open(&held)?;
     rustix::fs::fcntl_lock(&holder, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
-    let said = bell.run(&["vm", "disk", "add", VM, &written(&held)]).await?;
-    ensure!(said.code == 0 && said.err.contains("in use"), "{}: {}", said.code, said.err);
+    let answer = bell.run(&["vm", "disk", "add", VM, &written(&held)]).await?;
+    ensure!(answer.code == 0 && answer.err.contains("in use"), "{}: {}", answer.code, answer.err);
     ensure!(disks(cluster).await? == (0, 1), "it does not wait");
     drop(holder);
     // Repeating the request retries the hotplug.
@@ -92,7 +92,7 @@ async fn comes_and_goes(cluster: &Cluster, watch: &Watch, path: &Path) -> Result
     reads_it_whole(cluster, path, watch.acknowledged()).await
 }
 
-/// Another VM finds every record that was acknowledged.
+/// Checks that another VM that is given the disk finds every acknowledged record.
 async fn reads_it_whole(cluster: &Cluster, path: &Path, acknowledged: u64) -> Result<()> {
     let mut reader = cluster.guest("reader")?;
     reader.disk = Some(path.to_owned());
@@ -106,7 +106,7 @@ async fn reads_it_whole(cluster: &Cluster, path: &Path, acknowledged: u64) -> Re
     cluster.remove("reader").await
 }
 
-/// The leader dies when the VMM has the disk, but before that is committed.
+/// The leader dies after the VMM has attached the disk, but before the change is committed.
 async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Result<()> {
     let hold = cluster.failpoints()?.hold("task.plug.plug.after")?;
     let bell = cluster.bell().clone();

@@ -120,7 +120,8 @@ fn is_renewed(dir: &Path) -> Result<bool> {
     Ok(IdentityFiles::load(dir)?.expires_at()? > SystemTime::now() + 4 * YEAR)
 }
 
-/// No controller is at its recorded address, so there is no quorum to change that.
+/// Gives all hosts new addresses at once. No controller is then at its recorded address, so there is no quorum to
+/// commit the change. Then waits for the certificates to renew.
 async fn renumber_and_renew(cluster: &mut Cluster) -> Result<()> {
     let subnet = cluster.subnet();
     let numbers = 1..=cluster.nodes().len();
@@ -160,7 +161,7 @@ async fn renumber_and_renew(cluster: &mut Cluster) -> Result<()> {
     for dir in &dirs {
         wait_for("a renewal", SOON, async || Ok(is_renewed(dir)?.then_some(()))).await?;
     }
-    // The context has followed too.
+    // The `bell` context must have picked up the new addresses too.
     cluster.bell().text(&["cluster", "status"]).await.map(drop)
 }
 
@@ -240,7 +241,8 @@ async fn rotate(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Its holder also trusts the new CA, so the refusal must come from the server.
+/// Checks that a certificate from the old CA is refused. The client is made to trust the new CA too, so the refusal
+/// must come from the server.
 async fn old_certificate_is_refused(cluster: &Cluster, status: &serde_json::Value) -> Result<()> {
     let dir = cluster.root().join("bob");
     let old = IdentityFiles::load(&dir)?;

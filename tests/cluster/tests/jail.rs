@@ -119,7 +119,7 @@ async fn is_confined(cluster: &Cluster) -> Result<()> {
     is_jailed(&vmm(cluster).await?, "4097")
 }
 
-/// Checks a VMM, or a data mover without a network.
+/// Checks that a VMM, or a data mover without a network, is jailed.
 pub(crate) fn is_jailed(process: &Found, tasks_max: &str) -> Result<()> {
     let jailer = jailer_of(process).context("it has no jailer")?;
     let directory = PathBuf::from(format!("/proc/{}", process.pid));
@@ -161,7 +161,7 @@ pub(crate) fn is_jailed(process: &Found, tasks_max: &str) -> Result<()> {
     Ok(())
 }
 
-/// The directory of a process's cgroup that has this controller, and whether it is of cgroup v2.
+/// Returns the directory of a process's cgroup for this cgroup controller, and whether the hierarchy is cgroup v2.
 fn cgroup(pid: u32, controller: &str) -> Result<(PathBuf, bool)> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
@@ -186,7 +186,7 @@ fn setting(pid: u32, controller: &str, in_v2: &str, in_v1: &str) -> Result<Strin
     Ok(fs::read_to_string(directory.join(if is_v2 { in_v2 } else { in_v1 }))?.trim().into())
 }
 
-/// Compares the kernel's weight and its limit, in percent, with these.
+/// Checks that the VMM's cgroup has this CPU weight, and this CPU limit in percent.
 async fn has_cpu(cluster: &Cluster, weight: u64, limit: Option<u64>) -> Result<()> {
     // Under cgroup v1 the real-time threads may be in another group than the vCPUs.
     let threads = fs::read_dir(format!("/proc/{}/task", vmm(cluster).await?.pid))?.flatten();
@@ -283,7 +283,8 @@ fn swtpm(cluster: &Cluster, node: usize) -> Result<u32> {
     found.context("no VMM has an swtpm beside it")
 }
 
-/// The VM leaves an adopted jail, and the unjailed VMM is adopted by an agent that jails.
+/// Migrates the VM from an adopted jail to an agent with the jail turned off. That agent is then restarted with the
+/// jail on, and adopts the unjailed VMM.
 async fn unjailed(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let other = cluster.other_than(&[home])?;

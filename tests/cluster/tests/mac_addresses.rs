@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 const CONFLICT: i32 = 4;
 
 #[tokio::test]
-async fn an_address_goes_to_one_vm_even_if_several_ask_at_once() -> Result<()> {
+async fn concurrent_requests_never_share_a_mac_address() -> Result<()> {
     // Without agents, nothing checks that the bridge exists.
     let cluster = Cluster::start(Options { nodes: 1, agents: false, ..Options::default() }).await?;
     let bell = cluster.bell();

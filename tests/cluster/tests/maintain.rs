@@ -59,7 +59,8 @@ async fn a_maintenance_fails_resumes_and_returns_the_vm() -> Result<()> {
     cluster.finish()
 }
 
-/// `upgrade` fails without the file `mirror`. With it, it runs until the file `upgraded` appears.
+/// Configures a node's maintenance commands. `upgrade` fails unless the file `mirror` exists, and otherwise runs until
+/// the file `upgraded` appears.
 fn configure(cluster: &mut Cluster, number: usize) -> Result<()> {
     let root = cluster.root().display().to_string();
     let node = cluster.node(number);

@@ -23,7 +23,7 @@ const DASHBOARD: &str = include_str!("../../../deploy/grafana/bellwether.json");
 const REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const WRITTEN: &str = "bellwether_vm_disk_written_bytes_total";
 const ENDED: &str = "the stream has ended";
-/// Queries of these have no data, because the test has no backups, sites or notifications.
+/// The metrics for which queries return no data, because the test has no backups, sites or notifications.
 const WITHOUT_DATA: [&str; 3] =
     ["vm_backup_age", "replication_rpo_seconds", "notifications_pending"];
 
@@ -127,7 +127,7 @@ async fn metrics_charts_and_the_overview_follow_a_guest_across_a_migration() -> 
     let overview = attention(&rest, "cannot tolerate the failure of a controller").await?;
     ensure!(overview["vms_failover_ready"] == 0 && overview["nodes_online"] == 2, "{overview}");
     ensure!(value(&after, "bellwether_vm_failover_ready", web) == Some(0.0), "{after}");
-    // This drains the other node.
+    // This check also drains the other node, which leaves the VM without a failover target.
     revision_follows_changes_only(&cluster, &rest, &token).await?;
     let overview = attention(&rest, "VM web could not fail over").await?;
     ensure!(overview["vms_failover_ready"] == 0 && overview["vms_wanted"] == 1, "{overview}");
@@ -223,7 +223,7 @@ async fn with_servers_prometheus_evaluates_the_dashboard_and_fires_the_node_down
 
     for (title, expression) in dashboard_queries(cluster.name())? {
         match title.as_str() {
-            // Two controllers report each of them.
+            // Two controllers report each of these values, and the query must not count them twice.
             "Nodes down" | "VMs running" | "Controllers unreachable" => {
                 returns(address, &expression, "1").await?
             }

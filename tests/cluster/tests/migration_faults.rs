@@ -99,7 +99,8 @@ async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// Only a commit lies between the end of one step and the start of the next, and only the leader sees it.
+/// Whether killing `victim` at `point` is a distinct case. Only a commit lies between the end of one step and the start
+/// of the next, so those two failpoints differ only for the leader.
 fn differs(point: &str, victim: Victim) -> bool {
     victim == Victim::Leader || point.ends_with(".before") || Some(&point) == POINTS.last()
 }
@@ -126,8 +127,8 @@ async fn kill_with_an_order_half_done() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// The source has released the VM by then, and it is unknown whether the command to run has arrived. Only the claim
-/// shows that the guest has not run since its seal.
+/// When the destination is lost, the source has already released the VM, and the leader does not know whether the
+/// command to run arrived. Only the claim shows that the guest has not run since its seal.
 #[tokio::test]
 async fn a_guest_keeps_its_memory_when_its_destination_is_lost_before_it_runs() -> Result<()> {
     let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;
@@ -164,7 +165,7 @@ impl Matrix {
         Ok(Self { cluster, guest })
     }
 
-    /// Returns whether the guest has booted again.
+    /// Runs one case: kills `victim` at the failpoint `point`. Returns whether the guest has rebooted.
     async fn cell(&mut self, point: &str, victim: Victim) -> Result<bool> {
         self.recover().await.context("before the cell")?;
         let vm_id = self.cluster.admin().vm(VM).await?.id;

@@ -18,7 +18,7 @@ use crate::directories::{SOON, bell, bell_fails, listens, write, write_certifica
 
 const KEY: &str = "signing-key";
 const WEBHOOK_PORT: u16 = 8443;
-/// Connections to it are never answered.
+/// A port at which connections are never answered.
 const SILENT_PORT: u16 = 8444;
 const MAIL_PORT: u16 = 2525;
 
@@ -43,11 +43,11 @@ async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()
     bell_fails(&cluster, "notify test moved", "redirects are not followed").await?;
 
     cluster.node(victim).kill_agent();
-    let news = format!("{name} is unreachable");
-    receiver.gets("/chat", &news).await?;
+    let alert = format!("{name} is unreachable");
+    receiver.gets("/chat", &alert).await?;
     wait_for("the mail", SOON, async || {
         let log = std::fs::read_to_string(cluster.root().join("mail.log"))?;
-        Ok((log.contains(&format!("Subject: [demo] warn: {news}"))
+        Ok((log.contains(&format!("Subject: [demo] warn: {alert}"))
             && log.contains("To: ops@example.com"))
         .then_some(()))
     })
@@ -62,13 +62,13 @@ async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()
 
     cluster.node(leader).kill_controller();
     receiver.log().has_recovered = true;
-    receiver.gets("/flaky", &news).await?;
+    receiver.gets("/flaky", &alert).await?;
     wait_for("the backlog to be sent", SOON, async || {
         let now = target(&cluster, "flaky").await?;
         Ok((now["pending"] == 0 && now["last_error"] == "").then_some(()))
     })
     .await?;
-    let sent = receiver.bodies("/flaky").into_iter().find(|body| body.to_string().contains(&news));
+    let sent = receiver.bodies("/flaky").into_iter().find(|body| body.to_string().contains(&alert));
     let events = sent.as_ref().and_then(|body| body["events"].as_array()).context("no events")?;
     ensure!(events.len() > 1 && events.is_sorted_by_key(|it| it["seq"].as_u64()), "{events:?}");
     ensure!(events.iter().all(|it| it["level"] != "info"), "{events:?}");
@@ -123,7 +123,7 @@ async fn target(cluster: &Cluster, name: &str) -> Result<Value> {
         .context("it is not listed")
 }
 
-/// The server requires STARTTLS, and prints what it receives.
+/// Starts a mail server that requires STARTTLS, and prints the messages that it receives.
 async fn start_mail_server(cluster: &Cluster) -> Result<Server> {
     let address = cluster.spare_address(MAIL_PORT);
     let mut command = Command::new(tool("python3")?);
@@ -143,7 +143,7 @@ async fn start_mail_server(cluster: &Cluster) -> Result<Server> {
 
 #[derive(Default)]
 struct Log {
-    /// Until then, `/flaky` answers 503.
+    /// Until this is set, `/flaky` answers 503.
     has_recovered: bool,
     /// The path and the body of each request that was signed and accepted.
     accepted: Vec<(String, Value)>,

@@ -27,7 +27,7 @@ async fn a_pc_keeps_its_nvram_and_refers_to_its_cd() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_nvram_of_a_running_pc_follows_it_through_time_and_to_another_site() -> Result<()> {
+async fn nvram_of_a_running_pc_is_restored_and_replicated_with_it() -> Result<()> {
     let pair = Pair::small().await?;
     let (east, west) = (&pair.sites[EAST], &pair.sites[WEST]);
     let kernel = east.cluster.binaries().guest.display().to_string();
@@ -103,7 +103,8 @@ async fn import_iso(site: &Site) -> Result<PathBuf> {
     Ok(iso)
 }
 
-/// The disk has been replaced too, and the refusal says how to get it back.
+/// Reverts the NVRAM to a checkpoint after a restore. The restore has replaced the VM's disk too, so the revert is
+/// first refused, with the commands that get the old disk back.
 async fn reverts_after_a_restore(site: &Site) -> Result<()> {
     site.bell("vm create safe --memory 64M --disk size=1M --tpm").await?;
     site.back_up("safe").await?;
@@ -193,8 +194,8 @@ async fn copies(site: &Site) -> Result<()> {
 
     site.bell("image delete rescue --yes").await?;
     let restored = site.spawn("backup restore desk --latest").answer().await?;
-    let said = format!("{}{}", restored.out, restored.err);
-    ensure!(restored.code == 0 && said.contains("the CD drive is empty"), "{restored:?}");
+    let output = format!("{}{}", restored.out, restored.err);
+    ensure!(restored.code == 0 && output.contains("the CD drive is empty"), "{restored:?}");
     ensure!(disk_on(site, "desk", "cdrom").await?.is_none());
     Ok(())
 }

@@ -108,7 +108,7 @@ async fn hidden(admin: &Bell, viewer: &Rest) -> Result<()> {
     let missing = viewer.get("/api/v1/vms/payroll").await?;
     ensure!(hidden.status == 404 && hidden.text == missing.text, "{hidden:?} {missing:?}");
 
-    // The name passes to a VM of the pool, and the other VM's history does not come with it.
+    // Give a VM of the pool the name of an earlier VM. The viewer must not see that earlier VM's events.
     run(admin, "vm set web --name payroll").await?;
     let events = viewer.get("/api/v1/events").await?.text;
     ensure!(events.contains("renamed to payroll") && !events.contains("VM payroll was created"));

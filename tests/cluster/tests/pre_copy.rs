@@ -16,10 +16,11 @@ use bellwether_proto::v1;
 const SOON: Duration = Duration::from_secs(60);
 const VM: &str = "busy";
 const MEMORY_MIB: u64 = 128;
-/// Round 0 alone is all memory that the guest has filled; a few pages of its own are zeros.
+/// The least that pre-copy round 0 must write. It covers all memory that the guest has filled, but a few of the guest's
+/// own pages are zeros.
 const ROUND_0_BYTES_MIN: u64 = (MEMORY_MIB << 20) / 10 * 9;
 
-/// All its memory is filled, and a quarter of it is rewritten and verified all the time.
+/// Starts a guest that fills all its memory, and continuously rewrites and verifies a quarter of it.
 async fn busy(cluster: &Cluster, dirty_mib_s: u64) -> Result<(Guest, Watch)> {
     let guest = cluster.guest(VM)?.memory_mib(MEMORY_MIB).cmdline(format!(
         "tick_ms=5 mem_mib=32 dirty_mib_s={dirty_mib_s} verify_mib_s=32 journal_ms=20 fill=100"
@@ -46,7 +47,7 @@ async fn busy_guest_migrates_back_and_forth_and_is_saved() -> Result<()> {
         ensure!(plan["refusals"] == serde_json::json!([]), "{plan}");
         ensure!(plan["effort"]["rounds"].as_u64() > Some(0), "{plan}");
         ensure!(plan["effort"]["bandwidth_assumed"] == (number == 0), "{plan}");
-        // Right after a migration, memory may still be loading, and then there is no sample.
+        // Check the dirty-rate sample only before the first migration. There is none while memory is still loading.
         if number == 0 {
             ensure!(plan["effort"]["sampled"]["bytes_per_s"].as_u64() > Some(0), "{plan}");
             ensure!(plan["effort"]["dirtying"].is_null(), "a sample was kept: {plan}");
@@ -78,7 +79,8 @@ async fn rules_say_whether_and_how() -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let to = cluster.other_than(&[home])?;
 
-    // Do this before any migration, because there would be no sample anyway while memory is still loading.
+    // These dry runs must not sample the dirty rate. Check that before any migration, because there would be no sample
+    // anyway while memory is still loading.
     for (rule, node) in [("finish", home), ("never", to)] {
         cluster.bell().text(&["vm", "set", VM, "--pre-copy", rule]).await?;
         let name = format!("node{node}");
@@ -108,8 +110,8 @@ async fn rules_say_whether_and_how() -> Result<()> {
         Ok(cluster.admin().task(task).await?.measures.get("slowed_percent").copied())
     })
     .await?;
-    // The VMM's own tests cover how far that goes. Here the guest stops dirtying memory, so that the migration ends
-    // soon.
+    // The VMM's own tests cover how far a guest is slowed down. Here the guest stops dirtying memory, so that the
+    // migration ends soon.
     ask_guest(&cluster, &watch, "rate dirty_mib_s=0", SOON, |line| *line == Line::Rate).await?;
     cluster.admin().task_done(task, SOON).await?;
 
@@ -150,7 +152,7 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
 /// Starts a migration, and returns once the source is held back in round 0 by a destination that has read none of it.
 async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
-    // By then the destination has reported that it can prefetch.
+    // When the source reaches this failpoint, the destination has already reported that it can prefetch.
     let source = cluster.failpoints()?.hold("agent.pre-copy.before")?;
     let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
     source.wait_reached(SOON).await?;
@@ -184,7 +186,8 @@ async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
     cluster.finish()
 }
 
-/// Kills in the middle of the rounds rather than at a step. The rate limit makes the rounds long enough to hit.
+/// Kills each process during the pre-copy rounds, and not at a failpoint. The rate limit makes the rounds long enough
+/// to hit.
 #[tokio::test]
 async fn kill_anybody_while_rounds_are_written() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;

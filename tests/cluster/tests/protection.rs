@@ -38,8 +38,8 @@ async fn failover(cluster: &Cluster) -> Result<(String, String)> {
 async fn all_say_not_ready(cluster: &Cluster, rest: &Rest, home: usize, cause: &str) -> Result<()> {
     let (state, detail) = failover(cluster).await?;
     ensure!(state == "not_ready" && detail.contains(cause), "{state}: {detail}");
-    let told = cluster.bell().json(&["what-if", "node-down", &format!("node{home}")]).await?;
-    ensure!(told["moves"][0].is_null() && told["stuck"][0]["vm"] == "web", "{told}");
+    let forecast = cluster.bell().json(&["what-if", "node-down", &format!("node{home}")]).await?;
+    ensure!(forecast["moves"][0].is_null() && forecast["stuck"][0]["vm"] == "web", "{forecast}");
     let overview = rest.get("/api/v1/overview").await?.json;
     ensure!(overview["vms_failover_ready"] == 0, "{overview}");
     ensure!(overview["attention"].to_string().contains(cause), "{overview}");
@@ -124,7 +124,7 @@ async fn with_a_hundred_vms_a_change_shows_within_a_minute() -> Result<()> {
             ["--kernel", &kernel, "--cmdline", idle, "--memory", "32M", "--no-nic", "--start"];
         cluster.bell().text(&[&["vm", "create", &name], &boot[..]].concat()).await?;
     }
-    // Unlike `bell protection`, neither the overview nor the events start a test.
+    // Unlike `bell protection`, neither the overview nor the event list triggers a readiness test.
     let rest = Rest::new(&cluster, 1)?.with_token(&cluster.token("viewer", "viewer").await?);
     let shows = async |count: usize, event: &str| {
         let ready = rest.get("/api/v1/overview").await?.json["vms_failover_ready"].take();

@@ -122,8 +122,8 @@ async fn a_vm_is_made_from_an_image_checkpointed_cloned_exported_and_deleted() -
     let seed = String::from_utf8_lossy(&fs::read(&again.seed)?).into_owned();
     ensure!(seed.contains(&again.id), "the imported VM has no identity of its own");
 
-    let said = cluster.bell().run(&words("vm delete again")).await?;
-    ensure!(format!("{said:?}").contains("bell disk delete again-0"), "{said:?}");
+    let answer = cluster.bell().run(&words("vm delete again")).await?;
+    ensure!(format!("{answer:?}").contains("bell disk delete again-0"), "{answer:?}");
     bell(&cluster, "disk delete again-0 --yes").await?;
     bell(&cluster, "vm delete --tag tier=web --delete-disks --yes").await?;
     bell(&cluster, "image delete base --yes").await?;

@@ -10,7 +10,7 @@ use tokio::process::Command;
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// Runs `recover` on node 1, and returns its standard error if it refuses.
+/// Runs `bellwether-controller recover` on node 1, and returns its standard error if it refuses.
 async fn recover(cluster: &Cluster, options: &[&str]) -> Result<Option<String>> {
     let mut command = Command::new(&cluster.binaries().controller);
     command.arg("recover").arg("--data-dir").arg(cluster.nodes()[0].controller_dir());
@@ -19,8 +19,8 @@ async fn recover(cluster: &Cluster, options: &[&str]) -> Result<Option<String>> 
 }
 
 async fn refused(cluster: &Cluster, options: &[&str], reason: &str) -> Result<()> {
-    let said = recover(cluster, options).await?.context("`recover` was not refused")?;
-    ensure!(said.contains(reason), "{said}");
+    let stderr = recover(cluster, options).await?.context("`recover` was not refused")?;
+    ensure!(stderr.contains(reason), "{stderr}");
     Ok(())
 }
 

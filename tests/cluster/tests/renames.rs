@@ -32,7 +32,7 @@ async fn a_failed_verification_counts_at_cluster_version_2() -> Result<()> {
 
 async fn failed_verification(site: &Site, vm: &str) -> Result<()> {
     site.back_up(vm).await?;
-    // A link to itself cannot be listed.
+    // Make the index unreadable: a symlink that points to itself cannot be listed.
     let index = site.repository().join("index");
     std::os::unix::fs::symlink("index", &index)?;
     site.refused("backup verify", "index").await?;
@@ -118,7 +118,7 @@ async fn disk_names(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// The tasks of the cluster itself are exempt from the failover reserve.
+/// The cluster's own tasks are exempt from the failover reserve. A user whose name is `cluster` must not be.
 async fn user_called_cluster(site: &Site) -> Result<()> {
     site.cluster.admin().create_vm(&site.cluster.guest("spare")?.spec(), false).await?;
     site.bell("cluster set --reserve-nodes 1").await?;

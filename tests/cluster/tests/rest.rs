@@ -172,7 +172,7 @@ async fn networks_and_disks_can_be_sent_back(rest: &Rest) -> Result<()> {
 }
 
 async fn mistakes_in_files_are_reported(rest: &Rest) -> Result<()> {
-    // With its quotation mark, this has the signature of bzip2 at byte 4.
+    // Counting the JSON quotation mark, this body has the signature of bzip2 at byte 4.
     let archive = json!("...1AY&SY");
     let upload = "/api/v1/upload?kind=image&name=archive";
     refused(rest.post(upload, archive.clone()).await?, 400, "invalid_argument")?;
@@ -254,7 +254,8 @@ async fn a_busy_port_and_a_bad_certificate_are_warnings() -> Result<()> {
     cluster.finish()
 }
 
-/// No permission with which generated input could name a URL, an address or a path that the cluster then uses.
+/// The permissions of the token for generated requests. None lets generated input name a URL, an address or a path that
+/// the cluster then uses.
 const GENERATED_INPUT_PERMISSIONS: &[&str] = &[
     "audit.view",
     "backup.view",
@@ -265,9 +266,11 @@ const GENERATED_INPUT_PERMISSIONS: &[&str] = &[
     "vm.migrate",
     "vm.view",
 ];
-/// These take a URL or paths without a further permission, would end the test's own login, or never end.
+/// The operations that are left out. They take a URL or paths without a further permission, would end the test's own
+/// login, or never end.
 const LEFT_OUT: &str = "^(BeginOidcLogin|WhatIf|RevokeToken|Logout|WatchCluster)$";
-/// `positive_data_acceptance` is missing, because the schema cannot say which names are valid.
+/// The schemathesis checks to run. `positive_data_acceptance` is left out, because the schema cannot say which names
+/// are valid.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
     response_headers_conformance,response_schema_conformance,unsupported_method,allow_header_conformance";
 
@@ -325,7 +328,7 @@ async fn with_servers_schemathesis_finds_no_fault() -> Result<()> {
     let output = tokio::time::timeout(Duration::from_secs(120), command.output()).await??;
     let report = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success(), "{report}{}", String::from_utf8_lossy(&output.stderr));
-    // Otherwise it would have tested only the refusal of a revoked token.
+    // The token must still be valid, or schemathesis would have tested only the refusal of a revoked token.
     body(admin.with_token(&token).get("/api/v1/vms").await?, 200)?;
     cluster.finish()
 }

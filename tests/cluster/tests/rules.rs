@@ -53,10 +53,10 @@ async fn reserve(cluster: &Cluster) -> Result<()> {
     let create = ["vm", "create", "big", "--memory", &memory, "--kernel", &kernel, "--start"];
     bell.text(&["cluster", "set", "--reserve-nodes", "1"]).await?;
     bell.refused(&create, CONFLICT, &["the loss of 1 node", "MiB"]).await?;
-    let told: Vec<&str> =
+    let arguments: Vec<&str> =
         ["what-if", "add-vm"].into_iter().chain(create[2..7].iter().copied()).collect();
-    let told = bell.json(&told).await?;
-    ensure!(told["refused"].as_str().is_some_and(|text| !text.is_empty()), "{told}");
+    let forecast = bell.json(&arguments).await?;
+    ensure!(forecast["refused"].as_str().is_some_and(|text| !text.is_empty()), "{forecast}");
     let gone = cluster.admin().vm("big").await;
     ensure!(gone.is_err(), "a VM that is refused is not left behind");
     bell.text(&["cluster", "set", "--reserve-nodes", "0"]).await?;
@@ -93,8 +93,8 @@ async fn too_many_restarts(cluster: &Cluster) -> Result<()> {
 async fn forecast(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let name = cluster.admin().vm("web").await?.node;
-    let told = cluster.bell().json(&["what-if", "node-down", &name]).await?;
-    let moves = told["moves"].as_array().context("no moves")?;
+    let forecast = cluster.bell().json(&["what-if", "node-down", &name]).await?;
+    let moves = forecast["moves"].as_array().context("no moves")?;
     let mine = moves.iter().find(|one| one["vm"] == "web").context("web does not move")?;
     let expected = mine["to"].as_str().context("no node")?.to_owned();
     cluster.node(home).power_off();

@@ -140,11 +140,11 @@ async fn vncsnapshot(
     ]);
     let output = timeout(SOON, command.current_dir(dir).kill_on_drop(true).output()).await?;
     let output = output.context("run vncsnapshot")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    if said.contains("authentication failed") {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if stderr.contains("authentication failed") {
         return Ok(None);
     }
-    ensure!(output.status.success(), "{}: {said}", output.status);
+    ensure!(output.status.success(), "{}: {stderr}", output.status);
     Ok(Some(std::fs::read(dir.join("screen.jpg"))?))
 }
 

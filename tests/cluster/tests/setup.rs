@@ -50,8 +50,8 @@ impl Site {
         self.bell.json(&words(line)).await
     }
 
-    async fn refused(&self, line: &str, code: i32, said: &[&str]) -> Result<()> {
-        self.bell.refused(&words(line), code, said).await.map(drop)
+    async fn refused(&self, line: &str, code: i32, texts: &[&str]) -> Result<()> {
+        self.bell.refused(&words(line), code, texts).await.map(drop)
     }
 
     async fn setup(&self) -> Result<Value> {
@@ -185,8 +185,8 @@ async fn a_failed_setup_removes_only_what_it_made() -> Result<()> {
 async fn an_interrupted_setup_is_undone_and_a_killed_one_is_completed() -> Result<()> {
     let site = Site::new()?;
     let line = site.line("setup --no-network", 1);
-    let said = site.interrupt(&line, 1, Signal::INT).await?;
-    ensure!(said.contains("interrupted") && processes_of(&site.root).is_empty(), "{said}");
+    let output = site.interrupt(&line, 1, Signal::INT).await?;
+    ensure!(output.contains("interrupted") && processes_of(&site.root).is_empty(), "{output}");
     assert_eq!(names_in(&site.root)?, ["fp"]);
 
     site.interrupt(&line, 1, Signal::KILL).await?;
@@ -202,8 +202,8 @@ async fn the_first_three_hosts_become_controllers_and_the_context_follows() -> R
     let site = Site::new()?;
     site.setup().await?;
     let token = site.bell.run(&["cluster", "join-token"]).await?;
-    for said in ["bell join TOKEN", "bell storage move default --to DIR", "loopback"] {
-        ensure!(token.err.contains(said), "{token:?}");
+    for hint in ["bell join TOKEN", "bell storage move default --to DIR", "loopback"] {
+        ensure!(token.err.contains(hint), "{token:?}");
     }
     let line = site.line(&format!("join {}", token.out), 2);
     let second = site.bell.run(&words(&line)).await?;
@@ -240,7 +240,7 @@ async fn only_the_same_host_can_finish_a_join_in_both_roles() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_refused_join_keeps_the_token_and_an_interrupted_one_the_identity() -> Result<()> {
+async fn refused_join_keeps_the_token_and_interrupted_join_keeps_the_identity() -> Result<()> {
     let site = Site::new()?;
     site.setup().await?;
     let line = format!("{} --no-controller", site.join_line("", 2).await?);
@@ -253,8 +253,8 @@ async fn a_refused_join_keeps_the_token_and_an_interrupted_one_the_identity() ->
     drop(squatter);
     std::fs::rename(&hidden, &mark)?;
 
-    let said = site.interrupt(&line, 2, Signal::INT).await?;
-    ensure!(said.contains("run the same command again"), "{said}");
+    let output = site.interrupt(&line, 2, Signal::INT).await?;
+    ensure!(output.contains("run the same command again"), "{output}");
     ensure!(site.pids(2)?.is_empty());
     assert_eq!(names_in(&site.dir(2))?, ["agent", "unfinished"]);
     ensure!(site.json(&line).await?["roles"] == json!(["agent"]));
@@ -263,7 +263,7 @@ async fn a_refused_join_keeps_the_token_and_an_interrupted_one_the_identity() ->
     let used = format!("{} {}", site.line("join", 3), words(&line)[1]);
     site.refused(&used, 7, &["already used"]).await?;
     ensure!(!site.dir(3).exists());
-    // Its other half would get the CA's key.
+    // The controller half of the token must be used up too, because joining with it would give a host the CA's key.
     let controller_half = words(&line)[1].split(':').nth(5).context("no host token")?;
     site.refused(&site.line(&format!("join {controller_half}"), 3), 7, &["already used"]).await?;
     site.refused(&line.replace("--no-controller", "--controller"), 7, &["already used"]).await?;

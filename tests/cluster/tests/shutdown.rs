@@ -52,7 +52,7 @@ async fn whole_cluster(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `db` can migrate, and `web` may run nowhere else.
+/// Tests the shutdown policies on the leader's host. The VM `db` can migrate, and `web` may run nowhere else.
 async fn leading_host(cluster: &mut Cluster) -> Result<()> {
     let host = cluster.leader().await?;
     let name = cluster.nodes()[host - 1].name.clone();

@@ -88,10 +88,10 @@ impl<'a> Saved<'a> {
         let task = self.cluster.admin().restore("alpha", "").await?;
         let task = self.cluster.admin().task_ended(task, SOON).await?;
         ensure!(task.outcome == "failed", "it was restored: {:?}", task.log);
-        let said = format!("{} {:?}", task.error, task.log).to_lowercase();
+        let report = format!("{} {:?}", task.error, task.log).to_lowercase();
         ensure!(
-            words.split('|').any(|word| said.contains(word)),
-            "no word of `{words}` in: {said}"
+            words.split('|').any(|word| report.contains(word)),
+            "no word of `{words}` in: {report}"
         );
         ensure!(task.error.contains("`bell vm discard alpha`"), "no remedy in: {}", task.error);
         let vm = self.cluster.admin().settled("alpha", &["saved"], SOON).await?;
@@ -130,8 +130,8 @@ async fn missing(cluster: &Cluster) -> Result<()> {
     std::fs::rename(&file, &away)?;
     let task = cluster.admin().restore("beta", "").await?;
     let task = cluster.admin().task_ended(task, SOON).await?;
-    let told = task.error.to_lowercase();
-    ensure!(task.outcome == "failed" && told.contains("no such file"), "it ended: {}", task.error);
+    let error = task.error.to_lowercase();
+    ensure!(task.outcome == "failed" && error.contains("no such file"), "it ended: {}", task.error);
     let vm = cluster.admin().settled("beta", &["saved"], SOON).await?;
     ensure!(vm.desired == "saved", "it is still wanted {}", vm.desired);
     std::fs::rename(&away, &file)?;
@@ -144,8 +144,8 @@ async fn given_up(cluster: &Cluster) -> Result<()> {
     let file = save(cluster, "beta").await?;
     cluster.bell().refused(&["vm", "discard", "beta"], 2, &["vm discard beta --yes"]).await?;
     ensure!(file.exists(), "a refused discard removed the file");
-    let said = cluster.bell().text(&["vm", "discard", "beta", "--yes"]).await?;
-    ensure!(said.contains("beta is stopped") && !file.exists(), "the file is there; bell: {said}");
+    let output = cluster.bell().text(&["vm", "discard", "beta", "--yes"]).await?;
+    ensure!(output.contains("beta is stopped") && !file.exists(), "the file is there; bell: {output}");
     cluster.bell().text(&["vm", "start", "beta"]).await?;
     let console = ["vm", "console", "beta", "--for", "40s", "--until", "boot "];
     cluster.bell().text(&console).await.context("it does not boot").map(drop)
@@ -228,8 +228,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
         *line == bellwether_cluster_tests::lines::Line::Filled
     };
     watch.await_line_since(0, "the guest to fill its memory", SOON, filled).await?;
-    // Without pre-copy, all memory is loaded on demand. Damage in a later round would be found by the load, like damage
-    // in a device's state.
+    // Without pre-copy, all memory is loaded on demand. Damage in a later pre-copy round would be found when the file
+    // is first loaded, like damage in a device's state.
     cluster.bell().text(&["vm", "set", "gamma", "--pre-copy", "never"]).await?;
     let path = save(cluster, "gamma").await?;
     let file = open(&path)?;
@@ -244,7 +244,7 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let boots = watch.record().boots();
     let task = cluster.admin().restore("gamma", "").await?;
     let task = cluster.admin().task_ended(task, SOON).await?;
-    told(cluster, &task).await?;
+    await_damage_report(cluster, &task).await?;
     watch.check().context("the guest saw the damage")?;
     // The memory is lost, which an operator has to confirm, but the disk is intact. The VM counts as running until the
     // damage is found.
@@ -260,8 +260,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     watch.check()
 }
 
-/// The reason must reach the administrator: in the task, in the VM, or in the events.
-async fn told(cluster: &Cluster, task: &v1::Task) -> Result<()> {
+/// Waits until the damage is reported to the administrator: in the task, in the VM's status, or in the events.
+async fn await_damage_report(cluster: &Cluster, task: &v1::Task) -> Result<()> {
     let is_it = |text: &str| {
         let text = text.to_lowercase();
         ["damaged", "checksum"].iter().any(|word| text.contains(word))
@@ -269,8 +269,8 @@ async fn told(cluster: &Cluster, task: &v1::Task) -> Result<()> {
     wait_for("the damage to be told", SOON, async || {
         let vm = cluster.admin().vm("gamma").await?;
         let events = cluster.bell().text(&["event", "list"]).await?;
-        let told = [&task.error, &vm.reason, &vm.pending, &events].iter().any(|text| is_it(text));
-        match told {
+        let is_reported = [&task.error, &vm.reason, &vm.pending, &events].iter().any(|text| is_it(text));
+        match is_reported {
             true => Ok(Some(())),
             false => {
                 bail!("VM: {} {}; task: {}; events: {events}", vm.reason, vm.pending, task.error)

@@ -191,7 +191,7 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     site.bell("vm clone web other").await?;
     a_request_keeps_its_target_until_it_commits(&site).await?;
     let hold = site.cluster.failpoints()?.hold("copy.begun")?;
-    // Dropping it kills `bell`.
+    // Dropping the running command kills `bell`.
     drop(reach(&hold, site.spawn("vm clone web twin")).await?);
     let task = site.bell("task list").await?[0].clone();
     ensure!(task["operation"] == "clone" && task["activity"] == "copying to disk twin-0", "{task}");

@@ -33,7 +33,7 @@ impl Bench {
         Ok(Self { site, rest, directory, disk })
     }
 
-    /// Runs a script among the files, and returns its output.
+    /// Runs a shell script in the directory of the test's files, and returns its output.
     fn sh(&self, script: &str) -> Result<Vec<u8>> {
         let output =
             Command::new("sh").args(["-ec", script]).current_dir(&self.directory).output()?;
@@ -256,7 +256,7 @@ async fn a_script_exports_and_imports(bench: &Bench, disks: &[Vec<u8>]) -> Resul
     let unwanted = unwanted.json["volume"]["name"].as_str().context("no export")?;
     bench.expect("vm export --list", 0, unwanted).await?;
     bench.expect(&format!("vm export --delete {unwanted} --yes"), 0, "deleted").await?;
-    // The export follows its VM, and not the name.
+    // The export must still belong to its VM after another VM has taken the name.
     bench.site.bell("vm set web --name former").await?;
     bench.site.bell("vm set scripted --name web").await?;
     bench.expect(&format!("vm export web --from {name} --to @again.ova"), 3, "another VM").await?;

@@ -62,7 +62,7 @@ async fn install_agent(site: &mut Site, node: usize) -> Result<()> {
     .await
 }
 
-/// Whether our output has each key of the released output, with the same type.
+/// Whether this build's output has every key of the released `bell`'s output, with the same type.
 fn keeps_keys(released: &Value, ours: &Value) -> bool {
     match (released, ours) {
         (Value::Object(released), Value::Object(ours)) => {
@@ -98,7 +98,7 @@ async fn is_protected(site: &Site, protections: &[&str]) -> Result<()> {
     .await
 }
 
-/// A migration, a backup that reads only the changes, and a restore of it.
+/// Migrates the VM, takes an incremental backup, and restores that backup.
 async fn everyday_work(site: &Site, web: &Subject, to_node: usize) -> Result<()> {
     site.cluster.migrate("web", to_node).await?;
     web.change(site, 5).await?;
@@ -123,7 +123,7 @@ async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     let (before, first) = (web.read()?, site.back_up_exactly(&web).await?);
     prints_as_the_release(&site, "cluster status, vm list, backup list, backup status").await?;
 
-    // A new leader uses only what the old follower understands.
+    // An upgraded leader must use only commands that the follower with the old release understands.
     for node in [1, 2] {
         site.cluster.node(node).install_controller(&new)?;
         settles_at(&site, RELEASED_VERSION).await?;
@@ -135,7 +135,7 @@ async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     ensure!(refused.code != 0 && refused.err.contains("upgrade controller node3"), "{refused:?}");
     is_protected(&site, &["failover", "backup"]).await?;
 
-    // The released controller opens what the new one has written, and leads again.
+    // Roll back: the released controller must open the database that the new one has written, and lead again.
     site.cluster.node(1).install_controller(&old)?;
     settles_at(&site, RELEASED_VERSION).await?;
     depose(&mut site, 2).await?;
@@ -148,7 +148,7 @@ async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     ours(&site, "disk rename data logs").await?;
     is_protected(&site, &["failover", "backup"]).await?;
 
-    // From an old VMM to a new one and back, and from an old VMM that a new agent has adopted.
+    // Migrate from an old VMM to a new one and back, and then from an old VMM that a new agent has adopted.
     install_agent(&mut site, 2).await?;
     everyday_work(&site, &web, 2).await?;
     everyday_work(&site, &web, 3).await?;

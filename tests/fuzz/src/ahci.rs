@@ -1,4 +1,5 @@
-//! The AHCI controller with a CD, a disk and a read-only disk. Each command ends, or its port is stopped.
+//! Fuzzes the AHCI controller with a CD, a disk and a read-only disk. Each command must complete, or its port must be
+//! stopped.
 
 use std::fs;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ impl Controller {
         Self { hba, disks, has_cd: true, _directory: directory }
     }
 
-    /// False if the controller has refused a saved state.
+    /// Performs one step of the input. Returns false if the controller has refused a saved state.
     fn step(&mut self, kind: u64, input: &mut Input<'_>) -> bool {
         let hba = &self.hba;
         match kind {

@@ -47,7 +47,7 @@ impl Backups {
         Self { repository, golden, directory }
     }
 
-    /// `None` if the file cannot be read.
+    /// Reads a file of a backup in every way, and compares the results. Returns `None` if the file cannot be read.
     fn read(&self, file: &BackupFile) -> Option<()> {
         let (reader, progress) = (self.repository.reader(file).ok()?, Progress::default());
         let starts = Mutex::new(Vec::new());

@@ -97,7 +97,7 @@ fn access(device: &dyn PortDevice, offset: u16, value: &[u8], data: &mut [u8]) {
     device.read(offset, data);
 }
 
-/// False if the device refuses the state.
+/// Applies the input's edits to the device's saved state, and restores it. Returns false if the device refuses it.
 fn restore_edited<D: SavedDevice>(device: &D, input: &mut Input<'_>) -> bool {
     let mut section: Section = encode(None, &device.save()).unwrap();
     input.edit(&mut section.bytes);

@@ -68,7 +68,7 @@ impl DeviceState {
         Self { machine, pristine }
     }
 
-    /// `None` if the section is refused.
+    /// Restores one section. Returns `None` if the section is refused.
     fn restore(&self, section: &Section) -> Option<()> {
         let machine = &self.machine;
         match section.kind.as_str() {

@@ -34,7 +34,8 @@ const STATUS: u64 = 0x14;
 const NEEDS_RESET: u8 = 64;
 const HANG: Duration = Duration::from_secs(60);
 
-/// A VM without vCPUs, whose gate is closed. Its disks and NICs get two queues or pairs.
+/// Creates a VM without vCPUs, whose gate is closed so that its devices do not run yet. Its disks get two queues, and
+/// its NICs two queue pairs.
 pub fn host() -> Host {
     let (ram, gate) = (Arc::new(GuestRam::new(RAM).unwrap()), Arc::new(Gate::new()));
     let (vm, disk_faults) = (Arc::new(Vm::new(&ram).unwrap()), DiskFaults::new(Arc::clone(&gate)));
@@ -46,11 +47,12 @@ pub fn host() -> Host {
 /// How closely the driver has followed the specification, which decides what the device must guarantee.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 pub enum Conduct {
-    /// Each answer belongs to a request, and fits into its buffers.
+    /// The driver follows the specification. Each reply must belong to a request, and fit into its buffers.
     Honest,
-    /// The device writes only to the used rings and to writable buffers.
+    /// The driver has sent malformed requests. The device may still write only to the used rings and to writable
+    /// buffers.
     Malformed,
-    /// The device may read descriptors that the driver has not written. It must merely not crash or hang.
+    /// The device may read descriptors that the driver never wrote. The device must merely not crash or hang.
     Wild,
 }
 
@@ -183,7 +185,7 @@ impl<'a> Driver<'a> {
         self.write(place, &descriptor.bytes());
     }
 
-    /// Overwrites a descriptor in a queue's table, or without a queue in the indirect tables.
+    /// Overwrites a descriptor in a queue's table, or in the indirect tables if `queue` is `None`.
     pub fn forge_descriptor(&mut self, queue: Option<usize>, index: u8, descriptor: Descriptor) {
         self.lapse(Conduct::Malformed);
         let table = queue.map_or(TABLES, |queue| self.rings[queue].table);

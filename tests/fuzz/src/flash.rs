@@ -61,7 +61,7 @@ impl Variables {
         self.flash.wake();
     }
 
-    /// Whether an edited state was accepted.
+    /// Restores a saved state with the input's edits. Returns whether it was accepted.
     fn restore(&self, input: &mut Input<'_>) -> bool {
         let before = self.flash.save();
         let mut section = encode(None, &before).unwrap();

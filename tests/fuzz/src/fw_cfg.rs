@@ -73,7 +73,7 @@ fn take(model: &mut FwCfgV1, length: u32) -> Vec<u8> {
     bytes
 }
 
-/// Whether the transfer succeeds.
+/// Applies a DMA transfer to the model. Returns whether the transfer succeeds.
 fn transfer(
     model: &mut FwCfgV1,
     memory: &mut [u8],

@@ -58,7 +58,8 @@ fn reply(result: &str) -> Vec<u8> {
     format!("{{\"return\":{result}}}\n").into_bytes()
 }
 
-/// Three parts, of which the middle one is repeated, so that a short input exceeds the limits.
+/// Builds a text from three parts of the input. The middle part is repeated, so that a short input can exceed the size
+/// limits.
 fn text(input: &mut Input<'_>) -> Vec<u8> {
     let (start, middle, end) = (input.bytes(), input.bytes(), input.bytes());
     [start, &middle.repeat(input.below(70_000 / middle.len().max(1))), end].concat()

@@ -1,6 +1,7 @@
 //! How targets read their input, and how seeds are written. Any bytes are a valid input: after the end come zeros.
 
-/// A first byte below these markers is the number itself. The markers put the limits of integers one mutation away.
+/// The marker bytes that select how a number is encoded. A first byte below them is the number itself. With these
+/// markers, one mutation can turn a number into an integer limit.
 const U16: u8 = 0xfa;
 const U32: u8 = 0xfb;
 const U64: u8 = 0xfc;
@@ -8,7 +9,7 @@ const BELOW_U32_MAX: u8 = 0xfd;
 const BELOW_U64_MAX: u8 = 0xfe;
 const POWER_OF_TWO: u8 = 0xff;
 
-/// A seed's file is cut into pieces where it has this many zeros.
+/// A file in a seed is stored as sparse pieces. A run of this many zeros separates two pieces.
 const GAP_BYTES: usize = 48;
 
 pub struct Input<'a>(pub &'a [u8]);

@@ -17,7 +17,7 @@ const RAM: u64 = 4 << 20;
 const FILE_BYTES_MAX: usize = 140_000;
 const INITRD: [u8; 5000] = [0x1d; 5000];
 const LINE: &str = "console=ttyS0";
-/// Where Linux finds the address of its initrd in `boot_params`.
+/// The offset of the initrd's address in Linux's `boot_params`.
 const RAMDISK_IMAGE: u64 = 0x218;
 
 pub struct Kernels {

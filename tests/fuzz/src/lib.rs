@@ -24,7 +24,7 @@ mod state_sums;
 mod tpm;
 mod vga;
 
-// Parts of other crates' tests.
+// Modules that are shared with other crates' tests.
 #[allow(dead_code)]
 #[path = "../../../hypervisor/tests/attack/mod.rs"]
 mod attack;

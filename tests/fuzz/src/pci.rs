@@ -51,7 +51,7 @@ impl Pci {
         let directory = crate::scratch();
         let (rng, balloon) = (host.rng().unwrap(), host.balloon().unwrap());
         let disk = disk(&host, directory.path(), 0, "cache=host");
-        // Its gate stays closed, so it never expires.
+        // The watchdog's gate stays closed, so the watchdog never expires.
         let watchdog =
             Watchdog::start(Arc::new(Gate::new()), Arc::clone(&host.ram), Arc::new(|_| ()));
         let watchdog = watchdog.unwrap();
@@ -74,7 +74,7 @@ impl Pci {
         }
     }
 
-    /// A write and a read, or only a read.
+    /// Performs one access from the input: a write followed by a read, or only a read.
     fn access(&self, kind: u64, input: &mut Input<'_>) {
         let slot =
             input.pick(&[self.rng.slot, self.disk.slot, self.balloon.slot, SLOT_WATCHDOG, 0, 31])

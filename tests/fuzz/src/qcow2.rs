@@ -1,5 +1,5 @@
-//! qcow2 images. Stretches advance and stay within the disk, holes read as zeros, and what a read returns depends
-//! neither on its size nor on earlier reads.
+//! Fuzzes the qcow2 reader. Extents must advance and stay within the disk, holes must read as zeros, and the data that
+//! a read returns must depend neither on its size nor on earlier reads.
 
 use std::fs;
 
@@ -24,7 +24,7 @@ impl Images {
     }
 }
 
-/// Clusters: the header, L1, L2, plain data, compressed data.
+/// Builds an image whose clusters are, in order: the header, the L1 table, an L2 table, plain data, compressed data.
 fn image(version: u32, cluster_bits: u32, is_zstd: bool) -> Vec<u8> {
     let cluster = 1 << cluster_bits;
     let text = b"bellwether rings".repeat(cluster / 16);
@@ -53,7 +53,7 @@ fn image(version: u32, cluster_bits: u32, is_zstd: bool) -> Vec<u8> {
     Seed::of(&[0]).file(&file)
 }
 
-/// `None` if the image is damaged there.
+/// Checks the extent that starts at `from`, and returns its end. Returns `None` if the image is damaged there.
 fn check_stretch(image: &Source, other: &Source, from: u64) -> Option<u64> {
     let stretch = image.stretch(from).ok()?;
     assert!(from < stretch.end && stretch.end <= image.bytes(), "{stretch:?} from {from}");

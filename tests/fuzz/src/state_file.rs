@@ -21,7 +21,7 @@ use crate::{Target, state_sums};
 const FILE_BYTES_MAX: usize = 1 << 19;
 const PAGE: usize = PAGE_SIZE as usize;
 
-/// The sum of each page that is present, and the sections as text.
+/// A state file's contents: the checksum of each page that is present, and the sections as text.
 type Contents = (BTreeMap<u64, u64>, String);
 
 pub struct StateFiles {
@@ -43,7 +43,7 @@ impl StateFiles {
         }
     }
 
-    /// `None` if the file is refused, in whole or in part.
+    /// Reads the whole file. Returns `None` if the file is refused, in whole or in part.
     fn read(&mut self, expect: &Expect) -> Option<Contents> {
         let file = StateFile::open_knowing(&self.path, expect, Some(&self.key), Known::default());
         let mut file = file.map_err(|error| error.to_string()).ok()?;
@@ -82,7 +82,8 @@ impl StateFiles {
     }
 }
 
-/// Two regions and three chunks. Encrypted pages are not sparse, so such a file has only one.
+/// Writes a valid state file with two regions and three chunks. An encrypted file gets only one chunk, because
+/// encrypted pages are not sparse.
 fn written(directory: &Path, form: Form<'_>) -> Vec<u8> {
     let identity = Identity {
         vm_id: VmId::from_uuid(uuid::Uuid::from_u128(7)),

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::input::put;
 
 const PAGE: usize = 4096;
-/// The sealed header slot.
+/// The offset of the sealed header slot.
 const HEADER: usize = PAGE;
 /// The maximum number of rows that are corrected in a table.
 const ROWS_MAX: usize = 16;
@@ -42,7 +42,7 @@ impl File<'_> {
         put(self.0, at, &sum.to_le_bytes());
     }
 
-    /// Corrects an offset, length and checksum in a row.
+    /// Recomputes the checksum of the reference at `at`, which consists of an offset, a length and a checksum.
     fn sum_reference(&mut self, at: usize) {
         self.set(at + 16, xxh3_64(self.bytes(self.long(at), self.long(at + 8))));
     }

@@ -53,7 +53,7 @@ impl Target for Tpm {
     }
 }
 
-/// Only well-formed commands start, and each can be saved.
+/// Fuzzes the TPM's registers. Only well-formed commands may start, and each can be saved.
 fn registers(input: &mut Input<'_>) -> bool {
     let (mut crb, mut has_started) = (Crb::default(), false);
     for _ in 0..STEPS_MAX {
@@ -109,7 +109,8 @@ impl Medium for Disk {
     }
 }
 
-/// Damage to one copy changes nothing, and damage to both never gives another state.
+/// Fuzzes the TPM's state on the NVRAM disk. Damage to one copy must change nothing, and damage to both must never
+/// yield a different state.
 fn disk(input: &mut Input<'_>) -> bool {
     let disk = Disk(Arc::new(Mutex::new(vec![0; 2 * COPY_BYTES as usize])));
     let state = vec![7; 1 + input.below(10_000)];
@@ -133,7 +134,7 @@ fn disk(input: &mut Input<'_>) -> bool {
     true
 }
 
-/// A response fits the buffer, whatever swtpm sends.
+/// Fuzzes swtpm's replies. A response must fit the buffer, whatever swtpm sends.
 fn replies(input: &mut Input<'_>) -> bool {
     let [(data, _their_data), (control, _their_control)] = [(); 2].map(|()| {
         let (ours, mut theirs) = UnixStream::pair().unwrap();

@@ -23,7 +23,7 @@ const WINDOW: u64 = 3;
 const CONFIG: u64 = 4;
 const EDIT_STATE: u64 = 5;
 const STEPS_MAX: usize = 128;
-/// Memory that follows video RAM.
+/// The size of the guard area after video RAM, which must never be written.
 const GUARD_BYTES: usize = 4096;
 
 pub struct Adapter(GuestRam);
@@ -39,7 +39,7 @@ impl Adapter {
     }
 }
 
-/// An address, a width, and either 0 for a read or 1 and a value.
+/// Performs one access. The input gives an address, a width, and either 0 for a read or 1 and a value for a write.
 fn access(vga: &Arc<Vga>, kind: u64, input: &mut Input<'_>) {
     let (at, width) = (input.number(), input.pick(&[1, 2, 4, 8]));
     let value = (input.below(2) == 1).then(|| input.number().to_le_bytes());
@@ -62,7 +62,7 @@ fn access(vga: &Arc<Vga>, kind: u64, input: &mut Input<'_>) {
     }
 }
 
-/// Whether the edited state is accepted.
+/// Restores a saved state with the input's edits. Returns whether it is accepted.
 fn edit_state(vga: &Vga, input: &mut Input<'_>) -> bool {
     let mut section = encode(None, &vga.save()).unwrap();
     input.edit(&mut section.bytes);

@@ -84,8 +84,8 @@ impl Ceph {
             .args(arguments)
             .output()
             .context("start nsenter")?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "`ceph.sh {verb}` failed: {}", said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "`ceph.sh {verb}` failed: {}", stderr.trim());
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 }

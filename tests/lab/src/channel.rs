@@ -48,7 +48,7 @@ struct State {
 
 impl Channel {
     /// Listens for the machine, which connects whenever it is powered on.
-    pub fn listen(host: &str, socket: &Path, heard: Recipients) -> Result<Self> {
+    pub fn listen(host: &str, socket: &Path, recipients: Recipients) -> Result<Self> {
         let listener = UnixListener::bind(socket)
             .with_context(|| format!("listen on {}", socket.display()))?;
         let shared =
@@ -58,7 +58,7 @@ impl Channel {
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 own.connected(&stream);
-                own.read(stream, &heard);
+                own.read(stream, &recipients);
                 own.disconnected();
             }
         });
@@ -164,26 +164,26 @@ impl Channel {
         self.shared.changed.notify_all();
     }
 
-    fn read(&self, stream: UnixStream, heard: &Recipients) {
+    fn read(&self, stream: UnixStream, recipients: &Recipients) {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
             match serde_json::from_str(&line) {
                 Ok(FromHost::Guest { vm_id, epoch, line }) => {
                     let host = &self.shared.host;
-                    heard.watch.take(host, &vm_id, epoch, &line, &heard.timeline);
+                    recipients.watch.take(host, &vm_id, epoch, &line, &recipients.timeline);
                 }
                 Ok(FromHost::Hello { boot_id }) => self.change(|s| s.boot_id = Some(boot_id)),
                 Ok(FromHost::Done { id, outcome }) => {
                     self.change(|s| drop(s.answers.insert(id, outcome)));
                 }
                 Ok(FromHost::Power { id, host, action }) => {
-                    if let Some((code, text)) = heard.panel.ask(&host, &action, &heard.timeline) {
+                    if let Some((code, text)) = recipients.panel.ask(&host, &action, &recipients.timeline) {
                         // If the host has gone down meanwhile, it needs no reply.
                         let _ = self.tell(&ToHost::Power { id, code, text });
                     }
                 }
                 // The host was reset in the middle of a line.
                 Err(error) => {
-                    heard.timeline.note(&self.shared.host, &format!("lab channel: {error}"));
+                    recipients.timeline.note(&self.shared.host, &format!("lab channel: {error}"));
                 }
             }
         }

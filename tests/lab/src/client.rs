@@ -35,17 +35,17 @@ pub fn start(directory: &Path, arguments: &[&str]) -> Result<()> {
         .stderr(file)
         .spawn()
         .context("start setsid")?;
-    let mut said = File::open(&log)?;
-    await_listener(directory, &mut lab, &mut said)
+    let mut log_file = File::open(&log)?;
+    await_listener(directory, &mut lab, &mut log_file)
 }
 
-fn await_listener(directory: &Path, lab: &mut Child, said: &mut File) -> Result<()> {
+fn await_listener(directory: &Path, lab: &mut Child, log_file: &mut File) -> Result<()> {
     // Nothing is ever sent, so the receive timeout acts as a timer.
     let (_never, pace) = mpsc::channel::<()>();
     loop {
         let ended = lab.try_wait()?;
         let mut text = String::new();
-        said.read_to_string(&mut text)?;
+        log_file.read_to_string(&mut text)?;
         std::io::stderr().write_all(text.as_bytes())?;
         if let Some(status) = ended {
             bail!("the lab did not come up ({status})");
@@ -88,8 +88,8 @@ pub fn shell(directory: &Path, host: &str) -> Result<i32> {
 
 /// Attaches to a host's serial console, until Ctrl-] or the end of the input.
 pub fn console(directory: &Path, host: &str) -> Result<i32> {
-    let mut heard = Client::expect(directory)?.console(host)?;
-    let typed = heard.get_ref().try_clone()?;
+    let mut reader = Client::expect(directory)?.console(host)?;
+    let typed = reader.get_ref().try_clone()?;
     eprintln_line(&format!("console of {host}; Ctrl-] detaches"));
     let _raw = RawTerminal::enter()?;
     thread::spawn(move || {
@@ -98,7 +98,7 @@ pub fn console(directory: &Path, host: &str) -> Result<i32> {
     });
     let mut screen = std::io::stdout();
     let mut piece = [0; 4096];
-    while let Ok(count @ 1..) = heard.read(&mut piece) {
+    while let Ok(count @ 1..) = reader.read(&mut piece) {
         screen.write_all(&piece[..count])?;
         screen.flush()?;
     }

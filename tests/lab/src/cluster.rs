@@ -12,12 +12,13 @@ use crate::scenario::{VmForm, WatchdogWay};
 use crate::supply::SwitchMode;
 
 pub(crate) const DATA: &str = "/var/lib/bellwether";
-/// The same directory on the storage host.
+/// The path of the shared storage on the storage host. The nodes mount it at `STORAGE_PATH`.
 const EXPORT: &str = "/export";
 pub(crate) const STORAGE_PATH: &str = "/srv/bellwether";
 /// The name of a storage that a scenario may add, and of its directory in the export.
 const SECOND: &str = "second";
-/// The nodes' link to that directory, because the path of a storage cannot be inside another.
+/// The nodes' symlink to the second storage's directory. It is needed because the path of a storage cannot be inside
+/// another.
 const SECOND_PATH: &str = "/srv/second";
 /// The timeout for one administrative command. TLS is slow under emulation, and starting a VM can take a minute on
 /// hosts that run the debug build.
@@ -126,11 +127,11 @@ pub fn set_switch(lab: &Lab, host: &str, manner: Option<SwitchMode>) -> Result<(
     lab.nodes().into_iter().try_for_each(set)
 }
 
-/// Sets the controllers up to shut nodes out of the NFS server, as its administrator would.
+/// Configures the controllers to revoke a node's access to the NFS server, as the server's administrator would.
 pub fn obey(lab: &Lab) -> Result<()> {
-    let said = lab.exec_ok(STORAGE, &["/usr/lib/lab/sshd"], COMMAND)?;
-    let at = said.find("storage ssh-").context("the server's key is missing")?;
-    let (key, known) = said.split_at(at);
+    let output = lab.exec_ok(STORAGE, &["/usr/lib/lab/sshd"], COMMAND)?;
+    let at = output.find("storage ssh-").context("the server's key is missing")?;
+    let (key, known) = output.split_at(at);
     let directory = format!("{DATA}/controller/storage");
     let mut files = vec![("key".to_owned(), key.to_owned()), ("known_hosts".into(), known.into())];
     files.extend(lab.nodes().iter().map(|node| {

@@ -106,10 +106,10 @@ mod tests {
         let timeline = Timeline::create(&directory.join("timeline")).unwrap();
         let socket = directory.join("console");
         let console = Console::listen("node1", &socket, &timeline).unwrap();
-        let heard = console.subscribe();
+        let viewer = console.subscribe();
         let mut machine = UnixStream::connect(&socket).unwrap();
         machine.write_all(b"login: ").unwrap();
-        assert_eq!(heard.recv().unwrap(), b"login: ");
+        assert_eq!(viewer.recv().unwrap(), b"login: ");
         machine.write_all(b"root\r\nbye").unwrap();
         while console.type_in(b"ls\n").is_err() {}
         let mut typed = [0; 3];

@@ -22,7 +22,7 @@ use serde::Serialize;
 
 /// The number of frames queued for a slow host.
 const QUEUE_FRAMES: usize = 1024;
-/// QEMU's own limit.
+/// The maximum size of a frame, which is QEMU's own limit.
 const FRAME_BYTES_MAX: usize = 68 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]

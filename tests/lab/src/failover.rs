@@ -13,19 +13,19 @@ use crate::watch::Vm;
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Failover {
     pub vm: String,
-    /// The old node was marked unknown.
+    /// When the old node was marked unknown.
     pub detected: Option<f64>,
-    /// The kind of the proof.
+    /// The kind of the fence proof.
     pub proof: String,
-    /// A node was chosen for the attempt that succeeded.
+    /// When a node was chosen for the attempt that succeeded.
     pub placed: Option<f64>,
-    /// The proof existed.
+    /// When the fence proof was obtained.
     pub proven: Option<f64>,
-    /// The new VMM ran the guest: the lab received its first line.
+    /// When the new VMM ran the guest, measured by the arrival of its first output line.
     pub started: Option<f64>,
-    /// The agent reported that the guest runs.
+    /// When the agent reported that the guest runs.
     pub running: Option<f64>,
-    /// The new guest printed its first tick.
+    /// When the new guest printed its first tick.
     pub ticked: Option<f64>,
 }
 
@@ -33,7 +33,7 @@ pub struct Failover {
 pub fn measure(
     task: &Value,
     events: &[Value],
-    heard: &Vm,
+    guest: &Vm,
     fault: Duration,
     timeline: &Timeline,
 ) -> Option<Failover> {
@@ -46,7 +46,7 @@ pub fn measure(
     };
     let empty = Vec::new();
     let log = task["log"].as_array().unwrap_or(&empty);
-    let said = |text: &str| {
+    let logged_at = |text: &str| {
         let line = log.iter().rev().find(|line| contains(line, text));
         line.and_then(|line| since_fault(&line["at_ms"]))
     };
@@ -55,20 +55,20 @@ pub fn measure(
     let lost = later.find(|event| {
         contains(event, "is unreachable; it may") || contains(event, "is not heard from")
     });
-    let placed = said("is chosen");
+    let placed = logged_at("is chosen");
     // Take the first incarnation after the placement, because later ones may have been migrated or restored.
-    let ticks = heard.incarnations.values().filter_map(|it| it.first_tick);
+    let ticks = guest.incarnations.values().filter_map(|it| it.first_tick);
     let ticks = ticks.map(|tick| tick.as_secs_f64() - fault.as_secs_f64());
     let ticked =
         ticks.filter(|tick| placed.is_some_and(|placed| *tick > placed)).min_by(f64::total_cmp);
     let chosen_at = placed.map(|placed| fault + Duration::from_secs_f64(placed.max(0.0)));
-    let started = chosen_at.and_then(|at| heard.start_after(at));
+    let started = chosen_at.and_then(|at| guest.start_after(at));
     Some(Failover {
         vm: task["vm_name"].as_str().unwrap_or_default().to_owned(),
         detected: lost.and_then(|event| since_fault(&event["at_ms"])),
         proof: task["fence_proof"].as_str().unwrap_or_default().to_owned(),
         placed,
-        proven: said("proof: "),
+        proven: logged_at("proof: "),
         started: started.map(|at| (at - fault).as_secs_f64()),
         running: since_fault(&task["ended_at_ms"]),
         ticked,
@@ -128,15 +128,15 @@ mod tests {
         let lost = |at_ms: u64| json!({ "at_ms": at_ms, "text": "node1 is unreachable; it may" });
         let events = [lost(at(0) - 5_000), lost(at(1_500))];
         let fault = cause(&task, &[2, 10, 30].map(Duration::from_secs), &timeline).unwrap();
-        let mut heard = Vm::default();
+        let mut guest = Vm::default();
         let ticks = [("node1", 1, 3_000), ("node3", 4, 19_500), ("node1", 5, 40_000)];
         for (host, epoch, ms) in ticks {
             let first_tick = Some(Duration::from_millis(ms));
             let first_heard = Duration::from_millis(ms - 700);
             let incarnation = Incarnation { first_heard, first_tick, ..Incarnation::default() };
-            heard.incarnations.insert((host.to_owned(), epoch), incarnation);
+            guest.incarnations.insert((host.to_owned(), epoch), incarnation);
         }
-        let found = measure(&task, &events, &heard, fault, &timeline).unwrap();
+        let found = measure(&task, &events, &guest, fault, &timeline).unwrap();
         assert_eq!(
             found.to_string(),
             "web: detected 1.5, placed 6.0, proof storage 8.0, VMM started 8.8, running 9.0, \

@@ -12,9 +12,9 @@ use crate::releases;
 
 /// How long a node may take to mount the storage. One that boots before the storage host keeps retrying.
 const MOUNT: Duration = Duration::from_secs(120);
-/// `bell setup` and `bell join` start two services, and wait for both.
+/// The timeout for `bell setup` and `bell join`, which start two services and wait for both.
 const SETUP: Duration = Duration::from_secs(420);
-/// `bell join` makes further hosts controllers only on request.
+/// The number of hosts that become controllers by default. `bell join` makes further hosts controllers only on request.
 const DEFAULT_CONTROLLERS: usize = 3;
 
 /// Forms a cluster of all nodes of the lab, with a controller and an agent on each.
@@ -33,7 +33,7 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     if is_released || others.is_empty() {
         return Ok(());
     }
-    // A VM that starts before its node is probed uses locks.
+    // Wait for the storage probes, because a VM that starts before its node is probed is fenced only by locks.
     nodes.iter().try_for_each(|node| await_fencing(lab, node, &["ownership", "eviction"], COMMAND))
 }
 
@@ -48,7 +48,8 @@ fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
     lab.exec_ok(&nodes[0], &["cp", from, STORAGE_PATH], COMMAND).map(drop)
 }
 
-/// Passes the addresses explicitly, because the hosts have no default route from which `bell` could derive them.
+/// Forms the cluster with `bell setup` and `bell join`. The addresses are passed explicitly, because the hosts have no
+/// default route from which `bell` could derive them.
 fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -> Result<()> {
     let own = address(first)?;
     let mut setup = vec!["setup", "--storage", STORAGE_PATH, "--address", &own];
@@ -65,7 +66,7 @@ fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -
     Ok(())
 }
 
-/// The released programs have neither `bell setup` nor `bell join`.
+/// Forms the cluster one role at a time, because the released programs have neither `bell setup` nor `bell join`.
 fn form_by_role(lab: &Lab, first: &str, nodes: &[String]) -> Result<()> {
     init_controller(lab, first)?;
     nodes[1..].iter().try_for_each(|node| join_role(lab, first, node, "controller"))?;

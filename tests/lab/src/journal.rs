@@ -13,7 +13,7 @@ use bellwether_guest_logic::journal_format;
 
 use journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode};
 
-/// What a scan found.
+/// The result of scanning a journal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Journal {
     pub records: u64,

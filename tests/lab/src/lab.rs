@@ -173,8 +173,8 @@ impl Lab {
 
     /// Runs a subcommand of `tests/lab/ceph.sh`.
     pub fn run_ceph_script(&self, verb: &str, arguments: &[&str]) -> Result<()> {
-        let said = self.ceph.as_ref().context("this lab has no Ceph")?.order(verb, arguments)?;
-        self.note(format!("ceph: {verb} {said}").trim_end());
+        let output = self.ceph.as_ref().context("this lab has no Ceph")?.order(verb, arguments)?;
+        self.note(format!("ceph: {verb} {output}").trim_end());
         Ok(())
     }
 

@@ -128,9 +128,9 @@ fn reply(mut client: &UnixStream, outcome: &Outcome) -> Result<()> {
 }
 
 fn connect(mut typed: impl Read, mut screen: UnixStream, console: &Console) -> Result<()> {
-    let heard = console.subscribe();
+    let output = console.subscribe();
     thread::spawn(move || {
-        while let Ok(piece) = heard.recv() {
+        while let Ok(piece) = output.recv() {
             if screen.write_all(&piece).is_err() {
                 break;
             }

@@ -41,7 +41,7 @@ pub struct Spec {
 
 #[derive(Clone, Debug)]
 pub struct ExtraDisk {
-    /// The host finds it in `/sys/block/*/serial`.
+    /// The disk's serial number, by which the host finds it in `/sys/block/*/serial`.
     pub serial: &'static str,
     pub path: PathBuf,
 }
@@ -53,7 +53,7 @@ impl Spec {
             Role::Storage => (448, 1, 1024),
             // The scenario `dr` keeps a Debian guest and its memory on this disk.
             Role::Node => (768, 1, 2048),
-            // With two CPUs, each a thread of QEMU, its guests die of triple faults (docs/dev/lab.md).
+            // One CPU only: with two, each a thread of QEMU, the host's guests die of triple faults (docs/dev/lab.md).
             Role::Tests => (3072, 1, 512),
         };
         Self {
@@ -166,7 +166,7 @@ impl Machine {
         words.extend(Network::ALL.map(|network| self.card(network)));
         let mut arguments: Vec<String> =
             words.iter().flat_map(|line| line.split(' ')).map(str::to_owned).collect();
-        // These may contain spaces.
+        // The following arguments may contain spaces, so they are not split.
         arguments.extend(self.drives());
         arguments.extend(self.kernel());
         arguments

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::timeline::Timeline;
 
-/// A machine opens its monitor within milliseconds after it was switched on.
+/// The timeout for connecting. A machine normally opens its monitor within milliseconds after it is switched on.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// The interval between attempts to connect.
 const CONNECT_PAUSE: Duration = Duration::from_millis(20);

@@ -46,7 +46,7 @@ pub struct Program {
 pub struct Ended {
     pub passed: bool,
     pub seconds: f64,
-    /// All that it printed.
+    /// The program's complete output.
     pub text: String,
 }
 

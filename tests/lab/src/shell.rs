@@ -68,11 +68,11 @@ fn ask(requests: &Sender<Request>, line: String) -> Result<()> {
 }
 
 fn command(runner: &mut Runner, line: &str) -> Result<Outcome> {
-    let said = |stdout: String| Ok(Outcome { stdout, ..Outcome::default() });
+    let success = |stdout: String| Ok(Outcome { stdout, ..Outcome::default() });
     match line.split_once(' ') {
-        None if line == "help" => said(format!("{HELP}\n")),
-        None if line == "list" => said(list(runner.lab())?),
-        Some(("list", "--json")) => said(list_json(runner.lab())?),
+        None if line == "help" => success(format!("{HELP}\n")),
+        None if line == "list" => success(list(runner.lab())?),
+        Some(("list", "--json")) => success(list_json(runner.lab())?),
         Some(("run", file)) => run(runner.lab(), file.trim().as_ref()),
         Some(("on", rest)) => {
             let Some((host, words)) = rest.split_once(' ') else { bail!("on HOST COMMAND…") };
@@ -80,7 +80,7 @@ fn command(runner: &mut Runner, line: &str) -> Result<Outcome> {
         }
         _ => {
             runner.step(&Step::parse(line)?)?;
-            said("done\n".to_owned())
+            success("done\n".to_owned())
         }
     }
 }

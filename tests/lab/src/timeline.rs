@@ -19,7 +19,7 @@ pub struct Timeline {
 
 struct Inner {
     started: Instant,
-    /// The same moment by the wall clock, milliseconds.
+    /// The wall-clock time of the lab's start, in milliseconds since 1970.
     began_ms: u64,
     path: PathBuf,
     file: Mutex<File>,
@@ -52,7 +52,7 @@ impl Timeline {
         self.inner.began_ms + self.now().as_millis() as u64
     }
 
-    /// Since the lab started.
+    /// The time since the lab started.
     pub fn now(&self) -> Duration {
         self.inner.started.elapsed()
     }
@@ -66,7 +66,7 @@ impl Timeline {
     }
 }
 
-/// `  12.345`, seconds.
+/// Formats a time as right-aligned seconds, such as `  12.345`.
 pub fn stamp(at: Duration) -> String {
     format!("{:>9.3}", at.as_secs_f64())
 }

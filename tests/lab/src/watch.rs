@@ -24,7 +24,7 @@ struct Shared {
 /// A summary of all output of one VM.
 #[derive(Clone, Default, Debug)]
 pub struct Vm {
-    /// By host and epoch.
+    /// The VM's incarnations, keyed by host and epoch.
     pub incarnations: BTreeMap<(String, u64), Incarnation>,
     /// The newest record that a guest reported as acknowledged.
     pub acknowledged: u64,
@@ -46,7 +46,7 @@ pub struct Incarnation {
     pub last_tick: Option<Duration>,
     pub ticks: u64,
     pub last_tick_line: String,
-    /// A guest that was migrated or restored prints no boot line.
+    /// Whether this incarnation printed a boot line. A guest that was migrated or restored prints none.
     pub booted: bool,
 }
 

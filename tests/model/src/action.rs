@@ -39,7 +39,7 @@ pub enum Commit {
     Reinstated,
     Proven(Proof),
     Chosen(NodeId),
-    /// In `Choose`: the old node has returned and does not run the VM, so it is sent a release.
+    /// In the `Choose` step: the old node has returned and does not run the VM, so the leader sends it a release.
     GiveRelease,
     Prepared,
     Held {

@@ -111,8 +111,8 @@ impl Protocol {
         Some(())
     }
 
-    /// The state file that the command names must be loaded. Otherwise the guest would boot, and silently lose its
-    /// memory.
+    /// Executes `Activate`. The state file that the command names must have been loaded. Otherwise the guest would
+    /// boot, and silently lose its memory.
     fn obey_activate(
         &self,
         s: &mut State,

@@ -183,8 +183,8 @@ impl Protocol {
         s.vm_mut(id).place = Place::Runner(Runner { node, epoch, boot });
     }
 
-    /// The attempt holds the locks, so the old runner can no longer write. If it handed its guest over, the handover
-    /// is committed as a seal, and the guest resumes with its memory.
+    /// Handles the report that the attempt holds the locks, so the old runner can no longer write. If the old runner
+    /// handed its guest over, the handover is committed as a seal, and the guest resumes with its memory.
     fn held(&self, s: &mut State, id: VmId, attempt: Attempt, handed: Option<Epoch>) -> Option<()> {
         let again = self.config.has(Flaw::ConsumedFileAgain);
         let last = s.vm(id).files.last_sealed().filter(|_| again);
@@ -268,7 +268,8 @@ impl Protocol {
         self.enter(s, id, Step::ClaimBack { source, sealed: sealer.epoch })
     }
 
-    /// No other node can load state that went over the network, so a failover follows.
+    /// Revokes the source after a failed migration over the network. No other node can load that state, so a failover
+    /// follows.
     fn revoke_sealer(&self, s: &mut State, id: VmId, sealer: Runner) -> Option<()> {
         self.mark(Mark::SealerRevoked);
         s.vm_mut(id).place = Place::Revoked(sealer);

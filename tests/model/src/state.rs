@@ -166,13 +166,13 @@ pub struct Vmm {
     pub may_have_run: bool,
     /// A start went unanswered, so that a later refusal proves nothing.
     pub start_lost: bool,
-    /// Its agent was cut off, and is handing it over.
+    /// Whether the VMM's agent was cut off, and is handing the VM over.
     pub handing: bool,
-    /// The leader was, or may have been, told that it is sealed.
+    /// Whether the leader was, or may have been, told that this VMM's guest is sealed.
     pub promised: bool,
     /// Ticks since the timestamp of the newest grant that names its epoch; `None` after the deadline.
     pub lease: Option<u8>,
-    /// It does not stop at the deadline: only the watchdog ends it.
+    /// Whether the VMM fails to stop at its deadline, so that only the watchdog ends it.
     pub stuck: bool,
 }
 

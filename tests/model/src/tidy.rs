@@ -50,9 +50,9 @@ impl Protocol {
         });
     }
 
-    /// Replaces a VMM that has ended and may have run with a floor, because no command of its epoch is executed. Then
-    /// removes the commands that each floor forbids, and resets the floor. That is safe because only `Prepare`
-    /// creates a VMM, and none is sent twice under one epoch.
+    /// Removes each VMM that has ended and may have run, and raises its agent's floor instead, because no command of
+    /// its epoch is executed. Then removes the commands that each floor forbids, and resets the floor. That is safe
+    /// because only `Prepare` creates a VMM, and no `Prepare` is sent twice under one epoch.
     fn tidy_agents(&self, vm: &mut Vm) {
         if self.config.has(Flaw::OrdersWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;

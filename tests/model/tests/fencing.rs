@@ -1,4 +1,5 @@
-//! The models of fencing at the storage hold, reach what they are meant to cover, and expose every injected flaw.
+//! Checks that the models of fencing at the storage satisfy their invariants, reach the states that they are meant to
+//! cover, and expose every injected flaw.
 #![allow(clippy::print_stdout)]
 
 use bellwether_model::fencing::{ONE_GUEST, ONE_WRITER, WRITER_STAYS, files, promise};

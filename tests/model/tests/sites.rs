@@ -1,4 +1,5 @@
-//! The models of two sites hold, reach what they are meant to cover, and expose every injected flaw.
+//! Checks that the models of two sites satisfy their invariants, reach the states that they are meant to cover, and
+//! expose every injected flaw.
 #![allow(clippy::print_stdout)]
 
 use bellwether_model::sites::{

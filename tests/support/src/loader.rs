@@ -36,7 +36,7 @@ const LOADER: [u8; 0x49] = [
     0xf4, 0xeb, 0xf7,                       // hlt; jmp fail
 ];
 
-/// One sector to 0x8000, from a sector that the loader counts up.
+/// The BIOS disk address packet: read one sector to 0x8000. The loader increments the sector number.
 const PACKET: [u8; 8] = [16, 0, 1, 0, 0, 0x80, 0, 0];
 
 pub fn disk() -> Vec<u8> {
@@ -46,7 +46,7 @@ pub fn disk() -> Vec<u8> {
     image
 }
 
-/// The loader, with the first sector that it prints.
+/// Builds the boot sector, with `first` as the first sector that the loader prints.
 pub fn boot_sector(first: u16) -> [u8; SECTOR] {
     let mut sector = [0; SECTOR];
     sector[..LOADER.len()].copy_from_slice(&LOADER);
@@ -56,7 +56,7 @@ pub fn boot_sector(first: u16) -> [u8; SECTOR] {
     sector
 }
 
-/// Writes into each sector, from `first` on, which one it is.
+/// Writes a text with the sector's number into each sector, from `first` on.
 pub fn label(image: &mut [u8], first: usize) {
     for (sector, bytes) in image.chunks_mut(SECTOR).enumerate().skip(first) {
         let text = format!("sector {sector} of the disk\r\n");

@@ -5,19 +5,19 @@ use std::process::Command;
 
 const INSIDE: &str = "BELLWETHER_TEST_OWN_NETWORK";
 
-/// Runs the test `name` once more in a process that may make interfaces, with a bridge br0.
+/// Runs the test `name` again in a new process with its own network namespace, which has the bridge br0.
 pub fn in_a_network_of_its_own(name: &str, body: impl FnOnce()) {
     if is_in_a_network_of_its_own() {
         add_bridge();
         return body();
     }
-    // No name is a part of another one.
+    // The harness matches `name` as a substring, so no test's name may be part of another's.
     run(this_program_inside().args([name, "--nocapture", "--include-ignored"]));
 }
 
-/// The same for a whole program, which starts again with the same arguments.
+/// Restarts the whole program, with the same arguments, in a network namespace of its own.
 pub fn move_to_a_network_of_its_own() {
-    // The value is the ID of the process, so that a child of it gets another network.
+    // The variable holds this process's ID, so that a child process that inherits it still gets its own namespace.
     let id = std::process::id().to_string();
     if std::env::var(INSIDE).as_ref() != Ok(&id) {
         let error = this_program_inside().env(INSIDE, id).args(std::env::args_os().skip(1)).exec();
@@ -38,7 +38,7 @@ fn this_program_inside() -> Command {
 }
 
 fn add_bridge() {
-    // The old one shows the interfaces of the network that was left.
+    // Mount sysfs again, because the old mount shows the interfaces of the previous network namespace.
     run(Command::new("mount").args(["-t", "sysfs", "none", "/sys"]));
     for words in ["add br0 type bridge forward_delay 0 mcast_snooping 0", "set br0 up"] {
         run(Command::new("ip").arg("link").args(words.split(' ')));

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use tokio::time;
 
-/// Everything that should happen happens within this, on the slowest machine.
+/// The timeout of a wait. It is long enough for the slowest machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The resolution of the measurements that time a wait.
+/// The shortest pause between attempts, which is also the resolution of measurements that time a wait.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 const NOT_MET: &str = "the condition is not met";
@@ -70,12 +70,12 @@ pub async fn wait_for_ok<T, E: Display>(
     outcome.unwrap_or_else(|_| panic!("timed out after {TIMEOUT:?}: {what}: {last}"))
 }
 
-/// The same for a probe without an error to report.
+/// Like [`wait_for_ok`], for a probe that has no error to report.
 pub async fn wait_for<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     wait_for_ok(what, async || probe().await.ok_or(NOT_MET)).await
 }
 
-/// The same for a condition that is not async itself.
+/// Like [`wait_for`], for a condition that is not async.
 pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     wait_for(what, async || condition().then_some(())).await;
 }

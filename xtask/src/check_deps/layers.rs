@@ -38,7 +38,7 @@ const LAYERS: [&str; 27] = [
     "web",
     "api",
 ];
-/// These wire the others together, and nothing else uses them.
+/// The modules that wire the others together. No other module uses them.
 const TOP: [&str; 4] = ["lead", "serve", "lib", "main"];
 
 /// The code of one file, without comments, strings and its tests.
@@ -63,7 +63,7 @@ impl File {
         Self { name: name.into(), module, code: source::without_comments_and_strings(product) }
     }
 
-    /// The methods that it adds to `AdminApi` for others. A call of one needs no import.
+    /// The methods that this file adds to `AdminApi` for other modules. Calling one needs no import.
     fn api_methods(&self) -> impl Iterator<Item = &str> {
         let blocks = self.code.split("\nimpl AdminApi {").skip(1);
         let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));

@@ -1,4 +1,4 @@
-//! What is in which package.
+//! The files of each Debian package.
 //!
 //! | package | on which hosts |
 //! |---|---|
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(places.iter().collect::<BTreeSet<_>>().len(), places.len());
     }
 
-    /// An administrator may remove the settings, which leaves a dangling link to them.
+    /// An administrator may remove the settings, which leaves a dangling symlink. The controller must still start.
     #[test]
     fn the_controller_starts_again_without_its_settings() {
         let unit = root().join("deploy/systemd/bellwether-controller.service");

@@ -28,7 +28,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Where an absolute path of the installed system is in the tree.
+    /// Maps an absolute path of the installed system to its path in the tree.
     pub fn path(&self, at: &str) -> PathBuf {
         self.root.join(at.trim_start_matches('/'))
     }

@@ -1,4 +1,4 @@
-//! Which packages of the distribution the programs need, read from the programs themselves.
+//! Derives the packages' dependencies from the shared libraries that the programs link to.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -49,20 +49,20 @@ const MANUAL_SECTIONS: [&str; 4] = ["explanation", "howto", "reference", "tutori
 const MANUAL_PACKAGE: &str = "bellwether-cli";
 const MANUAL_DIRECTORY: &str = "/usr/share/doc/bellwether";
 const POWERSHELL_DIRECTORY: &str = "/usr/share/bellwether/powershell/Bellwether";
-/// The programs that this calls, and the package that has them.
+/// The tools that packaging runs, each with the Debian package that provides it.
 const TOOLS: [(&str, &str); 4] =
     [("dpkg-deb", "dpkg"), ("strip", "binutils"), ("readelf", "binutils"), ("gzip", "gzip")];
 
 /// The settings that all packages of one run share.
 struct Release {
     version: String,
-    /// Seconds since 1970.
+    /// The timestamp for all packaged files, in seconds since 1970.
     epoch: String,
     /// Compression options for dpkg-deb. Non-release packages are used at once, so they favour speed.
     compression: &'static [&'static str],
-    /// Where cargo left the programs.
+    /// The directory of the built programs.
     programs: PathBuf,
-    /// Where trees and packages are made.
+    /// The directory in which the staging trees and packages are made.
     place: PathBuf,
 }
 
@@ -75,7 +75,7 @@ pub fn run_command(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The packages for the lab, and where they are.
+/// Builds the packages for the lab, and returns their directory.
 pub fn make_for_lab(profile: Profile) -> Result<PathBuf> {
     Ok(make(profile)?.0.place)
 }

@@ -62,11 +62,11 @@ fn verify_units(scratch: &Path) -> Result<()> {
         paths.push(with_programs_of(scratch, &entry?.path())?);
     }
     paths.sort();
-    let said =
+    let verified =
         Command::new("systemd-analyze").args(["verify", "--man=no"]).args(&paths).output()?;
-    let said_text = String::from_utf8_lossy(&said.stderr);
+    let stderr = String::from_utf8_lossy(&verified.stderr);
     // The tool also reads this machine's units, so ignore its complaints about those.
-    let ours: Vec<&str> = said_text.lines().filter(|line| line.contains("bellwether")).collect();
+    let ours: Vec<&str> = stderr.lines().filter(|line| line.contains("bellwether")).collect();
     match ours.is_empty() {
         true => Ok(()),
         false => bail!("systemd-analyze verify:\n{}", ours.join("\n")),
@@ -86,9 +86,9 @@ fn with_programs_of(scratch: &Path, unit: &Path) -> Result<PathBuf> {
 /// Checks that each program prints its version.
 fn run_programs(scratch: &Path) -> Result<()> {
     for name in PACKAGES.iter().flat_map(|package| package.programs()) {
-        let said = output(Command::new(scratch.join("usr/bin").join(name)).arg("--version"))?;
-        if !said.contains(env!("CARGO_PKG_VERSION")) {
-            bail!("`{name} --version` says {said:?}");
+        let version = output(Command::new(scratch.join("usr/bin").join(name)).arg("--version"))?;
+        if !version.contains(env!("CARGO_PKG_VERSION")) {
+            bail!("`{name} --version` says {version:?}");
         }
     }
     Ok(())
@@ -98,7 +98,7 @@ fn lint(packages: &[PathBuf]) -> Result<()> {
     let mut lintian = Command::new("lintian");
     lintian.args(["--fail-on", "error,warning", "--allow-root"]).args(packages);
     match lintian.output()? {
-        said if said.status.success() => Ok(()),
-        said => bail!("lintian:\n{}", String::from_utf8_lossy(&said.stdout)),
+        linted if linted.status.success() => Ok(()),
+        linted => bail!("lintian:\n{}", String::from_utf8_lossy(&linted.stdout)),
     }
 }

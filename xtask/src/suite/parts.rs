@@ -10,10 +10,10 @@ use self::Work::{Simulator, Tests, Xtask};
 use super::runner::Scope;
 use crate::{command, setup, sim};
 
-/// The summary points out a part that took longer.
+/// The time budget of a part. The summary points out each part that exceeds it.
 const PART_TIME_MAX: Duration = Duration::from_secs(25 * 60);
 
-/// A name, where it runs, and what it runs.
+/// A part of the suite: its name, the machines on which it runs, and the work that it does.
 struct Part(&'static str, Machine, Work);
 
 #[derive(Clone, Copy)]
@@ -144,7 +144,8 @@ impl Work {
     fn run(&self) -> Result<()> {
         match self {
             Tests(scope) => {
-                // `cargo test` has no filters to divide the tests by.
+                // Parts need cargo-nextest, because `cargo test` has no filter expressions by which to divide the
+                // tests.
                 setup::ensure_cargo_tool(setup::NEXTEST)?;
                 super::only(*scope)
             }

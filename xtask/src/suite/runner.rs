@@ -94,7 +94,7 @@ impl Scope {
         }
     }
 
-    /// Whether it has the browser test.
+    /// Whether this scope includes the browser test.
     pub fn needs_browser(self) -> bool {
         matches!(self, Self::Standard | Self::Clusters)
     }
@@ -122,7 +122,7 @@ pub fn run_tests(scope: Scope, has_kvm: bool) -> Result<()> {
     run_with(scope, has_kvm, &["--skip", WITH_SERVERS]).and(ignored)
 }
 
-/// `selection`: arguments of the test harness that choose tests.
+/// Runs the tests with cargo-nextest. `selection` has the test harness arguments that choose tests.
 fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     let profile = if has_kvm { "default" } else { "without-kvm" };
     let report = sim::target()?.join("nextest").join(profile).join("junit.xml");
@@ -133,7 +133,7 @@ fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     nextest.arg("--config-file").arg(root().join("xtask/nextest.toml"));
     nextest.args(["--filterset", &scope.filter()]);
     if selection.contains(&"--ignored") {
-        // The scope may have none of them.
+        // The scope may contain no ignored tests.
         nextest.arg("--no-tests=pass");
     }
     nextest.arg("--").args(selection);
@@ -146,8 +146,8 @@ fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
 /// The prefix with which the VM and cluster harnesses report a safety violation: a VM ran twice, or a guest lost data.
 const BROKEN_PROMISE: &str = "broken promise: ";
 
-/// A test that passes on retry may only have missed a deadline the first time. A safety violation fails the run even if
-/// the retry passes.
+/// Fails if the report shows a safety violation, even in a test that passed on retry. Other retried tests may only have
+/// missed a deadline the first time.
 fn forgive_no_broken_promise(report: &str) -> Result<()> {
     match report.lines().find(|line| line.contains(BROKEN_PROMISE)) {
         None => Ok(()),

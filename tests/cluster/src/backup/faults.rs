@@ -37,7 +37,7 @@ pub enum Victim {
     Leader,
 }
 
-/// Every victim at every step.
+/// Returns every combination of a step and a process to kill.
 pub fn all() -> Vec<(&'static str, Victim)> {
     let victims = [Victim::Mover, Victim::Vmm, Victim::Agent, Victim::Leader];
     let steps = BACKUP_STEPS.into_iter().chain([COPYING, FEEDING]);
@@ -173,7 +173,7 @@ impl Run {
         Ok(())
     }
 
-    /// Checks the backups that are listed for the first time, and counts them.
+    /// Checks the backups that have appeared since the last call, and returns their number.
     async fn check_new(&mut self, before: &[u8]) -> Result<usize> {
         let mut listed = self.site.list(VM).await?;
         listed.retain(|backup| !self.hashes.contains_key(backup.id()));

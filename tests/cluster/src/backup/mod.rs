@@ -37,7 +37,7 @@ impl Backup {
         self.0[key].as_u64().with_context(|| format!("no `{key}` in {}", self.0))
     }
 
-    /// The entry of `files` for its first disk.
+    /// The backup's entry in `files` for the VM's first disk.
     pub fn disk(&self) -> Result<Self> {
         let is_disk = |file: &Self| file.text("name").starts_with("disk-");
         Self::all(&self.0["files"]).into_iter().find(is_disk).context("the backup has no disk")
@@ -156,8 +156,8 @@ impl Site {
     /// Runs a command that must fail, and mention `cause`.
     pub async fn refused(&self, line: &str, cause: &str) -> Result<Answer> {
         let answer = self.spawn(line).answer().await?;
-        let said = format!("{}{}", answer.out, answer.err).to_lowercase();
-        ensure!(answer.code != 0 && said.contains(cause), "bell {line}: {answer:?}");
+        let output = format!("{}{}", answer.out, answer.err).to_lowercase();
+        ensure!(answer.code != 0 && output.contains(cause), "bell {line}: {answer:?}");
         Ok(answer)
     }
 
@@ -165,7 +165,7 @@ impl Site {
         Backup::only(&self.bell(&format!("backup create {arguments}")).await?)
     }
 
-    /// Oldest first.
+    /// Runs `bell backup list`, and returns the backups, oldest first.
     pub async fn list(&self, arguments: &str) -> Result<Vec<Backup>> {
         Ok(Backup::all(&self.bell(&format!("backup list {arguments}")).await?))
     }
@@ -231,7 +231,7 @@ impl Site {
         movers_of(self.cluster.root())
     }
 
-    /// Fails if the key is in any output, event or log.
+    /// Fails if the repository's key appears in any output, event or log.
     pub async fn keeps_the_key_secret(&self) -> Result<()> {
         for line in ["event list", "backup repo list", "backup policy list", "backup status"] {
             self.spawn(line).answer().await?;
@@ -244,7 +244,7 @@ impl Site {
         files.iter().try_for_each(|file| lacks_key(file))
     }
 
-    /// Fails if the key is in the arguments or the environment of a process of the cluster.
+    /// Fails if the repository's key is in the arguments or the environment of a process of the cluster.
     pub fn processes_keep_the_key_secret(&self) -> Result<()> {
         processes_of(self.cluster.root()).iter().try_for_each(|process| {
             let directory = Path::new("/proc").join(process.pid.to_string());
@@ -267,7 +267,7 @@ pub async fn reach(hold: &crate::failpoints::Hold, mut running: Running) -> Resu
     Ok(running)
 }
 
-/// The movers of the cluster in this directory.
+/// The data mover processes of the cluster whose directory is `root`.
 pub fn movers_of(root: &Path) -> Vec<Found> {
     let is_mover = |found: &Found| found.arguments.get(1).is_some_and(|it| it == "mover");
     processes_of(root).into_iter().filter(is_mover).collect()

@@ -1,4 +1,4 @@
-//! A VM of the test guest that is backed up. It has a guest agent, and data after its journal.
+//! A VM that tests back up. It runs the test guest with a guest agent, and its disk has a journal followed by data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ impl Subject {
         Ok(subject)
     }
 
-    /// Follows a VM that a restore has created.
+    /// Starts watching a VM that a restore has created.
     pub async fn restored(site: &Site, name: &str) -> Result<Self> {
         let vm = wait_for("the restored VM to have a disk", SOON, async || {
             let vm = site.cluster.admin().vm(name).await?;
@@ -62,7 +62,8 @@ impl Subject {
         fs::read(&self.disk).with_context(|| format!("read {}", self.disk.display()))
     }
 
-    /// Waits until the guest has booted since a mark, has opened its agent's port, and writes.
+    /// Waits until the guest has opened its guest agent's port after the console position `mark`, and writes to its
+    /// disk.
     pub async fn boots(&self, mark: usize) -> Result<()> {
         let is_open = |line: &Line| matches!(line, Line::Other(text) if text == "agent open");
         self.watch.await_line_since(mark, "the guest's agent", SOON, is_open).await?;
@@ -78,7 +79,7 @@ impl Subject {
             .map(drop)
     }
 
-    /// Waits until the guest has been thawed since a mark, and writes again.
+    /// Waits until the guest has been thawed after the console position `mark`, and writes to its disk again.
     pub async fn thaws(&self, mark: usize) -> Result<()> {
         self.watch.await_line_since(mark, "the thaw", SOON, |line| *line == Line::Thawed).await?;
         self.writes().await
@@ -91,13 +92,13 @@ impl Subject {
         ask_guest(&site.cluster, &self.watch, &command, SOON, is_done).await.map(drop)
     }
 
-    /// Types a command, and waits for this line.
+    /// Types a command on the guest's console, and waits for the line `answer`.
     pub async fn tell(&self, site: &Site, command: &str, answer: &str) -> Result<()> {
         let is_answer = |line: &Line| *line == Line::parse(answer);
         ask_guest(&site.cluster, &self.watch, command, SOON, is_answer).await.map(drop)
     }
 
-    /// The guest's clock in seconds, and how many writes its load has completed.
+    /// Returns the guest's clock in seconds, and the number of writes that its load generator has completed.
     pub async fn load_writes(&self, site: &Site) -> Result<(f64, f64)> {
         let is_stats = |line: &Line| matches!(line, Line::Stats { .. });
         match ask_guest(&site.cluster, &self.watch, "stats", SOON, is_stats).await? {
@@ -106,7 +107,7 @@ impl Subject {
         }
     }
 
-    /// Writes per second, by the guest's clock, when it writes as fast as it can.
+    /// Lets the guest write as fast as it can, and returns the writes per second by the guest's clock.
     pub async fn write_rate(&self, site: &Site) -> Result<f64> {
         self.tell(site, "rate load_iops=1000000", "rate").await?;
         let (from_s, before) = self.load_writes(site).await?;
@@ -116,8 +117,8 @@ impl Subject {
         Ok((after - before) / (to_s - from_s))
     }
 
-    /// Checks a backup of a guest that has written nothing but its journal since `before` was read: it has the same
-    /// data, and every record that `before` has. Returns its disk.
+    /// Checks that a backup has the same data as the disk contents `before`, and all their journal records. The guest
+    /// must have written only its journal since `before` was read. Returns the backup's disk contents.
     pub async fn is_in(&self, site: &Site, backup: &Backup, before: &[u8]) -> Result<Vec<u8>> {
         let disk = site.export(backup).await?;
         ensure!(disk.len() == before.len(), "the disk has {} bytes", disk.len());

@@ -13,7 +13,7 @@ const VM: &str = "web";
 /// How long a fault lasts, unless the command ends first.
 const FAULT_TIME: Duration = Duration::from_secs(2);
 
-/// The failpoints that the owner passes, and those that the replica passes.
+/// The failpoints at the owner site. `TARGET_STEPS` has those at the replica's site.
 const SOURCE_STEPS: [&str; 8] = [
     "dr.send.cut",
     "dr.switchover.begun",
@@ -35,7 +35,7 @@ const TARGET_STEPS: [&str; 9] = [
     "dr.arrival.installed",
     REVERTED,
 ];
-/// Only a failover passes these.
+/// The failpoints that only a failover reaches.
 const PROMOTED: &str = "dr.arrival.promoted";
 const REVERTED: &str = "dr.promote.reverted";
 
@@ -50,7 +50,7 @@ fn is_of_failover(step: &str) -> bool {
     [PROMOTED, REVERTED].contains(&step)
 }
 
-/// Every fault at every step.
+/// Returns every combination of a step and a fault.
 pub fn all() -> Vec<(&'static str, Fault)> {
     let [reset, black_hole] = [Cut::Reset, Cut::BlackHole].map(Fault::Link);
     let faults = [reset, black_hole, Fault::SourceLeader, Fault::TargetLeader];
@@ -118,7 +118,7 @@ impl Run {
         if is_streaming { self.pair.sent_only_changes(sent) } else { Ok(()) }
     }
 
-    /// Starts the command that leads to a step, if it needs one.
+    /// Starts the command that reaches this step. Returns `None` for the steps of replication, which runs by itself.
     async fn begin(&self, step: &str) -> Result<Option<Running>> {
         if step.starts_with("dr.send.") || step.starts_with("dr.receive.") {
             return Ok(None);
@@ -137,7 +137,7 @@ impl Run {
         Ok(Some(self.pair.sites[target].spawn(&line)))
     }
 
-    /// Returns whether the command has succeeded.
+    /// Heals the fault when the command has ended or `FAULT_TIME` has passed. Returns whether the command succeeded.
     async fn heal_after(&mut self, command: Option<Running>) -> Result<bool> {
         let mut succeeds = std::pin::pin!(async {
             let Some(command) = command else {

@@ -100,7 +100,7 @@ impl Pair {
         Ok(PathBuf::from(&spec.disks.first().context("the VM has no disk")?.path))
     }
 
-    /// Waits until the other site has the first disk of a guest that writes nothing but its journal.
+    /// Waits until the replica matches the VM's first disk. The guest must be writing only its journal.
     pub async fn is_replicated(&self, owner: usize, vm: &str) -> Result<()> {
         let expected = fs::read(self.disk(owner, vm).await?)?;
         self.caught_up(1 - owner, vm).await?;
@@ -131,7 +131,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Waits until a guest runs at this site alone, and checks its memory and the journal that it continues.
+    /// Waits until a guest runs only at this site, and checks that its memory is intact and its journal has no gaps.
     pub async fn runs_at(&self, site: usize, subject: &Subject) -> Result<()> {
         let Subject { name, watch, .. } = subject;
         self.cluster(site).admin().settled(name, &["running"], SOON).await?;
@@ -144,9 +144,9 @@ impl Pair {
         .await?;
         watch.verifies_again(SOON).await?;
         let is_record = |line: &Line| matches!(line, Line::Journal(_));
-        let heard = watch.await_line_since(watch.mark(), "a new record", SOON, is_record).await?;
+        let record = watch.await_line_since(watch.mark(), "a new record", SOON, is_record).await?;
         let journal = Journal::scan(&self.disk(site, name).await?)?;
-        let is_whole = matches!(heard.line, Line::Journal(newest) if journal.lost(newest) == 0);
+        let is_whole = matches!(record.line, Line::Journal(newest) if journal.lost(newest) == 0);
         ensure!(is_whole, "broken promise: the journal lacks the records {:?}", journal.holes);
         subject.noticed_nothing()
     }
@@ -163,7 +163,8 @@ impl Pair {
         east.ensure_running()
     }
 
-    /// Starts isolated copies, and returns the test's name and their first disks once they have read their journals.
+    /// Starts a test failover. Returns the test's name and each copy's first disk, once the copies have read their
+    /// journals.
     pub async fn test(&self, site: usize, arguments: &str) -> Result<(String, Vec<Vec<u8>>)> {
         self.sites[site].bell(&format!("dr test {arguments} --keep 1h")).await?;
         let test = self.tests(site).await?.pop().context("no test is listed")?;
@@ -186,7 +187,7 @@ impl Pair {
         Ok(self.cluster(site).admin().ask_over(list).await?.tests)
     }
 
-    /// Waits until no test is left at a site.
+    /// Waits until no test failover is left at a site.
     pub async fn tests_end(&self, site: usize) -> Result<()> {
         let are_gone = async || Ok(self.tests(site).await?.is_empty().then_some(()));
         wait_for("the tests to be removed", SOON, are_gone).await
@@ -215,7 +216,7 @@ pub fn append_random(path: &Path, bytes: u64) -> Result<()> {
     buffered.flush().with_context(|| format!("write {}", path.display()))
 }
 
-/// Whether a disk has the data of an earlier one, and a whole journal that is at least as long.
+/// Whether `disk` has the same data as `earlier`, and a journal without gaps that is at least as long.
 pub fn continues(disk: &[u8], earlier: &[u8]) -> bool {
     disk.get(JOURNAL_BYTES..) == earlier.get(JOURNAL_BYTES..)
         && Journal::of(disk).lost(Journal::of(earlier).last) == 0

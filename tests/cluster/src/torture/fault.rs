@@ -20,7 +20,7 @@ pub enum Fault {
     Stop(Victim),
     /// The storage has no free space.
     Full,
-    /// The writer dies, and the end of its file is lost.
+    /// The process that writes the state file dies, and the end of the file is lost.
     TornTail,
     /// The directory of state files is missing, as when a mount disappears.
     DirectoryGone,
@@ -167,7 +167,7 @@ fn fill(storage: &Path) -> Result<PathBuf> {
     }
 }
 
-/// Cuts a third off every unsealed state file, whose writer is dead.
+/// Truncates every unsealed state file by a third. The process that wrote it must be dead.
 fn tear(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -179,7 +179,7 @@ fn tear(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The second header slot is written by the seal alone (docs/reference/formats.md).
+/// Whether a state file is sealed. Only sealing writes the second header slot (docs/reference/formats.md).
 fn is_sealed(file: &File) -> Result<bool> {
     use std::os::unix::fs::FileExt;
     let mut magic = [0; 8];

@@ -34,7 +34,7 @@ pub enum IoMode {
     Stalls,
 }
 
-/// The directory is in place until this is dropped.
+/// A mounted directory whose I/O can be made to fail. It stays mounted until this is dropped.
 #[derive(Debug)]
 pub struct FaultyDir {
     manner: Arc<Switch>,
@@ -48,7 +48,8 @@ struct Switch {
 }
 
 impl FaultyDir {
-    /// Whether this process may mount one and the kernel supports FUSE. The device can exist without that support.
+    /// Whether this process may mount a FUSE file system and the kernel supports FUSE. `/dev/fuse` can exist without
+    /// that support.
     pub fn can_mount() -> bool {
         let device = OpenOptions::new().read(true).write(true).open("/dev/fuse");
         rustix::process::geteuid().is_root() && device.is_ok()

@@ -1,4 +1,5 @@
-//! Migrates a VM on both paths and saves it for a given time, injecting faults at random moments of each step.
+//! Migrates a VM (through the storage and over the network) and saves it, repeatedly for a given time, injecting faults
+//! at random moments of each step.
 //!
 //! ```text
 //!   start a migration or a save ── into one step ───> fault ── a random delay ──> heal
@@ -38,15 +39,15 @@ use crate::{Cluster, Guest, Options, StorageKind, Watch};
 const VM: &str = "tortured";
 const MEMORY_MIB: u64 = 32;
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
-/// A state file is deleted once its last page is loaded.
+/// The timeout for the deletion of a state file, which happens once its last page is loaded.
 const REMOVED: Duration = Duration::from_secs(10);
 /// Space for two copies of the memory, and for the pages that are rewritten meanwhile.
 const STORAGE_MIB: u64 = 768;
 
 /// A cluster with one busy VM.
 struct Torture {
-    /// This field is dropped first, so that nothing stalls while the cluster shuts down. `None` if it cannot be
-    /// mounted.
+    /// The FUSE directory for state files, or `None` if it cannot be mounted. This field is dropped first, so that
+    /// nothing stalls while the cluster shuts down.
     files: Option<FaultyDir>,
     cluster: Cluster,
     guest: Guest,
@@ -98,7 +99,7 @@ impl Torture {
         Ok(format!("{} {}", task.outcome, task.error))
     }
 
-    /// Returns the task's ID, and the fault to heal.
+    /// Starts the round's task and injects its fault. Returns the task's ID, and the fault to heal.
     async fn begin_and_strike(&mut self, round: &Round) -> Result<(u64, InjectedFault)> {
         let home = self.cluster.home_of(VM).await?;
         let to = self.cluster.other_than(&[home])?;

@@ -17,24 +17,24 @@ pub enum Verb {
     Save,
 }
 
-/// The holder of the memory with which the guest continues.
+/// The location of the guest's current memory during a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum MemoryHolder {
     Source,
     File,
-    /// The source has it, and sends it to the destination.
+    /// The source has the memory, and is sending it to the destination.
     Both,
     Destination,
 }
 
-/// A step of a task, by the failpoint at which the leader begins it.
+/// A step of a task, identified by the failpoint at which the leader begins it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Step {
     pub verb: Verb,
     pub point: &'static str,
     /// The holder of the memory when the step begins.
     keeper: MemoryHolder,
-    /// About how long it takes with the torture's VM.
+    /// The step's approximate duration with this test's VM.
     lasts_ms: u64,
 }
 
@@ -46,10 +46,10 @@ const STEPS: [Step; 14] = [
     step(Verb::Migrate, "task.migrate.prepare.before", MemoryHolder::Source, 60),
     step(Verb::Migrate, "task.migrate.pre-copy.before", MemoryHolder::Source, 250),
     step(Verb::Migrate, "task.migrate.seal.before", MemoryHolder::Source, 20),
-    // The commit of seal and claim, and the load beside it.
+    // This step covers the commit of the seal and the claim, and the load that runs concurrently.
     step(Verb::Migrate, "task.migrate.seal.after", MemoryHolder::File, 10),
     step(Verb::Migrate, "task.migrate.activate.before", MemoryHolder::File, 10),
-    // The last commit, the rest of the memory, and the removal of the file.
+    // This step covers the last commit, the loading of the remaining memory, and the removal of the file.
     step(Verb::Migrate, "task.migrate.activate.after", MemoryHolder::Destination, 50),
     step(Verb::Direct, "task.migrate.pre-copy.before", MemoryHolder::Source, 250),
     step(Verb::Direct, "task.migrate.seal.before", MemoryHolder::Source, 20),
@@ -59,7 +59,7 @@ const STEPS: [Step; 14] = [
     step(Verb::Direct, "task.migrate.activate.after", MemoryHolder::Destination, 50),
     step(Verb::Save, "task.save.pre-copy.before", MemoryHolder::Source, 250),
     step(Verb::Save, "task.save.seal.before", MemoryHolder::Source, 20),
-    // The commit of the seal, and the release of the source.
+    // This step covers the commit of the seal, and the release of the source.
     step(Verb::Save, "task.save.seal.after", MemoryHolder::File, 20),
 ];
 
@@ -81,7 +81,7 @@ impl Round {
             Fault::Kill(Victim::SourceVmm) | Fault::TornTail => {
                 matches!(self.step.keeper, MemoryHolder::Source | MemoryHolder::Both)
             }
-            // A migration that is not held may already have finished.
+            // If the leader is not held at the failpoint, the migration may finish before the fault.
             Fault::Kill(Victim::DestinationVmm) => {
                 self.step.keeper == MemoryHolder::Destination || self.after.is_some()
             }
@@ -111,7 +111,7 @@ impl fmt::Display for Round {
 pub struct Plan {
     rng: Rng,
     all: Vec<(Step, Fault)>,
-    /// Those that this pass has not tried yet.
+    /// The combinations that this pass has not tried yet.
     left: Vec<(Step, Fault)>,
     drawn: usize,
 }

@@ -1,4 +1,4 @@
-//! The users and groups are in `example.ldif`.
+//! Logins through LDAP. The users and groups are in `example.ldif`.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ use super::{
 const PASSWORD: &str = "ldap-password";
 const STARTTLS_PORT: u16 = 1389;
 const TLS_PORT: u16 = 1636;
-/// Nothing listens there.
+/// A port on which nothing listens.
 const CLOSED_PORT: u16 = 1637;
 
 pub async fn check(cluster: &Cluster) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The provider is `web/tests/oidc-provider.mjs`.
+//! Logins through OpenID Connect. The provider is `web/tests/oidc-provider.mjs`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -46,7 +46,7 @@ pub async fn check(cluster: &mut Cluster) -> Result<()> {
         }
         mixed
     };
-    // The last one is a stolen code in the thief's own login, which PKCE stops.
+    // The last combination uses a stolen authorisation code in the thief's own login. PKCE rejects that.
     for mixed in [with(&["state"]), with(&["attempt"]), with(&["attempt", "state"])] {
         let reply = rest.post(FINISH, mixed).await?;
         ensure!(reply.status == 401, "{reply:?}");

@@ -1,4 +1,5 @@
-//! The e1000 without its tap. Frames are bounded, a refused frame changes nothing, and it works after a reset.
+//! Fuzzes the e1000 without its tap. Frame sizes must be bounded, a refused frame must change nothing, and the NIC must
+//! work after a reset.
 
 use bellwether_memory::GuestRam;
 use bellwether_types::Mac;
@@ -49,7 +50,7 @@ impl Rings {
         Self(small_ram())
     }
 
-    /// Returns whether a frame was sent or received.
+    /// Performs the input's steps on the chip. Returns whether a frame was sent or received.
     fn follow(&self, chip: &mut Chip, input: &mut Input<'_>) -> bool {
         let (memory, mut has_moved) = (self.0.memory(), false);
         for _ in 0..STEPS_MAX {

@@ -1,4 +1,4 @@
-//! The i8042. Its output always ends, and its keyboard works after a reset.
+//! Fuzzes the i8042 (PS/2) controller. Its output must always end, and its keyboard must work after a reset.
 
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::line::Line;
@@ -15,7 +15,7 @@ const KEY: u64 = 3;
 const MOVE: u64 = 4;
 const MIGRATE: u64 = 5;
 
-/// Both queues, and the most motion that the mouse accumulates.
+/// A bound on the controller's output: both queues, and the most motion that the mouse accumulates.
 const OUTPUT_BYTES_MAX: usize = 32 << 10;
 
 pub struct Controllers;

@@ -1,4 +1,5 @@
-//! The USB controller and the tablet, with any schedule. The tablet sends its descriptor after a reset.
+//! Fuzzes the USB controller and the tablet with arbitrary transfer schedules. After a reset, the tablet must still
+//! send its descriptor.
 
 use std::sync::Arc;
 
@@ -54,7 +55,7 @@ impl Schedules {
         Self(small_ram())
     }
 
-    /// Returns whether the guest's memory has a reply at the end, or the tablet took input.
+    /// Performs the input's steps. Returns whether the guest's memory has a reply at the end, or the tablet took input.
     fn follow(&self, uhci: &Uhci, input: &mut Input<'_>) -> bool {
         let (mut now_ns, mut has_pointed) = (0, false);
         for _ in 0..STEPS_MAX {

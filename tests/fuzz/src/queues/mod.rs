@@ -28,15 +28,15 @@ const CONFIGURE: u64 = 7;
 const STEP_KINDS: u64 = 8;
 
 const STEPS_MAX: usize = 48;
-/// More than the largest packet.
+/// The largest buffer. It is larger than the largest packet.
 const BUFFER_BYTES_MAX: usize = 70_000;
-/// More than a device takes in one pass.
+/// The most copies of one request. It is more than a device handles in one pass.
 const COPIES_MAX: usize = 80;
 
-/// A device, and its host's side.
+/// A device under test, and its backend on the host.
 pub trait Subject {
     type Device: VirtioDevice + SavedDevice;
-    /// The queues whose requests never wait for the host. The first one answers any request with 16 zeros.
+    /// The queues whose requests never wait for the host. The first of them must answer a request of 16 zero bytes.
     const PROMPT: &[usize];
     /// One queue for each of the device's threads.
     const DOORBELLS: &[usize] = &[0];
@@ -48,7 +48,7 @@ pub trait Subject {
     fn seeds(&self) -> Vec<Seed>;
     /// Performs an action on the host's side.
     fn act(&self, _action: u64, _bytes: &[u8]) {}
-    /// May complete a payload. Returns the driver's conduct if it sends this payload.
+    /// May fill in parts of a payload. Returns the conduct that sending this payload amounts to.
     fn prepare(&self, _queue: usize, _payload: &mut [u8]) -> Conduct {
         Conduct::Honest
     }
@@ -212,7 +212,7 @@ impl<S: Subject> Target for Queues<S> {
     }
 }
 
-/// False if the sections are refused.
+/// Restores a unit from its two saved sections. Returns false if they are refused.
 fn restore<D: VirtioDevice + SavedDevice>(
     unit: &Unit<D>,
     [transport, device]: &[Section; 2],
@@ -220,7 +220,7 @@ fn restore<D: VirtioDevice + SavedDevice>(
     let (Ok(transport), Ok(device)) = (decode::<VirtioPciV1>(transport), decode(device)) else {
         return false;
     };
-    // With fewer queues, the device would stay smaller for all later inputs.
+    // Skip this for a state with fewer queues, because the device would then keep fewer queues for all later inputs.
     if transport.queues.len() >= unit.device.queue_sizes().len() {
         unit.transport.make_way(&transport).unwrap();
     }

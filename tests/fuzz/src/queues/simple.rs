@@ -99,7 +99,7 @@ impl Subject for Balloons {
         }
     }
 
-    /// A driver that puts its own rings into the balloon finds them zeroed.
+    /// Putting the driver's own rings into the balloon counts as malformed, because the device then zeroes them.
     fn prepare(&self, queue: usize, payload: &mut [u8]) -> Conduct {
         let pages = payload.as_chunks().0.iter().take(1024);
         let mut addresses = pages.map(|page| u64::from(u32::from_le_bytes(*page)) << 12);

@@ -1,5 +1,5 @@
-//! The socket device, with clients on the host and a server on port 52. Its packets are well-formed, and carry only
-//! what those have sent.
+//! Fuzzes the vsock device, with clients on the host and a server on port 52. The device's packets must be well-formed,
+//! and carry only data that the clients or the server have sent.
 
 use std::cell::{Cell, RefCell};
 use std::io::{Read, Write};

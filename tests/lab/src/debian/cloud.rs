@@ -1,5 +1,5 @@
-//! The Debian guest that is built like a cloud image: its import, and logging in to it.
-//! What is inside it is in `tests/lab/hosts/debian/cloud/`.
+//! The Debian guest that is built like a cloud image: its import, and logging in to it. The guest's own files are in
+//! `tests/lab/hosts/debian/cloud/`.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -31,7 +31,7 @@ impl Variant {
         }
     }
 
-    /// The option of `lab up` that provides it.
+    /// The option of `lab up` that provides this variant's image.
     const fn option(self) -> &'static str {
         match self {
             Self::Workload => "--debian",

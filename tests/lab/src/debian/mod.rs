@@ -1,5 +1,5 @@
-//! A Debian guest in the lab's cluster: its image, its network, and its disk as the storage host sees it.
-//! What runs inside it is in `tests/lab/hosts/debian/workload/`.
+//! A Debian guest in the lab's cluster: its image, its network, and its disk as the storage host sees it. The guest's
+//! workload is in `tests/lab/hosts/debian/workload/`.
 
 pub mod cloud;
 mod image;
@@ -14,7 +14,7 @@ use crate::cluster::{any_well, bell_json, bell_within};
 use crate::lab::{Lab, STORAGE};
 
 const RECORDS: &str = "/var/lib/lab-records";
-/// Where `tests/linux/disk.sh` puts the partition.
+/// The offset of the partition in a disk that `tests/linux/disk.sh` makes.
 const PARTITION_OFFSET: &str = "1MiB";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);

@@ -21,7 +21,7 @@ use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Also in `tests/lab/hosts/debian/workload/usr/local/bin/lab-workload`.
+/// The peer's address. It must match the one in `tests/lab/hosts/debian/workload/usr/local/bin/lab-workload`.
 pub const ADDRESS: &str = "10.72.0.100:7000";
 pub const LOG_PATH: &str = "/run/lab-peer.log";
 
@@ -61,7 +61,7 @@ pub struct Log {
 #[derive(Default, Debug)]
 pub struct Connection {
     boot_id: String,
-    /// What the guest found in its file at this boot; complete if `is_ready`.
+    /// The records that the guest found in its file at this boot. The set is complete once `is_ready` is set.
     found: BTreeSet<String>,
     is_ready: bool,
     is_closed: bool,

@@ -11,8 +11,8 @@ use crate::cluster::{self, any_well, bell, bell_json};
 use crate::debian::cloud::{self, Login};
 
 const NETWORK: &str = "default";
-/// The replies that prove a session alive. The first may already have been in flight, but each further one answers a
-/// new request.
+/// The number of new replies that prove that an SSH session is alive. The first may already have been in flight, but
+/// each further one answers a new request.
 const ANSWERS_THAT_PROVE_A_SESSION: u64 = 5;
 
 /// The resources that a scenario has created, and must remove.
@@ -20,7 +20,7 @@ const ANSWERS_THAT_PROVE_A_SESSION: u64 = 5;
 pub(super) struct CloudState {
     has_network: bool,
     images: Vec<String>,
-    /// Oldest first.
+    /// The SSH logins, oldest first.
     logins: Vec<Login>,
 }
 

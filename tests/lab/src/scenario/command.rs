@@ -7,9 +7,9 @@ use bellwether_test_support::wait::retry_every;
 
 use super::Runner;
 
-/// Long because `bell vm create --image` copies a disk. It only catches a hung command.
+/// The timeout of a command. It is long because `bell vm create --image` copies a disk, and only catches a hang.
 const TIMEOUT: Duration = Duration::from_secs(900);
-/// Leaves the CPU of an emulated host to its guest between two attempts.
+/// The pause between two attempts, which leaves the CPU of an emulated host to its guest.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Clone, PartialEq, Eq, Debug)]

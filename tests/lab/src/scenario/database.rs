@@ -1,4 +1,4 @@
-//! The steps for a Debian guest that runs PostgreSQL. What is inside it is in `tests/lab/hosts/debian/database/`.
+//! The steps for a Debian guest that runs PostgreSQL. The guest's own files are in `tests/lab/hosts/debian/database/`.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::cluster::{self, STORAGE_PATH, any_well, bell_json, bell_within};
 use crate::debian::Variant;
 use crate::lab::STORAGE;
 
-/// Long because emulated CPUs do all the work. It only catches a hung step.
+/// The timeout of a step. It is long because emulated CPUs do all the work, and only catches a hang.
 const TIMEOUT: Duration = Duration::from_secs(1800);
-/// Where `tests/linux/disk.sh` puts the partition.
+/// The offset of the partition in a disk that `tests/linux/disk.sh` makes.
 const PARTITION_OFFSET: u64 = 1 << 20;
 
 impl Runner<'_> {

@@ -9,10 +9,11 @@ use super::run::{DiskCheck, OwnVm};
 use crate::cluster::retry;
 use crate::debian::{self, Disk, Variant, peer::Log};
 
-/// Long because firmware, GRUB, kernel and systemd run under nested emulation. It only catches a hung boot.
+/// The timeout of a boot. It is long because firmware, GRUB, kernel and systemd run under nested emulation, and only
+/// catches a hang.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The first new record may have been in flight already. The guest sends each further one only after the
-/// acknowledgement of the one before, so these prove that data flows in both directions.
+/// The number of new records that prove that data flows in both directions. The first may have been in flight already,
+/// but the guest sends each further one only after the previous one is acknowledged.
 const RECORDS_THAT_PROVE_A_CONNECTION: usize = 5;
 
 impl Runner<'_> {

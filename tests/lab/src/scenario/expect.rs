@@ -1,4 +1,4 @@
-//! What each expectation checks.
+//! The implementation of a scenario's expectations.
 
 use std::time::Duration;
 
@@ -127,11 +127,11 @@ impl Runner<'_> {
             Expectation::StorageTakes { node, takes } => {
                 let address = cluster::storage_address(&self.name(node)?);
                 until("the expected access to the NFS server", self.lab, &mut |lab| {
-                    let said = lab.exec(STORAGE, &[REVOKE, "-s", &address], "", COMMAND)?;
+                    let status = lab.exec(STORAGE, &[REVOKE, "-s", &address], "", COMMAND)?;
                     ensure!(
-                        (said.code == 0) == *takes,
+                        (status.code == 0) == *takes,
                         "the server reports: {}",
-                        said.stdout.trim()
+                        status.stdout.trim()
                     );
                     Ok(true)
                 })
@@ -187,8 +187,8 @@ impl Runner<'_> {
             Ok(fired.into_iter().find(|at| Some(*at) > since))
         })?;
         let Some(vm) = before else { return Ok(()) };
-        let heard = self.lab.watch.vm(&self.own(vm)?.id);
-        let elsewhere = heard.incarnations.iter().filter(|((name, _), _)| name != host);
+        let guest = self.lab.watch.vm(&self.own(vm)?.id);
+        let elsewhere = guest.incarnations.iter().filter(|((name, _), _)| name != host);
         let mut first =
             elsewhere.filter_map(|(_, it)| it.first_tick.filter(|at| Some(*at) > since));
         match first.find(|at| *at < fired) {

@@ -41,7 +41,7 @@ impl Step {
         }
     }
 
-    /// The step itself, or none if it is only for another storage.
+    /// The step to run on this storage, or `None` if the step is restricted to another storage.
     pub(super) fn on(&self, storage: Storage) -> Option<&Self> {
         match self {
             Self::Only { storage: only, step } => (*only == storage).then_some(&**step),
@@ -49,7 +49,7 @@ impl Step {
         }
     }
 
-    /// Steps that can cause a failover.
+    /// Whether this step can cause a failover.
     pub(super) fn is_outage(&self) -> bool {
         matches!(
             self,

@@ -8,12 +8,13 @@ use crate::debian::Variant;
 #[derive(PartialEq, Eq, Debug)]
 pub struct Needs {
     pub images: BTreeSet<Variant>,
-    /// `bell setup` creates the network `default`.
+    /// Whether `bell setup` is to create the network `default`.
     pub network: bool,
 }
 
 impl Needs {
-    /// A network loads the emulated hosts, so the cluster begins with one only if the first scenario asks for it.
+    /// Collects the requirements of these scenarios. A network puts load on the emulated hosts, so the cluster begins
+    /// with one only if the first scenario asks for it.
     pub fn of(scenarios: &[Scenario]) -> Self {
         let lines = scenarios.iter().flat_map(|scenario| &scenario.lines);
         let images = lines.filter_map(|line| match line.step {

@@ -26,7 +26,8 @@ pub struct Line {
     pub step: Step,
 }
 
-/// A host is a name, or the `$name` of an earlier `let`. An `Order` runs `bell vm VERB VM`.
+/// One step of a scenario. A host is given by its name, or by a `$name` from an earlier `let`. An `Order` runs
+/// `bell vm VERB VM`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     Only { storage: Storage, step: Box<Step> },
@@ -229,7 +230,7 @@ pub enum Expectation {
     Jailed {
         vm: String,
     },
-    /// A new VMM ran the guest in time, counted from the latest outage.
+    /// A new VMM ran the guest within the time limit, which counts from the latest step that can cause a failover.
     Restarted {
         vm: String,
     },
@@ -527,7 +528,7 @@ fn program(name: &str) -> Result<String> {
     }
 }
 
-/// `10 s`, `2 min`.
+/// Parses a duration such as `10 s` or `2 min`.
 fn time(words: &[&str]) -> Result<Duration> {
     let [number, unit] = words else { bail!("a time is a number and `s` or `min`") };
     let number: u64 = number.parse().context("a time begins with a number")?;
@@ -538,7 +539,7 @@ fn time(words: &[&str]) -> Result<Duration> {
     }
 }
 
-/// `+1h`, `-90s`, `+5min`.
+/// Parses a clock jump such as `+1h`, `-90s` or `+5min` into seconds.
 fn jump_s(text: &str) -> Result<i64> {
     let unit = text.trim_start_matches(['+', '-']).trim_start_matches(|c: char| c.is_ascii_digit());
     let factor = match unit {

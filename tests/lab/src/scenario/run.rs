@@ -165,7 +165,8 @@ impl<'a> Runner<'a> {
         let cleared = cluster::delete_vms(self.lab).and(self.clear_cloud());
         let cleared = cleared.and(cluster::remove_second_storage(self.lab));
         healed.and(measured).and(judged).and(cleared)?;
-        // Only now, because a fencer does not disarm a watchdog on which a VM depends.
+        // Turn the watchdogs off only after deleting the VMs, because a fencer does not disarm one on which a VM
+        // depends.
         let nodes = self.lab.nodes();
         nodes.iter().try_for_each(|node| cluster::set_watchdog(self.lab, node, WatchdogWay::Off))
     }
@@ -188,9 +189,9 @@ impl<'a> Runner<'a> {
         let timeline = self.lab.timeline.clone();
         let own = |task: &serde_json::Value| {
             let vm = self.vms.values().find(|own| task["vm_id"] == own.id.as_str())?;
-            let heard = self.lab.watch.vm(&vm.id);
+            let guest = self.lab.watch.vm(&vm.id);
             let fault = failover::cause(task, &self.outages, &timeline).unwrap_or(fault);
-            failover::measure(task, &events, &heard, fault, &timeline)
+            failover::measure(task, &events, &guest, fault, &timeline)
         };
         let found: Vec<Failover> = tasks.iter().filter_map(own).collect();
         found.iter().for_each(|failover| self.lab.note(&failover.to_string()));
@@ -208,15 +209,15 @@ impl<'a> Runner<'a> {
             }
             false => self.judge_journal(vm)?,
         };
-        let heard = self.lab.watch.vm(&self.vms[vm].id);
-        faults.extend(heard.fatal.iter().map(|line| format!("the guest printed {line}")));
+        let guest = self.lab.watch.vm(&self.vms[vm].id);
+        faults.extend(guest.fatal.iter().map(|line| format!("the guest printed {line}")));
         let report = VmReport {
             vm: vm.to_owned(),
-            longest_silence_s: heard.longest_silence.as_secs_f64(),
-            boots: heard.boots(),
+            longest_silence_s: guest.longest_silence.as_secs_f64(),
+            boots: guest.boots(),
             records,
             acknowledged,
-            io_errors: heard.io_errors,
+            io_errors: guest.io_errors,
             faults,
         };
         self.lab.note(&format!("disk check: {report:?}"));
@@ -266,7 +267,7 @@ impl Report {
 }
 
 impl Step {
-    /// Steps that break something; times are counted from the first one.
+    /// Whether this step injects a fault. Times in the report are counted from the first such step.
     fn is_fault(&self) -> bool {
         !matches!(
             self,

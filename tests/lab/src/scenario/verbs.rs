@@ -1,4 +1,4 @@
-//! What each step does.
+//! The implementation of a scenario's steps.
 
 use std::time::Duration;
 
@@ -17,10 +17,11 @@ use crate::releases;
 const SLOW_MIB_S: u32 = 2;
 const BALLAST: &str = "/export/ballast";
 
-/// The script on the storage host, installed as on a user's NFS server.
+/// The path of the lock revocation script on the storage host, where it is installed as on a user's NFS server.
 pub(super) const REVOKE: &str = "/usr/sbin/bellwether-nfs-revoke";
 
-/// Spares the jailers, and the `bellwether-vmm console` processes of the lab. Fails if there is no VMM.
+/// A script that kills a host's VMMs, but not the jailers or the lab's `bellwether-vmm console` processes. It fails if
+/// there is no VMM.
 const KILL_VMMS: &str = "
     vmms=
     for comm in $(grep -lsx bellwether-vmm /proc/[0-9]*/comm); do
@@ -76,7 +77,8 @@ impl Runner<'_> {
                 self.lab.exec_ok(&host, &["sh", "-c", &jump], COMMAND).map(drop)
             }
             Step::FillStorage => {
-                // Writing all of it would take too long on the larger storage that guest images need.
+                // Allocate most of the space without writing it, which would take too long on the larger storage for
+                // guest images.
                 let fill = format!(
                     "fallocate -l $(($(df -m --output=avail /export | tail -n 1) - 16))M {BALLAST}; \
                      dd if=/dev/zero bs=1M >>{BALLAST}; true"
@@ -181,7 +183,7 @@ impl Runner<'_> {
         }
     }
 
-    /// `all` means every node.
+    /// Resolves a word to host names. `all` means every node.
     pub(super) fn names(&self, word: &str) -> Result<Vec<String>> {
         match word {
             "all" => Ok(self.lab.nodes()),

@@ -49,14 +49,14 @@ enum Next {
     WriteClaim,
     Start,
     Run,
-    /// It has exited, or the server has dropped its locks and refuses its writes.
+    /// The runner has exited, or the server has dropped its locks and refuses its writes.
     Gone,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Runner {
     next: Next,
-    /// It opens the files as root, and takes whole-file locks.
+    /// Whether the runner opens the files as root, and takes whole-file locks.
     is_root: bool,
     /// The owner under which it opened each file.
     opened_as: [Option<u8>; 2],
@@ -77,7 +77,8 @@ struct State {
     claimed: usize,
     /// The last runner that has held both locks, which is the fence proof.
     proven: usize,
-    /// A runner may lose its claim and keep its disk. If it then dies, only the server's lease frees the disk.
+    /// Whether the runners have raced, so that one may lose its claim but keep its disk lock. If that runner dies, only
+    /// the server's lease frees the disk, so the model does not require recovery.
     has_raced: bool,
 }
 
@@ -109,9 +110,9 @@ impl State {
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Step(usize),
-    /// The runner does not use ownership, because of its release or its mount.
+    /// The runner does not use fencing by ownership, because its software release or its mount does not support that.
     PrepareAsRoot(usize),
-    /// It exits, hands over or is evicted, or its lease at the server expires.
+    /// The runner exits, hands over or is evicted, or its lease at the server expires.
     Leave(usize),
     DelayedChown(usize),
 }
@@ -231,7 +232,8 @@ impl System for Files {
         (0..state.proven).any(writes).then_some(ONE_WRITER)
     }
 
-    /// The first runner stays frozen with its locks, and the second may have died while it changed owners.
+    /// Recovery may rely only on the last runner's steps: the first runner stays frozen with its locks, and the second
+    /// may have died while it changed owners.
     fn helps(&self, action: Action) -> bool {
         matches!(action, Action::Step(LAST))
     }

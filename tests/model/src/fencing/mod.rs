@@ -10,5 +10,5 @@ pub mod promise;
 pub const ONE_WRITER: &str = "one writer";
 /// The old guest is paused when the leader commits its successor.
 pub const ONE_GUEST: &str = "one guest";
-/// No node decides to shut out a runner that writes its claim whenever the storage answers.
+/// No node decides to shut out a runner that keeps writing its claim whenever the storage is reachable.
 pub const WRITER_STAYS: &str = "a writing holder stays";

@@ -16,11 +16,11 @@ const TICK_MS: u64 = 10_000;
 const LEASE_MS: u64 = 30_000;
 const PAUSE_MS: u32 = 20_000;
 const NS_PER_MS: u64 = 1_000_000;
-/// A lease of this age counts as none, which keeps the promises finite.
+/// A lease of this age in ticks is treated as absent, which keeps the number of distinct promises finite.
 const LEASE_AGE_MAX: u64 = 6;
 /// The cap on ages in a state's key. No rule looks further back.
 const AGE_MAX: u64 = 9;
-/// Late enough that a timer which began at 0 has run out.
+/// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 20;
 
 /// A bug that is injected into the use of the rules.
@@ -53,7 +53,7 @@ enum Place {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Old {
-    /// It writes its claim in every tick in which the storage answers.
+    /// The runner writes its claim in every tick in which the storage answers.
     Healthy,
     Failing,
     ShutOut,
@@ -68,7 +68,8 @@ enum Fencer {
         read_tick: u64,
         is_written: bool,
     },
-    /// It changes the owner at any later time, whatever has happened since.
+    /// The fencer has decided to shut the runner out. It changes the owner at any later time, whatever has happened
+    /// since.
     Decided,
 }
 
@@ -285,7 +286,7 @@ impl System for Promised {
         }
     }
 
-    /// The runner stays silent, and must be replaced without its help.
+    /// Recovery may not rely on the runner: it stays silent, and must be replaced without its help.
     fn helps(&self, action: Action) -> bool {
         use Action::{Abandon, Elect, HandOver, Reinstate, Renew, Stall, Write};
         !matches!(action, Stall | Renew | Write | HandOver | Reinstate | Abandon | Elect)

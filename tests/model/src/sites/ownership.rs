@@ -116,7 +116,7 @@ impl Turn<'_> {
         Some(())
     }
 
-    /// A new leader knows of no switchover, and has not requested the other site's view.
+    /// Models a change of leader. The new leader knows of no switchover, and has not requested the other site's view.
     fn elect(&mut self, site: usize) -> Option<()> {
         self.world.sites[site].stage = Stage::None;
         for (to, message) in self.world.held.iter_mut().flatten() {
@@ -217,7 +217,7 @@ impl Turn<'_> {
         (view.generation > 0).then_some(Message::View { view, is_fresh: false })
     }
 
-    /// The replica's files never go back to an older point.
+    /// Receives a recovery point. The replica's files never go back to an older point.
     fn receive_point(&mut self, site: usize, point: Point) -> Option<Message> {
         let (Point { generation, attempt, has_memory, is_current }, own) =
             (point, self.facts(site));
@@ -265,7 +265,7 @@ impl Turn<'_> {
         self.elect(site)
     }
 
-    /// The operator accepts the loss of the data that this site lacks.
+    /// Fails over to this site. The operator accepts the loss of the data that the site lacks.
     fn fail_over(&mut self, site: usize) -> Option<()> {
         self.commit(site, Input::Failover)?;
         if self.is_newest(site) {

@@ -15,7 +15,7 @@ pub const ID: &str = "00000000-0000-0000-0000-000000000001";
 pub const VM: VmId = VmId::from_uuid(Uuid::from_u128(1));
 pub const NODE: NodeId = NodeId(1);
 
-/// Site 0 has the VM.
+/// The commands that set up one site. Only site 0 gets the VM.
 pub fn commands(site: usize) -> Vec<Change> {
     let (name, address) = (|| "n1".to_owned(), || "127.0.0.1".to_owned());
     let (hash, role, ports) = ([1; 32], MemberRole::Agent, <_>::default());

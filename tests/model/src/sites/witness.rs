@@ -13,9 +13,10 @@ use super::{ONE_RUNNER, cluster_id};
 
 const LEASE_TICKS: u64 = 3;
 const TICK_MS: u64 = EXPIRY_MS / LEASE_TICKS;
-/// One tick on the owner's clock, so that the guest stops at the last moment that the replica allows for.
+/// The time that fencing takes: one tick on the owner's clock, so that the guest stops at the last moment that the
+/// replica allows for.
 const FENCE_MS: u64 = TICK_MS * 8 / 9;
-/// Late enough that a timer which began at 0 has run out.
+/// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 10;
 
 /// A bug that is injected into the use of the rules.
@@ -280,7 +281,7 @@ impl System for Witnessed {
         both_run.then_some(ONE_RUNNER)
     }
 
-    /// The owner stays silent, and the replica has to take over.
+    /// Recovery may not rely on the owner: it stays silent, and the replica has to take over.
     fn helps(&self, action: Action) -> bool {
         use Action::{Ask, ElectAtReplica, ElectAtWitness, GiveUp};
         !matches!(action, Ask(_) | GiveUp | ElectAtReplica | ElectAtWitness)

@@ -104,7 +104,7 @@ impl Qemu {
         })
     }
 
-    /// What QEMU has written to its standard error.
+    /// Returns the contents of QEMU's standard error so far.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default().trim().to_owned()
     }

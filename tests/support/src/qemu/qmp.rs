@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The longest silence before a reply or an event.
+/// The timeout for a reply or an event.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Events that nobody has asked for; the oldest are dropped.
+/// The maximum number of unread events that are queued. The oldest are dropped.
 const EVENTS_MAX: usize = 1024;
 
 pub struct Qmp {

@@ -8,13 +8,14 @@ use bellwether_cluster_tests::torture::Rng;
 use crate::driver::Soak;
 use crate::model::Vm;
 
-/// Few names, so that they are soon reused.
+/// There are only a few names, so that they are soon reused.
 const VM_NAMES: [&str; 7] = ["app", "ci", "db", "dns", "log", "mail", "web"];
 const DISK_NAMES: [&str; 5] = ["archive", "data", "home", "spool", "swap"];
-/// Few VMs, so that each one combines many features.
+/// The limit is low, so that each VM combines many features.
 const VMS_MAX: usize = 5;
 
-/// Ends an operation that has nothing to work on, or that was refused with good reason. It is no failure.
+/// The error that ends an operation that has nothing to work on, or that was refused with good reason. It does not
+/// count as a failure.
 #[derive(Debug)]
 pub struct NothingDone;
 
@@ -26,7 +27,7 @@ impl fmt::Display for NothingDone {
 
 impl std::error::Error for NothingDone {}
 
-/// Ends the operation unless it applies.
+/// Ends the operation with [`NothingDone`] unless `applies` is true.
 pub fn require(applies: bool) -> Result<()> {
     if applies { Ok(()) } else { Err(NothingDone.into()) }
 }
@@ -73,7 +74,7 @@ impl Choose for Rng {
 }
 
 impl Soak {
-    /// Chooses a VM, most often that of the last operation.
+    /// Chooses a VM for which `fits` is true, and favours the VM of the previous operation.
     pub fn vm(&mut self, fits: impl Fn(&Vm) -> bool) -> Result<Vm> {
         let weight = |vm: &&Vm| if self.focus == Some(vm.key) { 6 } else { 1 };
         let vm = self.rng.weighted(self.model.vms.iter().filter(|vm| fits(vm)), weight)?.clone();
@@ -91,7 +92,7 @@ impl Soak {
         self.rng.one_of(VM_NAMES.into_iter().filter(is_free)).map(String::from)
     }
 
-    /// The name for another VM, unless the limit is reached.
+    /// Chooses a name for a new VM. Ends the operation if there are already `VMS_MAX` VMs.
     pub fn new_vm_name(&mut self) -> Result<String> {
         require(self.model.vms.len() < VMS_MAX)?;
         self.free_name()

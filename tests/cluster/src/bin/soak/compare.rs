@@ -14,10 +14,11 @@ pub const VM_LISTS: &[&str] = &["vm list", "disk list"];
 pub const REPLICATION_LISTS: &[&str] = &["replication status", "dr plan list"];
 pub const OTHER_LISTS: &[&str] =
     &["task list", "image list", "backup list", "backup status", "backup policy list"];
-/// On a busy machine a replication falls behind. One that never catches up fails the next failover or test.
+/// The replication states that count as healthy. `behind` is included because it occurs on a busy machine; a
+/// replication that never catches up fails the next failover or test failover.
 const STEADY_STATES: [&str; 3] = ["replicating", "behind", "receiving"];
 
-/// One site's output, by command.
+/// The output of the list commands at one site, keyed by command.
 pub struct Listing {
     pub site: usize,
     pub lists: BTreeMap<&'static str, Value>,
@@ -82,7 +83,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Returns the paths of the VMs' disks.
+    /// Compares the site's VMs with the model, and returns the paths of their disks.
     fn compare_vms(&self, model: &mut Model) -> Result<BTreeSet<&str>> {
         let mut listed = Vec::from_iter(self.list("vm list"));
         let (mut attached, site) = (BTreeSet::new(), &mut model.sites[self.site]);
@@ -224,7 +225,7 @@ impl Listing {
         let members = |keys: &BTreeSet<Key>| -> BTreeSet<String> {
             keys.iter().filter_map(|key| Some(model.find(*key)?.name.clone())).collect()
         };
-        // At a site that has the standby of a renamed VM, either name means that VM.
+        // The plan may use the name of a renamed VM's standby, so map that name to the VM's current name.
         let present = |name: String| {
             let vm = model.vms.iter().find(|vm| vm.standby() == Some(name.as_str()));
             vm.map_or(name, |vm| vm.name.clone())
@@ -275,7 +276,7 @@ fn compare_nics(nics: &mut [Nic], vm: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Each site keeps the checkpoints that were taken there.
+/// Compares a VM's listed checkpoints with the model. A site lists only the checkpoints that were taken there.
 pub fn compare_checkpoints(vm: &Vm, site: usize, found: &Value) -> Result<()> {
     let listed = items(&found["checkpoints"]).iter();
     let listed = BTreeSet::from_iter(listed.map(|it| (text(&it["name"]), text(&it["state"]))));

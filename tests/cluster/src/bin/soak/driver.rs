@@ -19,12 +19,13 @@ pub const SITE_NAMES: [&str; 2] = ["east", "west"];
 pub const INVALID_COMMAND_LINE: i32 = 2;
 const EVENTS_SHOWN: usize = 20;
 
-/// How much is compared with the model. Every list costs a run of `bell`.
+/// The part of the clusters' state that is compared with the model. Scopes save time, because each list needs a run of
+/// `bell`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
     /// The VMs and disks of one site.
     Vms,
-    /// Also its tasks, images and backups.
+    /// The VMs, disks, tasks, images and backups of one site.
     Site,
     /// The VMs, disks, replications and plans of both sites.
     Replicas,
@@ -53,7 +54,7 @@ pub struct Soak {
     pub rng: Rng,
     /// The VM of the last operation.
     pub focus: Option<Key>,
-    /// What the current operation can change.
+    /// The part of the state that the current operation can change.
     pub scope: Scope,
     /// Whether the sites have the network `lan`.
     pub has_bridge: bool,
@@ -69,7 +70,7 @@ pub struct Soak {
     pub started: Instant,
 }
 
-/// The arguments of a command. A `~` stands for a space within one.
+/// Splits a command line into arguments, and adds `-o json`. A `~` stands for a space within an argument.
 pub fn words(line: &str) -> Vec<String> {
     let line = format!("-o json {line}");
     line.split_whitespace().map(|word| word.replace('~', " ")).collect()
@@ -147,7 +148,7 @@ impl Soak {
         Ok(answer.code == 0)
     }
 
-    /// Repeats a command until it succeeds, and compares nothing.
+    /// Repeats a command until it succeeds, without comparing the result with the model.
     pub async fn command(&mut self, site: usize, line: &str) -> Result<Value> {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -164,7 +165,7 @@ impl Soak {
         }
     }
 
-    /// Lists the sites, once no work is under way there.
+    /// Runs the scope's list commands at its sites. Fails if any work is still under way there.
     async fn observe(&self, site: usize, scope: Scope) -> Result<Vec<Listing>> {
         let sites = if scope.has_both_sites() { vec![EAST, WEST] } else { vec![site] };
         let lines = scope.lists();
@@ -222,7 +223,7 @@ impl Soak {
 /// A command that takes longer than this is assumed to hang.
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The model with its unpredicted values filled in, if it matches.
+/// Compares the listings with the model. If they match, returns the model with its unpredicted values filled in.
 pub fn matched(model: &Model, listings: &[Listing]) -> Result<Model> {
     let mut model = model.clone();
     for listing in listings {

@@ -1,4 +1,4 @@
-//! Interrupts commands.
+//! The faults that interrupt a running command.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::compare::{items, text};
 use crate::driver::{SITE_NAMES, Soak, words};
 
 const ONE_COMMAND_IN: u64 = 6;
-/// Most commands finish sooner. A command that finishes before its fault is not interrupted.
+/// The range of the delay from a command's start to its fault. Most commands finish before the maximum, and a command
+/// that finishes before its fault is not interrupted.
 const DELAY_MS_MAX: u64 = 400;
 const DELAY_MS_MIN: u64 = 30;
 
@@ -42,14 +43,15 @@ impl Fault {
         (soak.rng.one_in(ONE_COMMAND_IN) && soak.may_interrupt).then_some(fault)
     }
 
-    /// Whether a task that has begun must still succeed.
+    /// Whether a task that has already begun must succeed despite this fault.
     pub fn spares_tasks(&self) -> bool {
         matches!(self.kind, Kind::KillClient | Kind::KillLeader)
     }
 }
 
 impl Soak {
-    /// Runs a command once, and repairs the fault. Also returns whether the fault came in time.
+    /// Runs a command once, injects the fault and heals it. Also returns whether the fault was injected before the
+    /// command ended.
     pub async fn run_with_fault(
         &mut self,
         site: usize,
@@ -75,7 +77,7 @@ impl Soak {
         }
         self.log(victim, &format!("# {kind:?}, {delay:?} into the next command"));
         match kind {
-            // This kills the process.
+            // Aborting the tokio task kills the `bell` process.
             Kind::KillClient => client.abort(),
             Kind::CancelWork => self.cancel_work(victim).await?,
             Kind::KillAgents => self.kill_agents(victim)?,
@@ -88,7 +90,7 @@ impl Soak {
         Ok((answer, true))
     }
 
-    /// Cancels the site's running work, which may already be too far along.
+    /// Tries to cancel the site's running tasks and backups. Some may be too far along to be cancelled.
     async fn cancel_work(&self, site: usize) -> Result<()> {
         let (tasks, backups) =
             tokio::try_join!(self.query(site, "task list"), self.query(site, "backup status"))?;

@@ -10,10 +10,10 @@ use crate::compare::agree;
 use crate::driver::{Scope, Soak};
 use crate::model::Vm;
 
-/// The guest writes only when it is told to, so the model knows its disks at every moment.
+/// The test guest's parameters. It writes only on command, so the model knows its disk contents at every moment.
 pub const CMDLINE: &str = "agent=1~tick_ms=20~tick_quiet_ms=60000~mem_mib=1~dirty_mib_s=1~\
                            verify_mib_s=1~journal_ms=0~journal_sectors=8";
-/// Rewrites one extent of 256 KiB, on any disk of less than 25 MiB.
+/// The guest command that rewrites one extent of 256 KiB, on any disk of less than 25 MiB.
 const WRITE_ONCE: &str = "change 1";
 
 impl Soak {
@@ -45,7 +45,8 @@ impl Soak {
         .await
     }
 
-    /// Checks that running guests answer, and have kept their memory or have booted, as the model says.
+    /// Checks that the chosen running guests answer, and that each has kept its memory or has rebooted, as the model
+    /// predicts.
     pub async fn check_guests(&mut self, is_chosen: impl Fn(&Vm) -> bool) -> Result<()> {
         for vm in self.model.vms.clone().iter().filter(|vm| vm.is_running() && is_chosen(vm)) {
             let writes = self.wait_for_writes(vm, 0).await?;

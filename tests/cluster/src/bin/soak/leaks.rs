@@ -16,10 +16,11 @@ use crate::model::Site;
 use crate::operations::replication;
 use crate::setup::{BASE_IMAGE, CD_IMAGE, STORAGES};
 
-/// How much a daemon may exceed the initial maximum of its kind. Connections and caches vary by less.
+/// How far a daemon's resource usage may exceed the highest usage of the same program at the start. Normal variation
+/// from connections and caches is smaller.
 const DESCRIPTORS_MORE_MAX: u64 = 32;
 const MEMORY_MORE_KIB_MAX: u64 = 128 << 10;
-/// These have files that belong to no VM.
+/// The directories whose files belong to no VM, and so are not leaks.
 const OWN_DIRECTORIES: [&str; 2] = ["configuration", "heartbeats"];
 /// The record of the last recovery from a lost quorum.
 const RECOVERY_FILE: &str = "claims/recovery.json";
@@ -95,7 +96,7 @@ fn files_of(cluster: &Cluster) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// A task can panic without ending its process.
+/// Checks the daemons' logs for panics, because a tokio task can panic without ending its process.
 fn check_logs(cluster: &Cluster) -> Result<()> {
     for log in cluster.nodes().iter().flat_map(|node| [node.log("controller"), node.log("agent")]) {
         let lines = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
@@ -125,7 +126,7 @@ pub async fn delete_everything(soak: &mut Soak) -> Result<()> {
     soak.verify(EAST, Scope::BothSites).await
 }
 
-/// The commands that empty a site that replicates nothing.
+/// The commands that delete everything at a site. The site must have no replications left.
 async fn deletions(soak: &Soak, site: usize) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for vm in soak.model.vms_at(site) {

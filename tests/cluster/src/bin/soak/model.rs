@@ -11,7 +11,7 @@ use crate::settings::{self, QUARANTINED, RESTART, Settings};
 pub const MIB: u64 = 1 << 20;
 pub const BLOCK_BYTES: usize = 4096;
 
-/// The model's own identity of a VM or a disk. Unlike an ID, it is the same in every run of a seed.
+/// The model's own identifier of a VM or a disk. Unlike the cluster's ID, it is the same in every run of a seed.
 pub type Key = u32;
 
 #[derive(Clone, Default, Debug)]
@@ -25,12 +25,12 @@ pub struct Model {
 
 #[derive(Clone, Default, Debug)]
 pub struct Site {
-    /// The disks that no VM has.
+    /// The disks that are not attached to any VM.
     pub detached: Vec<Disk>,
     /// The names, by path, of the disks that VMs had when they left for the other site. Their contents do not matter.
     pub left_behind: BTreeMap<String, String>,
     pub images: BTreeMap<String, Contents>,
-    /// The oldest first.
+    /// The site's backups, oldest first.
     pub backups: Vec<Backup>,
     /// The VMs that the backup policy covers, if there is one.
     pub policy: Option<BTreeSet<Key>>,
@@ -57,13 +57,13 @@ pub struct Vm {
     /// The machine type is `pc-1`, which has a CD drive. The test guest accepts no hotplug there.
     pub is_pc: bool,
     pub settings: Settings,
-    /// Its hardware settings after the next stop.
+    /// The hardware settings that the VM will have after its next stop.
     pub next: Settings,
-    /// The writable ones. The guest writes to the first.
+    /// The VM's writable disks. The guest writes to the first.
     pub disks: Vec<Disk>,
     pub nics: Vec<Nic>,
-    /// How often the guest has written since it booted. The guest counts this itself, so it proves that its memory was
-    /// kept.
+    /// The number of the guest's writes since it booted. The guest keeps this count in memory, so a matching count
+    /// proves that its memory was preserved.
     pub writes: Option<u64>,
     pub checkpoints: Vec<Checkpoint>,
     pub replication: Option<Replication>,
@@ -77,7 +77,7 @@ pub struct Disk {
     pub path: Option<String>,
     pub contents: Contents,
     pub iops: u64,
-    /// Whether the disk came from a quarantined VM, and so quarantines the next VM that gets it.
+    /// Whether the disk came from a quarantined VM. Attaching such a disk quarantines the VM that receives it.
     pub is_quarantined: bool,
 }
 
@@ -91,27 +91,27 @@ pub struct Contents {
 #[derive(Clone, Default, Debug)]
 pub struct Nic {
     pub mac: Option<String>,
-    /// `network`, `link`, `mbit_s` and `firewall`.
+    /// The NIC's `network`, `link`, `mbit_s` and `firewall` settings.
     pub settings: Option<Value>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     pub name: String,
-    /// The VM at that time. The checkpoint stays at its site.
+    /// The VM as it was when the checkpoint was taken. The checkpoint stays at the site where it was taken.
     pub vm: Vm,
-    /// The VM has been at the other site since, and may have got other files there.
+    /// Whether the VM has been at the other site since the checkpoint. It may have got different disk files there.
     pub has_travelled: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Backup {
     pub id: Option<String>,
-    /// The VM at that time.
+    /// The VM as it was when the backup was taken.
     pub vm: Vm,
     /// The VM's present name, or the one under which it was deleted.
     pub last_name: String,
-    /// The VM has left the backup's site since, so that site may not know its last name.
+    /// Whether the VM has left the backup's site since the backup. If so, that site may not know the VM's latest name.
     pub has_travelled: bool,
 }
 
@@ -119,7 +119,7 @@ pub struct Backup {
 pub struct Replication {
     pub group: Option<String>,
     pub home: usize,
-    /// The name of the stopped VM that the other site has kept, if the VM has been there.
+    /// The name of the stopped copy that the other site keeps of this VM, if the VM has run there before.
     pub standby: Option<String>,
 }
 
@@ -141,7 +141,7 @@ impl Model {
         self.vms.iter().filter(move |vm| vm.site == site)
     }
 
-    /// Adds a VM, with an identity of its own.
+    /// Adds a VM, and gives it a new key.
     pub fn add(&mut self, mut vm: Vm) {
         vm.key = self.new_key();
         for disk in vm.disks.iter_mut().filter(|disk| disk.key == 0) {
@@ -154,7 +154,7 @@ impl Model {
         self.deleted.extend(self.vms.extract_if(.., |vm| vm.key == key));
     }
 
-    /// Gives a VM these disks, and keeps those that it loses as detached ones.
+    /// Replaces a VM's disks. The disks that it no longer has become detached disks.
     pub fn set_disks(&mut self, key: Key, disks: Vec<Disk>) {
         let keys = BTreeSet::from_iter(disks.iter().map(|disk| disk.key));
         let vm = self.vm(key);
@@ -249,7 +249,7 @@ impl Vm {
         self.is_running() || self.is_stopped()
     }
 
-    /// Whether disks and NICs are added and removed at once.
+    /// Whether adding or removing a disk or NIC takes effect immediately, and not only at the next stop.
     pub fn takes_devices(&self) -> bool {
         self.is_stopped() || (self.is_running() && !self.is_pc)
     }
@@ -258,12 +258,13 @@ impl Vm {
         self.settings.get(QUARANTINED) == Some(&json!(true))
     }
 
-    /// Agents that share a kernel cannot each manage networks, so they start no VM that needs a packet filter.
+    /// Whether the VM can be started here. Agents that share a kernel cannot each manage networks, so they start no VM
+    /// that needs a packet filter.
     pub fn can_run(&self) -> bool {
         !self.is_quarantined() && !self.nics.iter().any(Nic::has_rules)
     }
 
-    /// Whether it runs, or stays off, in the same way after the crash of any host.
+    /// Whether the VM returns to its current power state after any host crashes.
     pub fn recovers_from_crash(&self) -> bool {
         let restarts = self.settings.get(RESTART) == Some(&json!("restart"));
         self.power != Power::Paused && (restarts || !self.is_running())
@@ -281,7 +282,7 @@ impl Vm {
         self.replication.as_ref()?.standby.as_deref()
     }
 
-    /// The VM's name in the commands of disaster recovery.
+    /// The name by which disaster recovery commands refer to the VM: that of its consistency group, or else its own.
     pub fn replication_name(&self) -> &str {
         self.group().unwrap_or(&self.name)
     }

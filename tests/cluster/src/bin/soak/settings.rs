@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// Values by their JSON pointer in `bell vm show`. One that is missing is not predicted, and is taken from the cluster.
+/// A VM's settings, keyed by their JSON pointer in `bell vm show`. A missing setting is not predicted, and is taken
+/// from the cluster.
 pub type Settings = BTreeMap<&'static str, Value>;
 
 pub const MEMORY: &str = "/spec/memory_mib";
@@ -18,7 +19,7 @@ pub const PRE_COPY: &str = "/rules/pre_copy";
 pub const CDROM: &str = "/cdrom_image";
 pub const QUARANTINED: &str = "/quarantined";
 pub const QUARANTINE_ALLOW: &str = "/quarantine_allow";
-/// The copy of a test failover has the defaults of these.
+/// The settings that a test failover's copy does not inherit. The copy has their default values.
 pub const PRODUCTION_ONLY: [&str; 7] = [
     "/spec/priority",
     "/tags/tier",
@@ -33,7 +34,7 @@ pub struct Setting {
     pub pointer: &'static str,
     /// Whether a change takes effect only after the next stop.
     pub is_hardware: bool,
-    /// The options of `bell vm set`, each with the JSON that it leads to. A new VM has the first.
+    /// The options of `bell vm set` for this setting, each with the resulting JSON value. The first is the default.
     pub choices: &'static [(&'static str, &'static str)],
 }
 
@@ -91,7 +92,7 @@ pub const SETTINGS: &[Setting] = &[
         AFFINITY,
         &[("--affinity none", "{}"), ("--affinity near:soft", r#"{"near":"soft"}"#)],
     ),
-    // These have commands of their own.
+    // The following settings are changed by their own commands, so only their defaults are listed.
     immediate(CDROM, &[("", r#""""#)]),
     immediate(QUARANTINED, &[("", "false")]),
     immediate(QUARANTINE_ALLOW, &[("", "[]")]),

@@ -25,14 +25,15 @@ pub const CD_IMAGE: &str = "cd";
 /// The file with a site's recovery key.
 pub const RECOVERY_KEY: &str = "recovery.key";
 
-/// Set in the second execution of this program, to whether it has a bridge.
+/// The environment variable that marks the re-executed program. Its value says whether the bridge exists.
 const INSIDE: &str = "BELLWETHER_SOAK_HAS_BRIDGE";
-/// Agents look for a bridge in /sys, of which only the network part is replaced: the jail needs the cgroups.
+/// The script that sets up the network namespace. Agents look for the bridge in /sys. Only the network part of /sys is
+/// replaced, because the jail needs the cgroups.
 const OWN_NETWORK: &str = "PATH=$PATH:/usr/sbin; mount -t sysfs none /mnt; \
     mount --bind /mnt/class/net /sys/class/net; \
     mount --bind /mnt/devices/virtual/net /sys/devices/virtual/net; umount /mnt; \
     ip link set lo up; ip link add br0 up type bridge; exec \"$@\"";
-/// Where the first volume descriptor of an ISO 9660 file system is.
+/// The offset of the first volume descriptor in an ISO 9660 file system.
 const ISO_DESCRIPTOR_AT: usize = 32 << 10;
 
 /// Re-executes this program with the programs' directory in its environment, and if permitted in a network namespace
@@ -56,7 +57,8 @@ pub fn enter_own_network(programs: Option<&Path>) -> Result<bool> {
 }
 
 impl Soak {
-    /// East has three hosts. West has one, so that the loss of its leader is that of the whole control plane.
+    /// Starts both sites. East has three hosts. West has one, so that losing its leader means losing its whole control
+    /// plane.
     pub async fn start(cli: &Cli, has_bridge: bool) -> Result<Self> {
         let options = |nodes| Options { manage_networks: false, ..Options::patient(nodes) };
         let mut soak = Self {
@@ -105,7 +107,7 @@ impl Soak {
         Ok(())
     }
 
-    /// The first block is the guest's journal, which stays empty.
+    /// Returns random disk contents. The first block is the guest's journal, which stays empty.
     pub fn random_disk(&mut self) -> Vec<u8> {
         let mut data = vec![0; BLOCK_BYTES];
         while data.len() < MIB as usize {
@@ -121,7 +123,7 @@ impl Soak {
         Ok(path.display().to_string())
     }
 
-    /// An empty directory, in place of an earlier one of that name.
+    /// Creates an empty directory, replacing any existing one of that name.
     pub fn new_directory(&self, site: usize, name: &str) -> Result<PathBuf> {
         let path = self.file(site, name);
         if path.exists() {

@@ -19,7 +19,7 @@ use crate::driver::{INVALID_COMMAND_LINE, Scope, Soak, matched};
 use crate::faults::Fault;
 use crate::model::{Model, Vm};
 
-/// The exit codes that say that nothing was done.
+/// The exit codes with which `bell` reports that it refused a command and changed nothing.
 const REFUSALS: [i32; 3] = [1, 3, 4];
 
 #[must_use]
@@ -66,7 +66,8 @@ impl Step<'_> {
         self.changes(|model| effect(model.vm(vm.key))).await
     }
 
-    /// For a command whose work is one task.
+    /// Runs the command with `--detach`, waits for its task, and checks the effect. The command's work must be one
+    /// task.
     pub async fn changes_when_detached(self, effect: impl FnOnce(&mut Model)) -> Result<()> {
         let Self { soak, site, line, .. } = self;
         soak.detach_and_wait(site, &line).await?;
@@ -104,7 +105,7 @@ impl Step<'_> {
 }
 
 impl Soak {
-    /// An interrupted upload ends only when its command is repeated.
+    /// Whether the site has an unfinished upload. An interrupted upload ends only when its command is repeated.
     async fn has_upload(&self, site: usize) -> Result<bool> {
         Ok(items(&self.query(site, "task list").await?)
             .iter()

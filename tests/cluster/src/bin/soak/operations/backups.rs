@@ -38,12 +38,12 @@ pub fn backup(soak: &mut Soak, fits: impl Fn(&Model, &Backup) -> bool) -> Result
     soak.rng.weighted(all.filter(|it| fits(&soak.model, it)), weight).cloned()
 }
 
-/// The VM of a backup, if it is at the backup's site.
+/// The VM from which a backup was taken, if that VM exists and is at the backup's site.
 pub fn local_vm<'a>(model: &'a Model, backup: &Backup) -> Option<&'a Vm> {
     model.find(backup.vm.key).filter(|vm| vm.site == backup.vm.site)
 }
 
-/// The VM's name if that can mean no other VM, or else its ID.
+/// Chooses how a command refers to a backup's VM: by name or by ID, but always by ID if the name could be ambiguous.
 fn name_or_id(soak: &mut Soak, backup: &Backup) -> String {
     let (model, name) = (&soak.model, &backup.last_name);
     let mut others =
@@ -93,7 +93,7 @@ async fn list(soak: &mut Soak) -> Result<()> {
     let shown = soak.command(site, &format!("backup show {}", backup.id())).await?;
     same("the VM of the backup", backup.vm.id.as_deref(), shown["vm_id"].as_str())?;
     let own = soak.model.sites[site].backups.iter().filter(|it| it.vm.key == backup.vm.key);
-    // A name also finds the backups of deleted VMs that had it.
+    // Listing by name also shows the backups of deleted VMs that had the same name, so filter those out.
     let is_namesake = |it: &&Value| it["vm_exists"] == false && it["vm_id"] != shown["vm_id"];
     let found = items(&listed).iter().filter(|it| !is_namesake(it)).map(|it| text(&it["id"]));
     same("the listed backups", Vec::from_iter(own.map(Backup::id)), found.collect())
@@ -128,7 +128,7 @@ async fn serve(soak: &mut Soak) -> Result<()> {
     same("the served disk", backup.vm.disks[0].contents, read(&copy.display().to_string())?)
 }
 
-/// At this rate limit, backing up the guest's latest writes takes minutes.
+/// Starts a backup and cancels it. The bandwidth limit makes the backup take minutes, so it cannot finish first.
 async fn cancel(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(Vm::is_running)?;
     soak.write(&vm).await?;
@@ -149,7 +149,7 @@ async fn verify(soak: &mut Soak) -> Result<()> {
     soak.step(site, "backup verify").changes_nothing().await
 }
 
-/// Retention counts the backups of each VM, whatever it was called.
+/// Prunes backups. Retention counts the backups of each VM together, even if the VM was renamed between them.
 async fn prune(soak: &mut Soak) -> Result<()> {
     let site = backup(soak, |_, _| true)?.vm.site;
     let (mut kept, mut seen) = (soak.model.sites[site].backups.clone(), BTreeSet::new());
@@ -166,7 +166,7 @@ async fn delete(soak: &mut Soak) -> Result<()> {
     soak.step(site, line).changes(|it| it.sites[site].backups.retain(|it| it.id != backup.id)).await
 }
 
-/// The policy runs on the next 29 February, so the model need not know the time.
+/// Sets a backup policy that is due only on a leap day, so that the model need not know the time.
 async fn set_policy(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|_| true)?;
     let line = format!("backup policy set nightly --schedule 0~0~29~2~* --vm {}", vm.name);
@@ -180,10 +180,10 @@ async fn delete_policy(soak: &mut Soak) -> Result<()> {
     step.changes(|model| model.sites[site].policy = None).await
 }
 
-/// The policy runs once, at the next full minute. It skips the VMs that have left for the other site.
+/// Makes the backup policy run once, at the next full minute. It skips the VMs that have moved to the other site.
 async fn run_policy(soak: &mut Soak) -> Result<()> {
     const SETUP_S: u64 = 10;
-    // The wait would take up much of a short run.
+    // Waiting for the next full minute would take up much of a short run, so this operation comes late.
     const OPERATIONS_BEFORE: u32 = 150;
     require(soak.performed >= OPERATIONS_BEFORE)?;
     let site = soak.vm(|_| true)?.site;

@@ -48,7 +48,7 @@ fn revert_command(vm: &Vm, checkpoint: &Checkpoint) -> String {
     format!("vm checkpoint restore {} {} --yes", vm.name, checkpoint.name)
 }
 
-/// The disks, the NICs and the hardware are reverted. Other settings stay.
+/// Reverts a VM to a checkpoint with memory. This reverts its disks, NICs and hardware, but not its other settings.
 async fn revert_with_memory(soak: &mut Soak) -> Result<()> {
     let (vm, checkpoint) = checkpoint(soak, |vm, then| then.is_running() && vm.can_run())?;
     let then = &checkpoint.vm;

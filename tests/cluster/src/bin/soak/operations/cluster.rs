@@ -24,7 +24,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("cluster shutdown and start", 1, shut_down_and_start),
 ];
 
-/// Nothing is broken between operations, so whatever is set up must be ready.
+/// Checks `bell protection`. No fault is active between operations, so every configured protection must be ready.
 async fn protection(soak: &mut Soak) -> Result<()> {
     let site = soak.vm(|_| true)?.site;
     soak.log(site, "bell protection");
@@ -114,7 +114,7 @@ async fn back_up(soak: &mut Soak) -> Result<()> {
 async fn rotate_ca(soak: &mut Soak) -> Result<()> {
     let site = soak.site();
     soak.command(site, "cluster rotate-ca --yes").await?;
-    // It is refused until the other site has a new certificate.
+    // Finishing the rotation is refused until the other site has a new certificate, and `command` retries.
     soak.command(site, "cluster rotate-ca --finish --yes").await?;
     soak.verify(site, Scope::BothSites).await
 }

@@ -45,7 +45,7 @@ fn new_detached(soak: &mut Soak) -> Result<(usize, String)> {
     Ok((site, soak.free_disk_name(site)?))
 }
 
-/// A detached disk that no checkpoint has.
+/// Chooses a detached disk that is not part of any checkpoint.
 fn unused(soak: &mut Soak, site: usize) -> Result<Disk> {
     let detached = soak.model.sites[site].detached.iter();
     soak.rng.one_of(detached.filter(|disk| !soak.model.is_in_checkpoint(disk))).cloned()

@@ -72,7 +72,7 @@ async fn replace_host(soak: &mut Soak) -> Result<()> {
     soak.verify(WEST, Scope::BothSites).await
 }
 
-/// The host then gets its old address back, because the link between the sites points to it.
+/// Changes a host's address, and then changes it back, because the link between the sites points to the old address.
 async fn change_address(soak: &mut Soak) -> Result<()> {
     require(soak.may_kill)?;
     let number = soak.rng.one_of(2..=3)?;
@@ -94,7 +94,7 @@ async fn change_address(soak: &mut Soak) -> Result<()> {
     recover(soak, EAST).await
 }
 
-/// West loses its only controller, and rebuilds it from a backup that has missed nothing.
+/// West loses its only controller, and restores it from an up-to-date backup of the cluster's configuration.
 async fn restore_controller(soak: &mut Soak) -> Result<()> {
     require(soak.may_kill)?;
     let backup = soak.new_directory(WEST, "controller-backup")?.join("west.bwconfig");
@@ -118,14 +118,14 @@ async fn restore_controller(soak: &mut Soak) -> Result<()> {
     recover(soak, WEST).await
 }
 
-/// West's default storage moves away, and then back to the directory that is checked for leaks.
+/// Moves West's default storage to another directory, and then back to the one that is checked for leaks.
 async fn move_storage(soak: &mut Soak) -> Result<()> {
     let is_off = |vm: &Vm| vm.is_stopped() && vm.checkpoints.iter().all(|it| it.vm.is_stopped());
     require(soak.model.vms_at(WEST).all(is_off) && !soak.model.vms.iter().any(Vm::is_replicated))?;
     let (home, away) = (soak.cluster(WEST).storage().to_owned(), soak.file(WEST, "moved"));
     for to in [&away, &home] {
         let line = format!("storage move default --to {}", to.display());
-        // An event during the copy makes it fail, and leaves the copy.
+        // The move fails and leaves its copy behind if an event occurs meanwhile, so empty the target and retry.
         let deadline = Instant::now() + soak.timeout;
         while !(empty(to).is_ok() && soak.attempt(WEST, &line).await?) {
             ensure!(Instant::now() < deadline, "`bell {line}` keeps failing");

@@ -1,6 +1,6 @@
 //! The table of operations. Each is a function that chooses its subjects, runs commands, and states their effects.
 
-/// An entry of a subject's table: its name, how often it is tried, its function, and what it needs.
+/// Builds an entry of a module's table of operations, from its name, weight, function and prerequisites.
 macro_rules! operation {
     ($name:literal, $weight:literal, $run:ident $(, $needs:expr)*) => {
         super::Operation {
@@ -65,7 +65,7 @@ pub struct Operation {
 
 #[derive(Clone, Copy, Debug)]
 enum Need {
-    /// A command of `bell` that an earlier release lacks.
+    /// The operation needs a `bell` command that an earlier release lacks.
     Command(&'static str),
     Program(&'static str),
     Bridge,

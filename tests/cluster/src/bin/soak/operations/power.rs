@@ -72,7 +72,7 @@ fn choose_reboot(soak: &mut Soak) -> Result<(Vm, String)> {
     Ok((vm, line))
 }
 
-/// A cancelled reboot can leave the VM off. Repeating it then starts the VM.
+/// Reboots a VM. A cancelled reboot can leave the VM off, and repeating the command then starts it.
 async fn reboot(soak: &mut Soak) -> Result<()> {
     let (vm, line) = choose_reboot(soak)?;
     soak.step(vm.site, line).changes_vm(&vm, Vm::reboot).await
@@ -120,7 +120,7 @@ async fn migrate(soak: &mut Soak) -> Result<()> {
     soak.check_guests(|it| it.key == vm.key).await
 }
 
-/// The migration is slowed down, but may still end first.
+/// Starts a migration and cancels it. The migration is rate-limited, but may still finish before the cancellation.
 async fn cancel_migration(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.site == EAST && vm.is_running())?;
     soak.command(EAST, "cluster set --pre-copy-mib-s 1").await?;

@@ -1,4 +1,4 @@
-//! Switchovers, failovers and tests, of one replication or of a plan.
+//! Switchovers, failovers and test failovers, of one replication or of a recovery plan.
 
 use anyhow::Result;
 
@@ -23,7 +23,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("dr plan run --test", 2, test_plan),
 ];
 
-/// The VMs of one replication. None is paused.
+/// Chooses a replication in which no VM is paused, and returns its VMs.
 fn group(soak: &mut Soak, fits: impl Fn(&Vm) -> bool) -> Result<Vec<Vm>> {
     let vm = soak.vm(|vm| vm.is_replicated() && fits(vm))?;
     let group = soak.model.group_of(&vm);
@@ -31,12 +31,12 @@ fn group(soak: &mut Soak, fits: impl Fn(&Vm) -> bool) -> Result<Vec<Vm>> {
     Ok(group)
 }
 
-/// The VMs of a plan, if they are all at the other site.
+/// Chooses a site's recovery plan, and returns its VMs. They must all be at the other site, and not paused.
 fn planned(soak: &mut Soak) -> Result<Vec<Vm>> {
     let site = soak.rng.one_of((0..2).filter(|site| soak.model.sites[*site].plan.is_some()))?;
     let keys = soak.model.sites[site].plan.iter().flatten();
     let vms = Vec::from_iter(keys.filter_map(|key| soak.model.find(*key).cloned()));
-    // A VM that has joined a group since comes with that group.
+    // If a VM has joined a consistency group since the plan was made, the whole group is recovered with it.
     let mut vms = Vec::from_iter(vms.iter().flat_map(|vm| soak.model.group_of(vm)));
     vms.sort_by_key(|vm| vm.key);
     vms.dedup_by_key(|vm| vm.key);
@@ -114,7 +114,7 @@ async fn fail_plan_over(soak: &mut Soak) -> Result<()> {
     cut_and_fail_over(soak, &vms, &format!("dr plan run {PLAN} --failover --yes"), |_| true).await
 }
 
-/// What a guest writes after the link was cut is lost. Everything before that arrives.
+/// Cuts the link between the sites, and fails the VMs over. Only the writes made after the cut are lost.
 async fn cut_and_fail_over(
     soak: &mut Soak,
     vms: &[Vm],
@@ -168,7 +168,8 @@ async fn test_plan(soak: &mut Soak) -> Result<()> {
     run_test(soak, &vms, &format!("dr plan run {PLAN} --test")).await
 }
 
-/// The copies have the originals' bytes, and are removed whatever was done with them.
+/// Runs a test failover. The test copies must have the originals' disk contents, and must be removed afterwards,
+/// whatever was done with them.
 async fn run_test(soak: &mut Soak, vms: &[Vm], line: &str) -> Result<()> {
     // A copy's NIC would need a managed network.
     require(vms.iter().all(|vm| vm.can_run() && vm.nics.is_empty()))?;

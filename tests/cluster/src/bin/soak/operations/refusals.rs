@@ -59,7 +59,8 @@ fn mistakes(model: &Model, vm: &Vm) -> Vec<String> {
     lines
 }
 
-/// The stopped VM that a site keeps for one that has left is a replica, and must stay as it is.
+/// Tries to change the stopped copy that a site keeps of a VM at the other site. It is a replica, so changes must be
+/// refused.
 async fn at_other_site(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.standby().is_some())?;
     let id = vm.id.as_deref().unwrap_or_default();

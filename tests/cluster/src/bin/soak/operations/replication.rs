@@ -30,7 +30,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("dr plan apply", 3, apply_plan),
 ];
 
-/// Waits until the replica has a point that was taken after this call.
+/// Waits until the replica has a recovery point that was taken after this call.
 pub async fn catch_up(soak: &Soak, vm: &Vm) -> Result<()> {
     let (started, line) = (Instant::now(), format!("replication status {}", vm.replication_name()));
     let has_point = async || {
@@ -71,7 +71,7 @@ async fn enable_group(soak: &mut Soak) -> Result<()> {
 }
 
 async fn add_to_group(soak: &mut Soak) -> Result<()> {
-    // Groups are too rare for a long run to rely on finding one.
+    // Consistency groups rarely arise by chance, so create one if this operation is overdue.
     if soak.performed >= OVERDUE_AFTER && soak.model.vms.iter().all(|vm| vm.group().is_none()) {
         enable_group(soak).await?;
     }
@@ -81,7 +81,7 @@ async fn add_to_group(soak: &mut Soak) -> Result<()> {
     catch_up(soak, &member).await
 }
 
-/// The first copy starts from a backup that may have other disks than the VM has by now.
+/// Enables a replication that is seeded from a backup. The VM's disks may have changed since that backup.
 async fn enable_with_seed(soak: &mut Soak) -> Result<()> {
     let backed_up =
         |model: &Model, it: &Backup| local_vm(model, it).is_some_and(|vm| !vm.is_replicated());
@@ -175,7 +175,8 @@ pub async fn disable_for(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.verify(vm.site, SCOPE).await
 }
 
-/// A standby outlives its replication if it has checkpoints.
+/// Deletes the stopped copy of a VM at the other site. Disabling the replication leaves that copy if it has
+/// checkpoints.
 async fn delete_standby(soak: &mut Soak, vm: &Vm) -> Result<()> {
     let (site, id) = (vm.other_site(), vm.id.as_deref().unwrap_or_default());
     let listed = soak.query(site, "vm list").await?;
@@ -187,7 +188,7 @@ async fn delete_standby(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.command(site, &format!("vm delete {id} --yes")).await.map(drop)
 }
 
-/// The plan has all VMs that the other site replicates to this one, each in a tier of its own.
+/// Applies a recovery plan with all VMs that are replicated to one site, each in a tier of its own.
 pub async fn apply_plan(soak: &mut Soak) -> Result<()> {
     let site = soak.vm(Vm::is_replicated)?.other_site();
     let vms = Vec::from_iter(soak.model.vms_at(1 - site).filter(|it| it.is_replicated()).cloned());

@@ -20,7 +20,8 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("backup restore of a deleted VM", 6, restore_deleted),
 ];
 
-/// A restored VM is quarantined if the original is or was, or has left its quarantine with a disk.
+/// Predicts whether a restored VM is quarantined. It is if the original VM is quarantined now or was in the backup, or
+/// if one of the original's disks is marked as quarantined.
 fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
     let then = &backup.vm;
     let mut known = model.vms.iter().chain(&model.deleted);
@@ -34,7 +35,7 @@ fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
         vm.settings
             .extend(source.map(|it| (QUARANTINE_ALLOW, it.settings[QUARANTINE_ALLOW].clone())));
     }
-    // The site knows an original that went to the other site only as it was when it left.
+    // If the original has moved to the other site, this site knows only its old state, so make no prediction.
     if last.is_none() {
         vm.settings.remove(QUARANTINE_ALLOW);
         if !vm.is_quarantined() {
@@ -67,7 +68,8 @@ async fn restore_copy(soak: &mut Soak) -> Result<()> {
     restore(soak, (&backup, &format!("--as {name}")), backup.vm.copy(&name), Model::add).await
 }
 
-/// It gets back its name, its MAC addresses, its policy, and the names of the disks that no other VM has taken.
+/// Restores a deleted VM. It gets back its name, its MAC addresses, its backup policy, and those of its disk names that
+/// no other VM has taken.
 async fn restore_deleted(soak: &mut Soak) -> Result<()> {
     let mut all = soak.model.sites.iter().flat_map(|site| &site.backups);
     if all.all(|it| soak.model.find(it.vm.key).is_some()) {
@@ -114,7 +116,8 @@ async fn replace_other_disks(soak: &mut Soak) -> Result<()> {
     replace_disks(soak, &backup, &vm, &format!("--as {}", vm.name)).await
 }
 
-/// A restored disk has the name of the one that it replaces, and that one gets another.
+/// Restores a backup over its VM. Each restored disk takes the name of the disk that it replaces, and the replaced disk
+/// is renamed.
 async fn replace_disks(soak: &mut Soak, backup: &Backup, vm: &Vm, option: &str) -> Result<()> {
     power_off(soak, vm).await?;
     let line = format!("backup restore {} {option} --replace", selection(soak, backup));

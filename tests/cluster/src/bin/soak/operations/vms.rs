@@ -56,7 +56,8 @@ async fn create_vm(soak: &mut Soak, needs_pc: bool) -> Result<()> {
     Ok(())
 }
 
-/// If only the start fails, repeating the command is refused.
+/// Creates a VM with `--start`. The command is not interrupted: if only the start failed, a retry would be refused
+/// because the VM exists.
 async fn create_started(soak: &mut Soak) -> Result<()> {
     let (mut vm, line) = choose_new_vm(soak, false)?;
     vm.boot();
@@ -111,7 +112,7 @@ async fn set(soak: &mut Soak) -> Result<()> {
             changed.settings.insert(pointer, settings::parse(value));
         }
     }
-    // Two VMs cannot share both kinds of group, so a copy would leave one of them.
+    // Two VMs cannot share both an affinity and an anti-affinity group, so a copy of a VM with both would lose one.
     let has_both = [AFFINITY, ANTI_AFFINITY].iter().all(|it| changed.settings[it] != json!({}));
     require(line.contains("--") && !has_both)?;
     soak.step(vm.site, line).uninterrupted().changes_vm(&vm, |vm| *vm = changed).await
@@ -133,7 +134,8 @@ async fn rename_vm(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.step(vm.site, format!("vm set {} --name {name}", vm.name)).changes(effect).await
 }
 
-/// A dependency follows a renamed VM. It is then removed, so that the model need not know what each start waits for.
+/// Checks that a start dependency follows the renaming of a VM. The dependency is then removed, so that the model need
+/// not know what each start waits for.
 async fn set_start_order(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|_| true)?;
     let first = soak.vm(|it| it.site == vm.site && it.key != vm.key)?;
@@ -149,7 +151,7 @@ async fn set_start_order(soak: &mut Soak) -> Result<()> {
 
 async fn use_screen(soak: &mut Soak) -> Result<()> {
     let has_screen = |vm: &Vm| vm.is_pc && vm.is_running();
-    // Such VMs are too rare for a long run to rely on finding one.
+    // Running VMs with a screen rarely arise by chance, so create one if this operation is overdue.
     if soak.performed >= OVERDUE_AFTER && !soak.model.vms.iter().any(has_screen) {
         create_vm(soak, true).await?;
         let vm = soak.model.vms.last().context("no VM was created")?.clone();
@@ -216,7 +218,7 @@ async fn export_detached(soak: &mut Soak) -> Result<()> {
     copy_through_ova(soak, true).await
 }
 
-/// An OVA is guaranteed to keep only the hardware and the disk contents.
+/// Exports a VM as an OVA and imports it. Only the hardware and the disk contents are guaranteed to be kept.
 async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let (name, vm, site) = (soak.new_vm_name()?, soak.vm(Vm::is_stopped)?, soak.site());
     let file = soak.file(site, "export.ova");
