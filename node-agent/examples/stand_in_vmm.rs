@@ -331,7 +331,7 @@ impl Vmm for StandIn {
 
 type Outputs = Pin<Box<dyn Stream<Item = Result<v1::ConsoleOutput, Status>> + Send>>;
 
-/// Gives back what is typed. Which console it was shows in what it has dropped.
+/// Echoes the console's input. The value of `dropped` lets a test tell which console replied.
 fn echo(input: Streaming<v1::ConsoleInput>, dropped: u64) -> Outputs {
     let output = move |input: v1::ConsoleInput| v1::ConsoleOutput { data: input.data, dropped };
     Box::pin(input.map(move |input| input.map(output)))

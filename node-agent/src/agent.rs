@@ -54,7 +54,7 @@ use crate::usage::UsageService;
 /// These keep-alive settings detect a controller that disappears without closing its connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A network configuration has the firewall rules of all VMs of the cluster.
+/// The size limit of a network configuration, which holds the firewall rules of all VMs of the cluster.
 const NETWORK_CONFIG_BYTES_MAX: usize = 64 << 20;
 
 /// Runs the agent of a data directory until it receives SIGTERM or SIGINT. The VMs keep running afterwards.
@@ -82,8 +82,8 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     );
     let tls = identity.tls(|files| server_config(files, AGENT_PORT_ROLES)).context("set up TLS")?;
     let (tell, told) = tokio::sync::watch::channel(Vec::new());
-    let own_identity = identity.server(move |news| {
-        if let AddressUpdate::Controllers(controllers) = news {
+    let own_identity = identity.server(move |update| {
+        if let AddressUpdate::Controllers(controllers) = update {
             tell.send_replace(controllers);
         }
     });
@@ -105,7 +105,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     capabilities.extend(own_capabilities(&config));
     let (update_capabilities, capabilities) = tokio::sync::watch::channel(capabilities);
     let vmm = node.launcher.vmm.clone();
-    // Each check starts a process, which takes a slow host seconds.
+    // Scale the interval for slow hosts, where the process that each check starts can take seconds.
     let packages_interval = capacity::PACKAGES_INTERVAL.saturating_mul(config.patience);
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
@@ -226,7 +226,7 @@ fn make_node(
         terms,
         launcher,
         jail,
-        // The pause promise came with the same release as the jail.
+        // A VMM that supports the jail also supports the pause promise, because both came in the same release.
         can_promise: vmm_capabilities.iter().any(|name| name == capability::JAIL),
         own_files: OwnFiles { data_dir: data_dir.into(), runtime_dir: config.runtime_dir.clone() },
         guests: GuestsGroup::new(config.guests_group.clone()),

@@ -24,12 +24,13 @@ use crate::node::Node;
 use crate::own_files::OwnFiles;
 use crate::{guests, wire};
 
-/// More than the VMs of one group, which all need their movers at once. For that reason a job is refused rather
-/// than queued.
+/// The limit on concurrent movers. It exceeds the number of VMs in one group, because they all need their movers at
+/// once. For the same reason, a job beyond the limit is refused rather than queued.
 const MOVERS_MAX: usize = 48;
 /// Guests wait for the movers of instant restores, so those have a limit of their own.
 const FEEDERS_MAX: usize = 64;
-/// Each replicated VM has a sender, and each replica a receiver, for as long as the link is up.
+/// The limit on replication movers. Each replicated VM has a sender, and each replica a receiver, for as long as the
+/// link is up.
 const REPLICATORS_MAX: usize = 512;
 const QUEUED_OUTPUTS_MAX: usize = 2;
 
@@ -85,7 +86,7 @@ impl BackupsService {
                 job = self.admit(&mut inputs) => job?,
                 () = outputs.closed() => return Ok(()),
             };
-            // The start is never cancelled, so that every process is reaped.
+            // Await the start outside any `select!`: if it were cancelled, its process would never be reaped.
             let mover = mover.insert(self.start(job).await?);
             tokio::select! {
                 outcome = mover.relay(inputs, &outputs, &self.files) => outcome,

@@ -32,7 +32,7 @@ pub fn capacity(config: &AgentConfig) -> io::Result<Capacity> {
     Ok(Capacity { memory_mib, vcpus: processors.saturating_mul(config.vcpu_overcommit) })
 }
 
-/// The VMM answers within milliseconds.
+/// The timeout for a query to the VMM's executable, which normally answers within milliseconds.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// The CPU features that this host can expose to guests. If they are unknown, the cluster places VMs as if all
@@ -41,14 +41,14 @@ pub async fn processor(vmm: &Path) -> Option<Processor> {
     ask(vmm, "processor").await.ok()
 }
 
-/// What the installed VMM can do.
+/// Queries the capabilities of the installed VMM.
 pub async fn capabilities(vmm: &Path) -> Vec<String> {
     match ask(vmm, "capabilities").await {
         Ok(capabilities) => capabilities,
         // The VMM of the first release does not have this subcommand.
         Err(NoAnswer::Refused(_)) => Vec::new(),
-        // Assume those of this release, since the VMM is packaged with the agent. With no capabilities this node would
-        // get no migrations.
+        // Assume the capabilities of this release, since the VMM is packaged with the agent. With no capabilities this
+        // node would get no migrations.
         Err(NoAnswer::Failed(_)) => capability::OF_VMM.iter().map(|&name| name.into()).collect(),
     }
 }
@@ -76,7 +76,8 @@ pub async fn follow_packages(
     }
 }
 
-/// Updates only the capabilities of packages. The agent has configured itself for the others at its start.
+/// Updates only the capabilities that depend on packages. The others stay fixed, because the agent configured itself
+/// for them at startup.
 fn update_packages(known: &mut Vec<String>, now: Vec<String>) {
     let is_of_package = |name: &String| OF_PACKAGES.contains(&name.as_str());
     known.retain(|name| !is_of_package(name));

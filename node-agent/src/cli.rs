@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bellwether_member::{JoinOptions, MemberConfig, MemberError, MemberRole, Ports};
 use clap::{Args, Parser, Subcommand};
 
-/// What `--help` says first.
+/// The introduction in `--help`.
 const ABOUT: &str = "\
 The Bellwether node agent. It runs the VMs that the cluster places on this host.
 
@@ -132,7 +132,7 @@ pub fn config_file(data_dir: &Path, named: Option<&Path>) -> Option<PathBuf> {
     named.map(Path::to_owned).or_else(|| default.exists().then_some(default))
 }
 
-/// Becomes a node.
+/// Joins this host to a cluster as a node.
 pub async fn join(args: JoinArgs) -> Result<MemberConfig, MemberError> {
     bellwether_member::join(JoinOptions {
         token: args.token,

@@ -5,12 +5,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bellwether_agent_core::Stamp;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Both clocks of the lease, now.
+/// Reads both clocks that the lease uses.
 pub fn now() -> Stamp {
     Stamp { boot_ns: read(ClockId::Boottime), raw_ns: read(ClockId::MonotonicRaw) }
 }
 
-/// The wall clock, milliseconds since 1970: to be compared with those of other hosts, and nothing else.
+/// The wall clock, in milliseconds since 1970. Use it only for comparison with the clocks of other hosts.
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

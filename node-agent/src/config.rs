@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use crate::host_commands::{self, CommandConfig};
 
-/// The VMM's executable, as it is named beside the agent's or in PATH.
+/// The file name of the VMM's executable, which is searched for next to the agent's and in PATH.
 const VMM_NAME: &str = "bellwether-vmm";
 
 /// The settings of one agent.
@@ -25,12 +25,12 @@ pub struct AgentConfig {
     /// The cgroup of the VMMs, as a directory. Default: the agent's own.
     #[serde(skip)]
     pub guests_group: Option<PathBuf>,
-    /// Where the sockets, lease pages, logs and floors of this boot live. It must disappear with
-    /// the boot (as /run does) and its path must be short: socket addresses end at 107 bytes.
+    /// The directory for this boot's sockets, lease pages, logs and floors. It must be emptied by a reboot (as /run
+    /// is), and its path must be short, because socket addresses are limited to 107 bytes.
     pub runtime_dir: PathBuf,
-    /// Memory that VMs may not have, because the host needs it.
+    /// The memory that is reserved for the host, and not available to VMs.
     pub memory_reserve_mib: u64,
-    /// Memory that VMs may have. Default: the host's less `memory_reserve_mib`.
+    /// The memory that is available to VMs. Default: the host's memory minus `memory_reserve_mib`.
     pub memory_mib: Option<u64>,
     /// vCPUs allowed per host CPU.
     pub vcpu_overcommit: u32,
@@ -38,14 +38,14 @@ pub struct AgentConfig {
     pub jail: bool,
     /// Whether failover on NFS changes the owner of a VM's files, where the server has passed the probe.
     pub owner_fencing: bool,
-    /// Whether it may set up managed networks and firewalls on this host.
+    /// Whether the agent may set up managed networks and firewalls on this host.
     pub manage_networks: bool,
     /// Where the boot id is read. Several nodes on one kernel each need a file of their own.
     pub boot_id_path: PathBuf,
-    /// Between two renewals. Default: a sixth of the lease, so that one lost
-    /// renewal makes nobody suspicious.
+    /// The interval between lease renewals. Default: a sixth of the lease, so that one lost renewal does not make the
+    /// node look failed.
     pub renew_interval_ms: Option<u64>,
-    /// Between two looks at the status of a VMM.
+    /// The interval between polls of a VMM's status.
     pub status_interval_ms: u64,
     /// Multiplies the timeouts of VMM calls, for very slow hosts.
     pub patience: u32,
@@ -62,9 +62,10 @@ pub struct AgentConfig {
     pub ceph_conf: Option<PathBuf>,
     /// The commands that `bell cluster maintain --run` can name.
     pub commands: BTreeMap<String, CommandConfig>,
-    /// What `bell cluster maintain --reboot` runs. Default: `systemctl reboot`, for the packaged unit only.
+    /// The command that `bell cluster maintain --reboot` runs. Default: `systemctl reboot` if the agent runs as the
+    /// packaged systemd unit, and otherwise none.
     pub reboot_command: Option<Vec<String>>,
-    /// For backup repositories on S3, and for imports from URLs.
+    /// The proxy for backup repositories on S3, and for imports from URLs.
     pub proxy: ProxySettings,
     /// The loopback and link-local subnets from which the cluster may import files.
     pub download_allow: Vec<String>,
@@ -99,7 +100,7 @@ impl Default for AgentConfig {
     }
 }
 
-/// What is wrong with the settings.
+/// Why the settings cannot be read or are invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("read `{}`: {source}", path.display())]
@@ -199,7 +200,7 @@ impl AgentConfig {
             .map_err(|source| ConfigError::BootId { path: path.into(), source: Box::new(source) })
     }
 
-    /// Between two renewals of a lease of this length.
+    /// The interval between renewals of a lease of this length.
     pub fn renew_interval(&self, lease_ms: u64) -> Duration {
         Duration::from_millis(self.renew_interval_ms.unwrap_or(lease_ms / 6).max(10))
     }

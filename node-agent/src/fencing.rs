@@ -116,9 +116,9 @@ mod tests {
         std::fs::create_dir(&directory).unwrap();
         facts(true).write(&directory).unwrap();
         let page = LeasePage::create(&directory.join(GRANT_FILE)).unwrap();
-        let told = fencing.promise();
-        assert_eq!((told.problem.as_str(), told.watchdog_ms, told.pet_ms), ("", 6_000, 1_000));
-        assert_eq!(told.stop_ms, 900);
+        let reported = fencing.promise();
+        assert_eq!((reported.problem.as_str(), reported.watchdog_ms, reported.pet_ms), ("", 6_000, 1_000));
+        assert_eq!(reported.stop_ms, 900);
         let stamp = Stamp { boot_ns: 5_000_000_000, raw_ns: 0 };
         fencing.granted(3, stamp);
         assert_eq!(page.read().unwrap().deadline_ns, 6_000_000_000);

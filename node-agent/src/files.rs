@@ -26,7 +26,7 @@ use self::threads::{Lane, Threads};
 use crate::node::Node;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// For calls that report no progress. Removing a large, fragmented file takes the longest.
+/// The timeout for calls that report no progress. Removing a large, fragmented file takes the longest.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The most frames of one transfer that are queued in memory.
 const QUEUED_FRAMES_MAX: usize = 4;
@@ -35,7 +35,7 @@ const QUEUED_FRAMES_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub struct FilesService {
     cluster: ClusterId,
-    /// Provides the path of the default storage.
+    /// The node, which provides the path of the default storage.
     node: Option<Arc<Node>>,
     threads: Arc<Threads>,
 }
@@ -87,7 +87,7 @@ impl FilesService {
         self.check(storage.path.clone(), move |cluster| storage.check(cluster)).await
     }
 
-    /// The check with which every call begins, for work that another process does.
+    /// Checks that a storage is mounted, as every call of this service does. It is for work that another process does.
     pub(crate) async fn require_mounted(&self, storage: v1::StorageRef) -> Result<(), Status> {
         self.check_mounted(Storage::parse(storage)?).await.map(drop)
     }
@@ -195,7 +195,8 @@ impl HostFiles for FilesService {
             let frames = std::iter::from_fn(|| frames.blocking_recv());
             volume::upload_from(target, bytes, resumable.then_some(offset), frames, report)
         });
-        // Both are awaited, so that the `.part` is gone, or its offset saved, when the caller gets an error.
+        // Await both futures, so that the `.part` file is removed, or its offset saved, before the caller gets an
+        // error.
         let (received, written) = tokio::join!(streams::receive(messages, sender), write);
         received.and(written).map(done)
     }

@@ -24,13 +24,15 @@ use crate::registry::Registry;
 use crate::runtime_dir::RuntimeDir;
 use crate::{jail, vmm};
 
-/// The timeout for all VMMs together.
+/// The timeout for syncing all VMMs, which share one deadline.
 const SYNC_MAX: Duration = Duration::from_secs(2);
-/// Limits the open sockets.
+/// The limit on concurrent calls to VMMs, and so on open sockets.
 pub(crate) const CALLS_AT_ONCE: usize = 64;
-/// Guests' values must not push the reply beyond gRPC's limit of 4 MiB, which would hide every guest of the node.
+/// The limit on the total size of the guests' key-value pairs. A reply beyond gRPC's limit of 4 MiB would fail, and
+/// hide every guest of the node.
 const VALUES_BYTES_MAX: usize = 2 << 20;
-/// Limits for one report, above what an intact VMM sends: its texts apart from the values, and each of its lists.
+/// The limits for one VMM's report: the total size of its text, not counting the key-value pairs, and the length of
+/// each list. A healthy VMM stays below both.
 const FACTS_BYTES_MAX: usize = 4 << 10;
 const ITEMS_MAX: usize = 64;
 
@@ -113,7 +115,7 @@ fn find_sockets(
     Ok(wanted.into_iter().filter_map(with_socket).collect())
 }
 
-/// The socket for a data mover of a VM's newest incarnation, if it has one here.
+/// The socket through which a data mover reaches the VM's newest VMM, if the VM has one on this node.
 pub(crate) fn find_capture_socket(runtime: &RuntimeDir, vm: VmId) -> io::Result<Option<PathBuf>> {
     let homes = newest_homes(&runtime.homes())?;
     Ok(homes.get(&vm).map(|epoch| runtime.home(vm, *epoch).capture_socket()))
@@ -136,7 +138,8 @@ pub(crate) fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
     Ok(homes)
 }
 
-/// Returns nothing for a VMM that is late, has exited, is too old to have the service, or reports too much.
+/// Sends the settings to one VMM, and returns its report. Returns nothing if the VMM is late, has exited, is too old to
+/// have the service, or reports too much.
 async fn sync(
     socket: PathBuf,
     settings: GuestSettings,
@@ -162,7 +165,7 @@ fn is_within_limits(info: &GuestInfo) -> bool {
     bytes <= FACTS_BYTES_MAX && counts.into_iter().all(|count| count <= ITEMS_MAX)
 }
 
-/// Leaves out the values of the guests that have the most.
+/// Keeps the reply within `VALUES_BYTES_MAX` by dropping the key-value pairs of the guests with the most data.
 fn limit_values(guests: &mut BTreeMap<String, GuestInfo>) {
     let bytes = |info: &GuestInfo| -> usize {
         info.values.iter().map(|(key, value)| key.len() + value.len()).sum()

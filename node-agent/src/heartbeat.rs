@@ -42,7 +42,7 @@ use crate::session::Access;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Storage that takes longer to write a heartbeat counts as unreachable.
 const STORAGE_MAX: Duration = Duration::from_secs(5);
-/// A read that takes longer is collected with a later heartbeat.
+/// The timeout for reading another node's heartbeat. The result of a slower read is collected in a later round.
 const READ_MAX: Duration = Duration::from_millis(400);
 /// A heartbeat is one write of this many bytes, padded with spaces.
 const HEARTBEAT_BYTES: usize = 512;
@@ -101,15 +101,16 @@ type Pending = (Stamp, JoinHandle<io::Result<()>>);
 struct PeerHeartbeats {
     /// The highest pulse in the heartbeats that were read.
     pulse: Option<Pulse>,
-    /// Those that the leader has asked for.
+    /// The heartbeats that the leader has asked for.
     beats: Vec<v1::Beat>,
 }
 
 /// Which nodes' heartbeats to read.
 enum Readers {
-    /// Only those that the leader has asked for.
+    /// Only the heartbeats that the leader has asked for.
     Watched(Vec<NodeId>),
-    /// All of them. No controller answers, and another node's heartbeat may show that a quorum exists.
+    /// The heartbeats of all nodes. This is used when no controller answers, because another node's heartbeat may show
+    /// that a quorum exists.
     All,
 }
 
@@ -342,7 +343,7 @@ impl Peers {
         // Skip heartbeats that are damaged or could not be read.
         let seen = found.into_iter().filter_map(|found| found?.ok()?);
         match readers {
-            Readers::Watched(_) => PeerHeartbeats { pulse: None, beats: seen.map(told).collect() },
+            Readers::Watched(_) => PeerHeartbeats { pulse: None, beats: seen.map(to_beat).collect() },
             Readers::All => {
                 PeerHeartbeats { pulse: seen.filter_map(|it| it.pulse).max(), beats: Vec::new() }
             }
@@ -357,7 +358,7 @@ fn list(dir: &Path) -> Found<Vec<NodeId>> {
     Ok(numbers.map(NodeId).collect())
 }
 
-fn told(seen: Heartbeat) -> v1::Beat {
+fn to_beat(seen: Heartbeat) -> v1::Beat {
     v1::Beat {
         node: seen.node.0,
         boot_id: seen.boot_id.to_string(),
@@ -370,7 +371,8 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(heartbeat)?;
     bytes.resize(HEARTBEAT_BYTES - 1, b' ');
     bytes.push(b'\n');
-    // With an NFS delegation, our death would block the heartbeats of all nodes that read ours.
+    // Avoid an NFS delegation. If this node died holding one, every node that reads this file would block, and so would
+    // its own heartbeats.
     let open = |how: Open| open_undelegated(path, how.flags(libc_nofollow()));
     // O_CREAT locks the directory, and so would wait for a blocked read of another heartbeat.
     let file = match open(Open::write()) {
@@ -450,6 +452,6 @@ mod tests {
         write(&dir.join("3"), &heartbeat(3, 8, 6)).unwrap();
         let asked = Readers::Watched(vec![NodeId(3), NodeId(9)]);
         let sight = Peers::new().look(dir, NodeId(1), &asked, LONG_TIMEOUT).await;
-        assert_eq!(sight.beats, [told(heartbeat(3, 8, 6))], "9 has never written any");
+        assert_eq!(sight.beats, [to_beat(heartbeat(3, 8, 6))], "9 has never written any");
     }
 }

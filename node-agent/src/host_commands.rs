@@ -38,7 +38,8 @@ pub struct CommandsService {
     reboot: Option<CommandConfig>,
     is_unit: bool,
     records: Records,
-    /// Serialises requests, so that none mistakes another's test of the lock for a running command.
+    /// Serialises requests. A request briefly takes the lock file to test it, which a concurrent request would mistake
+    /// for a running command.
     turn: Arc<Mutex<()>>,
 }
 
@@ -46,7 +47,7 @@ impl CommandsService {
     pub fn new(node: Arc<Node>, config: &AgentConfig, data_dir: &Path) -> Self {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let is_unit = groups.lines().any(|line| line.ends_with(AGENT_UNIT));
-        // The runner has another working directory.
+        // Make the path absolute, because the runner process has a different working directory.
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.into());
         Self {
             node,
@@ -78,7 +79,8 @@ impl CommandsService {
         if request.boot_id != self.node.boot_id.to_string() {
             return Err(Status::failed_precondition("the host has rebooted since the request"));
         }
-        // The last defence against a request that was delayed until the node was back in service.
+        // Refuse while a VM runs here. This is the last defence against a request that was delayed until the node was
+        // back in service.
         if !self.node.status_cache.all().iter().all(|(_, seen)| has_ended(seen.state)) {
             return Err(Status::failed_precondition("a VMM still runs on the node"));
         }
@@ -101,7 +103,8 @@ impl CommandsService {
         Ok(v1::RunCommandReply { state: "starting".into(), ..Default::default() })
     }
 
-    /// Repeating this is harmless: only the first runner of a record runs its command.
+    /// Starts a runner process for the record. Repeating this is harmless: only a record's first runner runs its
+    /// command.
     async fn launch(&self, record: &Record) -> io::Result<()> {
         let arguments: [OsString; 2] = [runner::SUBCOMMAND.into(), record.dir().into()];
         if !self.is_unit {
@@ -112,7 +115,7 @@ impl CommandsService {
         }
         let mut command = Command::new("systemd-run");
         command.arg(format!("--unit=bellwether-maintenance-{}", record.key()));
-        // Tools that restart services after a package upgrade must not restart this one.
+        // Tools that restart services after a package upgrade must not restart this transient unit.
         command.args(["--quiet", "--collect", "--property=RefuseManualStop=yes"]);
         command.args(["--description=Bellwether maintenance command", "--"]);
         command.arg(installed_agent()?).args(arguments).stdin(Stdio::null()).kill_on_drop(true);

@@ -30,7 +30,8 @@ pub fn problems(
 ) -> Vec<v1::InspectProblem> {
     let mut problems = own.problems(spec, storage_root);
     if !problems.is_empty() {
-        // The other checks open the files, and their messages would leak information about them.
+        // Skip the other checks: they open the files, and their messages would leak information about the cluster's own
+        // files.
         return problems;
     }
     let of_storage = storage::require_dirs(storage_root, cluster).map_err(|it| it.to_string());
@@ -49,7 +50,7 @@ pub fn problems(
     problems
 }
 
-/// A problem with one of the VM's files, or without `path` with the node.
+/// Builds a problem report about one of the VM's files or, if `path` is `None`, about the node.
 pub fn file_problem(path: Option<&Path>, text: String) -> v1::InspectProblem {
     let path = path.map(|it| it.display().to_string()).unwrap_or_default();
     v1::InspectProblem { text, path, is_about_nic: false }
@@ -87,7 +88,7 @@ fn kernel_problem(spec: &VmSpec) -> Result<(), String> {
 }
 
 fn firmware_problem(spec: &VmSpec) -> Result<(), String> {
-    // The cluster learns from this node's capabilities whether it has OVMF.
+    // UEFI firmware is not checked here: the cluster learns from this node's capabilities whether it has OVMF.
     let is_uefi = spec.options.hardware.firmware == Firmware::Uefi;
     if is_uefi || BIOS_PATHS.iter().any(|path| Path::new(path).is_file()) {
         return Ok(());
@@ -179,7 +180,7 @@ fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
     arbiter_problem(dir).map_err(problem)
 }
 
-/// Whether the file suits a CD drive, or can hold the NVRAM.
+/// Checks that a CD drive's file is an ISO image, and that an NVRAM disk has the right size.
 fn bus_problem(bus: DiskBus, file: &File, bytes: u64) -> Result<(), String> {
     match bus {
         DiskBus::Cdrom if !is_cd(file) => {
@@ -192,7 +193,7 @@ fn bus_problem(bus: DiskBus, file: &File, bytes: u64) -> Result<(), String> {
     }
 }
 
-/// Names that mean the same device on every host, and after each boot.
+/// The directories whose entries name the same device on every host, and after every reboot.
 const STABLE_DEVICE_DIRS: [&str; 2] = ["/dev/disk/by-id", "/dev/mapper"];
 
 /// Opens a whole SAN LUN, which all nodes see and which one node can reserve against the others.
@@ -208,7 +209,7 @@ fn open_device(disk: &DiskSpec) -> Result<File, String> {
     Ok(file)
 }
 
-/// Regular files only: opening a FIFO would wait for its other end.
+/// Opens a regular file. Other kinds are refused, because opening a FIFO would block.
 fn open_file(path: &Path) -> Result<File, String> {
     let metadata = std::fs::metadata(path).map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => {

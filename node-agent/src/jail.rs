@@ -16,9 +16,10 @@ use crate::config::AgentConfig;
 use crate::runtime_dir::Home;
 
 const CPU_WEIGHT_DEFAULT: u32 = 100;
-/// For the VMM's code, threads and buffers, the kernel's page tables, video memory, firmware and swtpm.
+/// The base of a VMM's memory limit. It covers the VMM's code, threads and buffers, the kernel's page tables, video
+/// memory, firmware and swtpm.
 const MEMORY_BASE_BYTES: u64 = 1 << 30;
-/// The workers of an io_uring count as tasks.
+/// The base of a VMM's task limit. It is high because io_uring's workers count as tasks.
 const TASKS_BASE: u32 = 4096;
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 
@@ -26,12 +27,12 @@ const TMPFS_MAGIC: i128 = 0x0102_1994;
 pub enum Jail {
     /// VMMs are not jailed, for this reason.
     Off(String),
-    /// VMMs are jailed. It holds their cgroups, or the reason why there are none.
+    /// VMMs are jailed. The value is their cgroups, or the reason why there are none.
     On(Result<Groups, String>),
 }
 
 impl Jail {
-    /// `capabilities` are those of the installed VMM.
+    /// Decides whether this node jails its VMMs. `capabilities` are those of the installed VMM.
     pub fn detect(config: &AgentConfig, capabilities: &[String]) -> Self {
         if !config.jail {
             return Self::Off("agent.toml has `jail = false`".into());
@@ -93,7 +94,7 @@ impl Jail {
     }
 }
 
-/// As `Node.jail` in the API.
+/// Formats the state as it appears in the API's field `Node.jail`.
 impl fmt::Display for Jail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -110,7 +111,7 @@ impl fmt::Display for Jail {
     }
 }
 
-/// The boot ID keeps apart the nodes that share a kernel.
+/// The name of a VMM's cgroup. It includes the boot ID, so that nodes that share a kernel get different names.
 fn group_name(home: &Home, boot: BootId) -> String {
     format!("vm.{}.{boot}", home.dir().file_name().unwrap_or_default().display())
 }
@@ -129,7 +130,8 @@ pub fn cpu(share: v1::CpuShare) -> Cpu {
 /// The resource limits of a VMM. They stop a runaway VMM, and a healthy one must never reach them. This may block on
 /// the storage.
 pub fn limits(spec: &VmSpec, storage: &Path, share: v1::CpuShare) -> Limits {
-    // The page cache of a state file is charged to the VMM too, and cannot be reclaimed while it is dirty.
+    // Allow twice the guest's memory: the page cache of a state file is charged to the VMM too, and cannot be reclaimed
+    // while it is dirty.
     let guest_bytes = spec.memory_mib.saturating_mul(2 << 20);
     let disks = spec.disks.iter().filter(|disk| !disk.read_only).map(|disk| disk.path.as_path());
     let mut in_memory: Vec<_> = disks.chain([storage]).filter_map(tmpfs).collect();
@@ -142,7 +144,7 @@ pub fn limits(spec: &VmSpec, storage: &Path, share: v1::CpuShare) -> Limits {
 
 /// The device and size of the tmpfs that holds this file. What a VMM writes there is never reclaimed.
 fn tmpfs(path: &Path) -> Option<(u64, u64)> {
-    // Device nodes are on a tmpfs too.
+    // Skip device nodes, although they are on a tmpfs too.
     let file = std::fs::metadata(path).ok().filter(|it| it.is_file() || it.is_dir())?;
     let system = rustix::fs::statfs(path).ok().filter(|it| i128::from(it.f_type) == TMPFS_MAGIC)?;
     let bytes = system.f_blocks.saturating_mul(u64::try_from(system.f_bsize).ok()?);

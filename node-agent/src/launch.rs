@@ -21,13 +21,13 @@ use crate::runtime_dir::{Home, read_tail};
 
 /// The hidden subcommand.
 pub const SHIM: &str = "exec-vmm";
-/// A log that has grown beyond this is cut back.
+/// The size at which a VMM's log is rotated.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// The executables that start a VMM.
 #[derive(Clone, Debug)]
 pub struct Launcher {
-    /// An agent's executable, for the shim.
+    /// The agent executable that serves as the shim, which calls `setsid` and executes the VMM.
     pub shim: PathBuf,
     pub vmm: PathBuf,
 }
@@ -69,12 +69,13 @@ impl Launcher {
         let spawn = move || bellwether_jailer::spawn(&agent, &plan, configure);
         let spawned = tokio::task::spawn_blocking(spawn).await??;
         let jailer = Process::open(spawned.jailer.id())?;
-        // The jailer reaps its child, so the PID may have been reused already.
+        // Check that the process is this jailer's child. The jailer reaps its child, so the PID may already have been
+        // reused.
         let is_its = |vmm: &Process| vmm.find_jailer().is_some_and(|it| it.pid() == jailer.pid());
         let vmm = Process::open(spawned.pid).ok().filter(is_its);
         Ok(match vmm {
             Some(vmm) => vmm.with_jailer(Some(jailer)),
-            // It has exited, which the caller finds out when it connects.
+            // The VMM has already exited, which the caller finds out when it connects.
             None => jailer,
         })
     }

@@ -20,9 +20,9 @@ use crate::agent::load_member;
 use crate::renewal::connect;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Covers a commit and a transfer of the leadership.
+/// The timeout of one request. It covers a Raft commit and a transfer of the leadership.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the cluster may give no answer: several elections.
+/// How long to keep trying while the cluster does not answer. It is long enough for several elections.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 pub async fn run(data_dir: &Path, boot_id: BootId, limit: Duration) -> anyhow::Result<()> {

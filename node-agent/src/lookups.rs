@@ -1,4 +1,4 @@
-//! Looks at paths that may block for minutes, without one path delaying another or threads piling up.
+//! Runs file system lookups that may block for minutes, without one path delaying another or threads piling up.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
 
     fn begin(&self, path: &Path) -> Pending<T> {
         let (look, path, (result, pending)) = (self.look, path.to_owned(), watch::channel(None));
-        // Not a blocking task of the runtime, which would wait for it at exit.
+        // Use a plain thread, because the runtime would wait for a `spawn_blocking` task at exit.
         let spawned = std::thread::Builder::new().spawn(move || {
             let found = look(&path);
             result.send_replace(Some((Instant::now(), found)));

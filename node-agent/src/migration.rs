@@ -9,7 +9,8 @@ use tonic::Status;
 
 use crate::node::Node;
 
-/// Where a VMM of this node listens. An empty `network` selects the node's own address.
+/// The address and port range on which a VMM of this node listens for a migration. An empty `network` selects the
+/// node's own address.
 pub fn ports(node: &Node, network: &str) -> Result<Ports, Status> {
     let [first, last] = node.migration_ports;
     if network.is_empty() {

@@ -19,7 +19,7 @@ pub use bellwether_network::is_supported;
 
 use crate::node::Node;
 
-/// One cause, such as a missing kernel module, may fail every network.
+/// The most problems that are reported, because one cause, such as a missing kernel module, may fail every network.
 const PROBLEMS_MAX: usize = 5;
 const REATTACH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -72,7 +72,7 @@ impl HostNetworks for NetworksService {
             let text = format!("the request is of term {term}, but this node has seen term {seen}");
             return Err(Status::failed_precondition(text));
         }
-        // It runs to its end even if the caller stops waiting.
+        // The blocking task runs to its end even if the caller stops waiting.
         let work = tokio::task::spawn_blocking(move || applier.apply((term, index), &config));
         work.await.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
@@ -80,7 +80,7 @@ impl HostNetworks for NetworksService {
 
 struct Applier {
     networks: Networks,
-    /// The term and index of the newest configuration. `problem` says what of it could not be applied.
+    /// The term and index of the newest configuration. `problem` describes the parts of it that could not be applied.
     version: (u64, u64),
     problem: String,
 }
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn an_older_network_configuration_changes_nothing() {
-        // The record cannot be created below a file, so an attempt fails before it runs a program.
+        // The path is below a regular file, so applying a network fails at writing its record, before any program runs.
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut applier = Applier::new(Networks::new(file.path().join("networks")));
         let full = config(&wire()).unwrap();

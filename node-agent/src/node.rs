@@ -37,10 +37,10 @@ pub struct Node {
     pub owner_fencing: OwnerFencing,
     pub status_cache: StatusCache,
     pub status_interval: Duration,
-    /// See `agent.toml`.
+    /// The timeout multiplier from `agent.toml`.
     pub patience: u32,
     pub address: IpAddr,
-    /// See `agent.toml`.
+    /// The first and last TCP port for incoming migrations, from `agent.toml`.
     pub migration_ports: [u16; 2],
 }
 

@@ -18,11 +18,11 @@ use crate::inspect::file_problem;
 use crate::{heartbeat, storage};
 
 const KEYS: &str = "a member's keys and databases";
-/// Has a link for each block device, named by its number.
+/// The sysfs directory with a link for each block device, named by its device number.
 const BLOCK_DEVICES: &str = "/sys/dev/block";
 /// How many entries one search for a hard link looks at.
 const ENTRIES_MAX: usize = 1_000_000;
-/// How many directories beside the agent's are tested for a controller's.
+/// The most siblings of the agent's data directory that are checked for being a controller's data directory.
 const NEIGHBOURS_MAX: usize = 1_000;
 
 /// Where this node keeps the cluster's files, apart from the shared storage.
@@ -36,7 +36,8 @@ pub struct OwnFiles {
 type Place = (PathBuf, &'static str);
 
 impl OwnFiles {
-    /// A sentence for each file of the VM that belongs to the cluster. It may wait for the storage.
+    /// Returns an error message for each file of the VM that belongs to the cluster itself. This may block on the
+    /// storage.
     pub fn problems(&self, spec: &VmSpec, storage: &Path) -> Vec<v1::InspectProblem> {
         let firmware = BIOS_PATHS.iter().map(Path::new).filter(|_| spec.kernel.is_none());
         let files = (spec.kernel.iter().map(|path| ("kernel", path.as_path())))
@@ -50,7 +51,8 @@ impl OwnFiles {
         problems.collect()
     }
 
-    /// Refuses one file, which the VM would use as `role`. It may wait for the storage.
+    /// Fails if `path`, which the VM would use as `role`, is one of the cluster's own files. This may block on the
+    /// storage.
     pub fn check(&self, role: &str, path: &Path, storage: &Path) -> Result<(), String> {
         let Some((place, what)) = self.find(path, storage) else { return Ok(()) };
         Err(format!(
@@ -61,8 +63,8 @@ impl OwnFiles {
         ))
     }
 
-    /// Refuses a file that is to be copied or downloaded. A clone of a running VM is made from a checkpoint's
-    /// disks, so those pass. It may wait for the storage.
+    /// Fails if the source of a copy or download is one of the cluster's own files. A checkpoint's disks are allowed,
+    /// because a running VM is cloned from them. This may block on the storage.
     pub fn check_source(&self, path: &Path, storage: &Path) -> Result<(), String> {
         if is_checkpoint_disk(path, storage) { Ok(()) } else { self.check("file", path, storage) }
     }
@@ -72,7 +74,8 @@ impl OwnFiles {
         // A file that does not exist yet is judged by its directory.
         let real = path.ancestors().find_map(|it| fs::canonicalize(it).ok())?;
         let file = fs::metadata(&real).ok()?;
-        // The storage itself may be in a data directory.
+        // Ignore the ancestors from the storage's root upwards, because the storage itself may be inside a data
+        // directory.
         let root = fs::canonicalize(storage).unwrap_or_default();
         let ancestors: Vec<_> = real.ancestors().take_while(|it| *it != root).collect();
         let identities: Vec<_> = ancestors.iter().flat_map(fs::metadata).collect();
@@ -107,7 +110,7 @@ impl OwnFiles {
         ]
     }
 
-    /// The data directories beside the agent's, where the packages and `bell` put the controller's.
+    /// The data directories next to the agent's. The packages and `bell` put the controller's data directory there.
     fn neighbours(&self) -> impl Iterator<Item = PathBuf> {
         let entries = fs::read_dir(self.data_dir.join("..")).into_iter().flatten().flatten();
         let directories = entries.take(NEIGHBOURS_MAX).map(|entry| entry.path());
@@ -115,7 +118,7 @@ impl OwnFiles {
     }
 }
 
-/// Whether it is `state/<vm>.checkpoint.<task>/disk-<slot>.raw` on the storage, and no symbolic link.
+/// Whether `path` is `state/<vm>.checkpoint.<task>/disk-<slot>.raw` on the storage, and is not a symbolic link.
 fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
     let states = storage::state_dir(storage);
     let Ok(below) = path.strip_prefix(&states) else { return false };
@@ -124,7 +127,7 @@ fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
         directory.contains(".checkpoint.") && file.starts_with("disk-") && file.ends_with(".raw")
     });
     let Ok(states) = fs::canonicalize(states) else { return false };
-    // A missing file is left to the copy to report.
+    // Accept a missing file here; the copy reports it.
     is_named && fs::canonicalize(path).ok().is_none_or(|real| real == states.join(below))
 }
 
@@ -155,7 +158,7 @@ fn is_same(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
-/// Whether `file` has a name below `directory`.
+/// Whether there is a hard link to `file` anywhere below `directory`.
 fn has_name_for(directory: &Path, file: &Metadata) -> bool {
     if !fs::metadata(directory).is_ok_and(|it| it.dev() == file.dev()) {
         return false;
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_own_files_only_a_checkpoints_disks_are_copied() {
+    fn checkpoint_disks_are_the_only_cluster_files_that_can_be_copied() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         let own = OwnFiles { data_dir: root.join("agent"), runtime_dir: root.join("run") };

@@ -25,25 +25,25 @@ struct Probed {
     /// The storage's path without symbolic links.
     real_path: PathBuf,
     mount: String,
-    /// Why it did not pass.
+    /// Why the storage failed the probe; `None` if it passed.
     problem: Option<String>,
 }
 
 /// The results of this node's probes.
 #[derive(Debug)]
 pub struct OwnerFencing {
-    /// Why this node does not use ownership, whatever the storage.
+    /// If fencing by ownership is disabled for all storages of this node, the reason.
     off: Option<&'static str>,
     file: PathBuf,
     results: Mutex<BTreeMap<PathBuf, Probed>>,
     /// Locked while the file is written.
     saving: Mutex<()>,
-    /// Paths without their symbolic links; none while one is being resolved.
+    /// A cache of paths with their symbolic links resolved. An entry is `None` while it is being resolved.
     real_paths: Arc<Mutex<BTreeMap<PathBuf, Option<PathBuf>>>>,
 }
 
 impl OwnerFencing {
-    /// A missing or damaged file counts as empty: the storages are probed again.
+    /// Loads the stored probe results. A missing or damaged file counts as empty, so the storages are probed again.
     pub fn open(data_dir: &Path, is_enabled: bool, is_jailed: bool) -> Self {
         let off = match (is_enabled, is_jailed) {
             (false, _) => Some("`owner_fencing` is false in agent.toml"),
@@ -57,8 +57,8 @@ impl OwnerFencing {
         Self { off, file, results, saving: Mutex::default(), real_paths: Arc::default() }
     }
 
-    /// The storages on which a new VMM uses ownership. One that promises no pause must not: it could be shut out
-    /// while its guest runs.
+    /// The storages on which a new VMM can be fenced by ownership. There are none for a VMM without a pause promise,
+    /// because it could be shut out while its guest runs.
     pub fn by_owner(&self, pause_ms: u32) -> Vec<PathBuf> {
         if pause_ms == 0 || self.off.is_some() {
             return Vec::new();
@@ -72,13 +72,14 @@ impl OwnerFencing {
         passed.map(|(root, _)| root.clone()).collect()
     }
 
-    /// The method for the default storage and for each storage that was probed. Does not block.
+    /// The fencing method of the default storage and of each storage that was probed. Does not block.
     pub fn report(&self, default: Option<PathBuf>) -> Vec<v1::StorageFencing> {
         let table = mount_table();
         let results = lock(&self.results).clone();
         let default = default.map(|root| (self.real_path(&root), root));
         let default_root = default.as_ref().map(|(_, root)| root.clone());
-        // The others may have been removed from the cluster and unmounted.
+        // Report only storages whose mount is unchanged. The others may have been removed from the cluster and
+        // unmounted.
         let named = results.into_iter().filter(|(root, probed)| {
             Some(root) != default_root.as_ref() && probed.is_current(&table)
         });
@@ -128,7 +129,8 @@ impl OwnerFencing {
         mount.is_some_and(|mount| mount.is_nfs())
     }
 
-    /// Keeps a probe's outcome, if it had one, and returns the method that applies now. Blocks.
+    /// Stores a probe's outcome, if there is one, and returns the fencing method that now applies to the storage.
+    /// Blocks.
     pub fn record(&self, root: &Path, outcome: Option<Result<(), String>>) -> v1::StorageFencing {
         let real_path = root.canonicalize().unwrap_or_else(|_| root.to_owned());
         self.record_in(&mount_table(), (root, &real_path), outcome)

@@ -35,7 +35,7 @@ pub struct Process {
     fd: AsyncFd<OwnedFd>,
     start_ticks: u64,
     jailer: Option<Box<Self>>,
-    /// When its own exit was first seen.
+    /// When the exit of this process, as opposed to its jailer's, was first seen.
     exited_at: OnceLock<Instant>,
 }
 
@@ -57,13 +57,13 @@ impl Process {
         self.jailer.as_deref()
     }
 
-    /// Whether it lives and has root's uid.
+    /// Whether the process is alive and has root's uid.
     pub fn is_root(&self) -> bool {
         let status = std::fs::read(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"Uid:\t0\t"))
     }
 
-    /// Opens its parent, if that is a jailer.
+    /// Opens the process's parent, if that is a jailer.
     pub fn find_jailer(&self) -> Option<Self> {
         let parent = || u32::try_from(stat_field(&read_stat(self.pid).ok()?, PARENT_FIELD)?).ok();
         let jailer = Self::open(parent()?).ok()?;
@@ -74,7 +74,7 @@ impl Process {
         self.pid.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Its start time in clock ticks since boot. Together with the PID it identifies one process.
+    /// The process's start time in clock ticks since boot. Together with the PID it identifies one process.
     pub fn start_ticks(&self) -> u64 {
         self.start_ticks
     }
@@ -93,7 +93,7 @@ impl Process {
     pub async fn exited(&self) -> io::Result<()> {
         self.exited_alone().await?;
         let Some(jailer) = self.jailer() else { return Ok(()) };
-        // Callers cancel this wait and begin it again.
+        // Count from the first observed exit, because callers may cancel and restart this wait.
         let deadline = *self.exited_at.get_or_init(Instant::now) + JAILER_EXIT_MAX;
         if timeout_at(deadline, jailer.exited_alone()).await.is_err() {
             jailer.kill()?;

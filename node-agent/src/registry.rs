@@ -17,7 +17,7 @@ use crate::runtime_dir::RuntimeError;
 use crate::vmm::LastRelease;
 use crate::wire;
 
-/// The most commands that can be queued for one VM. A saga sends one at a time, so more are retries.
+/// The most commands that can be queued for one VM. The leader's task sends one at a time, so any others are retries.
 const INBOX_MAX: usize = 32;
 /// How many VMMs are adopted concurrently after a restart of the agent.
 const ADOPT_AT_ONCE: usize = 16;
@@ -66,7 +66,7 @@ impl Registry {
             let vm = record.vm_id;
             let body = Body::adopt(home, record)?;
             if body.record().boot_id != self.node.boot_id {
-                // A new boot ID is the proof that nothing of the old boot runs, so enforce that.
+                // The cluster takes a new boot ID as proof that no VMM of the old boot runs, so kill any that does.
                 self.end(body, "it belongs to another boot").await?;
                 continue;
             }
@@ -160,7 +160,7 @@ impl Registry {
             )),
             TrySendError::Closed(_) => lost(vm),
         })?;
-        // Signal it only after it is queued: a release that was refused must not cancel anything.
+        // Signal a release only after it is queued: a release that was refused must not cancel anything.
         if let Some(release) = release {
             handle.releases.send_if_modified(|last| {
                 let newer = release > *last;

@@ -36,10 +36,11 @@ use crate::config::AgentConfig;
 use crate::node::Node;
 use crate::wire;
 
-/// The bounds of the timeout for one controller, which is a sixth of the lease. With the pause before it, another
-/// sixth, that leaves the next controller time to answer before half a lease has passed and this node would be marked
-/// unknown. So one dead controller never makes a healthy node look lost. Forwarding to the leader and its quorum check
-/// take two round trips. An election takes longer, and another controller may then know the new leader.
+/// The bounds of the timeout for one controller, which is a sixth of the lease. The pause before a renewal is another
+/// sixth. That leaves the next controller time to answer before half a lease has passed, which is when this node would
+/// be marked unknown. So one dead controller never makes a healthy node look lost. The timeout must cover two round
+/// trips: forwarding to the leader, and its quorum check. It need not cover an election, after which another controller
+/// may know the new leader.
 const ANSWER_MIN: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
@@ -70,12 +71,12 @@ pub struct Renewal {
     ceph: Arc<Ceph>,
     tls: Reloadable<Arc<ClientConfig>>,
     rotation: Rotation<KnownController>,
-    /// The controllers that a leader has named on the agent's port.
+    /// The list of controllers that a leader has sent to this agent's port.
     told: watch::Receiver<Vec<KnownController>>,
     /// The client, with the TLS configuration that was current when it was created.
     client: Option<(NodesClient<Channel>, Arc<ClientConfig>)>,
     lease_ms: u64,
-    /// The boot of this node that the cluster knows: a registration has to name it.
+    /// The boot ID that the cluster has recorded for this node. A registration must name it.
     replaces: String,
     in_touch: bool,
     /// The errors that have been logged since a controller last answered.
@@ -136,7 +137,7 @@ impl Renewal {
         self.capabilities.borrow().clone()
     }
 
-    /// Runs for as long as the agent.
+    /// Registers the node and renews its lease, for as long as the agent runs.
     pub async fn run(mut self) {
         let (node, mut registered) = (Arc::clone(&self.node), false);
         loop {
@@ -171,8 +172,8 @@ impl Renewal {
         }
     }
 
-    /// Renews through the home controller if a trial is due, and stays with it. Until the reply is here, nothing
-    /// changes that the next renewal depends on, so this may be cancelled.
+    /// If a probe of the home controller is due, renews through it, and on success switches to it. Cancel-safe: nothing
+    /// that the next renewal depends on changes before the reply arrives.
     async fn try_home(&mut self) -> Result<(), Status> {
         let Some(home) = self.rotation.begin_trial() else { return Ok(()) };
         let (address, tls) = (home.api_addr(), self.tls.current());
@@ -185,7 +186,7 @@ impl Renewal {
         self.rotation.pass_trial();
         self.client = Some((client, tls));
         tracing::info!(node_id = %self.node.id, controller = %address, "moved to the home controller");
-        // If a registration is needed, the next renewal says so again.
+        // Ignore a request to register: the reply to the next renewal repeats it.
         self.accept_renewal(stamped, reply).map(drop)
     }
 
@@ -240,20 +241,21 @@ impl Renewal {
         self.rotation.failed()
     }
 
-    /// Finds the controllers again after all their addresses have changed. The leader that named them may have been
-    /// deposed, so they are only added.
+    /// Adds the controllers that a leader has reported to this agent, so that the node finds them even if all their
+    /// addresses have changed. No controller is removed, because that leader may have been deposed.
     fn add_reported_controllers(&mut self) {
         if !self.told.has_changed().unwrap_or(false) {
             return;
         }
         let mut all = self.member.controllers.clone();
-        let told = self.told.borrow_and_update().clone();
-        all.extend(told.into_iter().filter(|it| !self.member.controllers.contains(it)));
+        let reported = self.told.borrow_and_update().clone();
+        all.extend(reported.into_iter().filter(|it| !self.member.controllers.contains(it)));
         self.rotation.learn(all);
     }
 
     fn client(&mut self) -> Result<NodesClient<Channel>, Status> {
-        // A connection with the old certificate would be closed when the old CA is retired.
+        // Reconnect after the certificate has changed: a connection with the old one would be closed when the old CA is
+        // retired.
         let current = self.tls.current();
         if self.client.as_ref().is_none_or(|(_, tls)| !Arc::ptr_eq(tls, &current)) {
             let controller = self.rotation.current().ok_or_else(|| {
@@ -279,7 +281,8 @@ impl Renewal {
         all.iter().map(|(vm, observation)| wire::observation(*vm, observation)).collect()
     }
 
-    /// Registers. Returns false if it must be repeated, naming the boot that the cluster knows.
+    /// Registers this node. Returns false if the registration must be repeated with the boot ID that the cluster has
+    /// recorded.
     async fn register(&mut self) -> Result<bool, Status> {
         let mut client = self.client()?;
         let request = v1::RegisterRequest {
@@ -393,7 +396,8 @@ impl Renewal {
             return;
         }
         let before = self.rotation.current().cloned();
-        // The cluster may not have recorded yet that the controller which has just answered has a new address.
+        // Keep the address that has just answered, even if it is not listed: the cluster may not have recorded that
+        // controller's new address yet.
         let is_listed = |it: &KnownController| {
             controllers.iter().any(|other| other.api_addr() == it.api_addr())
         };

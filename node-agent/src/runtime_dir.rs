@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 /// `sun_path` has 108 bytes, the last of them NUL.
 const SOCKET_PATH_MAX: usize = 107;
-/// More incarnations than any host runs.
+/// The most directory entries that are read. No host runs this many incarnations.
 const ENTRIES_MAX: usize = 100_000;
 const EXIT_BYTES_MAX: u64 = 64 << 10;
 
@@ -72,21 +72,21 @@ pub struct IncarnationRecord {
     pub vm_id: VmId,
     /// The epoch of its Prepare, which names the directory.
     pub home: Epoch,
-    /// Its epoch now.
+    /// The incarnation's current epoch.
     pub epoch: Epoch,
     pub arbiter: Arbiter,
     pub boot_id: BootId,
-    /// None until the process has been started.
+    /// The VMM's PID; `None` until the process has been started.
     pub pid: Option<u32>,
     pub start_ticks: Option<u64>,
-    /// None unless the VMM is jailed. The fencer reads these two by name.
+    /// The jailer's PID and start time; `None` unless the VMM is jailed. The fencer parses these two fields by name.
     #[serde(default)]
     pub jailer_pid: Option<u32>,
     #[serde(default)]
     pub jailer_start_ticks: Option<u64>,
     pub loaded: Option<[u8; 32]>,
     pub loading: Option<[u8; 32]>,
-    /// Where the loaded or loading file is; the VMM may still read its memory from it.
+    /// The path of the state file that is loaded or being loaded. The VMM may still read guest memory from it.
     #[serde(default)]
     pub loaded_file: Option<PathBuf>,
     #[serde(default)]
@@ -125,7 +125,7 @@ pub struct RuntimeDir {
 }
 
 impl RuntimeDir {
-    /// Creates what is missing, and locks it against a second agent.
+    /// Creates the directory and its subdirectories if necessary, and locks it against a second agent.
     pub fn open(root: &Path) -> Result<Self, RuntimeError> {
         // Check the longest possible socket path now, so that no VM is refused for its length later.
         let longest = root.join("vms").join(format!("{}.{}", "x".repeat(36), u64::MAX));
@@ -240,7 +240,7 @@ fn entries(dir: &Path, max: usize) -> Result<Vec<PathBuf>, RuntimeError> {
     }
 }
 
-/// Reads at most the last `bytes_max` bytes of a file. A VMM controls its size.
+/// Reads at most the last `bytes_max` bytes of a file. The limit is needed because a VMM controls the file's size.
 pub(crate) fn read_tail(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let (mut file, mut tail) = (File::open(path)?, Vec::new());
     let start = file.metadata()?.len().saturating_sub(bytes_max);
@@ -329,7 +329,7 @@ impl Home {
         Ok(Some(record))
     }
 
-    /// Why the VMM ended, as it recorded itself; `killed` if it could not.
+    /// The exit reason that the VMM recorded; `killed` if it recorded none.
     pub fn exit_reason(&self) -> String {
         #[derive(Deserialize)]
         struct Exit {

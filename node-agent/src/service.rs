@@ -493,7 +493,7 @@ impl Agent for AgentService {
     }
 }
 
-/// The message with which a console or a screen names its VM.
+/// Waits for the first message of a console or screen stream, which names the VM.
 async fn first_message<T>(up: &mut Streaming<T>) -> Result<T, Status> {
     let hello = tokio::time::timeout(CONSOLE_HELLO_MAX, up.message()).await;
     let hello = hello.map_err(|_| {

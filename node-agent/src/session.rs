@@ -29,7 +29,7 @@ struct Inner {
     lease: Lease,
     last_contact: Option<Stamp>,
     lease_ms: u64,
-    /// The nonce of the newest request. `answered` is that of the request whose reply brought `grants`.
+    /// `asked` is the nonce of the newest request, and `answered` the nonce of the request whose reply set `grants`.
     asked: u64,
     answered: u64,
     /// The latest pulse from a quorum.
@@ -79,7 +79,7 @@ impl NodeSession {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A registration has succeeded.
+    /// Records a successful registration.
     pub fn registered(&self, lease_ms: u64, storage: &str) {
         let mut inner = self.lock();
         inner.lease_ms = lease_ms;
@@ -129,7 +129,7 @@ impl NodeSession {
         self.lock().access = Some(access);
     }
 
-    /// That result, as a renewal reports it.
+    /// The result of the last storage heartbeat, in the form that a renewal reports.
     pub fn access(&self, fencing: Vec<v1::StorageFencing>) -> Option<v1::StorageAccess> {
         let Access { taken, problem, beats } = self.lock().access.clone()?;
         let silent_ms = clock::now().since(&taken) / 1_000_000;
@@ -207,8 +207,8 @@ impl NodeSession {
         self.lock().pages.remove(&vm);
     }
 
-    /// Writes a VMM's epoch to its page before it starts. Under the storage arbiter the VMM reads only that. The
-    /// deadline is the node's, or long past if the node has no lease.
+    /// Writes a VMM's epoch to its lease page before it starts. Under the storage arbiter the VMM reads only the epoch.
+    /// The page's deadline is that of the node's lease, or long past if the node has no lease.
     pub fn show_epoch(&self, vm: VmId, epoch: Epoch) {
         let inner = self.lock();
         let deadline_ns = inner.deadline_ns();
@@ -258,7 +258,7 @@ impl Inner {
     fn write_page(&self, vm: VmId, epoch: Epoch, deadline_ns: u64) {
         let Some(page) = self.pages.get(&vm) else { return };
         match page.grant(epoch.0, deadline_ns) {
-            // A grant of an older epoch is about an incarnation that this page does not belong to.
+            // A grant for an older epoch belongs to an earlier incarnation, and is ignored.
             Ok(_) | Err(LeaseError::OlderEpoch { .. }) => {}
             Err(error) => {
                 tracing::error!(vm_id = %vm, %epoch, %error, "cannot write the grant to the lease page")

@@ -8,14 +8,14 @@ use bellwether_agent_core::Observation;
 use bellwether_types::{VmId, VmState};
 use tokio::sync::Notify;
 
-/// The average interval between early reports of boots, per VM on the node. It scales because each report lists all
-/// VMs.
+/// The average interval between two early reports of VM boots, per VM on the node. An early report is a renewal that is
+/// sent ahead of schedule. The interval grows with the number of VMs, because each report lists all of them.
 const BOOT_REPORT_GAP_PER_VM: Duration = Duration::from_millis(10);
-/// The burst size of early reports. A boot causes two.
+/// The burst size of early reports. One VM's boot causes two reports.
 const BOOT_REPORTS_BURST: u32 = 8;
 
-/// Limits the early reports when many VMs boot, whose cost would grow with the square of their number. A boot that
-/// gets none is in the next regular report.
+/// Rate-limits the early reports when many VMs boot, because their total cost would grow with the square of the number
+/// of VMs. A boot that gets no early report appears in the next regular one.
 #[derive(Debug, Default)]
 struct BootBudget {
     full_at: Option<Instant>,
@@ -33,7 +33,8 @@ impl BootBudget {
     }
 }
 
-/// Whether a change is a step of a boot, of which the leader also learns from the replies to its commands.
+/// Whether a change of state is a step of a VM's boot. The leader also learns of such steps from the replies to its
+/// commands.
 fn is_boot(old: Option<VmState>, new: Option<VmState>) -> bool {
     use VmState::{Running, Starting};
     matches!((old, new), (None, Some(Starting)) | (Some(Starting), Some(Running)))

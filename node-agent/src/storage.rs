@@ -72,10 +72,11 @@ pub fn check_root(storage: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Checks that this is the cluster's storage and that its locks prove something.
+/// Checks that this is the cluster's storage, that it has the required directories, and that its locks work between
+/// nodes.
 ///
-/// `bell cluster init` made the directories. An agent never does: on a node where the share is not
-/// mounted it would make them on its own disk, and take locks there that nobody else sees.
+/// `bell cluster init` creates the directories. An agent never does: on a node where the share is not mounted, it would
+/// create them on its own disk, and take locks there that no other node sees.
 pub fn require_dirs(storage: &Path, ours: ClusterId) -> Result<(), StorageError> {
     check_root(storage)?;
     require_owner(storage, ours)?;
@@ -87,20 +88,20 @@ pub fn require_dirs(storage: &Path, ours: ClusterId) -> Result<(), StorageError>
     require_arbiter(storage)
 }
 
-/// Checks that this is the storage with which this node's cluster was made, and not another one
-/// under the same path, nor the bare mount point.
+/// Checks that this is the storage with which this node's cluster was created, and not another storage or the bare
+/// mount point at the same path.
 pub fn require_owner(storage: &Path, ours: ClusterId) -> Result<(), StorageError> {
     let mark = STORAGE_MARK;
-    let said = match storage_owner(storage) {
+    let problem = match storage_owner(storage) {
         Ok(Some(owner)) if owner == ours => return Ok(()),
         Ok(Some(owner)) => format!("names the cluster {owner}"),
         Ok(None) => "does not exist".to_owned(),
         Err(error) => format!("cannot be read: {error}"),
     };
-    Err(StorageError::OtherCluster { path: storage.into(), mark, said, ours })
+    Err(StorageError::OtherCluster { path: storage.into(), mark, said: problem, ours })
 }
 
-/// Refuses a file system whose locks prove nothing between nodes.
+/// Refuses a file system whose locks do not exclude other nodes.
 pub fn require_arbiter(path: &Path) -> Result<(), StorageError> {
     let class = bellwether_claim::check_mount(path)?;
     match class.is_arbiter() {
@@ -168,7 +169,7 @@ pub fn make_dir(path: &Path) -> Result<(), StorageError> {
     bellwether_broker::fs::sync_parent(path).map_err(failed)
 }
 
-/// Removes the checkpoints of a VM that tasks before this one have left, except those that are kept.
+/// Removes the VM's checkpoints that were taken by tasks older than `before`, except those in `kept`.
 pub fn remove_checkpoints(
     storage: &Path,
     vm: VmId,

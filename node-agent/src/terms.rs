@@ -48,7 +48,7 @@ impl Terms {
         self.recovery.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A leader of a lower term belongs to the controllers that a recovery has replaced.
+    /// The term of the last recovery. A leader of a lower term is one of the controllers that the recovery replaced.
     pub(crate) fn recovery_term(&self) -> u64 {
         self.recovery().term
     }

@@ -22,7 +22,7 @@ use crate::process::{START_TIME_FIELD, stat_field};
 use crate::runtime_dir::{Home, RuntimeDir};
 use crate::{clock, vmm};
 
-/// The timeout for all VMMs together.
+/// The timeout for querying all VMMs, which share one deadline.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// Fields of `/proc/PID/stat`. The user time includes the guest's.
 const USER_TIME_FIELD: usize = 14;
@@ -88,7 +88,7 @@ fn read_vmms(runtime: &RuntimeDir) -> io::Result<Vec<(PathBuf, VmCounters)>> {
     Ok(homes.filter_map(|home| Some((home.socket(), read_vmm(&home)?))).collect())
 }
 
-/// `None` if the VMM has not started yet, or has exited.
+/// Reads the process counters of one VMM. Returns `None` if the VMM has not started yet, or has exited.
 fn read_vmm(home: &Home) -> Option<VmCounters> {
     let record = home.read_record().ok()??;
     let stat = fs::read_to_string(format!("/proc/{}/stat", record.pid?)).ok()?;

@@ -25,7 +25,7 @@ use crate::wire;
 /// The limits of the pause between attempts to connect to a VMM that is about to open its socket.
 const CONNECT_PAUSE_MIN: Duration = Duration::from_millis(2);
 const CONNECT_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Loading the executable and opening a socket takes milliseconds; a busy host may need longer.
+/// The timeout for a new VMM to open its socket. That takes milliseconds, but a busy host may need longer.
 pub const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// The timeout of a status call. None of a VMM's work delays it.
 const STATUS_MAX: Duration = Duration::from_secs(2);
@@ -72,8 +72,8 @@ pub struct Vmm {
 }
 
 impl Vmm {
-    /// Connects as soon as the VMM has opened its socket, and checks that it is this process which
-    /// serves there. Waits at most `timeout` for the socket.
+    /// Connects as soon as the VMM has opened its socket, and checks that the expected process serves on it. Waits at
+    /// most `timeout` for the socket.
     pub async fn connect(
         socket: &Path,
         process: &Process,
@@ -129,13 +129,13 @@ impl Vmm {
     }
 }
 
-/// The pause grows with the wait. The agent has real-time priority, so on a slow CPU a short, fixed pause would starve
-/// the VMM that it waits for.
+/// The pause before the next attempt to connect, which grows with the time waited. The agent has real-time priority, so
+/// on a slow CPU a short, fixed pause would starve the VMM that it waits for.
 fn connect_pause(waited: Duration) -> Duration {
     (waited / 8).clamp(CONNECT_PAUSE_MIN, CONNECT_PAUSE_MAX)
 }
 
-/// The socket is not there yet, or nobody listens on it yet.
+/// Whether the error means that the VMM has not created its socket, or is not listening on it, yet.
 fn is_early(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
 }
@@ -152,7 +152,7 @@ pub(crate) fn channel(socket: &Path) -> Channel {
 /// The highest release that has been queued, ordered by term and then by epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LastRelease {
-    /// Compared first.
+    /// This field comes first, so that the derived ordering compares it first.
     pub term: u64,
     pub epoch: Epoch,
 }
@@ -201,9 +201,9 @@ pub async fn bounded<T>(
     }
 }
 
-/// Tells a VMM's refusal from a lost call. After a transport error the VMM may have executed the call, whatever the
-/// code: a reset stream arrives as INTERNAL or RESOURCE_EXHAUSTED. A status that the VMM sent has headers and no source
-/// error. A truncated reply has neither.
+/// Distinguishes a refusal by the VMM from a lost call. After a transport error the VMM may have executed the call,
+/// whatever the code: a reset stream arrives as INTERNAL or RESOURCE_EXHAUSTED. A status that the VMM really sent has
+/// headers and no source error. A transport error has a source error, and a truncated reply has no headers.
 fn classify(what: &'static str, status: Status) -> CallError {
     let unsent = status.source().is_some() || status.metadata().is_empty();
     let lost = unsent || status.code() == Code::Cancelled;
@@ -271,8 +271,8 @@ mod tests {
         error
     }
 
-    /// NO_ERROR, PROTOCOL_ERROR, INTERNAL_ERROR, STREAM_CLOSED, REFUSED_STREAM, CANCEL,
-    /// ENHANCE_YOUR_CALM and INADEQUATE_SECURITY.
+    /// The HTTP/2 reset reasons tested are NO_ERROR, PROTOCOL_ERROR, INTERNAL_ERROR, STREAM_CLOSED, REFUSED_STREAM,
+    /// CANCEL, ENHANCE_YOUR_CALM and INADEQUATE_SECURITY.
     #[tokio::test]
     async fn a_reset_stream_is_an_unknown_outcome() {
         for reason in [0, 1, 2, 5, 7, 8, 11, 12_u32] {
@@ -281,7 +281,7 @@ mod tests {
         }
     }
 
-    /// `:status 200` and the end of the stream: no message, no status.
+    /// The reply is only `:status 200` and the end of the stream, without a message or a gRPC status.
     #[tokio::test]
     async fn a_truncated_reply_is_an_unknown_outcome() {
         let error = save_against(HEADERS, 5, vec![0x88]).await;

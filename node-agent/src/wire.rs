@@ -19,7 +19,7 @@ pub fn cut(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
-/// Limits a VMM's reply to a hotplug, which the leader writes to its log.
+/// Truncates the lists and texts in a VMM's reply to a hotplug, because the leader writes the reply to its log.
 pub fn plugged(reply: v1::PlugReply) -> v1::PlugReply {
     // Devices that the guest has not released yet may be listed beside their replacements.
     let (disks_max, nics_max) = (2 * DISKS_MAX, 2 * NICS_MAX);

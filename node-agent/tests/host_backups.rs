@@ -21,7 +21,7 @@ use tonic::{Code, Status, Streaming};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// A node with a repository. A backup hangs once it is prepared.
+/// Creates a node with a repository, on which every backup hangs once it is prepared.
 async fn lab() -> Lab {
     let mut lab = Lab::without_agent(stand_in()).await;
     lab.environment = vec![(ENV.into(), format!("dir:{}", lab.dir.path().display()))];
@@ -34,7 +34,7 @@ async fn lab() -> Lab {
     lab
 }
 
-/// Dropping it closes both directions.
+/// A call to `HostBackups`. Dropping it closes both directions of the stream.
 struct Call {
     outputs: Streaming<v1::MoverOutput>,
     _inputs: mpsc::Sender<v1::MoverInput>,
@@ -68,7 +68,8 @@ fn backup(lab: &Lab) -> v1::BackupJob {
     v1::BackupJob { vm_id: new_vm(), storage, ..<_>::default() }
 }
 
-/// Starts a backup, and returns its mover once that hangs. Its progress keeps coming.
+/// Starts a backup, and returns the call and the mover's process once the job hangs. The mover keeps reporting
+/// progress.
 async fn hung(lab: &Lab) -> (Call, Process) {
     let reached = lab.dir.path().join("mover-prepared.reached");
     let mut call = start(lab, Job::Backup(backup(lab))).await;

@@ -190,7 +190,7 @@ async fn a_faulty_or_cancelled_upload_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_resumable_upload_is_continued_and_then_stays_as_it_is() {
+async fn resumable_upload_continues_and_is_unchanged_once_complete() {
     let host = Host::new().await;
     let header = |offset| v1::WriteFileFrame { resumable: true, offset, ..host.header("a", 8) };
     let write = async |frames: Vec<_>| host.client.clone().write_file(stream::iter(frames)).await;
@@ -219,7 +219,7 @@ async fn a_resumable_upload_is_continued_and_then_stays_as_it_is() {
 async fn a_cancelled_download_releases_the_disk() {
     let host = Host::new().await;
     let (mut client, disk) = (host.client.clone(), host.path("default/a"));
-    // Larger than all buffers on the way.
+    // The disk is larger than all buffers between the server and the client together.
     fs::write(&disk, vec![1; 32 * MIB as usize]).unwrap();
     let mut frames = client.read_file(host.file("a")).await.unwrap().into_inner();
     frames.message().await.unwrap();

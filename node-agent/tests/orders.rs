@@ -51,7 +51,7 @@ async fn a_vm_goes_through_its_whole_lifecycle() {
     assert_eq!(lab.release(&vm, 2).await.unwrap(), released);
     assert_eq!(lab.vmm_pid(&vm, 1), None);
     assert!(!lab.home(&vm, 1).exists());
-    lab.until("forgotten", |heard| heard.vms.is_empty()).await;
+    lab.until("forgotten", |received| received.vms.is_empty()).await;
     let refused = lab.prepare(&vm, 2, "").await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("released every epoch up to 2"), "{refused}");
@@ -220,7 +220,7 @@ async fn a_release_gets_through_to_a_vmm_that_hangs() {
     let request = v1::ActivateRequest { order, ..Default::default() };
     let mut client = lab.client.clone();
     let activate = tokio::spawn(async move { client.activate(request).await });
-    lab.until("activating", |heard| heard.renewals > 3).await;
+    lab.until("activating", |received| received.renewals > 3).await;
     let released = lab.release(&vm, 1).await.unwrap();
     assert_eq!(released.reason, "killed");
     let unknown = activate.await.unwrap().unwrap_err();
@@ -319,7 +319,7 @@ async fn a_command_for_another_boot_is_refused_and_can_be_retried() {
     let nameless = order(&vm, 1).map(|order| v1::Order { boot_id: String::new(), ..order });
     let refused = lab.client.release(v1::ReleaseRequest { order: nameless }).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-    // Neither has raised the floor.
+    // Neither refused release has raised the floor, so epoch 1 can still run.
     lab.running(&vm, 1, "").await;
 }
 
@@ -351,7 +351,7 @@ async fn a_lease_vm_starts_only_under_a_grant_of_its_epoch() {
     let first = page.read().unwrap();
     assert_eq!(first.epoch, 2);
     let renewals = lab.until_state(&vm, "running").await.renewals;
-    lab.until("two renewals", |heard| heard.renewals > renewals + 1).await;
+    lab.until("two renewals", |received| received.renewals > renewals + 1).await;
     assert!(page.read().unwrap().deadline_ns > first.deadline_ns, "renewals move the deadline");
 }
 
@@ -398,7 +398,7 @@ async fn a_missing_storage_is_named_and_not_created() {
 async fn an_image_with_a_backing_file_is_refused_with_a_remedy() {
     let mut lab = Lab::new().await;
     let path = lab.storage().join("web.qcow2");
-    // Its header names a backing file, whose name follows the header.
+    // A qcow2 header that names a backing file, followed by that file's name.
     let mut image = [&b"QFI\xfb\0\0\0\x03"[..], &[0; 96], b"base"].concat();
     (image[15], image[19]) = (104, 4);
     std::fs::write(&path, image).unwrap();
@@ -460,9 +460,9 @@ async fn the_serial_and_virtio_consoles_are_relayed() {
 /// The stand-in echoes its input, so consoles whose output nobody reads stall in both directions.
 #[tokio::test]
 async fn stalled_consoles_delay_no_command() {
-    /// Enough to use up the default flow-control window of either end of a connection.
+    /// The number of consoles, which is enough to use up the default flow-control window of either end of a connection.
     const CONSOLES: usize = 3;
-    /// They count as stalled when they have accepted no input during this many commands.
+    /// The consoles count as stalled when they have accepted no input during this many commands.
     const QUIET_COMMANDS: usize = 50;
     let mut lab = Lab::new().await;
     let vm = new_vm();

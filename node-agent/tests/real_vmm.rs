@@ -42,7 +42,7 @@ impl Real {
         let (vmm, guest) = parts();
         let mut lab = Lab::without_agent(vmm).await;
         lab.start_agent();
-        lab.until("registered", |heard| !heard.registrations.is_empty()).await;
+        lab.until("registered", |received| !received.registrations.is_empty()).await;
         let disk = lab.storage().join("disk.raw");
         let file = std::fs::File::create(&disk).expect("a disk");
         file.set_len(8 << 20).expect("a disk of 8 MiB");
@@ -151,7 +151,7 @@ async fn a_vm_without_a_kernel_starts_the_firmware_of_its_node() {
     assert_eq!(problems, Vec::<String>::new());
     real.prepare(1).await.expect("prepare");
     real.lab.activate(&vm, 1).await.expect("activate");
-    // Its disk is empty, and the firmware says so.
+    // The VM's disk is empty, and the firmware says so.
     real.console_says(1, "No bootable device").await;
     real.lab.release(&vm, 1).await.expect("release");
 }

@@ -75,8 +75,8 @@ async fn an_adopted_vmm_that_does_not_answer_is_reported_as_unknown() {
     let pid = lab.vmm_pid(&vm, 1).unwrap();
     signal(pid, Signal::STOP);
     lab.restart_agent().await;
-    let heard = lab.until("the VM", |heard| !heard.state(&vm).is_empty()).await;
-    assert_eq!(heard.registrations.last().unwrap().vms[0].state, "unknown");
+    let received = lab.until("the VM", |received| !received.state(&vm).is_empty()).await;
+    assert_eq!(received.registrations.last().unwrap().vms[0].state, "unknown");
     signal(pid, Signal::CONT);
     lab.until_state(&vm, "running").await;
 }
@@ -121,8 +121,8 @@ async fn a_deposed_leader_is_refused_for_every_vm_and_by_the_next_agent() {
     }
     // A renewal announces the new leader's term before any of its commands does.
     lab.lead_in(9);
-    let renewals = lab.until("a renewal", |heard| heard.renewals > 0).await.renewals;
-    lab.until("two more", |heard| heard.renewals > renewals + 2).await;
+    let renewals = lab.until("a renewal", |received| received.renewals > 0).await.renewals;
+    lab.until("two more", |received| received.renewals > renewals + 2).await;
     let refused = released_in(&mut lab, 8).await.unwrap_err();
     assert!(refused.message().contains("has seen term 9"), "{refused}");
     lab.kill_agent();
@@ -135,8 +135,8 @@ async fn a_deposed_leader_is_refused_for_every_vm_and_by_the_next_agent() {
 #[tokio::test]
 async fn a_command_is_refused_if_its_term_cannot_be_persisted() {
     let mut lab = Lab::new().await;
-    let renewals = lab.until("a renewal", |heard| heard.renewals > 0).await.renewals;
-    lab.until("another", |heard| heard.renewals > renewals).await;
+    let renewals = lab.until("a renewal", |received| received.renewals > 0).await.renewals;
+    lab.until("another", |received| received.renewals > renewals).await;
     let entries = std::fs::read_dir(lab.runtime()).unwrap().map(|entry| entry.unwrap().path());
     let is_term = |path: &std::path::PathBuf| path.to_string_lossy().contains("/term.");
     let file = entries.into_iter().find(is_term).unwrap();
@@ -162,8 +162,8 @@ async fn a_refused_release_cancels_nothing() {
     let stale = v1::ReleaseRequest { order: order_of(&vm, 1, 4) };
     let refused = lab.client.release(stale).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    let renewals = lab.until("a renewal", |heard| heard.renewals > 0).await.renewals;
-    lab.until("some more", |heard| heard.renewals > renewals + 3).await;
+    let renewals = lab.until("a renewal", |received| received.renewals > 0).await.renewals;
+    lab.until("some more", |received| received.renewals > renewals + 3).await;
     assert!(!activate.is_finished(), "{:?}", activate.await);
     assert_eq!(lab.release(&vm, 1).await.unwrap().reason, "killed");
     activate.await.unwrap().unwrap_err();
@@ -198,7 +198,7 @@ async fn a_later_agent_reports_the_sealed_file_of_a_vmm_that_has_exited() {
     lab.running(&vm, 1, "").await;
     let file = lab.seal(&vm, 1).await.unwrap().file;
     signal(lab.vmm_pid(&vm, 1).unwrap(), Signal::KILL);
-    lab.until("its end", |heard| heard.vms[&vm].reason == "killed").await;
+    lab.until("its end", |received| received.vms[&vm].reason == "killed").await;
     lab.until_state(&vm, "saved").await;
     lab.kill_agent();
     lab.restart_agent().await;
@@ -206,7 +206,7 @@ async fn a_later_agent_reports_the_sealed_file_of_a_vmm_that_has_exited() {
     assert_eq!(lab.seal(&vm, 1).await.unwrap().file, file);
 }
 
-/// A VMM reads its memory from the file on demand; the agent that told it to may be gone.
+/// A VMM reads guest memory from the state file on demand, even after the agent that ordered the load has exited.
 #[tokio::test]
 async fn a_file_that_is_still_read_is_not_swept_by_a_later_agent() {
     let mut lab = Lab::new().await;

@@ -15,8 +15,8 @@ async fn a_vmm_outlives_its_agent_and_is_adopted() {
     lab.kill_agent();
     assert_eq!(lab.vmm_pid(&vm, 1), pid, "SIGKILL of the agent ends only the agent");
     lab.restart_agent().await;
-    let heard = lab.until_state(&vm, "running").await;
-    let registration = heard.registrations.last().unwrap();
+    let received = lab.until_state(&vm, "running").await;
+    let registration = received.registrations.last().unwrap();
     assert_eq!(registration.vms[0].state, "running", "the registration already reports it");
     lab.activate(&vm, 1).await.unwrap();
     assert_eq!(lab.release(&vm, 1).await.unwrap().reason, "stopped");
@@ -42,8 +42,8 @@ async fn an_adopted_vmm_that_dies_is_seen_too() {
     lab.kill_agent();
     lab.restart_agent().await;
     kill(lab.vmm_pid(&vm, 1).unwrap());
-    let heard = lab.until_state(&vm, "failed").await;
-    assert_eq!(heard.vms[&vm].reason, "killed");
+    let received = lab.until_state(&vm, "failed").await;
+    assert_eq!(received.vms[&vm].reason, "killed");
     assert_eq!(lab.release(&vm, 1).await.unwrap().reason, "killed");
 }
 
@@ -117,9 +117,9 @@ async fn vmms_of_the_old_boot_are_killed_before_a_new_boot_id_is_registered() {
     lab.set_boot_id(2);
     lab.restart_agent().await;
     assert_eq!(lab.vmm_pid(&vm, 1), None, "nothing of the old boot may run");
-    let heard = lab.until("two boots", |heard| heard.registrations.len() == 2).await;
-    assert_ne!(heard.registrations[0].boot_id, heard.registrations[1].boot_id);
-    assert!(heard.registrations[1].vms.is_empty());
+    let received = lab.until("two boots", |received| received.registrations.len() == 2).await;
+    assert_ne!(received.registrations[0].boot_id, received.registrations[1].boot_id);
+    assert!(received.registrations[1].vms.is_empty());
 }
 
 #[tokio::test]
@@ -143,8 +143,8 @@ async fn the_controllers_are_learnt_and_remembered() {
     assert_eq!(before.len(), 2);
     let api = before[1].ports.api;
     lab.announce_controllers(&[api]);
-    let renewals = lab.until("a renewal", |heard| heard.renewals > 0).await.renewals;
-    lab.until("more renewals", |heard| heard.renewals > renewals + 2).await;
+    let renewals = lab.until("a renewal", |received| received.renewals > 0).await.renewals;
+    lab.until("more renewals", |received| received.renewals > renewals + 2).await;
     let after = lab.known_controllers();
     assert_eq!(after.iter().map(|known| known.ports.api).collect::<Vec<_>>(), [api]);
     lab.kill_agent();
@@ -154,11 +154,11 @@ async fn the_controllers_are_learnt_and_remembered() {
 #[tokio::test]
 async fn the_agent_moves_to_its_home_controller_although_the_other_one_answers() {
     let lab = Lab::new().await;
-    let (home, mut heard) = lab.second_controller().await;
-    // The node's ID is odd, so its home is the second of two.
+    let (home, mut received) = lab.second_controller().await;
+    // The node's ID is odd, so its home controller is the second of the two.
     lab.announce_controllers(&[lab.known_controllers()[1].ports.api, home]);
-    // Trial renewals alone would take 40 s to reach this count.
-    let moved = heard.wait_for(|heard| heard.renewals > 20);
+    // If the agent only probed this controller and never switched to it, reaching this count would take 40 s.
+    let moved = received.wait_for(|received| received.renewals > 20);
     tokio::time::timeout(std::time::Duration::from_secs(30), moved).await.unwrap().unwrap();
 }
 
@@ -178,7 +178,7 @@ async fn the_next_agent_continues_after_a_crash_in_any_step() {
         let mut lab = Lab::without_agent(stand_in()).await;
         lab.environment = vec![("BELLWETHER_FAILPOINTS".into(), format!("{point}=kill"))];
         lab.start_agent();
-        lab.until("registered", |heard| !heard.registrations.is_empty()).await;
+        lab.until("registered", |received| !received.registrations.is_empty()).await;
         let vm = new_vm();
         let died = walk(&mut lab, &vm).await;
         assert!(died.is_err(), "{point}: the agent answered after it was killed");

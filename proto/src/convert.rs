@@ -151,7 +151,7 @@ fn slot(field: &'static str, slot: Option<u32>) -> Result<Option<u8>, ConvertErr
     slot.map(|slot| u8::try_from(slot).map_err(|_| invalid(slot))).transpose()
 }
 
-/// The value for a word; none is the default.
+/// Parses a keyword with `from_word`; an empty string gives the default value.
 fn word<T: Default>(
     field: &'static str,
     word: String,
@@ -164,12 +164,12 @@ fn word<T: Default>(
     }
 }
 
-/// The word for a value; the default has none.
+/// Formats a value as its keyword, or as an empty string if it is the default.
 fn unless_default<T: Default + PartialEq + ToString>(value: T) -> String {
     if value == T::default() { String::new() } else { value.to_string() }
 }
 
-/// No path is an empty text.
+/// Formats a path; `None` becomes an empty string.
 fn text_of(path: Option<&Path>) -> String {
     path.map(|path| path.display().to_string()).unwrap_or_default()
 }
@@ -272,7 +272,7 @@ impl From<&Processor> for v1::Processor {
     }
 }
 
-/// The longest name of a vendor, and the most words of features, that anybody will tell.
+/// The limits on a reported CPU: the length of its vendor's name, and the number of its feature words.
 const VENDOR_LEN_MAX: usize = 32;
 const FEATURE_WORDS_MAX: usize = 64;
 
@@ -410,7 +410,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_card_keeps_its_options_on_the_way() {
+    fn nic_options_survive_a_round_trip() {
         for words in [
             "bridge=br0",
             "bridge=br0,mac=02:00:5e:10:00:01,vlan=7,mbit-s=9,spoofing=allow,isolated=yes,link=down,slot=2",

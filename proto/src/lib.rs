@@ -11,7 +11,8 @@ pub mod rules;
 pub use convert::{ConvertError, cpu_model, restart_policy};
 pub use progress::ProgressReply;
 
-/// The metadata in which a recovered controller names the term of its recovery, to members that may not know of it.
+/// The gRPC metadata key under which a recovered controller sends the term of its recovery, for members that may not
+/// know of the recovery yet.
 pub const RECOVERY_TERM_KEY: &str = "bellwether-recovery-term";
 
 /// The term that a request names under [`RECOVERY_TERM_KEY`].

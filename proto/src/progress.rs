@@ -1,17 +1,19 @@
-//! The three messages in which requests for long work report, and their place in `TaskProgress`.
+//! Converts the three progress messages of long-running requests to and from `TaskProgress`.
 
 use crate::v1;
 
-/// The message that a request for long work streams.
+/// A progress message that a long-running request streams.
 pub trait ProgressReply: Default + Send + 'static {
-    /// As `AwaitTask` sends it, without the task.
+    /// Wraps the message as the update that `AwaitTask` sends, without filling in the update's task.
     fn into_update(self) -> v1::TaskProgress;
-    /// As the result of the work. It names no task: REST would answer 202, as if the work were still under way.
+    /// Wraps the message as the final result of the work. Its task number is cleared, because REST would otherwise
+    /// answer 202, as if the work were still in progress.
     fn into_result(self) -> v1::TaskProgress;
-    /// `None` if the update has another message, or none.
+    /// Extracts the message from an update. Returns `None` if the update holds another kind of message, or none.
     fn from_update(update: v1::TaskProgress) -> Option<Self>;
 
-    /// The same for an update of work that is known to report in this message.
+    /// Like `from_update`, for work that is known to report in this kind of message. A missing message gives the
+    /// default.
     fn from_message(update: v1::TaskProgress) -> Self {
         Self::from_update(update).unwrap_or_default()
     }

@@ -71,7 +71,7 @@ fn undecodable(error: prost::DecodeError) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Sends `E`, and receives `D`.
+/// A codec that encodes messages of type `E`, and decodes messages of type `D`.
 pub(crate) struct Codec<E, D>(PhantomData<fn(E) -> D>);
 
 pub(crate) struct Half<M>(PhantomData<fn() -> M>);
@@ -155,7 +155,7 @@ type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> +
 type Method<T, Req, Res> = for<'a> fn(&'a T, Request<Req>) -> Pending<'a, Res>;
 type Served = tonic::codegen::BoxFuture<http::Response<tonic::body::Body>, Infallible>;
 
-/// A method of a service, without its types.
+/// A type-erased method of a service.
 struct Handler<R>(Box<dyn FnMut(Request<Bytes>) -> Pending<'static, R> + Send>);
 
 impl<R: 'static> Handler<R> {
@@ -221,7 +221,7 @@ where
     serve_stream(server, Handler::of(service, method, erase), request)
 }
 
-// The next two are apart from their callers, so that they are compiled once and not for each RPC.
+// The next two functions are separate from their callers, so that they are compiled once and not for each RPC.
 
 fn serve_unary<B: Body<Error: Into<StdError> + Send> + Send + 'static>(
     mut server: Grpc<Shared>,

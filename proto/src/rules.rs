@@ -35,7 +35,7 @@ impl From<v1::SetClusterRequest> for ClusterPatch {
             quarantine_window_s,
             quarantine_s,
             pre_copy_mib_s,
-            // The controller keeps the others with the labels and in its policy.
+            // The controller stores the request's other fields in the labels and in its policy, not in this patch.
             ..
         } = request;
         Self { reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s }

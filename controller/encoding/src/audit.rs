@@ -1,4 +1,4 @@
-//! The tables of `audit.proto`; see `tables.rs`.
+//! Maps the audit log's types to the messages of `audit.proto`.
 
 use bellwether_core::access::audit::{Audit, AuditChange, Key, KeyAnswer, KeyChange};
 use bellwether_types::audit::Entry;

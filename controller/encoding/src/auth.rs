@@ -1,4 +1,4 @@
-//! The tables of `auth.proto`; see `tables.rs`.
+//! Maps the authentication and authorisation types to the messages of `auth.proto`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::{DecodeError, pb};
 
-/// `W` is the type of the field or message in the generated code.
+/// Converts a Rust type to and from `W`, the type of its field or message in the generated protobuf code.
 pub trait Convert<W>: Sized {
     fn to_wire(&self) -> W;
     fn from_wire(wire: W) -> Result<Self, DecodeError>;
@@ -35,7 +35,8 @@ macro_rules! required {
 }
 
 /// Converts between a struct and a message whose fields have the same names. All fields of the struct must be listed.
-/// Here and below, `as { ours: released }` lists the fields that have kept a released name in the schema.
+/// In this macro and the following ones, `as { ours: released }` lists the fields that were renamed in Rust but keep
+/// their released name in the `.proto` file.
 macro_rules! message {
     ($rust:ty => $wire:ident { $($field:ident),* $(,)? } $(as { $($ours:ident: $released:ident),* })?) => {
         impl $crate::Convert<pb::$wire> for $rust {
@@ -101,8 +102,9 @@ macro_rules! enumeration {
     };
 }
 
-/// Converts between an enum with data and a message with a `oneof kind`. A variant without data is `Empty` there, and
-/// one with fields is a nested message of the same name. `else` has match arms for variants that are only read.
+/// Converts between an enum with data and a message with a `oneof kind`. A variant without data maps to `Empty`, and a
+/// variant with fields to a nested message of the same name. The `else` block holds match arms for variants that are
+/// decoded but never encoded.
 macro_rules! oneof {
     ($rust:ty => $wire:ident in $module:ident {
         $($variant:ident $(($value:ident))? $({ $($field:ident),* $(,)? })?),* $(,)?
@@ -137,7 +139,7 @@ macro_rules! oneof {
     (@payload $module:ident $variant:ident) => { pb::Empty {} };
     (@payload $module:ident $variant:ident ($value:ident)) => { $crate::Convert::to_wire($value) };
     (@payload $module:ident $variant:ident { $($field:ident),* }) => {
-        // prost boxes a message that contains itself.
+        // The `into` is needed because prost boxes recursive messages.
         pb::$module::$variant { $($field: $crate::Convert::to_wire($field),)* ..Default::default() }.into()
     };
 }
@@ -204,7 +206,7 @@ impl<W, T: Convert<W>> Convert<Option<W>> for Option<T> {
     }
 }
 
-/// For a command within a command.
+/// Converts a command that is nested in another command.
 impl Convert<Box<pb::Change>> for Box<Change> {
     fn to_wire(&self) -> Box<pb::Change> {
         Box::new((**self).to_wire())

@@ -1,4 +1,4 @@
-//! The tables of `directories.proto`; see `tables.rs`.
+//! Maps the user directories (LDAP, OpenID Connect) to the messages of `directories.proto`.
 
 use bellwether_core::access::directories::{
     Directories, Directory, DirectoryChange, LdapSettings, OidcSettings, ServerSecret, Source,

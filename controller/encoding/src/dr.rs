@@ -1,4 +1,4 @@
-//! The tables of `dr.proto`; see `tables.rs`.
+//! Maps the disaster recovery types to the messages of `dr.proto`.
 
 use std::collections::BTreeMap;
 

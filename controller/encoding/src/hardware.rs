@@ -1,4 +1,4 @@
-//! The table of a VM's hardware.
+//! Maps a VM's hardware to its protobuf messages.
 
 use bellwether_types::vm::{BootDevice, Display, Firmware, Hardware, MachineType};
 
@@ -9,7 +9,8 @@ enumeration!(Firmware { Bios, Uefi });
 enumeration!(Display { None, Vga });
 enumeration!(BootDevice { Disk, Cdrom, Network });
 
-/// The default is left unset, so that a VM of the first release can still be encoded in that release's form.
+/// Default hardware is encoded as an unset field, so that a VM created by the first release can still be encoded in
+/// that release's format.
 impl Convert<Option<pb::Hardware>> for Hardware {
     fn to_wire(&self) -> Option<pb::Hardware> {
         let Self { machine, firmware, display, tpm, hyperv, boot_order } = self;

@@ -55,7 +55,7 @@ impl std::fmt::Debug for pb::SiteKey {
     }
 }
 
-/// The number is the version byte in front of encoded data.
+/// An encoding of replicated data. The discriminant is the byte that precedes the encoded data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Encoding {
     Postcard = 1,

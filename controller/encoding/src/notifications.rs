@@ -1,4 +1,4 @@
-//! The tables of `notifications.proto`; see `tables.rs`.
+//! Maps the notification types to the messages of `notifications.proto`.
 
 use bellwether_core::notifications::{
     Channel, Delivery, EventFilter, MailSettings, NotificationChange, Notifications, Target,

@@ -1,4 +1,4 @@
-//! Maps the policy, the returns and the followers to the messages of `placement.proto`.
+//! Maps the placement policy and the pending migrations of VMs to the messages of `placement.proto`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use bellwether_types::VmId;
 
 use crate::{Convert, DecodeError, pb};
 
-/// A map by VM, stored as a list of pairs.
+/// Converts between a map keyed by VM ID and a list of key-value messages.
 macro_rules! by_vm {
     ($value:ty => $wire:ident { $field:ident }) => {
         pair!((VmId, $value) => $wire { vm, $field });

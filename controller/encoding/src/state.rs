@@ -1,4 +1,4 @@
-//! The state as a whole: its maps are stored as lists, and its index is not stored.
+//! Converts the whole `State`. Its maps are stored as lists, and its index is not stored.
 
 use std::collections::BTreeMap;
 
@@ -93,7 +93,8 @@ fn vm_to_wire(vm: &Vm) -> pb::Vm {
     pb::Vm { profile: unless_empty(wire.profile), ..wire }
 }
 
-/// Leaves out an empty message that postcard does not have, so that a state of version 1 still fits postcard.
+/// Drops a message that has only default values. Postcard has no field for the message, so a state of cluster version 1
+/// could otherwise not be encoded in postcard.
 fn unless_empty<M: Default + PartialEq>(message: Option<M>) -> Option<M> {
     message.filter(|message| *message != M::default())
 }

@@ -35,7 +35,8 @@ fn site(number: u8) -> Site {
     }
 }
 
-/// Two pairings, a replica whose VM arrives in the second attempt, and one of everything else.
+/// Sample commands: two site pairings, a replicated VM whose switchover to this site succeeds at the second attempt,
+/// and one of every other kind of change.
 fn changes(state: &State) -> Vec<DrChange> {
     let (id, vm, hash) = (|| ID.to_owned(), VmId::from_uuid(Uuid::from_u128(99)), [4; 32]);
     let (name, addresses) = (String::new(), vec!["a:1".to_owned()]);
@@ -80,7 +81,7 @@ fn changes(state: &State) -> Vec<DrChange> {
             seed_repository: String::new(),
         },
         DrChange::SetAutomatic { id: id(), generation: 1, automatic },
-        // An objection and a point that are empty must not read as missing.
+        // An empty `objection` or `point` must not be decoded as a missing one.
         DrChange::Accept { id: id(), generation: 1, attempt: 1, objection: Some(String::new()) },
         DrChange::Prepare {
             id: id(),
@@ -109,7 +110,7 @@ fn changes(state: &State) -> Vec<DrChange> {
     ]
 }
 
-/// The command as another controller reads it, even from a leader that would rather write postcard.
+/// Encodes and decodes the command as replication does, for a leader whose preferred encoding is postcard.
 fn replicated(change: DrChange) -> Command {
     let command = Command { at: 1, change: Change::Dr(change) };
     assert_eq!(command.change.min_version(), version::DR);

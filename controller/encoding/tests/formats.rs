@@ -13,7 +13,7 @@ use bellwether_types::{
 };
 
 const STATE_1: &[u8] = include_bytes!("golden/state-1.bin");
-/// The number of commands, then each in postcard.
+/// A golden file: the number of commands, followed by each command in postcard.
 const COMMANDS_1: &[u8] = include_bytes!("golden/commands-1.bin");
 
 /// The commands from which the golden files were made.
@@ -117,7 +117,7 @@ fn commands_of_format_1_are_read_and_still_mean_the_same() {
     assert_eq!(without_messages(state), without_messages(state_of(STATE_1).unwrap()));
 }
 
-/// What formats 2 to 7 lack are the last maps, which are empty here.
+/// Formats 2 to 7 lack only the trailing maps, which are empty in this test's state.
 #[test]
 fn earlier_formats_are_the_same_without_the_last_fields() {
     let mut state = applied(&commands());
@@ -132,7 +132,7 @@ fn earlier_formats_are_the_same_without_the_last_fields() {
 }
 
 #[test]
-fn a_newer_format_is_refused_and_a_cut_one_too() {
+fn newer_or_truncated_format_is_refused() {
     let mut bytes = STATE_1.to_vec();
     bytes[0] = 9;
     assert!(matches!(state_of(&bytes), Err(DecodeError::StateFormat(9))));
@@ -161,13 +161,13 @@ fn labels_and_the_reserve_are_kept_in_commands_and_snapshots() {
     assert_eq!(decode_state(encoding, &bytes).unwrap(), state);
 }
 
-/// The types crate publishes this serde form, though replicated data no longer uses it.
+/// The types crate still exposes this serde encoding of `VmSpec`, although replicated data no longer uses it.
 #[test]
-fn a_specification_without_what_is_new_is_written_as_before() {
+fn vm_spec_without_newer_fields_keeps_its_postcard_bytes() {
     let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec;
     spec.options.oem_strings = vec!["a".into()];
     let bytes = postcard::to_stdvec(&spec).unwrap();
-    // The third variant: restart, the common processor, one string.
+    // The tail is enum variant 2, the default restart policy, the `common` CPU model, and a list of one string.
     assert!(bytes.ends_with(&[2, 0, 0, 1, 1, b'a']), "{bytes:?}");
     assert_eq!(postcard::from_bytes::<VmSpec>(&bytes).unwrap(), spec);
 }

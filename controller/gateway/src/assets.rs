@@ -12,7 +12,7 @@ use crate::error::ApiError;
 use crate::reply;
 use crate::request::Head;
 
-/// The path, the contents, and the same compressed.
+/// Each embedded file: its path, its contents, and its compressed contents.
 const EMBEDDED: &[(&str, &[u8], &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 const PAGE: &str = "/index.html";
 /// The files under this path have a content hash in their names.

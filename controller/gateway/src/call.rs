@@ -1,4 +1,4 @@
-//! Calls of the gRPC stack, with messages as bytes.
+//! Calls the controller's in-process gRPC services, passing the messages as encoded bytes.
 
 use bellwether_schema::{ErrorCode, Operation, REPLAYED_HEADER, operation};
 use bytes::{Buf, BufMut, Bytes};
@@ -19,9 +19,9 @@ use crate::error::ApiError;
 use crate::request::{Head, read_body};
 use crate::{Api, Gateway, WebClient, reply, session};
 
-/// Large enough for a list of all VMs of the largest cluster.
+/// The size limit of a reply. It is large enough for a list of all VMs of the largest cluster.
 const REPLY_LEN_MAX: usize = 256 << 20;
-/// The largest message that the services read, with its prefix.
+/// The size of the largest message that the services accept, including gRPC's 5-byte prefix.
 const GRPC_REQUEST_LEN_MAX: usize = (4 << 20) + 5;
 
 /// A call that has not been made yet.
@@ -126,7 +126,7 @@ pub async fn pass_through(
     Ok(response)
 }
 
-/// Hides the boxed stream's lifetime, over which the compiler cannot prove that the call is `Send`.
+/// Wraps the request stream to hide its lifetime, because the compiler otherwise cannot prove that the call is `Send`.
 struct Requests(BoxStream<'static, Bytes>);
 
 impl Stream for Requests {
@@ -140,7 +140,7 @@ impl Stream for Requests {
     }
 }
 
-/// Leaves messages encoded, so that a large one is decoded on another thread.
+/// A gRPC codec that leaves messages encoded, so that a large one can be decoded on another thread.
 pub struct Raw;
 
 impl Codec for Raw {

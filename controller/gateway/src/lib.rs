@@ -42,7 +42,8 @@ pub use runtime::{WebRuntime, at_home};
 /// The controller's whole gRPC stack.
 pub type Api = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// The extension of every request that the gateway passes on. Such a request has no client certificate.
+/// The HTTP extension that the gateway adds to every request that it forwards. Such a request has no client
+/// certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WebClient {
     pub address: IpAddr,
@@ -53,7 +54,7 @@ pub trait Local: Send + Sync {
     /// Whether this controller follows a leader, or is a leader with a quorum.
     fn has_leader(&self) -> bool;
 
-    /// Whether this is the secret of a valid session or token. A follower learns of a new one a moment late.
+    /// Whether `secret` belongs to a valid session or token. A follower learns of a new one after a short delay.
     fn knows(&self, secret: &str) -> bool;
 
     /// This controller's own metrics, if the holder of the secret may see them.

@@ -22,15 +22,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// For each client address, and for each credential.
+    /// The rate limit, which applies separately to each client address and to each credential.
     pub requests_per_s: NonZeroU32,
     pub burst: NonZeroU32,
-    /// The size of a JSON body.
+    /// The maximum size of a JSON body.
     pub body_bytes: NonZeroU32,
-    /// Connections use file descriptors, which the other ports need too.
+    /// The maximum number of connections. They use file descriptors, which the controller's other ports need too.
     pub connections: NonZeroU32,
     pub connections_per_address: NonZeroU32,
-    /// Requests under way, including open streams.
+    /// The maximum number of requests in progress, including open streams.
     pub requests: NonZeroU32,
     pub requests_per_address: NonZeroU32,
 }
@@ -53,11 +53,11 @@ impl Default for Limits {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Key {
     Address(IpAddr),
-    /// A hash, so that no secret is kept.
+    /// The hash of a credential, so that the secret itself is not kept.
     Credential(u64),
 }
 
-/// Token buckets. Each is kept as the time at which it is full again.
+/// The token buckets for rate limiting. Each bucket is stored as the time at which it will be full again.
 pub struct Rates {
     per_s: NonZeroU32,
     rate: Rate,

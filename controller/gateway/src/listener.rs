@@ -101,7 +101,7 @@ impl Gateway {
             () = idle(&activity) => connection.as_mut().graceful_shutdown(),
             () = visitor.still_unknown(UNAUTHENTICATED_AGE_MAX) => connection.as_mut().graceful_shutdown(),
         }
-        // A request may have been on its way, or the end of a response may still be in a buffer.
+        // Let the connection finish: a request may be in flight, or the end of a response may still be buffered.
         tokio::select! {
             _ = connection => {}
             () = idle(&activity) => {}
@@ -160,7 +160,7 @@ fn builder() -> Builder<TokioExecutor> {
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(IDLE_TIMEOUT)
-        // On a slow link, the reply to a ping is queued behind an upload.
+        // The timeout is long because, on a slow link, the reply to a ping is queued behind an upload.
         .keep_alive_timeout(IDLE_TIMEOUT * 2)
         .max_header_list_size(HEADER_LEN_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX);

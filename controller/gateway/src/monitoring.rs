@@ -45,7 +45,7 @@ async fn metrics(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiEr
     let mut text = own.map_err(|status| ApiError::of(&status, true))?;
     if !only_own && gateway.local.has_leader() {
         let own_len = text.len();
-        // The controller's own metrics matter most when the leader is in trouble.
+        // Ignore an error: the controller's own metrics are needed most when the leader is not answering.
         if let Err(error) = add_cluster_metrics(gateway, head, &mut text).await {
             tracing::debug!(?error, "the cluster's metrics are left out");
             text.truncate(own_len);

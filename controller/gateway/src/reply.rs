@@ -25,8 +25,8 @@ const GZIP_LEN_MIN: usize = 4096;
 /// Work on more bytes than this runs on a blocking thread, so that it does not delay other requests.
 const INLINE_LEN_MAX: usize = 8192;
 
-/// The headers for everything except the console's page. HSTS is omitted, because it would apply to all ports of the
-/// host.
+/// The security headers of all responses except the console's page. HSTS is omitted, because it would apply to all
+/// ports of the host.
 const SECURITY_HEADERS: [(&str, &str); 7] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
@@ -62,7 +62,7 @@ pub fn full(content_type: &str, body: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-/// An error in the stream aborts the response, so that the client sees that it is incomplete.
+/// Builds a streaming response. An error in the stream aborts it, so that the client sees that it is incomplete.
 pub fn streamed(
     content_type: &str,
     parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
@@ -80,7 +80,7 @@ pub fn gzipped(content_type: &str, body: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-/// Compresses the body if it is large and the client can read that.
+/// Builds a response, and compresses its body if it is large and the client accepts gzip.
 pub async fn compressed(
     head: &Head,
     content_type: &str,
@@ -96,7 +96,7 @@ pub async fn compressed(
     Ok(gzipped(content_type, work(body.len(), move || compress(body)).await?))
 }
 
-/// 304 if the client has this ETag, and otherwise the response.
+/// Returns 304 Not Modified if the client already has this ETag, and otherwise the full response.
 pub async fn unless_unchanged(
     head: &Head,
     etag: &str,
@@ -110,13 +110,13 @@ pub async fn unless_unchanged(
     Ok(response)
 }
 
-/// Runs work on `len` bytes: inline if they are few, and otherwise on a blocking thread.
+/// Runs work that processes `len` bytes: inline if `len` is small, and otherwise on a blocking thread.
 pub async fn work<T: Send + 'static>(
     len: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    // Work waits for this semaphore, where it is cancelled with its request. In the blocking pool's queue it could not
-    // be cancelled.
+    // Queue the work on this semaphore, so that it is cancelled when its request is dropped. Work in the blocking
+    // pool's own queue cannot be cancelled.
     static FREE_THREADS: Semaphore = Semaphore::const_new(THREADS);
     if len <= INLINE_LEN_MAX {
         return work();

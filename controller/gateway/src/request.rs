@@ -14,10 +14,10 @@ use tonic::body::Body;
 
 use crate::error::ApiError;
 
-/// The time for a whole body, and for each part of an upload.
+/// The timeout for reading a whole body, and for each part of an upload.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The size limit of a body or message from a caller whom this controller cannot authenticate. The leader decides about
-/// smaller ones.
+/// The size limit of a body or message from a caller whom this controller cannot authenticate. Smaller ones are
+/// forwarded, and the leader authenticates them.
 pub const UNAUTHENTICATED_LEN_MAX: usize = 32 << 10;
 
 /// A request without its body.
@@ -31,7 +31,7 @@ impl Head {
         self.parts.uri.path()
     }
 
-    /// Empty if it is missing or not ASCII.
+    /// The value of a header; empty if the header is missing or not ASCII.
     pub fn header(&self, name: impl AsHeaderName) -> &str {
         self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
@@ -45,7 +45,7 @@ impl Head {
             .map(str::trim)
     }
 
-    /// Whether a list such as `Accept` names `wanted` with a quality above 0.
+    /// Whether a list header such as `Accept` contains `wanted` with a quality value above 0.
     pub fn names(&self, name: HeaderName, wanted: &str) -> bool {
         self.list(name, ',').any(|element| {
             let mut parts = element.split(';').map(str::trim);

@@ -29,7 +29,7 @@ impl WebRuntime {
         Ok(Self(Some(builder.enable_all().build()?)))
     }
 
-    /// Serves a port until this is dropped. New connections use the current value of `tls`.
+    /// Serves a port until this runtime is dropped. New connections use the current value of `tls`.
     pub fn serve(
         &self,
         gateway: Arc<Gateway>,
@@ -51,8 +51,8 @@ impl Drop for WebRuntime {
     }
 }
 
-/// Lets `api` run on the caller's threads, but start its tasks and connections on the runtime `home`. A connection
-/// to the leader that a web request happens to open first also carries lease renewals later.
+/// Wraps `api` so that it runs on the caller's threads, but spawns its tasks and connections on the runtime `home`.
+/// This matters because a connection to the leader that a web request opens is later reused for lease renewals.
 pub fn at_home(api: Api, home: Handle) -> Api {
     Api::new(tower::service_fn(move |request| {
         let (api, home) = (api.clone(), home.clone());

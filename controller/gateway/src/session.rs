@@ -12,7 +12,7 @@ use crate::request::Head;
 const COOKIE_PREFIX: &str = "__Host-bellwether=";
 const CSRF_HEADER: &str = "x-bellwether-csrf";
 
-/// The secret in `Authorization`, or without that header in the cookie.
+/// Returns the secret from the `Authorization` header or, if there is no such header, from the cookie.
 pub fn secret(head: &Head) -> Option<&str> {
     if !head.parts.headers.contains_key(AUTHORIZATION) {
         return cookie(head);
@@ -29,8 +29,8 @@ pub fn uses_cookie(head: &Head) -> bool {
     !head.parts.headers.contains_key(AUTHORIZATION) && cookie(head).is_some()
 }
 
-/// Refuses a request with the cookie that a page of another origin could have made. `SameSite` is not enough,
-/// because other ports and sibling domains are the same site.
+/// Refuses a cookie-authenticated request that a page of another origin could have made. `SameSite` is not enough,
+/// because other ports and sibling domains count as the same site.
 pub fn check_csrf(head: &Head, public_url: Option<&str>) -> Result<(), ApiError> {
     if !uses_cookie(head) {
         return Ok(());

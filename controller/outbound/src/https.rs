@@ -27,7 +27,7 @@ impl Https {
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls::config(ca_pem)?);
         let connector =
             connector.https_or_http().enable_http1().wrap_connector(Connector(proxy.clone()));
-        // Requests are rare, and an idle connection may have been dropped by a firewall.
+        // Keep no idle connections: requests are rare, and a firewall may drop an idle connection.
         let client =
             Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
         Ok(Self { client, timeout })

@@ -54,7 +54,7 @@ async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T>>) -> 
     tokio::time::timeout(timeout, work).await.map_err(late)?
 }
 
-/// A server that is given as `SCHEME://HOST[:PORT]`, or as `SCHEMEs://HOST[:PORT]` for TLS from the start.
+/// A server address, given as `SCHEME://HOST[:PORT]`, or as `SCHEMEs://HOST[:PORT]` for implicit TLS.
 struct Server {
     host: String,
     port: Option<u16>,
@@ -72,7 +72,7 @@ impl Server {
             is_valid.then(|| Self { host, port: url.port(), is_tls: suffix == "s" })
         };
         parse().ok_or_else(|| {
-            // What stands before an at sign may be a password.
+            // Leave the text before an `@` out of the error, because it may be a password.
             let shown = excerpt(text.rsplit('@').next().unwrap_or_default());
             Error::Invalid(format!(
                 "`{shown}` is not a server's address; write {scheme}s://HOST[:PORT] or {scheme}://HOST[:PORT]"

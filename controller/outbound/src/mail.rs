@@ -14,7 +14,7 @@ use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use crate::{Error, Notice, Result, Server, tls, within};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Shorter, because an operator waits for the result.
+/// The timeout for a test mail. It is shorter than `TIMEOUT`, because an operator waits for the result.
 const TEST_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Checks the settings without connecting.
@@ -49,7 +49,7 @@ fn transport(
         .hello_name(ClientId::Domain(name))
         .port(server.port.unwrap_or(port))
         .tls(tls)
-        // A mailbox that was closed must not keep the events from the other recipients.
+        // One rejected recipient must not prevent delivery to the others.
         .allow_partial_recipients(!needs_all_recipients);
     match (settings.user.as_str(), settings.password.as_str()) {
         ("", "") => Ok(builder.build()),
@@ -89,7 +89,7 @@ fn message(settings: &MailSettings, notice: &Notice) -> Result<Message> {
     let from = mailbox(&settings.from)?;
     let id =
         format!("<{}@{}>", openidconnect::CsrfToken::new_random().secret(), from.email.domain());
-    // Keeps out-of-office replies away.
+    // This header suppresses out-of-office replies.
     let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
     let mut builder = Message::builder()
         .from(from)

@@ -6,12 +6,12 @@ use bellwether_types::text::shorten;
 const SUMMARY_CHARS_MAX: usize = 160;
 const LINE_CHARS_MAX: usize = 1_000;
 
-/// A batch of events. One with neither events nor dropped ones is a test.
+/// A batch of events. A batch with no events and `dropped == 0` is a test message.
 #[derive(Clone, Default, Debug)]
 pub struct Notice {
     pub cluster: String,
     pub cluster_id: String,
-    /// The oldest first.
+    /// The events, oldest first.
     pub events: Vec<v1::Event>,
     /// How many events left the event log before they could be sent.
     pub dropped: u64,

@@ -1,4 +1,4 @@
-//! Which servers are trusted: those of the given CA alone, or else those that the host trusts.
+//! Chooses the trusted root certificates: only the configured CA if there is one, and otherwise the host's roots.
 
 use std::sync::{Arc, LazyLock};
 
@@ -7,7 +7,8 @@ use rustls::{CertificateError, ClientConfig, RootCertStore};
 
 use crate::{Error, Result};
 
-/// Read once, because anyone can make the leader open a connection by trying to log in.
+/// The host's root certificates. They are read only once, because anyone can make the leader open a connection by
+/// trying to log in.
 static HOST_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -24,7 +25,7 @@ pub fn config(ca_pem: &str) -> Result<ClientConfig> {
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// The CA is shown in lists, so a private key in it is refused.
+/// Parses the CA certificates. A private key in `ca_pem` is refused, because the CA is shown in listings.
 pub fn roots(ca_pem: &str) -> Result<RootCertStore> {
     let certificates: Vec<_> =
         CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map_while(|it| it.ok()).collect();
@@ -38,7 +39,7 @@ pub fn roots(ca_pem: &str) -> Result<RootCertStore> {
     }
 }
 
-/// What to do about a server's certificate, if that has caused the error.
+/// Returns advice for the operator if the error was caused by the server's certificate.
 pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
     if let Some(rustls::Error::InvalidCertificate(problem)) = error.downcast_ref() {
         return match problem {
@@ -57,7 +58,7 @@ pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
             _ => None,
         };
     }
-    // An I/O error does not give the error that it wraps as its source.
+    // `io::Error::source` skips the wrapped error, so get that explicitly.
     match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
         Some(wrapped) => remedy(wrapped),
         None => remedy(error.source()?),

@@ -16,10 +16,11 @@ use crate::{Error, Notice, Result, has_credentials};
 
 const SIGNATURE_HEADER: &str = "x-bellwether-signature";
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Chat services refuse or cut long messages. The field `events` is complete.
+/// The most events that the field `text` lists, because chat services refuse or truncate long messages. The field
+/// `events` has all of them.
 const TEXT_EVENTS_MAX: usize = 10;
 
-/// The scheme, host and port of a URL: the part that is no secret.
+/// The scheme, host and port of a URL, which are not secret.
 pub fn origin(url: &str) -> String {
     Url::parse(url).map(|url| url.origin().ascii_serialization()).unwrap_or_default()
 }
@@ -80,7 +81,7 @@ fn body(notice: &Notice) -> Value {
         false => format!("{}\n{}", notice.summary(), notice.lines(TEXT_EVENTS_MAX).join("\n")),
     };
     json!({
-        // Chat services read angle brackets as links and mentions.
+        // Escape the text, because chat services read angle brackets as links and mentions.
         "text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"),
         "cluster": notice.cluster,
         "test": notice.is_test(),

@@ -50,8 +50,8 @@ fn list(problems: &[Problem]) -> String {
     problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-fn in_its_words(said: &str) -> String {
-    if said.is_empty() { String::new() } else { format!("; agent output: {said}") }
+fn in_its_words(output: &str) -> String {
+    if output.is_empty() { String::new() } else { format!("; agent output: {output}") }
 }
 
 /// The evidence that a host is powered off. Only [`Switch::off`] creates one.
@@ -139,11 +139,11 @@ impl Switch {
 
     fn failed(&self, action: &'static str, source: Failure, finished: &Finished) -> PowerError {
         let errors = finished.errors.trim();
-        let said = if errors.is_empty() { finished.output.trim() } else { errors };
-        let said = self.config.parameters.redact(said);
-        let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
-        let said = said.chars().take(OUTPUT_EXCERPT_MAX).collect();
-        PowerError::Failed { agent: self.agent.clone(), action, source, said }
+        let output = if errors.is_empty() { finished.output.trim() } else { errors };
+        let output = self.config.parameters.redact(output);
+        let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+        let output = output.chars().take(OUTPUT_EXCERPT_MAX).collect();
+        PowerError::Failed { agent: self.agent.clone(), action, source, said: output }
     }
 }
 
@@ -156,8 +156,8 @@ pub fn describe(agent: &Path) -> Result<Metadata, PowerError> {
     let finished = run(agent, "action=metadata\n", METADATA_MAX)?;
     if finished.ended != Ended::Code(0) {
         let source = done(finished.ended).err().unwrap_or(Failure::Timeout);
-        let said = finished.errors.trim().chars().take(OUTPUT_EXCERPT_MAX).collect();
-        return Err(PowerError::Failed { agent: agent.into(), action: "metadata", source, said });
+        let output = finished.errors.trim().chars().take(OUTPUT_EXCERPT_MAX).collect();
+        return Err(PowerError::Failed { agent: agent.into(), action: "metadata", source, said: output });
     }
     Metadata::parse(&finished.output)
         .map_err(|source| PowerError::Metadata { agent: agent.into(), source })

@@ -72,7 +72,7 @@ impl SwitchConfig {
 
     fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         let config: Self = from_toml(text).map_err(|source| {
-            // The line may hold a password.
+            // Leave the offending line out of the error, because it may hold a password.
             ConfigError::Parse { path: path.into(), source: source.without_line() }
         })?;
         let is_name = config.agent.starts_with("fence_") && !config.agent.contains('/');

@@ -28,7 +28,7 @@ pub struct Parameter {
     pub about: String,
     pub required: bool,
     pub deprecated: bool,
-    /// The older name that it replaces. The agent accepts both.
+    /// The older parameter name that this one replaces. The agent accepts both.
     pub obsoletes: Option<String>,
     pub kind: Kind,
     pub default: Option<String>,
@@ -162,7 +162,7 @@ impl Metadata {
         Some(Problem::Value { agent, name: name.to_owned(), expected })
     }
 
-    /// Agents treat `-` and `_` in names as equal.
+    /// Looks up a parameter. Like the fence agents, it treats `-` and `_` in names as equal.
     fn find(&self, name: &str) -> Option<&Parameter> {
         self.parameters.iter().find(|parameter| alike(&parameter.name, name))
     }

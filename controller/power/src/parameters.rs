@@ -9,12 +9,12 @@ use serde::Deserialize;
 /// Shorter secrets are not redacted from an agent's output, because they would match everywhere.
 const SECRET_MIN: usize = 4;
 
-/// Names and values, as the agent's metadata names them.
+/// The parameters of a fence agent, keyed by the names in its metadata.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
 pub struct Parameters(BTreeMap<String, Value>);
 
-/// A settings file may have numbers and booleans where the agent has text.
+/// A parameter's value. A settings file may give a number or a boolean, which the agent receives as text.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 enum Value {

@@ -73,7 +73,7 @@ fn follow(
     let number = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(Errno::INVAL)?;
     let process = pidfd_open(number, PidfdFlags::empty())?;
     if let Some(mut stdin) = child.stdin.take() {
-        // If the program does not read its input, its result shows that.
+        // Ignore a write error: if the program does not read its input, its own result reports the problem.
         let _broken_pipe = stdin.write_all(input.as_bytes());
     }
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());

@@ -11,7 +11,7 @@ struct Server {
 }
 
 impl Server {
-    /// `lines` are in the format of `exportfs -s`.
+    /// Creates a server with these exports. `lines` are in the format of `exportfs -s`.
     fn exporting(lines: &str) -> Self {
         let server = Self { dir: tempfile::tempdir().unwrap() };
         for table in ["exports", "etab"] {
@@ -153,7 +153,7 @@ fn only_the_locks_of_that_host_are_dropped() {
     assert_eq!([0, 1, 2].map(|number| client(number).join("ctl").exists()), [true, true, false]);
 }
 
-/// The earlier version replaced the host's name with its address on every path, and kept no record.
+/// An earlier version of the script replaced the host's name with its address on every path, and kept no record.
 #[test]
 fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
     let server =

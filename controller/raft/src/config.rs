@@ -26,7 +26,7 @@ pub struct RaftConfig {
 }
 
 impl RaftConfig {
-    /// The defaults, with a fatal hook that aborts the process.
+    /// The default configuration, with a fatal hook that aborts the process.
     pub fn new(node_id: u64, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             node_id,
@@ -78,23 +78,23 @@ pub struct Timers {
     pub append_timeout: Duration,
     /// How long connecting may take. An RPC may time out earlier without cancelling the attempt.
     pub connect_timeout: Duration,
-    /// How long a whole snapshot may take, and how long its stream may stall.
+    /// The timeout for transferring a whole snapshot, and (next field) how long its stream may stall.
     pub snapshot_timeout: Duration,
     pub snapshot_idle_timeout: Duration,
-    /// How long a proposal waits for its outcome before it is unknown.
+    /// How long a proposal waits before its outcome is reported as unknown.
     pub propose_timeout: Duration,
     /// How long a confirmation of leadership waits for a quorum.
     pub confirm_timeout: Duration,
-    /// How long a change of membership or a transfer of leadership is waited for.
+    /// The timeout for a change of membership or a transfer of leadership.
     pub admin_timeout: Duration,
     /// The minimum time between small log transactions, under a steady load from several proposers.
     pub commit_gap: Duration,
 }
 
 impl Timers {
-    /// How long an answered message replaces the periodic heartbeat. Lease renewals cause such messages several times a
-    /// second. This can double the time between two messages, so it is off if that would use up half of the election
-    /// timeout.
+    /// How long periodic heartbeats are suppressed after a follower has answered another message. Lease renewals cause
+    /// such messages several times a second. Suppression can double the time between two messages, so it is disabled if
+    /// that would use up half of the election timeout.
     fn heartbeat_suppression(&self) -> Duration {
         let has_room = self.heartbeat_interval.saturating_mul(5) <= self.election_timeout_min;
         if has_room { self.heartbeat_interval } else { Duration::ZERO }
@@ -122,7 +122,7 @@ impl Default for Timers {
 /// Size limits.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// The number of entries between snapshots. A cluster with more VMs than that skips some snapshots.
+    /// The number of entries between snapshots. A cluster with more VMs than this number skips some snapshots.
     pub snapshot_entries: u64,
     /// The number of entries that stay in the log although a snapshot covers them, for followers that lag a little.
     pub kept_entries: u64,
@@ -132,9 +132,9 @@ pub struct Limits {
     pub message_bytes: usize,
     /// The largest snapshot, sent or received.
     pub snapshot_bytes: usize,
-    /// Jobs that may wait for the writer.
+    /// The maximum number of jobs in the queue of the database's writer thread.
     pub write_queue: usize,
-    /// redb's page cache.
+    /// The size of redb's page cache.
     pub cache_bytes: usize,
 }
 

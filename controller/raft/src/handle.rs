@@ -167,7 +167,7 @@ impl RaftHandle {
         let (encoding, body) =
             bellwether_encoding::encode::<pb::Command>(&command.to_wire(), wanted);
         let needed = match command.change {
-            // All controllers have reported that they support the new version.
+            // Always allow this command: all controllers have reported that they support the new version.
             Change::RaiseVersion { .. } => version::FIRST,
             _ if encoding != wanted => command.change.min_version().max(version::PROTOBUF),
             _ => command.change.min_version(),
@@ -188,8 +188,8 @@ impl RaftHandle {
         leader.as_ref().is_none_or(|(id, _)| *id == self.config.node_id)
     }
 
-    /// The pause before a refused write is repeated. A change of the metrics must not end it, because Raft publishes
-    /// them after every request, also after the refused one.
+    /// Sleeps before a refused write is retried. Waiting for a change of Raft's metrics would not work, because Raft
+    /// publishes them after every request, including the refused one.
     pub(crate) async fn pause_before_retry(&self) {
         sleep(self.config.timers.heartbeat_interval / 4).await;
     }
@@ -220,8 +220,8 @@ impl RaftHandle {
         StatusWatch::new(self.raft.metrics())
     }
 
-    /// Waits until `condition` holds for the term in which this controller leads, or `None` while it does not. Unlike
-    /// [`Self::watch_status`], it is not woken by every message.
+    /// Waits until `condition` is true. Its argument is the term in which this controller leads, or `None` while it
+    /// does not lead. Unlike [`Self::watch_status`], this does not wake up for every Raft message.
     pub async fn await_leadership(
         &self,
         condition: impl Fn(Option<u64>) -> bool,
@@ -282,7 +282,8 @@ impl RaftHandle {
 
     /// Waits until Raft has stopped, and returns the reason. The controller must then exit.
     pub async fn stopped(&self) -> String {
-        // The status changes at every message. These metrics seldom do, and their channel closes when Raft stops.
+        // Watch the server metrics, because the full status changes with every message. They seldom change, and their
+        // channel closes when Raft stops.
         let mut server = self.raft.server_metrics();
         while WatchReceiver::changed(&mut server).await.is_ok() {}
         match self.watch_status().wait_for(|status| status.stopped.is_some()).await {

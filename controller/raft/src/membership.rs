@@ -14,7 +14,7 @@ use crate::types::{ControllerNode, TypeConfig};
 
 type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
-/// One attempt at a change.
+/// One attempt at a membership change.
 type Change = BoxFuture<'static, Result<(), WriteError>>;
 
 impl RaftHandle {
@@ -49,7 +49,7 @@ impl RaftHandle {
     /// Removes a voter or a learner. A leader that is removed gives up its leadership.
     pub async fn remove_member(&self, id: u64) -> Result<(), MembershipError> {
         let is_learner = self.status().learners.contains_key(&id);
-        // A learner may be half-way to being a voter.
+        // Do this for a learner too, because its promotion to voter may be half complete.
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
         if is_learner {
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;

@@ -30,7 +30,7 @@ pub struct RaftService {
     limits: Limits,
     idle_timeout: Duration,
     release: Release,
-    /// One snapshot at a time is received: each may be as large as memory allows.
+    /// Allows only one incoming snapshot at a time, because each may use a large part of the memory.
     receiving: Arc<Semaphore>,
 }
 
@@ -67,7 +67,7 @@ fn decode<T: Message>(what: &str, payload: &[u8]) -> Result<(Encoding, T), Statu
         .map_err(|error| Status::invalid_argument(format!("decode {what}: {error}")))
 }
 
-/// openraft assumes that entries are consecutive, and would otherwise leave a gap in the log.
+/// Refuses a request whose entries are not consecutive. openraft does not check this, and would leave a gap in the log.
 fn check_consecutive(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Status> {
     let mut previous: Option<LogId> = request.prev_log_id;
     for entry in &request.entries {

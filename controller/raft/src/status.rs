@@ -16,7 +16,7 @@ pub enum Role {
     Learner,
     Follower,
     Candidate,
-    /// It leads *as far as it knows*; see [`crate::RaftHandle::confirm_leadership`].
+    /// The controller believes that it leads, but may be wrong; see [`crate::RaftHandle::confirm_leadership`].
     Leader,
     Stopped,
 }
@@ -36,8 +36,8 @@ pub struct RaftStatus {
     pub snapshot: Option<u64>,
     /// The last index that was purged from the local log.
     pub purged: Option<u64>,
-    /// During a change of voters (joint consensus) these are the old ones, whose majority a quorum still needs. So an
-    /// interrupted change appears as not made, and is repeated.
+    /// The voters. During a change of voters (joint consensus) these are the old ones, because a quorum still needs
+    /// their majority. An interrupted change therefore appears as not made, and is repeated.
     pub voters: BTreeMap<u64, ControllerNode>,
     pub learners: BTreeMap<u64, ControllerNode>,
     /// On the leader: the last index that each other controller is known to have.
@@ -58,7 +58,7 @@ impl RaftStatus {
         let (voters, learners) = nodes.partition(|(id, _)| is_voter(id));
         let stopped = metrics.running_state.as_ref().err().map(ToString::to_string);
         let replicated = metrics.replication.iter().flatten();
-        let heard = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
+        let heartbeats = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
         Self {
             node_id: metrics.id,
             term: metrics.current_term,
@@ -73,7 +73,7 @@ impl RaftStatus {
             voters,
             learners,
             replicated: replicated.map(|(id, at)| (*id, at.map(|id| id.index))).collect(),
-            heard_ago: heard.filter_map(|(id, at)| Some((*id, (*at)?.elapsed()))).collect(),
+            heard_ago: heartbeats.filter_map(|(id, at)| Some((*id, (*at)?.elapsed()))).collect(),
             stopped,
         }
     }

@@ -17,7 +17,7 @@ use crate::types::{Entry, LogId, Proposal};
 /// No test waits longer than this for anything.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A command that leaves a trace in the state.
+/// A numbered test command whose effect [`has`] can detect in the state.
 pub fn command(number: u64) -> Command {
     let change =
         Change::CreateToken { hash: trace(number), role: MemberRole::Agent, expires_at: 1 };

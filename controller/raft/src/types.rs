@@ -62,7 +62,8 @@ pub enum Applied {
 }
 
 openraft::declare_raft_types!(
-    /// One leader per term (`leader_id_std`), so that a term identifies a leadership.
+    /// openraft's type configuration. It allows one leader per term (`leader_id_std`), so that a term identifies a
+    /// leadership.
     pub TypeConfig:
         D = Proposal,
         R = Applied,

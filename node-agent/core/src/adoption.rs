@@ -1,5 +1,5 @@
-//! Chooses which of two incarnations of one VM a new agent keeps. There are two if an agent died while a prepare
-//! was replacing one that never ran.
+//! Chooses which of two incarnations (VMM processes) of one VM a new agent keeps. Two exist if an agent died while a
+//! Prepare was replacing an incarnation that never ran.
 
 use bellwether_types::Epoch;
 
@@ -7,7 +7,7 @@ use bellwether_types::Epoch;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Leftover {
     pub epoch: Epoch,
-    /// Its process still exists.
+    /// The incarnation's process still exists.
     pub lives: bool,
     pub may_have_run: bool,
 }

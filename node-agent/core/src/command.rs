@@ -19,7 +19,7 @@ pub enum AgentCommand {
     },
     /// Run the guest.
     Activate {
-        /// The state file from which it resumes; none when it boots.
+        /// The hash of the state file from which the guest resumes; `None` if it boots.
         hash: Option<[u8; 32]>,
     },
     /// Write memory into the state file while the guest runs.
@@ -95,14 +95,14 @@ pub struct Stamped {
     /// The task that issued the command; 0 for none.
     pub task: u64,
     pub epoch: Epoch,
-    /// The boot of the host for which the command was decided.
+    /// The boot ID of the host at the time when the leader issued the command.
     pub boot: BootId,
     pub order: AgentCommand,
 }
 
 impl Stamped {
-    /// Refuses a command that was meant for another boot, because the floor that might have refused it was lost in
-    /// the reboot (docs/dev/model.md, `OrdersWithoutBoot`).
+    /// Refuses a command that was meant for another boot of this host. The command may be stale, and the floor that
+    /// would have detected that was lost in the reboot (docs/dev/model.md, `OrdersWithoutBoot`).
     pub fn check_boot(&self, vm: VmId, here: BootId) -> Result<(), Refusal> {
         let (order, meant) = (self.order.word(), self.boot);
         match meant == here {
@@ -138,7 +138,7 @@ pub struct SealedState {
 }
 
 impl SealedState {
-    /// A sealed file as a later agent reports it, without the timings, which are not persisted.
+    /// A sealed state without its timings. They are not persisted, so a restarted agent cannot report them.
     pub fn without_timings(file: StateFileRef) -> Self {
         Self { file, timings: SaveTimings::default() }
     }
@@ -153,7 +153,7 @@ pub enum Answer {
     TakenOver {
         /// The handover that the VMM found in the claim.
         handover: Option<Handover>,
-        /// The promise of the runner that had the claim before.
+        /// The pause promise of the runner that held the claim before.
         predecessor: Option<PausePromise>,
     },
     Loaded {
@@ -162,7 +162,7 @@ pub enum Answer {
     Activated(ActivateTimings),
     Sealed(SealedState),
     ClaimedBack(ActivateTimings),
-    /// How the VMM ended; `none` when there was none.
+    /// The VMM is released. `reason` says how it exited, or is `none` if there was no VMM.
     Released {
         reason: String,
     },
@@ -172,10 +172,10 @@ pub enum Answer {
     GivenUp,
 }
 
-/// What the shell does about an admitted command.
+/// The action that the agent must take for an admitted command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Nothing: the command has already been executed, and this was its reply.
+    /// Only send this reply: the command has already been executed.
     Answer(Answer),
     /// Create a VMM. `replace` names an incarnation that must first be killed, reaped and cleaned up: one that never
     /// ran a guest, or whose process has exited.
@@ -194,8 +194,7 @@ pub enum Action {
     ClaimBack,
     /// Stop, kill and reap the VMM; the raised floor is made durable before the answer.
     Release,
-    /// The guest cannot run and has not run, for this reason: release its VMM, so that it never
-    /// will.
+    /// The guest has not run and cannot run, for the given reason. Release its VMM, so that the guest never will.
     GiveUp(&'static str),
     HandOver,
     Pause,
@@ -208,7 +207,7 @@ pub enum Action {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done(Answer),
-    /// It did not happen, and the VMM is as it was before. For a Prepare: there is no VMM.
+    /// The action had no effect, and the VMM is unchanged. After a failed Prepare, there is no VMM.
     Failed,
     /// The VMM did not reply in time, so the action may have happened or may still happen. The VMM's status must be
     /// read before anything else is admitted.

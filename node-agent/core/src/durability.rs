@@ -1,4 +1,4 @@
-//! What must be persisted, for this boot, before the agent acts, replies or calls a VMM.
+//! The state that must be persisted, for this boot, before the agent acts, replies or calls a VMM.
 //!
 //! | before | what |
 //! |---|---|
@@ -28,8 +28,8 @@ impl Saved {
         *durable != Durable { term: durable.term, ..self.0.clone() }
     }
 
-    /// Whether the write must precede the action. A release also raises the floor, but persists it only before it
-    /// replies: another node may be waiting for the VMM's locks, and the sync takes milliseconds.
+    /// Whether `durable` must be persisted before `action` is executed. A release is exempt, and persists its raised
+    /// floor only before it replies: another node may be waiting for the VMM's locks, and the sync takes milliseconds.
     pub fn is_due_before(&self, durable: &Durable, action: &Action) -> bool {
         *action != Action::Release && self.is_due(durable)
     }

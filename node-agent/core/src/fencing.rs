@@ -154,7 +154,7 @@ mod tests {
 
     proptest! {
         /// The guarantee behind the `watchdog` fence proof: while a VM depends on the lease, the watchdog is never
-        /// petted after a grant's deadline, and so never later than P after the grant's timestamp.
+        /// petted after a grant's deadline, which is the grant's timestamp plus the pet period P.
         #[test]
         fn with_dependents_petting_requires_a_fresh_grant(
             stamps in proptest::collection::vec(0u64..20_000, 0..8), now in 1u64..40_000,

@@ -1,7 +1,7 @@
-//! How long an isolated node must not hand its VMs over, because failover is suspended.
+//! Tracks how long an isolated node must not hand its VMs over, because failover is suspended.
 //!
-//! The node cannot ask once it is isolated, so every renewal brings the remaining time, and the node counts it down on
-//! its own clock.
+//! An isolated node cannot ask the leader, so every renewal's reply carries the remaining time, and the node counts it
+//! down on its own clock.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::lease::Stamp;
 #[derive(Clone, Debug, Default)]
 pub struct HandoverHold {
     pub heard: Stamp,
-    /// For all VMs.
+    /// The remaining suspension that applies to all VMs.
     pub all_ms: u64,
     pub vms_ms: BTreeMap<VmId, u64>,
 }

@@ -11,11 +11,11 @@ use crate::command::{ActivateTimings, SealedState};
 pub enum Phase {
     /// The process is being created.
     Preparing,
-    /// The machine exists; nothing is locked, nothing ran.
+    /// The VMM has created the VM. It holds no locks, and the guest has not run.
     Prepared,
-    /// The claim and the disks are locked; nothing ran.
+    /// The claim and the disks are locked. The guest has not run.
     Locked,
-    /// A state file is loaded; nothing ran.
+    /// A state file is loaded. The guest has not run.
     Loaded,
     /// Start has been sent, so the guest may have run.
     Activating,
@@ -24,7 +24,7 @@ pub enum Phase {
     Sealing,
     /// The state is sealed; the guest is stopped and its locks are still held.
     Sealed,
-    /// It is being stopped and reaped; its epoch is at or below the floor.
+    /// The VMM is being stopped and reaped; its epoch is at or below the floor.
     Releasing,
     /// The process exited without being commanded to.
     Ended,
@@ -97,9 +97,9 @@ pub struct VmmReport {
     pub sealed: Option<SealedState>,
     /// The handover recorded in the claim, if no guest has run since.
     pub handover: Option<Handover>,
-    /// The promise that the VMM found in the claim.
+    /// The previous runner's pause promise, which the VMM found in the claim.
     pub predecessor: Option<PausePromise>,
-    /// None until it holds a claim.
+    /// How the VMM can be fenced; `None` until it holds a claim.
     pub fencing: Option<FencingMethod>,
 }
 
@@ -121,7 +121,7 @@ pub struct Incarnation {
     pub may_have_run: bool,
     /// A Start once got no reply, so a later refusal does not prove that the guest never ran.
     pub start_lost: bool,
-    /// The higher epoch under which a Start of the sealed guest has been sent.
+    /// During a claim back: the higher epoch under which the sealed guest's Start has been sent.
     pub claiming: Option<Epoch>,
     /// A command got no reply, so the VMM's status must be read before the next one.
     pub uncertain: bool,
@@ -130,8 +130,8 @@ pub struct Incarnation {
     pub prepare_us: u64,
     pub load_us: u64,
     pub activated: Option<ActivateTimings>,
-    /// The state that it sealed. This is kept after the process exits: the guest has not run since, so the file holds
-    /// the VM's current state.
+    /// The state that the VMM sealed. This is kept after the process exits: the guest has not run since, so the file
+    /// holds the VM's current state.
     pub sealed: Option<SealedState>,
     /// The epoch that was sealed here and then claimed back under the current one.
     pub claimed_from: Option<Epoch>,
@@ -200,7 +200,7 @@ impl Incarnation {
         self.uncertain && self.may_have_run && self.is_live()
     }
 
-    /// Whether it is waiting for its first Start.
+    /// Whether the VMM is waiting for its first Start.
     pub(crate) fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Prepared | Phase::Locked | Phase::Loaded)
     }

@@ -54,13 +54,14 @@ pub struct Isolation {
     seen: Option<Pulse>,
     /// When this node first and last saw the pulse advance.
     advancing: Option<(Stamp, Stamp)>,
-    /// The time of the previous check, and of the last reply from a controller as of then.
+    /// The time of the previous check, and the time of the last controller reply that was known at that check.
     previous: Option<(Stamp, Option<Stamp>)>,
 }
 
 impl Isolation {
-    /// `contact` is the time of the last reply from a controller, and `silent_ns` is how old it may be. `pulse` is
-    /// the highest one in the other nodes' heartbeats, or an error if the storage did not answer.
+    /// Evaluates the node's connectivity. `contact` is the time of the last reply from a controller, and `silent_ns` is
+    /// its maximum age. `pulse` is the highest pulse in the other nodes' heartbeats, or an error if the storage did not
+    /// answer.
     pub fn look(
         &mut self,
         now: Stamp,
@@ -166,7 +167,7 @@ mod tests {
         assert_eq!(look(&mut isolation, 13, Some(at(8)), Ok(None)), Connectivity::NoQuorum);
     }
 
-    /// Found by seed 2854 of the simulator: the quorum was lost while the host was suspended.
+    /// A regression test for a case that the simulator found: the quorum was lost while the host was suspended.
     #[test]
     fn a_pulse_that_advanced_during_a_suspend_is_no_sign_of_a_quorum() {
         // The heartbeats may have been read just before the suspend, or after it.

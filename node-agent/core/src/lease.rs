@@ -26,7 +26,7 @@ use bellwether_types::BootId;
 /// and would invalidate the formulas for how long the leader waits.
 pub const LEASE_MS_MAX: u64 = 60_000;
 
-/// A contact is recent for this many leases, and for no less than [`CONTACT_NS_MIN`].
+/// Contact with a controller counts as recent for this many lease periods, and for at least [`CONTACT_NS_MIN`].
 const CONTACT_LEASES: u64 = 10;
 const CONTACT_NS_MIN: u64 = 30_000_000_000;
 
@@ -68,9 +68,9 @@ pub struct LeaseRequest {
 pub enum LeaseAnswer {
     /// The lease now ends at this CLOCK_BOOTTIME, nanoseconds.
     Granted { deadline_ns: u64 },
-    /// Ignored: it is a duplicate, or answers a request other than the newest.
+    /// The reply was ignored, because it is a duplicate or does not answer the newest request.
     NotAsked,
-    /// Ignored: it would not extend the lease.
+    /// The reply was ignored, because it would not extend the lease.
     NotLater,
 }
 
@@ -104,7 +104,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// `first_nonce` prevents replies to an earlier agent of this boot from matching.
+    /// Creates a lease that was never granted. `first_nonce` keeps replies to an earlier agent of this boot from
+    /// matching a request.
     pub fn new(boot_id: BootId, first_nonce: u64) -> Self {
         Self { boot_id, nonce: first_nonce, pending: None, granted: None }
     }

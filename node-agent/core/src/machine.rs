@@ -239,7 +239,7 @@ impl Machine {
     fn repeat_prepare(&self, current: &Incarnation) -> Result<Option<Action>, Refusal> {
         match current.phase {
             Phase::Ended if current.may_have_run => Err(self.ended_refusal("prepare", current)),
-            // It never ran a guest, so the epoch can be reused.
+            // The VMM never ran a guest, so its epoch can be reused.
             Phase::Ended | Phase::Preparing => Ok(None),
             _ => Ok(Some(Action::Answer(Answer::Prepared { prepare_us: current.prepare_us }))),
         }

@@ -1,4 +1,4 @@
-//! What the agent reports to the controllers about a VM: its phase, mapped to the cluster's VM states.
+//! Maps an incarnation's phase to the VM state that the agent reports to the controllers.
 
 use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState, VmmReason};
 
@@ -82,7 +82,7 @@ fn active(report: Option<&VmmReport>) -> (VmState, String) {
         Some(report) if report.state == VmmState::Exited => {
             (exit_state(&report.reason), report.reason.clone())
         }
-        // For a running guest, the reason holds a warning.
+        // For a running guest, `reason` holds the VMM's warning, if any.
         Some(report) if report.state == VmmState::Running => {
             (VmState::Running, report.reason.clone())
         }

@@ -1,8 +1,8 @@
-//! Decides whether a node has stopped writing to CephFS, from what another node reads of its heartbeat and claims.
+//! Decides whether a node has stopped writing to CephFS. Another node, the watcher, reads its heartbeat and claims.
 //!
 //! Reading a file that a dead client has written blocks until that client is evicted. So a read that does not return
-//! counts as silence, but only while the watcher's own writes return promptly, which shows that Ceph works.
-//! On NFS the opposite holds, and a slow read counts as a stall (`bellwether_lease::promise::QuietWatch`).
+//! counts as silence, but only while the watcher's own writes return promptly, which shows that Ceph works. On NFS the
+//! opposite holds, and a slow read counts as a stall (`bellwether_lease::promise::QuietWatch`).
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,10 @@ pub enum Silence {
 #[derive(Debug)]
 pub struct EvictionWatch {
     quiet_ms: u64,
-    /// The first content of each file, by its number.
+    /// The contents of each file at its first read, by the file's index.
     first: BTreeMap<usize, Vec<u8>>,
-    /// When the last of those first reads returned. Nothing is known about that file before then.
+    /// The latest time at which a file's first read returned. Silence is counted from then, because nothing is known
+    /// about that file before.
     since_ms: u64,
     has_changed: bool,
 }

@@ -82,7 +82,7 @@ pub enum Refusal {
     NotRegistered { vm: VmId, order: &'static str, epoch: Epoch },
 }
 
-/// What a refusal means for the sender of the command.
+/// The category of a refusal, which tells the sender of the command whether to retry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RefusalKind {
     /// The guest has not run under the command's epoch, and never will.

@@ -15,8 +15,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The number of consecutive successful requests before the home controller is probed, counted from a failure or from
 /// the previous probe.
 const SUCCESSES_PER_PROBE: u32 = 20;
-/// A probe, including its TLS handshake, may take a renewal's timeout divided by this. A distant or overloaded
-/// controller fails it.
+/// The timeout of a probe, including its TLS handshake, is a renewal's timeout divided by this. A distant or overloaded
+/// controller therefore fails the probe.
 pub const PROBE_TIMEOUT_DIVISOR: u32 = 4;
 
 /// Cycles through the known controllers. It stays with one that replies, tries the next at once after a failure, and
@@ -141,7 +141,7 @@ mod tests {
     fn nodes_spread_evenly_and_again_after_a_controller_has_returned() {
         let mut nodes = Vec::from_iter((4..34).map(|id| Rotation::new(vec![0, 1, 2], NodeId(id))));
         assert_eq!(renew(&mut nodes, 1, None), ([10, 10, 10], 0));
-        // Each node of the stopped controller fails only once, however long it stays down.
+        // Each node that used the stopped controller fails only once, however long that controller stays down.
         assert_eq!(renew(&mut nodes, 500, Some(1)), ([10, 0, 20], 10));
         assert_eq!(renew(&mut nodes, SUCCESSES_PER_PROBE, None), ([10, 10, 10], 0));
     }

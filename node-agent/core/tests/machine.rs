@@ -617,7 +617,7 @@ fn delayed_seal_from_an_older_task_is_refused() {
         let late = world.machine.admit(&seal(3), HEALTHY);
         assert!(matches!(late, Err(Refusal::OldTask { task: 3, seen: 4, .. })), "{late:?}");
     }
-    // The same task again, a newer one and one without a task.
+    // A Seal is admitted from the same task, from a newer task, and without a task (0).
     for task in [4, 5, 0] {
         assert_eq!(world.machine.clone().admit(&seal(task), HEALTHY), Ok(Action::Save), "{task}");
     }

@@ -17,7 +17,7 @@ use crate::facts::Facts;
 
 /// The FIFO's name in the fencer's directory.
 pub const CONTROL_FILE: &str = "control";
-/// A fencer reads its FIFO at once; the timeout allows for a loaded host.
+/// The timeout for the fencer to act on a request. It reads its FIFO at once, but the host may be loaded.
 const REPLY_TIMEOUT_S: i64 = 10;
 /// How often the result of a request is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -33,14 +33,14 @@ pub struct WatchdogFacts {
     pub firmware_version: u32,
     /// The timeout, Twd, as read back from the device.
     pub timeout_ms: u64,
-    /// Whether it can never be disarmed; `None` if the kernel does not say.
+    /// Whether the watchdog can never be disarmed; `None` if the kernel does not say.
     pub nowayout: Option<bool>,
-    /// It resets the host even if the kernel hangs.
+    /// Whether the watchdog resets the host even if the kernel hangs.
     pub hardware: bool,
-    /// The kernel disarms it when the fencer exits, for any reason.
+    /// Whether the kernel disarms the watchdog when the fencer exits, for any reason.
     #[serde(default)]
     pub ends_with_fencer: bool,
-    /// It raises an alarm or does nothing when it expires; the host keeps running.
+    /// Whether the watchdog only raises an alarm or does nothing when it expires, so that the host keeps running.
     #[serde(default)]
     pub alarm_only: bool,
 }
@@ -136,7 +136,7 @@ impl Watchdog {
             }
         }
         if behaviour.starts_on_write {
-            // This also sends the timeout to the BMC, and fails if the driver has found none.
+            // With IPMI, this first write also sends the timeout to the BMC, and fails if the driver has found no BMC.
             rustix::io::write(&file, b".").map_err(|error| failed("start")(error.into()))?;
         }
         let seconds = get_timeout_s(&file).map_err(failed("read the timeout of"))?;
@@ -179,8 +179,8 @@ impl Watchdog {
         }
     }
 
-    /// Writes the magic character, so that closing the device disarms it. After an error it is still armed, and must
-    /// be petted.
+    /// Writes the magic character, so that closing the device disarms the watchdog. After an error the watchdog is
+    /// still armed, and must be petted.
     pub fn disarm(&self) -> Result<(), WatchdogError> {
         self.may_disarm()?;
         rustix::io::write(&self.file, b"V").map(drop).map_err(|error| {

@@ -35,13 +35,13 @@ pub enum Drill {
 /// The record of a drill, which survives a reboot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// The boot in which it began.
+    /// The ID of the boot in which the drill began.
     pub boot_id: String,
     /// The watchdog's identity. The result does not apply to a different watchdog.
     pub identity: String,
-    /// `None` while the drill is in progress.
+    /// The drill's result; `None` while it is in progress.
     pub ended: Option<Drill>,
-    /// The drill before it has failed. That stays the result if this one is interrupted.
+    /// Whether the previous drill failed. If so, the result stays "failed" when this drill is interrupted.
     #[serde(default)]
     pub follows_failure: bool,
 }
@@ -55,7 +55,7 @@ impl Record {
             .map(drop)
     }
 
-    /// None if there was never a drill.
+    /// Reads the record. Returns `None` if there was never a drill.
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
         match std::fs::read(directory.join(RECORD_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

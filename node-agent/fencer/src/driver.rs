@@ -1,4 +1,4 @@
-//! What a watchdog's driver really does, where that differs from what it reports.
+//! Handles watchdog drivers whose real behaviour differs from what they report.
 //!
 //! `ipmi_watchdog` (`drivers/char/ipmi/ipmi_watchdog.c`) does not use the kernel's watchdog core:
 //!
@@ -44,7 +44,7 @@ impl Unopened {
 pub(crate) struct Behaviour {
     pub can_set_timeout: bool,
     pub has_magic_close: bool,
-    /// Its timer starts at the first write, not when it is opened.
+    /// The timer starts at the first write, not when the device is opened.
     pub starts_on_write: bool,
     /// The host keeps running when the timer expires.
     pub alarm_only: bool,

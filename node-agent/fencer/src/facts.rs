@@ -28,9 +28,9 @@ pub struct Facts {
     pub pet_ms: u64,
     /// How long a VMM may take to stop.
     pub stop_ms: u64,
-    /// It is scheduled in real time.
+    /// Whether the fencer has real-time scheduling priority.
     pub realtime: bool,
-    /// It is locked into memory.
+    /// Whether the fencer's memory is locked (`mlockall`).
     pub locked: bool,
     /// The result of this watchdog's last drill, if there was one.
     #[serde(default)]

@@ -150,9 +150,9 @@ impl Fencer {
         })
     }
 
-    /// Steps until the watchdog may be petted. Arming it also pets it, and that must not postpone a reset that the
-    /// leader is waiting for after an earlier fencer died. Calls `waits` once if it has to wait. Returns false if a
-    /// stop was requested and is allowed.
+    /// Runs steps until the watchdog may be petted. Arming the watchdog also pets it, which must not postpone a reset
+    /// that the leader is waiting for after an earlier fencer died. Calls `waits` once if it has to wait. Returns false
+    /// if a stop was requested and is allowed.
     pub fn await_leave(&mut self, waits: impl FnOnce()) -> Result<bool, FencerError> {
         let mut waits = Some(waits);
         loop {
@@ -224,7 +224,7 @@ impl Fencer {
             .map_err(at("read the last drill result in", &self.state_dir))
     }
 
-    /// Steps until a request to disarm arrives and is allowed.
+    /// Runs the main loop until a request to disarm arrives and is allowed.
     pub fn run(mut self) -> Result<(), FencerError> {
         loop {
             self.step();

@@ -47,7 +47,7 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
     let mut fencer = Fencer::prepare(config)?;
     let real_time = enter_real_time(config.priority);
     if config.watchdog {
-        // Notify systemd before waiting: the agent starts only after that, and its grants may be what is missing.
+        // Notify systemd before waiting: the agent starts only after that, and the wait may be for the agent's grants.
         if !fencer.await_leave(notify_ready)? {
             return Ok(());
         }
@@ -55,7 +55,8 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
         fencer.arm(Watchdog::arm(device, config.watchdog_s, config.software_watchdog)?);
     }
     if let Err(error) = fencer.publish(config, real_time) {
-        // If it exited with the watchdog armed, each restart would pet the watchdog without supervising any VMM.
+        // Exit only if the watchdog can be disarmed. Otherwise each restart of the fencer would pet the watchdog
+        // without supervising any VMM.
         if !fencer.is_believed() && fencer.disarm() {
             return Err(error.into());
         }
@@ -80,7 +81,8 @@ fn drill(config: &FencerConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A failure is only logged: at worst systemd times out and starts another fencer.
+/// Tells systemd that the fencer is ready. A failure is only logged: at worst systemd times out and starts another
+/// fencer.
 fn notify_ready() {
     if let Err(error) = notify_systemd() {
         log(Level::Error, format_args!("cannot notify systemd that the fencer is ready: {error}"));

@@ -10,9 +10,9 @@ pub struct Record {
     pub process: Option<(u32, u64)>,
     /// The jailer's PID and start time; `None` unless the VMM is jailed.
     pub jailer: Option<(u32, u64)>,
-    /// Its arbiter is the lease.
+    /// Whether the VM uses the lease arbiter.
     pub lease: bool,
-    /// A start has been sent.
+    /// Whether a start has been sent to the VMM.
     pub may_have_run: bool,
 }
 
@@ -93,7 +93,7 @@ mod tests {
         }
     }
 
-    /// The agent's own writer, so that a change of the format is noticed here.
+    /// Serialises a record with the agent's own code, so that these tests notice a change of the format.
     fn written(record: &IncarnationRecord) -> Vec<u8> {
         let dir = tempfile::tempdir().unwrap();
         let runtime = RuntimeDir::open(dir.path()).unwrap();

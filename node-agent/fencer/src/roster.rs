@@ -15,7 +15,8 @@ use crate::record::{self, Record};
 use crate::text::Text;
 use crate::victim::Victim;
 
-/// Larger than any record, which holds two hashes of 32 numbers each and a few other fields.
+/// The buffer size for a record. It is larger than any record, which holds two hashes of 32 numbers each and a few
+/// other fields.
 const RECORD_MAX: usize = 4096;
 /// How many times to read a lease page, which the agent may be writing concurrently.
 const PAGE_TRIES: usize = 3;
@@ -89,7 +90,7 @@ impl Reader<'_> {
         page: &mut [u8; PAGE_BYTES],
     ) -> Result<Option<Found>, Errno> {
         let Some(bytes) = self.read("incarnation.json", record)? else {
-            // It has never been started, or has just been removed.
+            // The VMM has never been started, or its directory has just been removed.
             return Ok(None);
         };
         let Record { process, jailer, lease, may_have_run } =

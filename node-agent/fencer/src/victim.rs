@@ -11,7 +11,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use crate::record::start_ticks;
 use crate::text::Text;
 
-/// Longer than any `stat`: a name of 64 bytes and 51 numbers.
+/// The buffer size for `/proc/PID/stat`. It is larger than the contents: a name of 64 bytes and 51 numbers.
 const STAT_MAX: usize = 2048;
 
 /// A process that is alive, or whose last threads are still exiting.
@@ -49,7 +49,7 @@ impl Victim {
         }
     }
 
-    /// Whether its last thread has exited, which is exactly when a pidfd becomes readable.
+    /// Whether the process's last thread has exited, which is exactly when its pidfd becomes readable.
     pub fn has_ended(&self) -> Result<bool, Errno> {
         let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };

@@ -104,7 +104,7 @@ fn new_fencer_starts_after_one_is_killed() {
     second.wait().unwrap();
 }
 
-/// If it exited instead, each restart would pet the watchdog without supervising any VMM.
+/// If the fencer exited instead, each restart would pet the watchdog without supervising any VMM.
 #[test]
 fn fencer_that_cannot_publish_keeps_running_if_an_earlier_status_exists() {
     let node = Node::new();

@@ -42,7 +42,7 @@ fn watchdog_is_petted_only_while_the_grant_is_fresh() {
     assert_eq!(wire.bytes(), ".", "a new grant came before the period was over");
 }
 
-/// Arming also pets, and the leader may be waiting for the reset that the previous fencer allowed to happen.
+/// Arming also pets the watchdog, which would postpone a reset that the leader may be waiting for.
 #[test]
 fn a_watchdog_is_armed_only_when_it_may_be_petted() {
     let node = Node::new();

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 /// The agent's hidden subcommand that calls [`main`].
 pub const SUBCOMMAND: &str = "jailer";
-/// A jailer starts its child within milliseconds, unless the host is overloaded.
+/// The timeout for a jailer to start its child. That takes milliseconds, unless the host is overloaded.
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// Describes the child that a jailer starts. It is sent through a socket, so the key appears in no file or command
@@ -39,9 +39,11 @@ pub struct Plan {
     /// The cluster's key for state files; empty for none.
     pub state_key: Vec<u8>,
     pub group: Option<Group>,
-    /// Keeps signals for the agent's session or terminal away from both processes.
+    /// Whether to start a new session, so that signals to the agent's session or terminal reach neither the jailer nor
+    /// its child.
     pub own_session: bool,
-    /// The jailer's standard error is a log file, opened for appending. The child gets a pipe to it for both outputs.
+    /// Whether the jailer's standard error is a log file, opened for appending, whose size must be limited. The child's
+    /// stdout and stderr then go through a pipe, which the jailer copies to the log.
     pub limits_log: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Copies a child's output into its log. With the file's own descriptor, the child could fill the runtime directory.
+//! Copies a child's output into its log, with a size limit. If the child wrote to the file directly, it could fill the
+//! runtime directory.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 /// A log that reaches this size is truncated. The agent normally rotates it earlier.
 const LOG_BYTES_MAX: u64 = 2 << 20;
-/// A child can keep the pipe open after its exit, by sending it to the broker.
+/// How long to wait for the end of a child's output. A child can keep the pipe open after its exit, by sending the
+/// descriptor to the broker.
 const FINISH_MAX: Duration = Duration::from_millis(200);
 
 pub struct Copier {

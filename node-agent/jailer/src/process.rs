@@ -22,8 +22,8 @@ use crate::Plan;
 use crate::log::Copier;
 use crate::tpm::{self, TpmService};
 
-/// A jailed process has this uid plus its jailer's PID, which no other jailer on the host has. The range is one that
-/// systemd leaves unassigned.
+/// A jailed process's uid is this base plus its jailer's PID, so it is unique on the host. systemd leaves this range of
+/// uids unassigned.
 const UID_BASE: u32 = 0x7000_0000;
 
 /// Runs the plan that [`crate::spawn`] sends.

@@ -28,7 +28,7 @@ pub struct TpmService {
     running: Mutex<Option<Running>>,
 }
 
-/// Dropping it kills the process, and waits until it has exited.
+/// A running swtpm. Dropping it kills the process, and waits until it has exited.
 struct Running {
     process: Option<OwnedFd>,
     waiter: Option<JoinHandle<io::Result<ExitStatus>>>,
@@ -62,7 +62,8 @@ impl TpmService {
             return Err(io::Error::other("it is not installed; install the package swtpm"));
         }
         let mut running = Running { process: None, waiter: None };
-        // Declared later, so dropped first: a child that has not received its message then exits by itself.
+        // The socket is declared after `running`, so it is dropped first. A child that is still waiting for its message
+        // then exits by itself.
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = Command::new("/proc/self/exe");
         command.arg(SUBCOMMAND).env_clear().env(VARIABLE, "1").process_group(0);
@@ -89,7 +90,7 @@ impl Serve for TpmService {
     type Request = ();
     type Reply = ();
 
-    /// A VMM has one swtpm at most: a new one replaces the last.
+    /// Starts swtpm for the VMM. A VMM has at most one, so a new one replaces the previous one.
     fn serve(&self, grants: &Grants, (): (), _: Vec<OwnedFd>) -> io::Result<((), Vec<OwnedFd>)> {
         if !grants.tpm {
             return Err(refused("a TPM"));
@@ -102,7 +103,7 @@ impl Serve for TpmService {
     }
 }
 
-/// The child's side. It returns only if it fails.
+/// Runs in the jailer's child: enters the jail and executes swtpm. Returns only if that fails.
 pub fn become_swtpm(jailer: UnixStream) -> io::Result<()> {
     let (confinement, _) = wire::receive::<Confinement>(&jailer)?;
     swtpm::exec_jailed(&confinement, jailer)

@@ -101,7 +101,7 @@ impl Drop for Host {
 
 struct Intruder<'a> {
     host: &'a Host,
-    /// Its jailer, if it has one.
+    /// The intruder's jailer, or the intruder itself if it is not jailed.
     process: Child,
     pid: u32,
     socket: BufReader<UnixStream>,
@@ -290,7 +290,7 @@ fn a_mover_reaches_only_its_repository_and_its_server() {
     local.cannot(&[&to_server]);
 
     let mut remote = Intruder::jailed(&host, &["mover", &port]);
-    // Otherwise the lookup would go to a DNS server.
+    // `localhost` must be in /etc/hosts, or the lookup would go to a DNS server.
     assert!(fs::read_to_string("/etc/hosts").unwrap().contains("localhost"));
     remote.can(&[&to_server, "resolve"]);
     if !remote.protection.contains("a limit on TCP ports") {
@@ -332,7 +332,7 @@ fn a_vmm_gets_one_confined_swtpm_that_ends_with_it() {
     assert!(!swtpm.exists());
 }
 
-/// Seccomp refuses most attempts first, so this examines the layers behind it.
+/// Checks the layers of confinement behind seccomp directly, because seccomp refuses most attempts before they apply.
 fn assert_is_confined(intruder: &Intruder) {
     let process = Path::new("/proc").join(intruder.pid.to_string());
     assert_has_no_privileges(&process, intruder);
@@ -342,7 +342,7 @@ fn assert_is_confined(intruder: &Intruder) {
     assert!(mounts.lines().count() == 1 && mounts.contains(" / / ro,"), "{mounts}");
 }
 
-/// The process must be a child of the intruder's jailer.
+/// Checks that a process, which must be a child of the intruder's jailer, has no privileges.
 fn assert_has_no_privileges(process: &Path, intruder: &Intruder) {
     let status = fs::read_to_string(process.join("status")).unwrap();
     let field = |name: &str| -> Vec<String> {

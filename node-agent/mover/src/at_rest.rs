@@ -10,14 +10,15 @@ use bellwether_volume::{Source, VolumeError};
 
 use crate::failure::Result;
 
-/// `None` for a block device.
+/// The file's current version; `None` for a block device.
 pub fn version(file: &Source) -> Result<Option<DiskVersion>> {
     let (operation, path) = ("read the version of", file.path.clone());
     Ok(DiskVersion::of(&file.file).map_err(|source| VolumeError::Io { operation, path, source })?)
 }
 
-/// The epoch of the VM's last runner for a writable disk, which has a `slot`, and otherwise 0. A power loss can undo a
-/// new modification time but keep the data, so any run of the VM is a new version of its disks.
+/// Returns the epoch of the VM's last runner for a writable disk (one with a `slot`), and 0 for any other file. A power
+/// loss can undo a new modification time but keep the data, so every run of the VM counts as a new version of its
+/// disks.
 pub fn last_epoch(storage: &Path, vm: VmId, slot: Option<u32>) -> u64 {
     let claim = slot.and_then(|_| Claim::peek(&claim_path(storage, vm)).ok()?.record);
     claim.map_or(0, |record| record.epoch.0)

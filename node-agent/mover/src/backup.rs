@@ -79,7 +79,7 @@ struct Run<'a> {
     job: &'a v1::BackupJob,
     link: &'a Link,
     inputs: Inputs,
-    /// `None` for a VM that is not running.
+    /// The VMM's point-in-time view of the disks; `None` for a VM that is not running.
     point: Option<Point<'a>>,
     manifest: Manifest,
 }
@@ -105,7 +105,7 @@ impl Run<'_> {
         self.reach(BackupStage::Frozen, "mover-frozen")
     }
 
-    /// Takes the point, and returns what is to be read from it.
+    /// Takes the point-in-time view of the running VM's disks, and returns the planned upload of each disk.
     fn cut(&mut self, consumer: &str, live: Vec<(u32, File)>) -> Result<Vec<(u32, Upload)>> {
         let elapsed_ms = self.link.started.elapsed().as_millis() as u64;
         self.manifest.at_ms = self.job.begun_ms.saturating_add(elapsed_ms);
@@ -123,7 +123,8 @@ impl Run<'_> {
         point::plan(live, ready.disks, everything)
     }
 
-    /// Upload the point's disks first, because the VMM has to preserve overwritten data for as long as the point lasts.
+    /// Uploads all files. The point's disks go first, because the VMM has to preserve overwritten data for as long as
+    /// the point lasts.
     fn upload(
         &mut self,
         writer: &Writer,

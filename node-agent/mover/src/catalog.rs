@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::failure::Result;
 use crate::link::{Inputs, Link};
 
-/// Keeps a result within the size of a gRPC message.
+/// Limits on the lists in a result, which keep it within the size of a gRPC message.
 const REPORTED_MAX: usize = 1000;
 const NOTED_MAX: usize = 10;
 
@@ -20,7 +20,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Also returns whether the repository was created.
+    /// Opens the job's repository. Also returns whether the repository was newly created.
     pub fn open(job: &v1::MoverJob) -> Result<(Self, bool)> {
         let secrets = job.secrets.clone().unwrap_or_default();
         let location = location(job, &secrets)?;
@@ -83,7 +83,8 @@ impl Catalog {
         Ok(<_>::default())
     }
 
-    /// A backup whose manifest cannot be read may be of any VM, so it is always reported.
+    /// Verifies the backups that the job selects. A backup whose manifest cannot be read may belong to any VM, so it is
+    /// always reported.
     pub fn verify(&self, job: &v1::VerifyJob, link: &Link) -> Result<v1::BackupProgress> {
         link.meter.begin(format!("verifying {}", self.name), 0);
         let mut listing = self.repository.list()?;
@@ -213,8 +214,8 @@ pub fn probe(job: &v1::MoverJob, expected: &[String], link: &Link) -> Result<v1:
     Ok(<_>::default())
 }
 
-/// Reports the backups to the leader, and waits until it has recorded them. From then on no instant restore reads them,
-/// however late this mover deletes them.
+/// Tells the leader which backups are to be deleted, and waits until it has recorded that. From then on no instant
+/// restore reads them, however late this mover deletes them.
 fn ask_to_delete(backups: &[Manifest], mut inputs: Inputs, link: &Link) -> Result<()> {
     for backup in backups {
         let named = v1::Backup { id: backup.id.clone(), ..<_>::default() };
@@ -232,7 +233,7 @@ fn cluster_of(backup: &Manifest) -> String {
     v1::BackedUpVm::decode(backup.specification.as_slice()).unwrap_or_default().cluster_id
 }
 
-/// `vm` is a name or an ID, or empty for all VMs.
+/// Whether the backup belongs to `vm`, which is a name or an ID. An empty `vm` matches all backups.
 fn is_of(backup: &Manifest, vm: &str) -> bool {
     vm.is_empty() || backup.vm == vm || backup.vm_id == vm
 }

@@ -68,7 +68,7 @@ impl From<bellwether_backup::Error> for Failure {
             ErrorKind::Full => Code::ResourceExhausted,
             ErrorKind::Damaged => Code::DataLoss,
             ErrorKind::Busy => Code::Aborted,
-            // Callers would attribute PERMISSION_DENIED and UNAVAILABLE to the cluster itself.
+            // Avoid PERMISSION_DENIED and UNAVAILABLE: callers would blame the cluster for them, not the repository.
             ErrorKind::WrongKey | ErrorKind::Denied | ErrorKind::Unreachable => {
                 Code::FailedPrecondition
             }

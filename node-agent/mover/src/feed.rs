@@ -17,7 +17,7 @@ use crate::failure::Result;
 use crate::link::Link;
 use crate::{read, vmm};
 
-/// Enough to hide the latency of S3.
+/// The number of concurrent reads, which is enough to hide the latency of S3.
 const READS_AT_ONCE: usize = 16;
 
 type Readers<'a> = BTreeMap<&'a Path, Arc<Reader>>;

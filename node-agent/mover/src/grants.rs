@@ -25,7 +25,8 @@ enum Access {
 
 use Access::{Read, Write};
 
-/// A job's initial grants. An invalid part of the job gets none, and the mover then reports the error.
+/// Derives a job's initial grants. Nothing is granted for an invalid part of the job, and the mover then reports the
+/// error.
 pub fn of_job(job: &v1::MoverJob) -> Grants {
     let mut grants = Grants::default();
     let mut to = Builder(&mut grants);
@@ -33,7 +34,7 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
     let Some(kind) = &job.kind else { return grants };
     match kind {
         Kind::Open(open) if open.probe => to.add(repository, Reach::Tree, Read),
-        // A verification repairs the config, and condemns damaged packs.
+        // A verification needs write access: it repairs the repository's config, and marks damaged packs.
         Kind::Open(_) | Kind::Verify(_) => to.add(repository, Reach::Tree, Write),
         Kind::List(_) | Kind::Read(_) => to.add(repository, Reach::Tree, Read),
         Kind::Prune(prune) if prune.dry_run => to.add(repository, Reach::Tree, Read),
@@ -57,7 +58,7 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
         Kind::Mirror(mirror) => to.state_files(&mirror.storage, &mirror.vm_id, Read),
         Kind::Send(send) => {
             let replica = send.replica.clone().unwrap_or_default();
-            // It deletes the journal that was left when this site became the owner.
+            // The sender needs write access to delete the journal that was left when this site became the owner.
             to.directories(&replica, Write);
             to.tracking(storage_of(&replica), &send.vm_id, Read);
             to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
@@ -101,7 +102,7 @@ impl Builder<'_> {
         for source in &job.sources {
             let path = path_of(source.file.as_ref());
             match job.runner.is_some() && source.slot.is_some() {
-                // The VMM reads the disk.
+                // The VMM reads the disk itself, so the mover needs only the map of an instant restore.
                 true => self.add(map_path(Path::new(path)), Reach::File, Read),
                 false => self.file(path, Read),
             }
@@ -163,7 +164,7 @@ impl Builder<'_> {
         }
     }
 
-    /// For a job that turns a replica into disks, or disks into a replica.
+    /// Adds the grants for a job that turns a replica into disks, or disks into a replica.
     fn handover(&mut self, replica: &v1::ReplicaRef) {
         self.replica(replica, Write);
         replica.vm_ids.iter().for_each(|vm| self.tracking(storage_of(replica), vm, Write));
@@ -187,7 +188,7 @@ impl Builder<'_> {
         }
     }
 
-    /// A disk, kernel or initrd, with its temporary name and the map of an instant restore.
+    /// Grants a disk, kernel or initrd, together with its temporary name and its instant-restore map.
     fn file(&mut self, path: &str, access: Access) {
         let path = Path::new(path);
         self.add(path, Reach::File, access);
@@ -198,7 +199,8 @@ impl Builder<'_> {
         }
     }
 
-    /// A VM's tracking files. They are valid only for the epoch in its claim, which no mover writes.
+    /// Grants a VM's changed-block tracking files. They are valid only for the epoch in the VM's claim, which no mover
+    /// can write.
     fn tracking(&mut self, storage: &str, vm: &str, access: Access) {
         let Ok(vm) = vm.parse::<VmId>() else { return };
         let claim = claim_path(Path::new(storage), vm);
@@ -221,7 +223,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Leaves out what is granted already, so that the jailer has less to read for each request.
+    /// Adds a grant unless it is already covered, so that the jailer has less to read for each request.
     fn add(&mut self, path: impl Into<PathBuf>, reach: Reach, access: Access) {
         let new = FileGrant { path: path.into(), reach, writable: access == Write };
         let covers = |old: &FileGrant| {

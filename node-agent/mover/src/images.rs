@@ -25,8 +25,8 @@ use crate::failure::{Failure, Result, cancelled, pass};
 use crate::link::Link;
 use crate::restore::target;
 
-/// An image can unpack to any size, and a full storage pauses its VMs. So a job leaves this much free, or a fiftieth of
-/// a small storage.
+/// The free space that a job must leave on the storage: this much, or a fiftieth of a small storage. An image can
+/// unpack to any size, and a full storage pauses its VMs.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -110,7 +110,7 @@ fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link
     link.send(mover_output::Kind::Appliance(appliance.description()))
 }
 
-/// Creates a file of at least `bytes` that begins with `raw`.
+/// Creates the target file with the contents of `raw`, extended to at least `bytes`.
 fn write(job: &Job, (raw, bytes): (&Source, u64), target: Target) -> Result<()> {
     pass("mover-importing")?;
     let (file, mut written) =

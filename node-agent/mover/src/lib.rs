@@ -42,14 +42,14 @@ pub use self::settings::{Settings, choose_proxy};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a cancelled job may take to clean up in the repository.
 const CANCEL_MAX: Duration = Duration::from_millis(1500);
-/// More than a backup has stages.
+/// The capacity of the input queue. It exceeds the number of stages of a backup.
 const QUEUED_INPUTS_MAX: usize = 8;
 
-/// Runs one job. `inputs` has what follows the job, and closing it cancels the job; a `ReadJob` instead answers what
-/// was asked, and ends without an error. The last output of a job that succeeds has `progress.done`. The caller must
-/// keep reading `outputs`.
+/// Runs one job. `inputs` carries the messages that follow the job's description. Closing it cancels the job, except
+/// that a `ReadJob` answers the pending requests and ends without an error. The last output of a successful job has
+/// `progress.done` set. The caller must keep reading `outputs`.
 ///
-/// It needs a runtime with I/O and timers, of either flavour.
+/// This needs a Tokio runtime, single-threaded or multi-threaded, with I/O and timers enabled.
 pub async fn run(
     job: v1::MoverJob,
     inputs: mpsc::Receiver<v1::MoverInput>,
@@ -126,14 +126,14 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
     }
 }
 
-/// Returns when the input has ended.
+/// Forwards the inputs to the job's queue, until they end.
 async fn forward(mut inputs: Inputs, queue: mpsc::Sender<v1::MoverInput>) {
     while let Some(input) = inputs.recv().await {
         let _job_has_ended = queue.send(input).await;
     }
 }
 
-/// Returns when the receiver of `outputs` is dropped.
+/// Sends the job's progress at intervals, until the receiver of `outputs` is dropped.
 async fn report(meter: &Meter, outputs: &mpsc::Sender<v1::MoverOutput>) {
     let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -107,7 +107,8 @@ impl Meter {
     }
 }
 
-/// Unlike with `spawn_blocking`, work that hangs does not keep the runtime from shutting down.
+/// Runs `work` on a new thread. Unlike with `spawn_blocking`, work that hangs does not keep the runtime from shutting
+/// down.
 pub async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

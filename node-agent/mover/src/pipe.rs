@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// The same limit as between two sites.
+/// The size limit of a message, which is the same as between two sites.
 pub const MESSAGE_BYTES_MAX: u32 = 16 << 20;
 
 pub fn encode(message: &impl Message) -> Vec<u8> {
@@ -14,7 +14,7 @@ pub fn encode(message: &impl Message) -> Vec<u8> {
     frame
 }
 
-/// The end of the pipe is the error `UnexpectedEof`.
+/// Reads one message. Fails with `UnexpectedEof` at the end of the pipe.
 pub async fn read<M: Message + Default>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<M> {
     let mut body = buffer(from.read_u32().await?)?;
     from.read_exact(&mut body).await?;

@@ -19,14 +19,14 @@ use crate::failure::{Failure, Result, cancelled};
 use crate::link::Link;
 use crate::vmm;
 
-/// A point has three requests, so sending never waits.
+/// The capacity of the request queue. A point has only three requests, so sending never waits.
 const REQUESTS_MAX: usize = 3;
 /// How long the VMM may take to end the call, or to say why a read has failed.
 const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of one read. A VMM that is frozen, or whose storage hangs, must not block a mover indefinitely.
 const READ_MAX: Duration = Duration::from_secs(120);
 
-/// Dropping it ends the point, which resumes and thaws the guest.
+/// A point-in-time view of a running VM's disks. Dropping it ends the point, which resumes and thaws the guest.
 pub struct Point<'a> {
     link: &'a Link,
     client: CaptureClient<Channel>,
@@ -49,7 +49,8 @@ impl<'a> Point<'a> {
         }
     }
 
-    /// Without `hold`, the VMM gets `resume` in advance, and need not wait for the leader.
+    /// Asks the VMM to take the point. Unless `cut.hold` is set, the `Resume` request is sent along with it, so that
+    /// the VMM need not wait for the leader.
     pub fn cut(&mut self, cut: v1::CutPoint) -> Result<()> {
         self.is_held = cut.hold;
         let resume = (!cut.hold).then(|| Request::Resume(<_>::default()));
@@ -85,13 +86,13 @@ impl<'a> Point<'a> {
         export.read(at, into).map_err(|error| self.explain(&error))
     }
 
-    /// Fails if the VMM has abandoned the point.
+    /// Ends the point. Fails if the VMM has abandoned it.
     pub fn end(mut self) -> Result<()> {
         self.requests = None;
         self.last_word()
     }
 
-    /// Sends requests, and returns the next reply. The call begins with the first.
+    /// Sends requests to the VMM, and returns its next reply. The first use starts the `TakePoint` call.
     fn ask(&mut self, requests: Vec<Request>) -> Result<Reply> {
         let mut unsent = None;
         let sender = self.requests.get_or_insert_with(|| {

@@ -22,7 +22,7 @@ pub const GRACE: Duration = Duration::from_secs(2);
 
 const QUEUED_MESSAGES_MAX: usize = 4;
 
-/// Runs the job. Its failure is an output; an error here means that there was no job to run.
+/// Runs the job. A failed job is reported on standard output; an `Err` means that there was no job to run.
 pub fn main(settings: Settings) -> io::Result<()> {
     settings.apply()?;
     let v1::MoverInput { kind: Some(mover_input::Kind::Job(job)) } =
@@ -68,7 +68,8 @@ fn write_outputs(mut outputs: mpsc::Receiver<v1::MoverOutput>, mut stdout: File)
     }
 }
 
-/// Polls for a hang-up, which a pipe reports even while it still has unread data.
+/// Exits the process after standard input is closed. It polls for a hang-up, which a pipe reports even while it still
+/// has unread data.
 fn exit_after_input() {
     let stdin = io::stdin();
     if retry_on_intr(|| poll(&mut [PollFd::new(&stdin, PollFlags::HUP)], None)).is_ok() {

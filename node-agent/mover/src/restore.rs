@@ -54,7 +54,7 @@ pub fn run(catalog: &Catalog, job: &v1::RestoreJob, link: &Link) -> Result<v1::B
     Ok(catalog.result(&[backup], Vec::new()))
 }
 
-/// Checks the text of a `FileRef`. The agent has checked its storage.
+/// Parses and validates a `FileRef`. The agent has already checked its storage.
 pub fn target(file: Option<&v1::FileRef>) -> Result<Target> {
     let file = file.ok_or_else(|| Status::invalid_argument("the job names no file"))?;
     let storage = file.storage.as_ref().map(|storage| Path::new(&storage.path));

@@ -1,4 +1,4 @@
-//! What a mover does before it reads its job: it lowers its priority, and enters the jail.
+//! The setup of a mover before it reads its job: it lowers its priority, and enters the jail.
 //!
 //! The agent derives these settings from the job and passes them as arguments, so none of them may be secret.
 
@@ -10,16 +10,18 @@ use bellwether_jail::{Cpu, Limits, Profile};
 use bellwether_proto::v1::{self, mover_job::Kind};
 use bellwether_proxy::{ProxySettings, ProxyUrl};
 
-/// For jobs that no guest waits for. The kernel derives the I/O priority from it.
+/// The nice value of jobs that no guest waits for. The kernel derives the I/O priority from it.
 const BACKGROUND_NICE: i32 = 5;
-/// A nice value counts only within a cgroup. These weights have the same effect between cgroups.
+/// The cgroup weights of background jobs and of other jobs. They are needed because a nice value counts only within one
+/// cgroup.
 const BACKGROUND_WEIGHT: u32 = 33;
 const USUAL_WEIGHT: u32 = 100;
-/// The mover inherits the agent's OOM protection, but a host that is short of memory should kill a mover before a VM.
+/// The mover's `oom_score_adj`. It replaces the OOM protection inherited from the agent, because a host that is short
+/// of memory should kill a mover before a VM.
 const OOM_SCORE: &str = "500";
-/// More than the largest point of a replica needs, with its page cache.
+/// The memory limit of a mover. It is more than the largest point of a replica needs, including its page cache.
 const MEMORY_BYTES: u64 = 4 << 30;
-/// An instant restore has the most threads: several for each of its concurrent reads.
+/// The thread limit of a mover. An instant restore needs the most: several for each of its concurrent reads.
 const TASKS_MAX: u32 = 1024;
 
 /// Gives a job the proxy that this host uses for its S3 server or its download, if any.
@@ -27,7 +29,7 @@ pub fn choose_proxy(job: &mut v1::MoverJob, settings: &ProxySettings) {
     let location = job.location.as_ref();
     let server = location.and_then(|it| bellwether_backup::s3_endpoint(&it.s3_url, &it.s3_region));
     let mut proxy = server.and_then(|server| settings.for_destination(&server));
-    // A redirect can lead to any server, so the mover decides.
+    // A download can be redirected to any server, so the mover itself applies the proxy's exceptions.
     if let Some(Kind::Fetch(fetch)) = &mut job.kind {
         fetch.proxy_exceptions.clone_from(&settings.except);
         proxy = settings.url.as_ref();
@@ -98,7 +100,8 @@ impl Settings {
         arguments.into_iter().flatten().map(OsString::from).collect()
     }
 
-    /// The limits of the job's cgroup. A repository's index grows with its data, so it may take half of a large host.
+    /// The limits of the job's cgroup. A repository's index grows with its data, so a job on a repository may use half
+    /// of a large host's memory.
     pub fn limits(&self, job: &v1::MoverJob, host_memory_bytes: u64) -> Limits {
         let for_index = if job.location.is_some() { host_memory_bytes / 2 } else { 0 };
         let weight = if self.background { BACKGROUND_WEIGHT } else { USUAL_WEIGHT };
@@ -109,7 +112,7 @@ impl Settings {
         }
     }
 
-    /// The process must have only one thread, and later threads inherit the result.
+    /// Applies the settings to this process. It must still be single-threaded; later threads inherit the settings.
     pub(crate) fn apply(self) -> io::Result<()> {
         let confinement = bellwether_broker::connect_from_env()?;
         // Errors are ignored, because they affect only priorities.

@@ -12,7 +12,7 @@ use tower::service_fn;
 
 use crate::failure::{Failure, Result};
 
-/// A point has two bitmaps for each disk, of 4 MiB for each 8 TiB.
+/// The size limit of a reply. A point has two bitmaps for each disk, each of 4 MiB per 8 TiB of the disk.
 const REPLY_BYTES_MAX: usize = 128 << 20;
 
 pub async fn connect(socket: &str) -> Result<CaptureClient<Channel>> {
@@ -35,7 +35,7 @@ pub async fn written_bytes(socket: &str) -> Result<u64> {
     Ok(counted.map_err(failed)?.into_inner().bytes)
 }
 
-/// The VM has migrated, stopped or crashed, so a new attempt may succeed.
+/// The failure for a lost connection to the VMM. The VM has migrated, stopped or crashed, so a new attempt may succeed.
 pub fn lost(detail: impl std::fmt::Display) -> Failure {
     Failure(Status::aborted(format!("the connection to the VM's VMM was lost ({detail})")))
 }

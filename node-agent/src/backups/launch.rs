@@ -16,7 +16,7 @@ use crate::capacity::meminfo_kib;
 use crate::node::Node;
 use crate::process::Process;
 
-/// A mover that has come to know this many files must be started again.
+/// The limit on a mover's file grants. A job that accumulates more fails, and must be started again.
 const GRANTED_FILES_MAX: usize = 16_384;
 
 /// A mover's process.
@@ -24,7 +24,7 @@ pub struct Launched {
     /// The mover, or its jailer, which exits with the mover's status.
     child: Child,
     held: Process,
-    /// The mover in a jail.
+    /// The mover's own process, if it is jailed.
     jailed: Option<Process>,
 }
 
@@ -43,7 +43,7 @@ pub fn sweep(node: &Node) {
     let _there_are_none = std::fs::remove_dir_all(grants_directory(node));
 }
 
-/// Starts a mover for the job, and takes the cluster's key out of the job if the mover is jailed. It blocks.
+/// Starts a mover for the job, and removes the cluster's key from the job if the mover is jailed. This call blocks.
 pub fn launch(node: &Node, job: &mut v1::MoverJob) -> io::Result<(Launched, Option<GrantsFile>)> {
     let (settings, program) = (Settings::of_job(job), &node.launcher.shim);
     let configure = |command: &mut Command| {
@@ -110,7 +110,7 @@ impl Launched {
         self.child.wait()
     }
 
-    /// Kills the mover, and waits for it. A jailer is left to remove the cgroup.
+    /// Kills the mover, and waits for it. Its jailer is not killed, so that it can remove the cgroup.
     pub async fn kill(&mut self) -> io::Result<()> {
         self.jailed.as_ref().unwrap_or(&self.held).kill()?;
         self.wait().await.map(drop)
@@ -118,7 +118,7 @@ impl Launched {
 }
 
 impl GrantsFile {
-    /// Grants what an input needs. That must precede the input.
+    /// Grants the files that an input needs. Call this before sending the input to the mover.
     pub async fn extend(&mut self, job: &v1::MoverJob, input: &v1::MoverInput) -> io::Result<()> {
         if !grants::extend(&mut self.grants, job, input) {
             return Ok(());

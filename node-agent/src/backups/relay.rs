@@ -17,15 +17,15 @@ use super::{Outputs, check_sources};
 use crate::files::FilesService;
 use crate::own_files::OwnFiles;
 
-/// A mover normally ends by itself before this.
+/// How long to wait for a mover to exit before killing it. It normally exits by itself sooner.
 const KILL_AFTER: Duration = process::GRACE.saturating_add(Duration::from_secs(1));
-/// The disks, a kernel and an initrd.
+/// The most original files that a backup can have: its disks, a kernel and an initrd.
 const ORIGINALS_MAX: usize = DISKS_MAX + 2;
 
 pub struct Mover {
     pub job: v1::MoverJob,
     pub process: Launched,
-    /// None without a jail.
+    /// The mover's grants; `None` if it is not jailed.
     pub grants: Option<GrantsFile>,
     pub own_files: OwnFiles,
     pub node: String,
@@ -88,8 +88,8 @@ impl Mover {
     }
 }
 
-/// Fails only if a source is refused, or the grants cannot be written. Whatever is wrong with the mover shows in its
-/// output.
+/// Forwards the caller's inputs to the mover. Fails only if a source file is refused, or the grants cannot be written.
+/// A failure of the mover itself shows in its output.
 async fn relay_inputs(
     job: &v1::MoverJob,
     own: &OwnFiles,
@@ -100,7 +100,8 @@ async fn relay_inputs(
     let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job.clone())) });
     let mut checked = Vec::<String>::new();
     while let Some(input) = next {
-        // Each point names its sources again, and the last one does so while the guest is paused.
+        // Check the sources only if they have changed: every point lists them again, and the final point does so while
+        // the guest is paused.
         if let Some((paths, storage)) = cut_sources(job, &input).filter(|it| it.0 != checked) {
             checked.clone_from(&paths);
             let outcome = check_sources(own, paths, storage).await;
@@ -130,7 +131,8 @@ fn cut_sources<'a>(
     Some((paths.collect(), storage.map_or("", |storage| storage.path.as_str())))
 }
 
-/// Returns the job's outcome, or an error if the pipe ends before it. With `files`, it looks up the originals once.
+/// Forwards the mover's outputs, and returns the job's outcome, or an error if the pipe ends first. If `files` is
+/// given, it also checks once which of the backup's original files are unchanged.
 async fn relay_outputs(
     mut stdout: ChildStdout,
     outputs: &Outputs,
@@ -162,7 +164,7 @@ async fn relay_outputs(
     }
 }
 
-/// A file on a storage that does not answer counts as changed.
+/// Returns the backup's original files that are unchanged. A file on a storage that does not answer counts as changed.
 async fn unchanged_files(files: &FilesService, originals: v1::BackupOriginals) -> Vec<String> {
     let mut checks = Vec::new();
     for (name, version) in originals.versions.into_iter().take(ORIGINALS_MAX) {

@@ -6,12 +6,13 @@ use serde::Deserialize;
 
 use super::command::CephCommand;
 
-/// No client has this address. Its entry expires after a second.
+/// The address that the eviction test blocklists, for one second. No client has this address.
 const NOBODY: &str = "127.0.0.1:0/1";
-/// Without these an MDS frees a client's locks, but lets its writes through.
+/// The Ceph settings that must be on. Without them an MDS frees an evicted client's locks, but still lets its writes
+/// through.
 const REQUIRED: [&str; 2] = ["mds_session_blocklist_on_timeout", "mds_session_blocklist_on_evict"];
 const EXPIRY: &str = "mon_osd_blocklist_default_expire";
-/// A day.
+/// The minimum acceptable lifetime of a blocklist entry: one day.
 const EXPIRY_MIN_S: f64 = 86_400.0;
 
 #[derive(Deserialize)]
@@ -54,7 +55,7 @@ pub async fn blocklists(ceph: &CephCommand) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the blocklist entries of those evictions outlast a host that hangs.
+/// Checks that the blocklist entries of Ceph's own evictions last longer than a host may hang.
 pub async fn blocklist_lasts(ceph: &CephCommand) -> Result<(), String> {
     let seconds: f64 = ceph.ask(&["config", "get", "mon", EXPIRY]).await?;
     if seconds >= EXPIRY_MIN_S {

@@ -48,7 +48,7 @@ struct Daemon {
 #[derive(Deserialize)]
 struct Session {
     id: u64,
-    /// `client.4156 10.0.0.2:0/3599801099`
+    /// The client's name and address, such as `client.4156 10.0.0.2:0/3599801099`.
     inst: String,
 }
 
@@ -76,8 +76,8 @@ impl FsDump {
 }
 
 impl Session {
-    /// The client's address with its nonce. Without the nonce, it would blocklist everything on that host, its Ceph
-    /// daemons included.
+    /// The client's address with its nonce. Blocklisting an address without a nonce would block everything on that
+    /// host, including its Ceph daemons.
     fn address(&self) -> Result<String, String> {
         let address = self.inst.split_once(' ').map_or("", |(_, address)| address);
         let address =
@@ -115,7 +115,8 @@ impl CephCommand {
         let mut command = Command::new("ceph");
         command.args(&self.options).args(words).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        // The child closes our files on the storage, which blocks while ceph-fuse is stalled.
+        // Spawn on a blocking thread: the child closes its copies of our files on the storage, which blocks while
+        // ceph-fuse is stalled.
         let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
         spawned.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
             format!("cannot run `ceph` ({error}); install the package ceph-common")
@@ -171,7 +172,7 @@ impl CephCommand {
         self.spawn(&[]).await.map(Connected)
     }
 
-    /// Returns when the monitors have committed all entries.
+    /// Adds the addresses to Ceph's blocklist, and returns when the monitors have committed all entries.
     pub async fn blocklist(
         &self,
         Connected(mut child): Connected,
@@ -182,16 +183,16 @@ impl CephCommand {
         let lines = addresses.iter().map(|address| format!("{WHAT} {address} {seconds}\n"));
         let lines = lines.collect::<Vec<_>>().concat();
         let pipes = child.stdin.take().zip(child.stderr.take());
-        let (mut input, said) = pipes.ok_or_else(|| failure(WHAT, "it has no pipes"))?;
+        let (mut input, messages) = pipes.ok_or_else(|| failure(WHAT, "it has no pipes"))?;
         let run = async move {
-            // If it has exited, its last line says why.
+            // Ignore a write error: if `ceph` has exited, its last line of output says why.
             let _exited = input.write_all(lines.as_bytes()).await;
             drop(input);
-            // Its exit status is 0 even if a command fails.
-            let (mut said, mut last) = (BufReader::new(said).lines(), String::new());
+            // Check the output of `ceph`, because its exit status is 0 even if a command fails.
+            let (mut messages, mut last) = (BufReader::new(messages).lines(), String::new());
             let mut missing = addresses.len();
             while missing > 0 {
-                let Ok(Some(line)) = said.next_line().await else {
+                let Ok(Some(line)) = messages.next_line().await else {
                     return Err(failure(WHAT, &last));
                 };
                 match line.starts_with("blocklisting ") {
@@ -206,11 +207,11 @@ impl CephCommand {
     }
 }
 
-/// A `ceph` that was started ahead of its commands. It is killed when dropped.
+/// A `ceph` process that is connected and waits for commands. It is killed when dropped.
 pub struct Connected(Child);
 
-fn failure(what: &str, said: &str) -> String {
-    let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
+fn failure(what: &str, messages: &str) -> String {
+    let last = messages.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
     format!("`ceph {what}` failed: {}", last.chars().take(ERROR_CHARS_MAX).collect::<String>())
 }
 

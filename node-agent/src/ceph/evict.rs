@@ -1,7 +1,7 @@
 //! Watches a lost node on the storage, and blocklists its Ceph clients.
 //!
-//! The `ceph` commands start while the watch runs, so that only the monitors' commit follows it. An MDS that sees the
-//! blocklist entry ends the session, and makes other clients wait for that OSD map before they use the files.
+//! The `ceph` processes start during the watch, so that after the watch only the monitors' commit remains. An MDS that
+//! sees the blocklist entry ends the session, and makes other clients wait for that OSD map before they use the files.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -23,11 +23,11 @@ use crate::wire;
 const CLIENTS_MAX: usize = 16;
 const VMS_MAX: usize = 4_096;
 const QUIET_MAX_MS: u64 = 600_000;
-/// A watch has about this many rounds.
+/// The approximate number of rounds of reads in one watch.
 const ROUNDS: u32 = 20;
-/// More than the size of a heartbeat or a claim.
+/// The most bytes that are read from a file. This exceeds the size of a heartbeat or a claim.
 const FILE_BYTES_MAX: u64 = 8_192;
-/// The journal flushes that follow an eviction.
+/// How many times the MDS is made to flush its journal after an eviction.
 const FLUSHES: u32 = 40;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -58,7 +58,7 @@ impl Ceph {
         let mut prepared = None;
         if let Some(files) = files {
             let mut watch = Watch::new(self, &storage, files, quiet_ms);
-            // If `ceph` is slow, the watch continues, so that its result is never old.
+            // Keep watching until `ceph` is ready, so that the eviction never relies on an old observation.
             loop {
                 let round = watch.round();
                 tokio::pin!(round);
@@ -109,8 +109,8 @@ impl Ceph {
     }
 }
 
-/// The evicted client's files stay blocked until the MDS has journalled their recovery. Left alone, it flushes its
-/// journal only every 5 s.
+/// Makes the MDS flush its journal repeatedly. The evicted client's files stay blocked until the MDS has journalled
+/// their recovery, and by itself it flushes only every 5 s.
 async fn hasten_recovery(probe: Probe, storage: PathBuf) {
     for _ in 0..FLUSHES {
         let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&storage)).await;
@@ -151,9 +151,9 @@ impl<'a> Watch<'a> {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Reads every file, and writes the probe.
+    /// Runs one round of the watch: reads every watched file, and writes to the probe file.
     async fn round(&mut self) -> Result<Silence, String> {
-        // The time that this node itself is held up counts as a stall too.
+        // Measure from the scheduled start, so that a delay of this node itself also counts as a stall.
         let begun = self.next_round;
         sleep_until(begun).await;
         let prompt = Duration::from_millis(self.quiet.prompt_ms());

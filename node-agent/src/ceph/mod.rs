@@ -25,7 +25,8 @@ use self::probe::Probe;
 use crate::config::AgentConfig;
 use crate::lookups::{Found, Lookups};
 
-/// Ten years. A host that hangs for longer than its blocklist entry lasts could finish its writes afterwards.
+/// The lifetime of our blocklist entries: ten years. A host that hangs for longer than its entry lasts could finish its
+/// writes afterwards.
 const BLOCKLIST_S: u64 = 315_360_000;
 /// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -87,7 +88,7 @@ impl Known {
         Some(v1::CephStatus { fsid: fsid.to_owned(), clients, can_evict })
     }
 
-    /// The settings of ceph-fuse do not show in the mount table.
+    /// Fails if a storage is mounted with ceph-fuse, whose settings cannot be checked in the mount table.
     fn check_client_kinds(&self) -> Result<(), String> {
         let Some((path, _)) = self.clients.iter().find(|(_, client)| client.is_fuse) else {
             return Ok(());
@@ -150,12 +151,13 @@ impl Ceph {
         }
     }
 
-    /// Adds this node's clients to a renewal, and how it is fenced on each of them.
+    /// Adds this node's Ceph clients to a renewal, and the fencing method of each storage on CephFS.
     pub fn report(&self, request: &mut v1::RenewRequest) {
         let known = self.known();
         request.ceph = known.status();
         let Some(access) = &mut request.storage else { return };
-        // The mount table shows only that a storage is on CephFS.
+        // The mount table shows only that a storage is on CephFS. Eviction also needs the client's ID, so report
+        // `locks` here; the next loop corrects that for the known clients.
         for unknown in access.fencing.iter_mut().filter(|it| it.method == "eviction") {
             unknown.method = "locks".to_owned();
             unknown.reason = "the mount does not give its Ceph client ID".to_owned();
@@ -167,7 +169,7 @@ impl Ceph {
         }
     }
 
-    /// Follows the mounts for as long as the agent runs.
+    /// Monitors the storages' mounts for as long as the agent runs.
     pub async fn run(&self) {
         loop {
             self.refresh_clients().await;

@@ -1,4 +1,4 @@
-//! A write that shows that Ceph works, and that no other client can block.
+//! A test write that shows that Ceph is working. No other client can block it.
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -10,7 +10,8 @@ use tokio::sync::Mutex;
 
 use crate::heartbeat::heartbeat_dir;
 
-/// Each object is in a random placement group, so a stalled OSD very likely holds up one of them.
+/// The number of objects that a probe writes. Each is in a random placement group, so a stalled OSD very likely delays
+/// one of them.
 const OBJECTS: u64 = 32;
 /// The object size of CephFS's default layout.
 const OBJECT_BYTES: u64 = 4 << 20;

@@ -24,7 +24,7 @@ impl Storage {
         Ok(Self { path: parse_path(&storage.path)?, marker })
     }
 
-    /// Checks that this storage is what is mounted at the path, and returns its space.
+    /// Checks that the file system at the path is this storage, and returns its space usage.
     pub(super) fn check(&self, cluster: ClusterId) -> Result<Space> {
         match &self.marker {
             None => storage::require_dirs(&self.path, cluster).map_err(refused)?,
@@ -43,7 +43,7 @@ pub(super) fn require_supported(path: &Path) -> Result<()> {
     storage::check_root(path).and_then(|()| storage::require_arbiter(path)).map_err(refused)
 }
 
-/// Returns the directory's marker, which is written unless it exists.
+/// Returns the marker that identifies the directory as a storage, and writes one if there is none.
 pub(super) fn mark(path: &Path, cluster: ClusterId) -> Result<String> {
     require_supported(path)?;
     let owner = storage_owner(path).map_err(|source| VolumeError::Io {

@@ -13,17 +13,20 @@ use tonic::{Status, Streaming};
 use super::Replies;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// How long to wait for surplus frames after the last frame of an upload. A caller that ends its stream does not wait.
+/// How long to wait for unexpected frames after the last frame of an upload. There is no wait if the caller ends its
+/// stream.
 const END_WAIT: Duration = Duration::from_secs(1);
 
-/// A function for the work to report to, which cancels the work once the receiver is dropped.
+/// Returns a progress callback and the receiver of its reports. Once the receiver is dropped, the callback fails, which
+/// cancels the work.
 pub(super) fn progress_channel()
 -> (impl Fn(Progress) -> volume::Result<()> + Send, watch::Receiver<Progress>) {
     let (sender, receiver) = watch::channel(Progress::default());
     (move |progress| sender.send(progress).map_err(|_| VolumeError::Cancelled), receiver)
 }
 
-/// Sends the latest report at once and then at intervals, even while the work is blocked, and then the result.
+/// Streams the work's latest progress, at once and then at intervals even while the work is blocked. The last message
+/// is the result.
 pub(super) fn with_progress(
     work: impl Future<Output = Result<u64, Status>> + Send + 'static,
     reports: watch::Receiver<Progress>,
@@ -42,7 +45,7 @@ pub(super) fn with_progress(
             }
         }
     });
-    // The encoder may poll again after the end.
+    // Fuse the stream, because the gRPC encoder may poll it again after its end.
     replies.fuse().boxed()
 }
 
@@ -75,8 +78,8 @@ pub(super) async fn upload_header(
     }
 }
 
-/// Passes the frames of an upload to its writer. If the writer fails or the stream ends early, the writer has
-/// the error.
+/// Passes the frames of an upload to its writer. If the writer fails or the stream ends early, this returns `Ok` and
+/// the writer reports the error.
 pub(super) async fn receive(
     mut messages: Streaming<v1::WriteFileFrame>,
     writer: mpsc::Sender<Frame>,

@@ -13,11 +13,12 @@ use tonic::Status;
 
 use super::status;
 
-/// Half of Tokio's blocking threads; the rest of the agent needs some too.
+/// The limit on all threads for file work: half of Tokio's blocking threads, because the rest of the agent needs some
+/// too.
 const THREADS_MAX: usize = 256;
 const THREADS_PER_STORAGE_MAX: usize = 32;
 
-/// The calls that share a limit.
+/// A group of calls that share a limit on threads.
 #[derive(PartialEq, Eq, Hash, Debug)]
 pub(super) enum Lane {
     /// The checks of one path.
@@ -39,7 +40,8 @@ impl Default for Threads {
 }
 
 impl Threads {
-    /// Runs `work` when a thread is free. Once this future is dropped, the work's reports fail.
+    /// Runs `work` when a thread is free. If this future is dropped, the work's progress callback fails with
+    /// `Cancelled`.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         lane: Lane,

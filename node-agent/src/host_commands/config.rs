@@ -47,8 +47,9 @@ pub fn check(config: &AgentConfig) -> Result<(), String> {
     Ok(())
 }
 
-/// The default applies only to a node that is a whole host: its agent runs as the packaged unit, and has the
-/// kernel's boot ID. So no node of a demo or a test can reboot the machine that it shares.
+/// Returns the command that reboots the host. The default command applies only if the node is a whole host: its agent
+/// runs as the packaged unit, and uses the kernel's boot ID. So a node of a demo or a test cannot reboot the machine
+/// that it shares.
 pub(super) fn reboot_command(config: &AgentConfig, is_unit: bool) -> Option<CommandConfig> {
     let is_host = is_unit && config.boot_id_path == AgentConfig::default().boot_id_path;
     let default = || is_host.then(|| vec!["systemctl".into(), "reboot".into()]);

@@ -31,7 +31,7 @@ const TAIL_BYTES: u64 = 16 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub struct Job {
-    /// Empty for the reboot command.
+    /// The command's name in `agent.toml`; empty for the reboot command.
     pub name: String,
     pub argv: Vec<String>,
     pub timeout_s: u64,
@@ -59,7 +59,7 @@ impl Records {
         Record(self.0.join(format!("{task}-{attempt}-{step}-{begun_at_ms}")))
     }
 
-    /// The oldest first.
+    /// Lists all records, oldest first.
     fn all(&self) -> io::Result<Vec<Record>> {
         let entries = match std::fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -82,7 +82,7 @@ impl Records {
         surplus.try_for_each(|record| std::fs::remove_dir_all(record.0))
     }
 
-    /// By command, how long its last successful run took.
+    /// The duration of each command's last successful run, by the command's name.
     pub fn durations_ms(&self) -> io::Result<BTreeMap<String, u64>> {
         let succeeded = self.all()?.into_iter().filter_map(|record| {
             let ending = record.ending().ok()?.filter(|it| it.state == "succeeded")?;
@@ -111,7 +111,8 @@ impl Record {
 
     /// The command's status; `None` if it may be started now.
     pub fn status(&self) -> io::Result<Option<v1::RunCommandReply>> {
-        // While this holds the lock, no runner is between its start and its result.
+        // Try to take the lock. While it is held here, no runner can be between starting its command and writing its
+        // result.
         let lock = match self.lock(FlockOperation::NonBlockingLockExclusive) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
@@ -119,7 +120,8 @@ impl Record {
         };
         let (state, error) = match self.ending()? {
             Some(ending) => (ending.state, ending.error),
-            // The running command may be that of an earlier attempt. This one then waits for it.
+            // The lock's holder may belong to an earlier attempt. This attempt then waits for it, and also counts as
+            // running.
             None if lock.is_none() => {
                 return Ok(Some(v1::RunCommandReply {
                     state: "running".into(),
@@ -136,7 +138,7 @@ impl Record {
         Ok(Some(v1::RunCommandReply { state, error, output: self.last_lines() }))
     }
 
-    /// The lock lasts as long as the file is open.
+    /// Takes the lock file. The lock is held until the returned file is closed.
     pub fn lock(&self, operation: FlockOperation) -> io::Result<File> {
         let file =
             OpenOptions::new().create(true).append(true).open(self.0.with_file_name("lock"))?;
@@ -156,7 +158,7 @@ impl Record {
         self.read("job.json")
     }
 
-    /// Returns false if the command was started before. The caller holds the lock.
+    /// Records that the command starts. Returns false if it was started before. The caller must hold the lock.
     pub fn mark_started(&self) -> io::Result<bool> {
         if self.0.join("started").try_exists()? {
             return Ok(false);

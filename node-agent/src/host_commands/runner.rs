@@ -16,15 +16,15 @@ use crate::runtime_dir::read_tail;
 
 /// The hidden subcommand.
 pub const SUBCOMMAND: &str = "run-host-command";
-/// Output beyond this is cut back to its newer half.
+/// The size limit of the output file. When it is exceeded, the older half of the output is dropped.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// The time between SIGTERM and SIGKILL.
 const KILL_DELAY: Duration = Duration::from_secs(10);
-/// A daemon that the command has started may keep the pipe open.
+/// How long to wait for the end of the output, because a daemon that the command has started may keep the pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub fn main(dir: PathBuf) -> io::Result<()> {
-    // It fails under systemd, where this process leads a session already.
+    // `setsid` fails under systemd, where this process already leads a session.
     let _has_session = rustix::process::setsid();
     run(&Record(dir))
 }
@@ -87,7 +87,8 @@ fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Re
     receiver
 }
 
-/// Reads until the end even if the disk is full, because a closed pipe would kill the command.
+/// Copies the command's output to a file. It keeps reading even if the disk is full, because closing the pipe would
+/// kill the command.
 fn record_output(mut pipe: PipeReader, path: &Path) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = pipe.read(&mut buffer) {
@@ -118,7 +119,8 @@ mod tests {
         record
     }
 
-    /// Another test's child can hold the lock between its fork and its exec.
+    /// Polls until the command has ended. One check is not enough, because another test's child can hold the lock
+    /// between its fork and its exec.
     fn ended(record: &Record) -> RunCommandReply {
         let replies = std::iter::repeat_with(|| record.status().unwrap().unwrap());
         replies.take(100_000).find(|reply| reply.state != "running").unwrap()

@@ -64,7 +64,7 @@ impl Body {
         let socket = home.socket();
         let jailer = open_recorded(record.jailer_pid, record.jailer_start_ticks)
             .filter(|jailer| process::is_jailer(jailer.pid()));
-        // A jailed VMM can overwrite its command line, so that counts only without a recorded jailer.
+        // A jailed VMM can overwrite its command line, so check the command line only if no jailer was recorded.
         let is_it = |it: &Process| jailer.is_some() || process::serves_socket(it.pid(), &socket);
         let process = match open_recorded(record.pid, record.start_ticks).filter(is_it) {
             None if record.jailer_pid.is_none() => process::find_by_socket(&socket)?
@@ -75,7 +75,7 @@ impl Body {
         let jailer = jailer.or_else(|| process.as_ref()?.find_jailer());
         let process = match process {
             Some(process) => Some(process.with_jailer(jailer)),
-            // Its VMM has exited, but it may still hold the claim.
+            // The VMM has exited, but its jailer may still hold the claim.
             None => jailer,
         };
         let loaded_file = record.loaded_file.clone();

@@ -16,7 +16,7 @@ use bellwether_types::StateFileRef;
 use super::Devices;
 use crate::vmm::Vmm;
 
-/// A command's arguments besides its stamp.
+/// The arguments of a command, other than those in its `Stamped`.
 #[derive(Debug)]
 pub enum Details {
     Prepare(Box<Prepare>),
@@ -53,7 +53,7 @@ pub enum Details {
         kept: Option<Vec<u64>>,
     },
     Adjust(Box<v1::AdjustRequest>),
-    /// Without `wanted` the VMM only reports its devices.
+    /// Hotplugs devices. If `wanted` is `None`, the VMM only reports its devices.
     Plug {
         wanted: Option<v1::Devices>,
     },
@@ -75,10 +75,10 @@ pub struct Prepare {
     pub fill_bytes_per_s_max: u64,
     pub cpu: v1::CpuShare,
     pub after_hotplug: Devices,
-    /// The VMM's pause promise, if the storage can shut it out; 0 for none.
+    /// The time in the VMM's pause promise, which applies if the storage can shut the VMM out; 0 for no promise.
     pub pause_ms: u32,
     pub may_shut_out: bool,
-    /// Set for the reply once an earlier runner has been shut out.
+    /// Set when the Prepare has shut an earlier runner out of the storage, so that the reply can report it.
     pub has_shut_out: Arc<AtomicBool>,
 }
 

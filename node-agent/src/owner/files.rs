@@ -83,7 +83,8 @@ fn remove_claim(path: &Path, ours: ClaimRecord) -> Result<bool, StorageError> {
     if !path.exists() {
         return Ok(false);
     }
-    // Attempts may have raised the record beyond the VM's epoch; the lock is what counts here.
+    // Failed attempts to run the VM may have raised the claim's epoch beyond the VM's, so use a higher one. Only the
+    // lock matters here.
     let stored = Claim::peek(path).ok().and_then(|view| view.record).map(|record| record.epoch);
     let epoch = ours.epoch.max(stored.map_or(Epoch(0), Epoch::next));
     let removed = Claim::acquire(path, ClaimRecord { epoch, ..ours }).and_then(Claim::remove);

@@ -90,7 +90,7 @@ pub(super) fn allow_epoch(host: &VmHost, epoch: Epoch) -> Result<(), Failure> {
     })
 }
 
-/// Sets where the VMM may listen for a migration.
+/// Sets the address and ports on which the VMM may listen for a migration.
 pub(super) fn set_listen(host: &VmHost, ports: Option<Ports>) -> Result<(), Failure> {
     update(host, |grants| grants.listen = ports)
 }
@@ -105,20 +105,21 @@ pub(super) fn withdraw_peer(host: &VmHost, peer: SocketAddr) -> Result<(), Failu
     update(host, |grants| grants.peer = grants.peer.filter(|granted| *granted != peer))
 }
 
-/// Grants the devices of a hotplug. Those that are to be removed stay granted, because the guest may keep them.
+/// Grants the devices of a hotplug. Devices that are to be removed stay granted, because the guest may not release
+/// them.
 pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(), Failure> {
     check_disks(host, wanted.disks.iter().map(|disk| disk.path.clone()).collect()).await?;
     update(host, |grants| add(grants, host.vm, &wanted.disks, &wanted.nics))
 }
 
-/// After a hotplug: withdraws what the VMM says it no longer has, so that it cannot open it again. A VMM that is
-/// compromised already can keep the descriptor until it exits, even if another VM gets the disk.
+/// After a hotplug, withdraws the grants for the devices that the VMM reports as removed, so that it cannot reopen
+/// them. A VMM that is already compromised can keep a descriptor until it exits, even if another VM gets the disk.
 pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(), Failure> {
     update(host, |grants| withdraw(grants, has))
 }
 
 /// Grants the target of a disk move before the copy. Only the first request of a disk move examines the target, so that
-/// a storage which hangs later does not delay the others.
+/// a storage which hangs later does not delay the following requests.
 pub(super) async fn allow_target(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -133,7 +134,8 @@ pub(super) async fn allow_target(
     Ok(())
 }
 
-/// A timeout fails the disk move. The leader would repeat an unknown outcome for as long as the storage hangs.
+/// Runs `check` with a timeout, which counts as a definite failure of the disk move. If the outcome were unknown, the
+/// leader would retry for as long as the storage hangs.
 async fn unless_hung(
     timeout: Duration,
     target: &str,
@@ -148,7 +150,8 @@ async fn unless_hung(
     })
 }
 
-/// After the decision on a move: withdraws the file that it leaves behind, unless the VMM says that it is a disk.
+/// After a disk move has switched or aborted, withdraws the grant for the file that is no longer needed, unless the VMM
+/// still lists that file as a disk.
 pub(super) fn withdraw_unused(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -172,7 +175,7 @@ fn add(grants: &mut Grants, vm: VmId, disks: &[DiskSpec], nics: &[NicSpec]) {
         }
     }
     for (index, nic) in (0..=u8::MAX).zip(nics) {
-        // With the MAC address that the VMM gives it.
+        // Grant the NIC with the MAC address that the VMM will give it.
         let grant = NicGrant::of(&nic.clone().named_at(vm, index));
         if !grants.nics.contains(&grant) {
             grants.nics.push(grant);
@@ -199,7 +202,7 @@ fn update(host: &VmHost, change: impl FnOnce(&mut Grants)) -> Result<(), Failure
     grants.save(&home.grants()).map_err(unwritable)
 }
 
-/// Replaces the grants for the files beside the `old` disks with those for the present ones.
+/// Replaces the grants for the auxiliary files of the `old` disks with those for the current disks.
 fn follow_disks(grants: &mut Grants, old: &[DiskGrant], home: &Path) {
     let Some(runner) = &grants.runner else { return };
     let Some(storage) = runner.claim.parent().and_then(Path::parent) else { return };

@@ -182,7 +182,7 @@ impl Host for VmHost {
         }
     }
 
-    /// Connects first if an earlier try failed.
+    /// Queries the VMM's status, connecting first if there is no connection yet.
     async fn status(&mut self) -> Option<VmmReport> {
         let body = self.body.as_mut()?;
         let status = body.connected().await?.status().await;
@@ -208,7 +208,7 @@ impl Host for VmHost {
         at_most: Duration,
     ) -> Result<u64, VmmError> {
         let mut client = self.connection()?.client();
-        // The VMM that sealed the file may have been cut off in the middle of a hotplug.
+        // Set `fit`, because the VMM that sealed the file may have been interrupted in the middle of a hotplug.
         let request = v1::LoadRequest { file: Some(file.into()), fit: true, ..Default::default() };
         Ok(self.call(order, at_most, client.load(request)).await?.load_us)
     }

@@ -111,7 +111,7 @@ pub async fn adopt(owner: &mut Owner, body: Body) {
     let (node, vm) = (&owner.host.node, owner.host.vm);
     let (epoch, alive) = (body.record().epoch, body.process().is_some());
     if let Some(process) = body.process() {
-        // The agent that started it may have died before it moved it into the cgroup, or may predate that feature.
+        // The agent that started the VMM may have died before moving it into the cgroup, or may predate that feature.
         node.guests.take_in(process);
         if let Err(error) = node.session.add_page(vm, &body.home().lease_page()) {
             tracing::error!(vm_id = %vm, %error, "cannot open the lease page");

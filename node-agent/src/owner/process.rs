@@ -14,7 +14,7 @@ use crate::launch;
 use crate::process::Process;
 use crate::vmm::{CONNECT_MAX, Vmm};
 
-/// Creating KVM objects and devices takes tens of milliseconds.
+/// The timeout for creating the VM. Creating KVM objects and devices normally takes tens of milliseconds.
 const CREATE_MAX: Duration = Duration::from_secs(20);
 /// How long a killed process may take to exit. One that is blocked on a dead storage in the kernel takes longer, and
 /// the outcome of the release is then unknown.

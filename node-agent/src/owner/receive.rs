@@ -1,4 +1,4 @@
-//! Has a prepared VMM listen for a migration over the network.
+//! Makes a prepared VMM listen for a migration over the network.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use bellwether_proto::v1;
 
 use super::{Reply, Secret, VmHost, grants};
 
-/// The VMM binds a port and makes its keys.
+/// The timeout for the VMM to bind a port and generate its keys.
 const RECEIVE_MAX: Duration = Duration::from_secs(10);
 
-/// Makes the VMM listen. The source is granted the address in the reply, so the VMM may choose only a port within the
-/// range.
+/// Makes the VMM listen for a migration. The port in its reply must be within `ports`, because the source VMM is then
+/// allowed to connect to that address.
 pub(super) async fn listen(host: &VmHost, order: &Stamped, ports: Ports) -> Result<Reply, Failure> {
     let mut client = host.connection()?.client();
     let Ports { ip, first, last } = ports;

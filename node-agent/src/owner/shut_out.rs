@@ -18,12 +18,12 @@ use crate::clock;
 use crate::storage::StorageError;
 use crate::vmm::CallError;
 
-/// A claim is watched for at most twice `pause_ms` and this, because slow rounds restart the count. The leader's
-/// timeout for Prepare has room for that and for [`CHANGE_MAX`].
+/// A claim is watched for at most twice `pause_ms` plus this margin, because slow rounds restart the count. The
+/// leader's timeout for Prepare covers that time and [`CHANGE_MAX`].
 const WATCH_EXTRA: Duration = Duration::from_secs(2);
 const CHANGE_MAX: Duration = Duration::from_secs(8);
 
-/// The files of a VM that have an owner.
+/// The files of a VM that are fenced by changing their owner.
 #[derive(Clone)]
 struct Files {
     /// The storage that has the claim.
@@ -65,27 +65,29 @@ pub(super) async fn if_quiet(
     };
     let Ok(Some(holder)) = watched.inspect_err(warn) else { return Ok(false) };
     let change = move || Ok(ownership::shut_out(&files.storages, &files.claim, &files.writable)?);
-    // An error ends the Prepare: a change that is still under way would shut out the new VMM.
+    // An error must fail the Prepare: a change of owner that is still in progress would shut out the new VMM.
     within(CHANGE_MAX, &claim, change).await?;
     tracing::warn!(vm_id = %host.vm, epoch = %holder, "shut a silent runner out of the storage");
     Ok(true)
 }
 
-/// The epoch of an earlier runner that holds the claim by ownership, once it has been quiet for long enough.
+/// If an earlier runner holds the claim and can be fenced by ownership, watches the claim. Returns that runner's epoch
+/// once it has not written for long enough.
 async fn quiet_holder(files: &Files, ours: Epoch, pause_ms: u32) -> Result<Option<Epoch>, Failure> {
     let Files { storages, claim, writable, .. } = files.clone();
     let applies = move || {
         let applies = ownership::applies(&storages, &claim, &writable);
         applies.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
     };
-    // A VMM that locks whole files would have to wait for the old locks anyway.
+    // If ownership does not apply, the new VMM locks whole files, and has to wait for the old locks anyway.
     if !on_storage(&files.claim, applies).await? {
         return Ok(None);
     }
     watch_holder(ours, pause_ms, || look(&files.root, &files.claim)).await
 }
 
-/// `pause_ms` applies to a claim without a promise.
+/// Watches the claim through `look`, and returns its holder's epoch if the holder stays quiet. `pause_ms` is used if
+/// the claim records no pause promise.
 async fn watch_holder<F>(
     ours: Epoch,
     pause_ms: u32,
@@ -108,7 +110,8 @@ where
     }
 }
 
-/// Reads the claim. If it has a holder, this also writes, so that it is slow whenever the holder's writes are.
+/// Reads the claim. If the claim has a holder, this also does a test write, so that the call is slow whenever the
+/// holder's writes would be.
 async fn look(root: &Path, claim: &Path) -> Result<Option<ObservedClaim>, Failure> {
     let (root, path) = (root.to_owned(), claim.to_owned());
     let look = move || {
@@ -129,7 +132,8 @@ mod tests {
 
     use super::*;
 
-    /// Watches a holder of epoch 3 whose claim shows these serials, and the last of them from then on.
+    /// Watches a simulated holder of epoch 3. Successive reads of its claim return `serials`, and then repeat the last
+    /// one.
     async fn watched(ours: u64, serials: &[Option<u64>]) -> Option<Epoch> {
         let promise = Some(PausePromise { pause_ms: 200, beyond_lease_ms: 0 });
         let mut serials = serials.iter().chain(serials.last().into_iter().cycle());

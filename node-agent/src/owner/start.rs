@@ -24,7 +24,7 @@ pub(super) struct Start<'a> {
     spec: VmSpec,
     after_hotplug: Devices,
     limits: Limits,
-    /// The storages on which the VMM uses ownership.
+    /// The storages on which the VMM can be fenced by ownership.
     by_owner: Vec<PathBuf>,
 }
 
@@ -40,7 +40,8 @@ impl<'a> Start<'a> {
         let (own, storage, cpu) = (node.own_files.clone(), prepare.storage.clone(), prepare.cpu);
         let mut after_hotplug = prepare.after_hotplug.clone();
         let look = move || {
-            // A change that is only pending must not keep the VM from running.
+            // Drop a forbidden disk from the pending hotplug instead of failing: a pending change must not keep the VM
+            // from running.
             after_hotplug.disks.retain(|disk| own.check("disk", &disk.path, &storage).is_ok());
             moves::confirm(&storage, vm, spec.disks.iter().map(|disk| disk.path.as_path()))?;
             let limits = jail::limits(&spec, &storage, cpu);
@@ -50,9 +51,10 @@ impl<'a> Start<'a> {
         };
         let (problems, spec, after_hotplug, limits, notice) =
             on_storage(&prepare.storage, look).await?;
-        // If this leader was replaced by a recovery, its further commands are refused from here on.
-        let heard = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
-        heard.map_err(|error| Failure::failed(Code::Unavailable, error))?;
+        // Apply the storage's recovery notice. If a recovery has replaced this leader, its further commands are then
+        // refused.
+        let applied = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
+        applied.map_err(|error| Failure::failed(Code::Unavailable, error))?;
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
         match problems.is_empty() {
             true => Ok(Self { prepare, spec, after_hotplug, limits, by_owner }),
@@ -60,8 +62,8 @@ impl<'a> Start<'a> {
         }
     }
 
-    /// An eviction frees the locks of a VMM whose guest may still run, so on CephFS it has to promise a pause. Under
-    /// the lease arbiter, the fence proof covers that.
+    /// On CephFS, refuses a VMM that cannot make a pause promise, because an eviction frees the locks of a VMM whose
+    /// guest may still run. VMs under the lease arbiter are exempt: their fence proof covers that case.
     pub(super) async fn require_promise(
         &self,
         node: &Node,

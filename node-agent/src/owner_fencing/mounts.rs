@@ -10,7 +10,8 @@ pub(super) struct Mount {
 }
 
 impl Mount {
-    /// `path` must contain no symbolic links. `table` has the format of `/proc/self/mountinfo`.
+    /// Finds the mount that contains `path`, which must have no symbolic links. `table` has the format of
+    /// `/proc/self/mountinfo`.
     pub fn of(table: &str, path: &Path) -> Option<Self> {
         let escapes = [('\\', "\\134"), (' ', "\\040"), ('\t', "\\011"), ('\n', "\\012")];
         let escape = |path: String, (plain, escaped): (char, &str)| path.replace(plain, escaped);

@@ -16,7 +16,8 @@ pub fn backup_dir(storage: &Path) -> PathBuf {
     storage.join("configuration")
 }
 
-/// A file is named after its time in Unix milliseconds, but always sorts after the earlier ones.
+/// Writes a backup, and deletes the surplus ones. The file is named after its time in Unix milliseconds, which is
+/// raised if necessary so that the name sorts after all earlier ones.
 pub fn store(storage: &Path, at_ms: u64, data: &[u8]) -> Result<PathBuf, StorageError> {
     let dir = backup_dir(storage);
     make_dir(&dir)?;

@@ -33,7 +33,8 @@ fn load(home: &Home) -> Option<Record> {
     Record::decode(&*std::fs::read(path(home)).ok()?).ok()
 }
 
-/// Like the other files of an incarnation it is not synced. A failure must not fail the command.
+/// Writes the record. Like the other files of an incarnation, it is not synced. Errors are not returned, because they
+/// must not fail the command.
 fn save(home: &Home, record: &Record) {
     let (path, scratch) = (path(home), home.dir().join(".hardware.pb.tmp"));
     if let Err(error) = replace_with(&path, &scratch, 0o666, &record.encode_to_vec()) {
@@ -83,7 +84,8 @@ pub fn note_plugged(home: &Home, vm: VmId, wanted: Option<&v1::Devices>, has: &v
     });
 }
 
-/// Records a command of a disk move before it is sent to the VMM, which may then wait for a decision, or switch.
+/// Records a command of a disk move before it is sent. Once it has the command, the VMM may wait for the leader's
+/// decision, or switch to the target.
 pub fn note_moving(home: &Home, request: &v1::MirrorDiskRequest) {
     let Some(mut record) = load(home) else { return };
     let is_over = record.spec.iter().flat_map(|it| &it.disks).any(|disk| disk.path == request.to);
@@ -111,7 +113,7 @@ pub fn note_moved(home: &Home, request: &v1::MirrorDiskRequest) {
     save(home, &record);
 }
 
-/// The NICs with the addresses that the VMM gives them, which then no longer depend on their order.
+/// Pairs each NIC with the MAC address that the VMM gives it, so that NICs can be identified regardless of their order.
 fn by_mac(vm: VmId, nics: &[v1::Nic]) -> impl Iterator<Item = (String, v1::Nic)> {
     (0..=u8::MAX).zip(nics).filter_map(move |(index, nic)| {
         let nic = NicSpec::try_from(nic.clone()).ok()?.named_at(vm, index);

@@ -25,7 +25,7 @@ fn directory(storage: &Path, vm: VmId) -> PathBuf {
     claim_path(storage, vm).with_extension("moves")
 }
 
-/// The name of a target has a random part, so it identifies the disk move.
+/// The path of a disk move's record. The target's file name has a random part, so it identifies the disk move.
 fn record_path(directory: &Path, target: &Path, stage: &str) -> PathBuf {
     directory.join(format!("{}.{stage}", target.file_name().unwrap_or_default().display()))
 }
@@ -36,7 +36,7 @@ pub fn begin(storage: &Path, vm: VmId, disk: &v1::RecordedDiskMove) -> Result<()
     write_shared(&record_path(&directory, Path::new(&disk.to), BEGUN), &disk.encode_to_vec())
 }
 
-/// Marks the disk moves to any of these disks as committed. It needs no free space.
+/// Marks the disk moves to any of these disks as committed. This only renames files, so it needs no free space.
 pub fn confirm<'a>(
     storage: &Path,
     vm: VmId,
@@ -57,7 +57,7 @@ pub fn confirm<'a>(
     renamed.map_err(|source| StorageError::Io { operation, path: directory, source })
 }
 
-/// The committed disk moves of a VM that has records.
+/// Reads the committed disk moves of a VM. The VM's directory of records must exist.
 pub fn committed(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedDiskMove>, StorageError> {
     let directory = directory(storage, vm);
     refresh_name(directory.join(DONE));
@@ -90,7 +90,7 @@ mod tests {
     use crate::recovery::survey::of_storage;
 
     #[test]
-    fn a_survey_finds_a_move_only_once_its_target_has_been_a_disk() {
+    fn survey_finds_a_disk_move_only_after_its_target_was_used() {
         let dir = tempfile::tempdir().unwrap();
         let (storage, vm) = (dir.path(), VmId::from_uuid(uuid::Uuid::from_u128(1)));
         for name in ["claims", "state"] {

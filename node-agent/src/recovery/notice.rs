@@ -29,7 +29,7 @@ pub struct Notice {
     /// Leaders of lower terms are refused.
     pub term: u64,
     pub controllers: Vec<KnownController>,
-    /// Every other controller with a lower number was replaced.
+    /// A controller with an ID below this was replaced, unless it is listed in `controllers`.
     pub members_below: u64,
 }
 
@@ -92,14 +92,14 @@ fn shared_path(storage: &Path) -> PathBuf {
     storage.join("claims").join(FILE)
 }
 
-/// The notice on the storage. It may wait for the storage.
+/// Reads the recovery notice from the shared storage. This may block.
 pub fn read_shared(storage: &Path) -> Option<Notice> {
     // An NFS client remembers that a name does not exist, until the directory is opened again.
     drop(std::fs::File::open(storage.join("claims")));
     Notice::read(&shared_path(storage))
 }
 
-/// Writes the notice to the storage, unless that has it or a newer one.
+/// Writes the notice to the storage, unless the storage already has this notice or a newer one.
 pub fn publish(storage: &Path, notice: &Notice) -> Result<(), StorageError> {
     match read_shared(storage) {
         Some(known) if known.term >= notice.term => Ok(()),
@@ -107,7 +107,8 @@ pub fn publish(storage: &Path, notice: &Notice) -> Result<(), StorageError> {
     }
 }
 
-/// Reads the storage's notice for as long as the agent runs. `storage` counts until a controller names another.
+/// Polls the storage for a recovery notice for as long as the agent runs. `storage` is used until a controller has
+/// named the cluster's storage.
 pub async fn watch(node: Arc<Node>, storage: PathBuf) {
     loop {
         let (node, known) = (Arc::clone(&node), storage.clone());

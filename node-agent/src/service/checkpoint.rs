@@ -16,9 +16,9 @@ use crate::storage;
 use crate::vmm::bounded;
 use crate::wire;
 
-/// Without a pre-copy, all memory is written before the reply.
+/// The timeout for taking a checkpoint. Without a pre-copy, all memory is written before the reply.
 const TAKE_MAX: Duration = Duration::from_secs(1800);
-/// The revert continues after the reply.
+/// The timeout for starting a revert. The revert itself continues after the reply.
 const REVERT_MAX: Duration = Duration::from_secs(10);
 
 impl AgentService {
@@ -51,8 +51,8 @@ impl AgentService {
             let text = format!("`{}` is not a state file of VM {vm}", file.display());
             return Err(Status::invalid_argument(text));
         }
-        // The checkpoint's own file is named with the epoch of its runner. The second name has the epoch of the
-        // restore.
+        // The checkpoint's state file is named with the epoch of the runner that took it. Its second name, `file`, has
+        // the epoch of the restore.
         let from = storage::checkpoint_dir(storage, vm, checkpoint)
             .join(format!("{vm}.{epoch}.{checkpoint}.state"));
         let vmm = self.connection(order, AgentCommand::Revert, Details::Plain).await?;

@@ -14,7 +14,7 @@ use super::{AgentService, blocking};
 use crate::files::FilesService;
 use crate::owner_fencing::{OwnerFencing, lock};
 
-/// A probe that the leader has not ended by then is abandoned.
+/// A probe that the leader has not ended within this time is abandoned.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 const PROBES_MAX: usize = 64;
 
@@ -31,7 +31,7 @@ pub(super) enum Begun {
 impl AgentService {
     /// Checks that the storage is mounted, and returns its path and the probe's ID.
     async fn probe_of(&self, request: v1::OwnerProbeRequest) -> Result<(PathBuf, Uuid), Status> {
-        // It becomes part of a file name, so it must be a UUID.
+        // The probe's ID becomes part of a file name, so it must be a UUID.
         let id = Uuid::parse_str(&request.probe)
             .map_err(|error| Status::invalid_argument(format!("`probe`: {error}")))?;
         let root = PathBuf::from(&request.storage);
@@ -67,7 +67,7 @@ impl AgentService {
         tokio::spawn(async move {
             tokio::time::sleep(HOLD_MAX).await;
             let abandoned = lock(&probes).remove(&key);
-            // Dropping it removes its file, which may block on the storage.
+            // Dropping the probe removes its file, which may block on the storage.
             tokio::task::spawn_blocking(move || drop(abandoned));
         });
         Ok(())

@@ -15,13 +15,14 @@ use crate::owner::{Details, Reply};
 use crate::vmm::{CallError, Vmm, bounded};
 use crate::{migration, storage};
 
-/// The pre-copy of a VM that was just restored begins only when all its memory is loaded.
+/// The timeout for beginning a pre-copy. A VM that was just restored must first load all its memory.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
-/// The VMM only records a number.
+/// The timeout for an acknowledgement, for which the VMM only records a number.
 const ACKNOWLEDGE_MAX: Duration = Duration::from_secs(10);
 /// The timeout for reading the pieces of one command from a slow storage.
 const LOAD_MAX: Duration = Duration::from_secs(60);
-/// Covers a second of sampling, and turning dirty logging on and off for a large guest.
+/// The timeout for measuring the dirty rate: a second of sampling, plus turning dirty logging on and off for a large
+/// guest.
 const SAMPLE_MAX: Duration = Duration::from_secs(10);
 
 impl AgentService {
@@ -35,7 +36,7 @@ impl AgentService {
         let peer = target.address.parse().map_err(|_| {
             Status::invalid_argument("the destination's address is not an IP address and port")
         })?;
-        // In a task of its own, so that the grant is withdrawn even if the leader disconnects.
+        // Connect in a separate task, so that the grant is withdrawn even if the leader disconnects.
         let (service, order) = (self.clone(), request.order.clone());
         let connect = async move {
             let stream = service.call_pre_copy(request, Some(peer)).await;
@@ -77,7 +78,8 @@ impl AgentService {
         bounded("pre-copy", BEGIN_MAX, None, client.pre_copy(asked)).await.map_err(status)
     }
 
-    /// It is admitted like a prefetch, which also fills the memory of a prepared VMM.
+    /// Makes a prepared VMM listen for a migration. The command is admitted as a prefetch (`LoadAhead`), because both
+    /// fill the memory of a prepared VMM.
     pub(super) async fn listen_for_migration(
         &self,
         request: v1::ReceiveVmRequest,

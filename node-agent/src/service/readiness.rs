@@ -17,7 +17,7 @@ pub static TESTS: Tests = Tests(Mutex::new(Vec::new()));
 
 pub struct Tests(Mutex<Vec<Weak<Test>>>);
 
-/// A test counts as running until this is dropped.
+/// A guard for one readiness test, which counts as running until the guard is dropped.
 pub struct Test {
     directories: BTreeSet<PathBuf>,
     hung_at: Instant,

@@ -19,7 +19,7 @@ impl HostScreens for AgentService {
     ) -> Answered<Self::RelayScreenStream> {
         let mut up = request.into_inner();
         let order = super::first_message(&mut up).await?.order;
-        // Like a console, it gets its own connection, so that a slow viewer delays no command.
+        // Like a console, a screen gets its own connection to the VMM, so that a slow viewer delays no command.
         let vmm = match self.order(order, AgentCommand::Console, Details::Plain).await? {
             Reply::Connection(vmm) => vmm,
             other => return Err(super::unexpected(&other)),

@@ -14,7 +14,7 @@ use super::on_storage;
 use crate::node::Node;
 use crate::storage;
 
-/// On an ordinary host the self-test takes less than a second.
+/// The timeout for the self-test, which takes less than a second on an ordinary host.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit status for a command line that the VMM does not understand.
 const EXIT_USAGE: i32 = 2;
@@ -36,7 +36,8 @@ pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::Selfte
     let root = PathBuf::from(request.storage);
     let mut command = Command::new(&node.launcher.vmm);
     command.args(["selftest", "--json"]).stdin(Stdio::null()).kill_on_drop(true);
-    // The storage check reports storage that is missing; the other checks do not need it.
+    // If the storage is missing, run the self-test without it. The storage check reports that, and the other checks do
+    // not need the storage.
     if let Ok(directory) = on_storage(root, node.cluster, |root| Ok(storage::state_dir(root))).await
     {
         command.arg("--dir").arg(directory);
@@ -48,13 +49,13 @@ pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::Selfte
         output.map_err(|_| failed(format!("did not finish in {} s", timeout.as_secs())))?;
     let output = output.map_err(|error| failed(format!("cannot be started: {error}")))?;
     let Ok(Report { checks }) = serde_json::from_slice(&output.stdout) else {
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(match output.status.code() {
             Some(EXIT_USAGE) => Status::unimplemented("the VMM has no self-test"),
             _ => failed(format!(
                 "exited with {}: {}",
                 output.status,
-                said.lines().last().unwrap_or_default()
+                stderr.lines().last().unwrap_or_default()
             )),
         });
     };
@@ -72,7 +73,7 @@ pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::Selfte
     Ok(v1::SelftestReply { checks: checks.map(to_message).collect() })
 }
 
-/// `bridges` has the VLANs of each bridge that a VM uses.
+/// Checks this host's bridges. `bridges` maps each bridge that a VM uses to its VLANs.
 fn check_bridges(bridges: &BTreeMap<String, BTreeSet<u32>>) -> Vec<Check> {
     if bridges.is_empty() {
         return Vec::new();

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::clock;
 
-/// A caller that has not disconnected by then is assumed to be gone.
+/// The longest time for which a lock is held. A caller that has not disconnected by then is assumed to be gone.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 
 /// The storage and the file of one probe.
@@ -28,7 +28,7 @@ impl TryFrom<v1::TrialRequest> for Place {
     type Error = Status;
 
     fn try_from(request: v1::TrialRequest) -> Result<Self, Status> {
-        // The name of a file comes from it, so it has to be a UUID and nothing else.
+        // The probe's ID becomes part of a file name, so it must be a UUID.
         let id = Uuid::parse_str(&request.trial)
             .map_err(|error| Status::invalid_argument(format!("`trial`: {error}")))?;
         let storage = PathBuf::from(request.storage);
@@ -52,8 +52,8 @@ pub async fn hold(
     let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        let told = sender.send(Ok(v1::TrialHeld { word: word.to_string(), took_us })).await;
-        if told.is_ok() {
+        let sent = sender.send(Ok(v1::TrialHeld { word: word.to_string(), took_us })).await;
+        if sent.is_ok() {
             let _hung_up = tokio::time::timeout(HOLD_MAX, sender.closed()).await;
         }
         // Unlocking may block on the storage.

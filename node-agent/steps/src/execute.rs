@@ -11,8 +11,9 @@ use crate::{Code, Command, Done, Failure, Host, Owner, Status, Verb, VmmError};
 
 /// The timeout for taking the locks, in addition to the wait for their holder.
 const LOCK_MAX: Duration = Duration::from_secs(10);
-/// Practically no timeout. Without userfaultfd a load reads all memory, and the VMM refuses a second load meanwhile.
-/// So the leader decides when to give up, and its release cancels the wait.
+/// The timeout for loading a state file, which is practically unlimited. Without userfaultfd a load reads all memory,
+/// and the VMM refuses a second load meanwhile. So the leader decides when to give up, and its release cancels the
+/// wait.
 const LOAD_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The timeout from holding the locks to the guest's first instruction.
 const START_MAX: Duration = Duration::from_secs(30);
@@ -111,9 +112,9 @@ impl<H: Host> Owner<H> {
             self.host.show_epoch(epoch);
             return Ok(());
         }
-        // The node's lease may predate this epoch, and only a grant that names the epoch lets it run. The grant must
-        // also answer a request sent after the record said that this VM may run: by then, the watchdog that the
-        // request reported could no longer be disarmed.
+        // The node's lease may predate this epoch, and only a grant that names the epoch lets the guest run. The grant
+        // must also answer a renewal that was sent after `may_have_run` was recorded, because from then on the watchdog
+        // that the renewal reported can no longer be disarmed.
         let wait = self.host.allow(GRANT_MAX);
         if self.host.await_grant(epoch, wait).await {
             return Ok(());

@@ -42,7 +42,7 @@ pub enum Verb {
 pub enum Witnessed<'a> {
     Refused(&'a Refusal),
     Admitted(&'a Stamped),
-    /// The VMM is about to be killed to make way for another one.
+    /// The VMM is about to be killed and replaced by another one.
     Replacing,
     GivingUp,
 }
@@ -102,7 +102,7 @@ pub trait Host {
     /// Removes the directory and the lease page.
     fn clean_up(&mut self);
 
-    /// None if the VMM does not answer.
+    /// Queries the VMM's status. Returns `None` if the VMM does not answer.
     async fn status(&mut self) -> Option<VmmReport>;
     async fn lock(
         &self,

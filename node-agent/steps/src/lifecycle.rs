@@ -139,7 +139,8 @@ impl<H: Host> Owner<H> {
         self.publish();
     }
 
-    /// The process is gone and the floor is already durable, so the exit reason may be persisted later.
+    /// Records that a release is complete. The process is gone and the floor is already durable, so a failure to
+    /// persist the exit reason is harmless.
     async fn complete_release(&mut self, reason: &str) {
         self.machine.finish_release(reason);
         let _logged_there = self.save_floor().await;

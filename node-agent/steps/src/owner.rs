@@ -11,8 +11,8 @@ use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
 /// After this many consecutive unanswered status calls, a VMM is reported as unknown.
 const SILENCE_MAX: u32 = 4;
 
-/// Executes one command at a time. Its caller also has it [`Self::poll_vmm`] at intervals, tells it when the VMM has
-/// [`exited`](Self::exited), and has it [`publish`](Self::publish) after each of these.
+/// The owner of one VM, which executes one command at a time. Its caller must also call [`Self::poll_vmm`] at
+/// intervals, [`exited`](Self::exited) when the VMM has exited, and [`publish`](Self::publish) after each of these.
 pub struct Owner<H> {
     pub host: H,
     pub machine: Machine,

@@ -118,7 +118,7 @@ pub struct Lab {
     pub environment: Vec<(String, String)>,
 }
 
-/// The stand-in that cargo builds with the tests.
+/// The path of the stand-in VMM, which cargo builds with the tests.
 pub fn stand_in() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let target = own.parent().and_then(Path::parent).unwrap();
@@ -254,7 +254,7 @@ impl Lab {
         self.agent = Some(child);
     }
 
-    /// SIGKILL to the agent and nothing else.
+    /// Sends SIGKILL to the agent, but not to its VMMs.
     pub fn kill_agent(&mut self) {
         let mut agent = self.agent.take().unwrap();
         agent.kill().unwrap();
@@ -266,7 +266,7 @@ impl Lab {
         self.agent.take().unwrap().wait().unwrap();
     }
 
-    /// A new agent on the same directories, which has registered.
+    /// Starts a new agent on the same directories, and waits until it has registered.
     pub async fn restart_agent(&mut self) {
         let before = self.heard.borrow().registrations.len();
         self.start_agent();
@@ -310,7 +310,7 @@ impl Lab {
         self.until(&format!("{vm} {state}"), |heard| heard.state(vm) == state).await
     }
 
-    /// The controller names these as all controllers, by their API ports.
+    /// Sets the list of controllers that the test's controller announces, given by their API ports.
     pub fn announce_controllers(&self, api_ports: &[u16]) {
         let member = |(id, api): (u64, &u16)| v1::Member {
             id,
@@ -333,7 +333,7 @@ impl Lab {
         MemberConfig::load(&self.dir.path().join("node")).unwrap().controllers
     }
 
-    /// The term with which renewals are answered from now on.
+    /// Sets the term with which renewals are answered from now on.
     pub fn lead_in(&self, term: u64) {
         *self.controller.term.lock().unwrap() = term;
     }
@@ -408,7 +408,7 @@ impl Lab {
         Ok(self.client.release(request).await?.into_inner())
     }
 
-    /// A VM that runs, and that the controller knows to run.
+    /// Starts a VM, and waits until the controller has seen it running.
     pub async fn running(&mut self, vm: &str, epoch: u64, cmdline: &str) {
         self.prepare(vm, epoch, cmdline).await.unwrap();
         self.activate(vm, epoch).await.unwrap();

@@ -1,4 +1,4 @@
-//! The commands.
+//! The replicated commands in the frozen postcard encoding.
 
 use std::collections::BTreeMap;
 

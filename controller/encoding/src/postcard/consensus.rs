@@ -1,4 +1,4 @@
-//! What Raft stores and sends, as openraft 0.10.0-alpha.37 serialised its own types.
+//! Raft's log entries, metadata and RPC messages, laid out as openraft 0.10.0-alpha.37 serialised its own types.
 
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +38,7 @@ frozen_enum!(TransferRefusal in transfer_refusal {
 oneof!(TransferReply => TransferReply in transfer_reply { Ok(unit), Err(refusal) });
 frozen_struct!(SnapshotReply { vote: Vote });
 
-/// A number that is written as an option, and is never absent.
+/// A number that is encoded as an `Option`, but is always `Some`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Always(Option<u64>);
 

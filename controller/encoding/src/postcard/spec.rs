@@ -1,5 +1,6 @@
-//! The specifications of VMs, disks and NICs. Each grew by turning its last field into an enum whose first variants have
-//! the bytes of that field. The shortest variant that holds a value is the one that is written.
+//! The specifications of VMs, disks and NICs. Each was extended by turning its last field into an enum whose first
+//! variants encode to the same bytes as that field did. The encoder writes the shortest variant that can hold the
+//! value.
 
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +136,7 @@ pub(super) struct VmSpec {
     name: String,
     vcpus: u32,
     memory_mib: u64,
-    /// Empty for none.
+    /// The kernel's path; empty if the VM has no kernel.
     kernel: String,
     initrd: Option<String>,
     cmdline: String,

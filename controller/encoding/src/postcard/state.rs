@@ -1,7 +1,7 @@
-//! The state, in its formats 1 to 8. Format 8 is the one that is written.
+//! The replicated state in the postcard formats 1 to 8. Only format 8 is written.
 //!
-//! What was added to nodes and VMs after format 2 stands in maps at the end. Each format has added some, so an earlier
-//! one reads as format 8 with empty maps appended.
+//! The fields that nodes and VMs gained after format 2 are stored in maps at the end of the state. Each format added
+//! some maps, so an earlier format is decoded as format 8 with empty maps appended.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use super::values::{
 use crate::{Convert, DecodeError, Stored, pb};
 
 const FORMAT: u32 = 8;
-/// How many maps formats 2 to 8 lack.
+/// For each of the formats 2 to 8, the number of trailing maps that it lacks compared with format 8.
 const MISSING_MAPS: [usize; 7] = [10, 8, 4, 3, 2, 1, 0];
 
 frozen_struct!(Cluster { id: Id, name: String, storage: String });
@@ -83,7 +83,7 @@ frozen_struct!(Event {
     seq: u64, at: u64, level: Level, vm: Option<String>, node: Option<String>, task: Option<u64>, text: String,
 });
 
-/// What all formats begin with.
+/// The leading fields of the state, which all formats share.
 #[derive(Serialize, Deserialize)]
 struct Head<N, V> {
     format: u32,
@@ -99,7 +99,7 @@ struct Head<N, V> {
     next_task: u64,
 }
 
-/// What follows from format 2 on.
+/// The fields that follow `Head` in format 2 and later.
 #[derive(Serialize, Deserialize)]
 struct Tail {
     settings: ClusterSettings,
@@ -222,7 +222,7 @@ impl Tail {
     }
 }
 
-/// A map with an entry for each item that has a value.
+/// Builds a map with an entry for each of the `items` that has a value.
 fn map<I, K: Ord, W, F: Convert<W>>(
     items: &[I],
     entry: impl Fn(&I) -> (K, Option<W>),

@@ -77,7 +77,7 @@ frozen_enum!(TaskKind {
 });
 
 impl VmRules {
-    /// What a VM had before there were rules.
+    /// The rules that are assumed for a VM from a format that predates rules.
     pub fn none() -> Self {
         Self {
             preferred_owners: Vec::new(),

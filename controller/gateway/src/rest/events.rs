@@ -1,4 +1,4 @@
-//! Streams as server-sent events.
+//! Sends the replies of a streaming RPC as server-sent events.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use crate::call::Replies;
 use crate::error::ApiError;
 use crate::reply;
 
-/// Proxies close connections that stay silent, and only a write detects a disconnected client.
+/// The interval between keep-alive writes. Proxies close idle connections, and only a write detects a disconnected
+/// client.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Only the filters of `page` apply.
+/// Streams the replies as server-sent events. The filters of `page` apply, but its paging does not.
 pub fn respond(op: &'static Operation, replies: Replies, page: Option<Page>) -> Response<Body> {
     let events = stream::unfold(Some((replies, page)), move |open| async move {
         let (mut replies, page) = open?;

@@ -8,10 +8,10 @@ use crate::error::ApiError;
 use crate::request::{Head, read_body};
 use crate::{Gateway, reply, session};
 
-/// Dotted names of fields, with their values as text.
+/// Pairs of a field's dotted name and its value as text.
 pub type Fields = Vec<(String, String)>;
 
-/// The fields of the query and the path.
+/// Collects the request fields that are given in the URL's query and path.
 pub fn fields(
     op: &Operation,
     mut query: Fields,
@@ -23,7 +23,7 @@ pub fn fields(
         ));
     }
     query.extend(op.path_fields().map(str::to_owned).zip(path_values));
-    // Only a list may be given twice. Otherwise a reverse proxy and the leader might each use a different value.
+    // Only a list parameter may be repeated. Otherwise a reverse proxy and the leader might each use a different value.
     let mut single = Vec::new();
     for (name, _) in &query {
         if field_at(&op.method.input(), name).is_some_and(|field| !field.is_list()) {

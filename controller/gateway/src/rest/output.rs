@@ -15,7 +15,7 @@ pub struct Output {
     pub etag: Option<String>,
     /// The task that carries out the request.
     pub task: Option<u64>,
-    /// The secret of a new session, which is then not in the body.
+    /// The secret of a new session. It is sent as a cookie, and left out of the body.
     pub cookie: Option<String>,
 }
 
@@ -66,7 +66,7 @@ pub fn single(op: &Operation, reply: Bytes, wants_cookie: bool) -> Result<Output
     Ok(Output { json, etag, task, cookie })
 }
 
-/// One message of a stream.
+/// Converts one message of a stream to JSON.
 pub fn message_json(op: &Operation, message: Bytes) -> Result<String, ApiError> {
     let message = DynamicMessage::decode(op.method.output(), message)?;
     serde_json::to_string(&Json(&message)).map_err(internal)

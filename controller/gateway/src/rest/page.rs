@@ -1,5 +1,5 @@
-//! Paging and filters for lists that have none of their own. Items stay encoded unless they are needed, so that a
-//! page of a long list costs little. A page token is a position in the whole list.
+//! Paging and filtering for list RPCs that do not implement them. Items are decoded only when needed, so that a page of
+//! a long list is cheap. A page token is a position in the whole list.
 
 use bellwether_schema::prost_reflect::FieldDescriptor;
 use bellwether_schema::{
@@ -21,7 +21,7 @@ pub struct Page {
     size: usize,
     start: usize,
     filters: Fields,
-    /// The number of items that were offered.
+    /// The number of items that have been passed to `offer`.
     seen: usize,
     items: Vec<Bytes>,
     /// The position of the first matching item that did not fit.
@@ -29,7 +29,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// If the operation returns a list: removes the parameters for paging from the query.
+    /// If the operation returns a list, removes the paging parameters from the query and builds a page from them.
     pub fn take_from(op: &Operation, query: &mut Fields) -> Result<Option<Self>, ApiError> {
         let Some(item) = op.paged_item() else {
             // Return everything in one page, because fetching a second page of a POST would repeat the work.
@@ -107,12 +107,12 @@ impl Page {
         self.items.iter().map(Bytes::len).sum()
     }
 
-    /// The JSON of the items that were offered.
+    /// Returns the page as JSON, for a list whose items were streamed and passed to `offer`.
     pub fn of_stream(self) -> Result<Bytes, ApiError> {
         self.finish(b"{".to_vec(), "items")
     }
 
-    /// The JSON of a reply whose field `list` has the items.
+    /// Returns the page as JSON, for a single reply that holds the items in its field `list`.
     pub fn of_reply(mut self, list: &FieldDescriptor, mut reply: Bytes) -> Result<Bytes, ApiError> {
         let mut others = Vec::new();
         while reply.has_remaining() {
@@ -163,7 +163,8 @@ fn page_size(text: &str) -> Result<usize, ApiError> {
     }
 }
 
-/// A list matches if an element does, and a map if it has `KEY` or `KEY=VALUE`.
+/// Whether a field's value matches a filter. A list matches if any element does, and a map if it contains the filter's
+/// `KEY` or `KEY=VALUE`.
 fn matches(value: &Value, wanted: &str) -> bool {
     match value {
         Value::Null => wanted.is_empty(),

@@ -1,4 +1,4 @@
-//! Finds the operation of a method and a path.
+//! Routes an HTTP method and path to an API operation.
 
 use bellwether_schema::{API_PREFIX, Operation, operations};
 use http::Method;
@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use super::no_such_path;
 use crate::error::ApiError;
 
-/// The operation, and the values of its path's fields.
+/// Returns the matching operation, and the values of its path parameters.
 pub fn find(method: &Method, path: &str) -> Result<(&'static Operation, Vec<String>), ApiError> {
     let path = path.strip_prefix(API_PREFIX).ok_or_else(no_such_path)?;
     // As in OpenAPI, `/backups/verify` takes precedence over `/backups/{id}`.
@@ -26,7 +26,7 @@ pub fn find(method: &Method, path: &str) -> Result<(&'static Operation, Vec<Stri
     Ok((op, values.collect::<Result<_, _>>()?))
 }
 
-/// An upload is a WebSocket, or a POST of the raw contents.
+/// The HTTP methods that an operation accepts. An upload can be a WebSocket, or a POST of the raw contents.
 fn methods(op: &Operation) -> impl Iterator<Item = &str> {
     std::iter::once(op.http_method.as_str()).chain((op.name() == "Upload").then_some("POST"))
 }

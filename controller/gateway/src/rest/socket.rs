@@ -1,5 +1,5 @@
-//! Calls with a stream of requests, as WebSockets with one JSON message in each text frame. `Vnc` has its
-//! data in binary frames instead, as VNC viewers for browsers expect.
+//! Serves client-streaming RPCs as WebSockets, with one JSON message in each text frame. `Vnc` sends its data in binary
+//! frames instead, as browser-based VNC viewers expect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ use crate::request::{BODY_TIMEOUT, Head, UNAUTHENTICATED_LEN_MAX, large_from_str
 
 /// From RFC 6455, section 1.3.
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// 1 MiB of data in hexadecimal, and the other fields.
+/// The size limit of a WebSocket message: enough for 1 MiB of data in hexadecimal, plus the other fields.
 const MESSAGE_LEN_MAX: usize = (2 << 20) + 4096;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -64,7 +64,8 @@ pub fn accept(
     let upgrade = upgrade.filter(|_| is_handshake);
     let upgrade = upgrade
         .ok_or_else(|| ApiError::new(ErrorCode::UpgradeRequired, "this path is a WebSocket"))?;
-    // A console shows output before anything is typed, and in RFB the server speaks first.
+    // Send the first request without waiting for the client: a console shows output before anything is typed, and in
+    // RFB the server speaks first.
     let first = (op.name() == "Console" || is_vnc(op)).then_some(from_url);
     tokio::spawn(async move {
         let _slot = slot;
@@ -114,7 +115,7 @@ async fn relay(
     let _closed = timeout(CLOSE_TIMEOUT, close).await;
 }
 
-/// Returns when the client has disconnected.
+/// Forwards the client's messages to the call, until the client disconnects.
 async fn pass_requests(
     op: &Operation,
     input: &mut SplitStream<Socket>,
@@ -172,7 +173,7 @@ async fn read(
     }
 }
 
-/// Returns when the call has ended.
+/// Forwards the call's replies to the client, until the call ends.
 async fn pass_replies(
     call: Call,
     op: &Operation,

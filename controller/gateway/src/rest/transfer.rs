@@ -1,4 +1,4 @@
-//! Disks as raw bodies.
+//! Uploads and downloads disks as raw HTTP bodies.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -71,7 +71,8 @@ async fn relay(
     super::respond(op, head, output::single(op, reply, false)?).await
 }
 
-/// Over gRPC an empty format means raw, because released versions of `bell` send that for what they have converted.
+/// Turns on format detection if the header names no format. Over gRPC an empty format means raw instead, because
+/// released versions of `bell` send an empty format for images that they have already converted.
 pub fn detect_by_default(header: &mut UploadHeader) {
     if header.format.is_empty() {
         header.format = "auto".into();
@@ -82,7 +83,7 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     let descriptor = pool().get_message_by_name(&UploadHeader::full_name());
     let header = DynamicMessage::new(descriptor.expect("storage.proto has it"));
     let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
-    // Release 0.2 padded the body of such a request.
+    // For compatibility with release 0.2, pad the body of a request that gives neither a format nor a size.
     header.pad |= header.format.is_empty() && header.bytes == 0;
     detect_by_default(&mut header);
     if header.bytes == 0 {
@@ -101,7 +102,7 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     Ok(header)
 }
 
-/// The body is the file from the `offset` of the header to its end.
+/// Sends the HTTP body as upload frames. The body holds the file from the header's `offset` to its end.
 async fn send_body(
     header: UploadHeader,
     body: &mut Body,
@@ -118,7 +119,8 @@ async fn send_body(
         if len > total_bytes - offset {
             return Err(ApiError::new(ErrorCode::TooLarge, "the body is larger than `bytes`"));
         }
-        // Zeros stay holes in the file. The empty frame shows that the upload is alive.
+        // Do not send zeros, so that they stay holes in the file. The empty frame shows that the upload is still
+        // active.
         if data.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()]) {
             data.clear();
         }

@@ -39,7 +39,7 @@ async fn receive(socket: &mut WebSocketStream<DuplexStream>) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_console_opens_by_itself_outlasts_silence_and_ends_with_its_error() {
+async fn console_socket_opens_without_input_survives_idling_and_reports_its_error() {
     let it = fixture(|frame| {
         let v1::ConsoleInputFrame { vm, data, hvc0 } = Message::decode(frame).unwrap();
         replies([v1::ConsoleOutputFrame { data, dropped: hvc0.into(), notice: vm }])

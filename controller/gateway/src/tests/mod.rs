@@ -121,7 +121,7 @@ impl tonic::server::StreamingService<Bytes> for Scripted {
     }
 }
 
-/// `line` is a method and a path.
+/// Builds a request. `line` is the method and the path, as in `GET /healthz`.
 fn request(line: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Request<Body> {
     let (method, path) = line.split_once(' ').unwrap();
     let mut request = Request::builder().method(method).uri(path).header("host", HOST);

@@ -14,9 +14,9 @@ use tokio_rustls::TlsConnector;
 use super::message::{self, Entry, Outcome, Reply, Scope};
 use crate::{Error, Result, Server, tls, within};
 
-/// For connecting and binding.
+/// The timeout for connecting and binding.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// For all replies to one request. A user with 1,000 groups needs a tenth of it.
+/// The size limit for all replies to one request. A user with 1,000 groups needs a tenth of it.
 const REPLY_BYTES_MAX: usize = 2 << 20;
 /// The attribute list that asks for no attributes.
 pub const NO_ATTRIBUTES: &[&str] = &["1.1"];
@@ -24,11 +24,11 @@ pub const NO_ATTRIBUTES: &[&str] = &["1.1"];
 // Result codes.
 const SUCCESS: u32 = 0;
 const SIZE_LIMIT_EXCEEDED: u32 = 4;
-/// 389 Directory Server answers so for a locked account.
+/// 389 Directory Server returns this code for a locked account.
 const CONSTRAINT_VIOLATION: u32 = 19;
 const INAPPROPRIATE_AUTHENTICATION: u32 = 48;
 const INVALID_CREDENTIALS: u32 = 49;
-/// 389 Directory Server and FreeIPA answer so for a disabled account.
+/// 389 Directory Server and FreeIPA return this code for a disabled account.
 const UNWILLING_TO_PERFORM: u32 = 53;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -63,7 +63,8 @@ impl Connection {
         within(CONNECT_TIMEOUT, open).await
     }
 
-    /// Nothing is read ahead, so no unencrypted byte can pass for an encrypted one.
+    /// Switches the connection to TLS, with StartTLS if necessary. The connection has no read buffer, so bytes received
+    /// before the handshake cannot be mistaken for encrypted ones.
     async fn encrypt(mut self, server: &Server, connector: &TlsConnector) -> io::Result<Self> {
         if !server.is_tls {
             let (_, outcome) = self.ask(message::start_tls(), message::EXTENDED_RESPONSE).await?;

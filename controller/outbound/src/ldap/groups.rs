@@ -1,8 +1,8 @@
 //! Finds the groups of a user.
 //!
-//! A CN is unique only within one container. If it always named a group, whoever may create `admins` in their own OU
-//! would get the roles of the real `admins`. So a group goes by its CN only while no other group below the group base
-//! has the same, and always by its DN.
+//! A CN is unique only within one container. If a CN always identified a group, anyone who may create `admins` in their
+//! own OU would get the roles of the real `admins`. So a group can always be named by its DN, but by its CN only if no
+//! other group below the group base has the same CN.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ pub async fn of(
     if terms.is_empty() {
         return Ok(Vec::new());
     }
-    // This also leaves out what `memberOf` names outside the group base.
+    // Find all groups with the same CNs. This also drops the groups in `memberOf` that are outside the group base.
     let namesakes = search(connection, settings, &format!("(|{})", terms.concat())).await?;
     Ok(names_of(&own, &namesakes))
 }
@@ -67,7 +67,7 @@ fn names_of(own: &BTreeSet<String>, namesakes: &BTreeSet<String>) -> Vec<String>
     dns.clone().filter_map(|dn| common_name(dn)).filter(is_usable).chain(dns.cloned()).collect()
 }
 
-/// The unescaped value of the first part of a DN in lower case, if that part is a CN; see RFC 4514.
+/// The unescaped, lower-case value of a DN's first component, if that component is a CN; see RFC 4514.
 fn common_name(dn: &str) -> Option<String> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let (mut rest, mut value) = (dn.strip_prefix("cn=")?.bytes(), Vec::new());

@@ -70,7 +70,7 @@ async fn a_malformed_reply_is_a_failed_login() {
         b"HTTP/1.1 400 Bad Request".to_vec(),
         nested,
         message(3, 0x61, &[]),
-        // None of these may pass for a successful bind.
+        // None of these replies may be mistaken for a successful bind.
         message(3, 0x61, &[&[0x0a, 0, 4, 0, 4, 0]]),
         message(3, 0x61, &[&[0x0a, 5, 1, 0, 0, 0, 0, 4, 0, 4, 0]]),
         done(3, 0x65, 0),

@@ -83,7 +83,7 @@ pub fn bind(dn: &str, password: &str) -> Tag {
     operation(0, vec![integer(3), text(dn), choice(password)])
 }
 
-/// `None` if the filter is invalid.
+/// Builds a search request. Returns `None` if the filter is invalid.
 pub fn search(
     base: &str,
     scope: Scope,
@@ -128,12 +128,12 @@ fn text(value: &str) -> Tag {
     Tag::OctetString(OctetString { inner: value.into(), ..OctetString::default() })
 }
 
-/// Text with the context tag 0.
+/// Builds an octet string with the context-specific tag 0.
 fn choice(value: &str) -> Tag {
     Tag::OctetString(OctetString { id: 0, class: TagClass::Context, inner: value.into() })
 }
 
-/// The ID and the reply in the contents of an LDAPMessage; `None` if it is malformed. Controls are ignored.
+/// Decodes the contents of an LDAPMessage into its ID and reply; `None` if it is malformed. Controls are ignored.
 pub fn decode(message: &[u8]) -> Option<(u32, Reply)> {
     let mut message = Elements(message);
     let id = message.number(INTEGER)?;
@@ -168,7 +168,7 @@ fn entry(mut fields: Elements<'_>) -> Option<Entry> {
     Some(Entry { dn, attributes })
 }
 
-/// How many further bytes a length has, by its first byte; `None` for the forms that LDAP does not use.
+/// The number of bytes that follow the first byte of a BER length; `None` for the forms that LDAP does not use.
 pub fn length_bytes(first: u8) -> Option<usize> {
     match first {
         ..=0x7f => Some(0),
@@ -202,7 +202,7 @@ impl Elements<'_> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| contents)
     }
 
-    /// An empty or overlong number must not pass for 0, which means success.
+    /// Reads a number. An empty or overlong one is rejected, so that it is not read as 0, which means success.
     fn number(&mut self, tag: u8) -> Option<u32> {
         let digits = self.take(tag)?.0;
         (1..=4).contains(&digits.len()).then(|| big_endian(digits))

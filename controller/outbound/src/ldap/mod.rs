@@ -17,12 +17,13 @@ use tokio::time::timeout;
 use self::connection::Connection;
 use crate::{Error, Result, Server, within};
 
-/// For all operations of a login, once a server has answered.
+/// The timeout for all operations of a login together, counted from when a server has answered.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a server may be silent before the next one is tried too. A login without `@DIRECTORY` has 2 s in all.
+/// How long to wait for a server before trying the next one in parallel. It is short because a login without
+/// `@DIRECTORY` must finish within 2 s.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 
-/// What a directory knows about a user.
+/// A user's account in a directory.
 #[derive(Clone, Default, Debug)]
 pub struct Account {
     /// The server that answered.
@@ -30,11 +31,11 @@ pub struct Account {
     pub dn: String,
     /// The value of the login attribute, in lower case.
     pub name: String,
-    /// The DN of each group, and its CN if no other group has the same; in lower case.
+    /// The DN of each group, and also its CN if that is unique. All are in lower case.
     pub groups: Vec<String>,
 }
 
-/// Returns the account if the password is right, and [`Error::Refused`] if it or the name is wrong.
+/// Returns the account if the password is right, and [`Error::Refused`] if the password or the user name is wrong.
 pub async fn log_in(
     settings: &LdapSettings,
     ca_pem: &str,
@@ -110,7 +111,8 @@ async fn account(
     let found = connection.search(&settings.base_dn, &filter, &[attribute, "memberOf"], 1).await?;
     let entry = found.ok_or_else(|| refused("more than one entry"))?.pop();
     let entry = entry.ok_or_else(|| refused("no entry"))?;
-    // Servers ignore extra spaces and more. Each such spelling would get its own count of failed logins.
+    // Require the name to match the stored one except for case. Servers match loosely (ignoring extra spaces, for
+    // example), and each spelling of a name would get its own count of failed logins.
     let stored = entry.values(attribute).find(|value| value.to_lowercase() == name).cloned();
     let stored = stored.ok_or_else(|| refused("no entry"))?;
     if let Some(password) = password {

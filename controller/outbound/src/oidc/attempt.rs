@@ -1,5 +1,5 @@
-//! What a login remembers while the browser is at the provider. The client keeps it, encrypted, so that it costs the
-//! cluster no memory and survives a change of leader.
+//! The state of a login while the browser is at the provider. The client stores it in encrypted form, so that it uses
+//! no memory in the cluster and survives a change of leader.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -24,7 +24,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Encrypts it with a key that is derived from `secret`.
+    /// Encrypts the attempt with a key that is derived from `secret`.
     pub fn seal(&self, secret: &[u8], now_ms: u64) -> Result<String> {
         let seal = || {
             let mut nonce = [0; NONCE_LEN];
@@ -37,7 +37,7 @@ impl Attempt {
         seal().ok_or_else(|| Error::Failed("cannot encrypt the login attempt".into()))
     }
 
-    /// Decrypts it, and checks its age and the `state` that the provider sent back.
+    /// Decrypts an attempt, and checks its age and the `state` that the provider sent back.
     pub fn open(sealed: &str, state: &str, secret: &[u8], now_ms: u64) -> Result<Self> {
         let open = || {
             let mut bytes = URL_SAFE_NO_PAD.decode(sealed).ok()?;
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attempt_opens_only_unchanged_in_time_and_with_its_state() {
+    fn attempt_is_refused_if_modified_expired_or_for_another_state() {
         let attempt = Attempt { directory: "sso".into(), state: "s".into(), ..Attempt::default() };
         let sealed = attempt.seal(b"key", 5).unwrap();
         assert_eq!(Attempt::open(&sealed, "s", b"key", 5 + VALID_MS).unwrap().directory, "sso");

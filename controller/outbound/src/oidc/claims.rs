@@ -15,7 +15,7 @@ const ENTRA_DOMAINS: [&str; 5] = [
     ".ciamlogin.com",
 ];
 
-/// A user, as the provider spells them.
+/// A user's name and groups, as the provider reports them.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Identity {
     pub name: String,
@@ -24,14 +24,14 @@ pub struct Identity {
     pub lacks_groups: bool,
 }
 
-/// The claim to name users by, if this issuer is known to reassign `preferred_username`.
+/// The claim to use as the user name, if this issuer is known to reassign `preferred_username` to other users.
 pub fn stable_user_claim(issuer: &str) -> Option<&'static str> {
     let url = Url::parse(issuer).ok()?;
     let host = url.host_str()?;
     ENTRA_DOMAINS.iter().any(|domain| host.ends_with(domain)).then_some("oid")
 }
 
-/// Whether these claims have all that is needed.
+/// Whether `claims` contains both the user claim and the groups claim.
 pub fn are_complete(settings: &OidcSettings, claims: &Value) -> bool {
     names(settings).iter().all(|name| find(claims, name).is_some())
 }
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unverified_address_is_no_name() {
+    fn unverified_email_is_refused_as_user_name() {
         let settings = OidcSettings { user_claim: "email".into(), ..OidcSettings::default() };
         let with = |verified: bool| {
             identity(&settings, &[json!({ "email": "a@example.com", "email_verified": verified })])

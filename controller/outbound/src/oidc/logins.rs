@@ -22,7 +22,7 @@ fn id_token(issuer: &str, extra: &Value) -> String {
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(tag))
 }
 
-/// Answers each request with one object, which serves as the description, the keys and the tokens.
+/// Answers every request with the same JSON object, which serves as discovery document, key set and token response.
 async fn serve(listener: TcpListener, issuer: String, extra: Value) {
     let body = json!({
         "issuer": issuer, "authorization_endpoint": issuer, "token_endpoint": issuer,

@@ -37,9 +37,10 @@ use crate::https::Https;
 use crate::{Error, Result, is_bare};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the provider's description and keys are used.
+/// How long the provider's discovery document and keys are cached.
 const DISCOVERY_AGE_MAX: Duration = Duration::from_secs(600);
-/// The shortest time between two discoveries: after a failed one, or when the provider has changed its keys.
+/// The minimum interval between two discoveries. It applies after a failed one, or when the provider has changed its
+/// keys.
 const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CALLBACK_PATH: &str = "/oidc/callback";
 const REDIRECT_BYTES_MAX: usize = 512;
@@ -56,7 +57,7 @@ type Metadata = Arc<CoreProviderMetadata>;
 /// When the provider was last asked, and the result.
 type Discovery = (Instant, Result<Metadata>);
 
-/// A client of one provider. Keep it, because it caches the discovery.
+/// A client of one provider. Reuse it across logins, because it caches the discovery document.
 pub struct Provider {
     settings: OidcSettings,
     issuer: IssuerUrl,
@@ -77,12 +78,12 @@ impl Provider {
         Ok(Self { settings, issuer, http, discovered: Arc::default() })
     }
 
-    /// Reads the provider's description and keys.
+    /// Tests the provider by fetching its discovery document and keys.
     pub async fn test(&self) -> Result<()> {
         self.metadata(Duration::ZERO).await.map(drop)
     }
 
-    /// Returns where the browser logs in, and what [`Self::finish`] needs.
+    /// Starts a login. Returns the provider's URL for the browser, and the state that [`Self::finish`] needs.
     pub async fn begin(&self, directory: &str, redirect_url: &str) -> Result<(String, Attempt)> {
         let redirect = check_redirect(redirect_url)?;
         let metadata = self.metadata(DISCOVERY_AGE_MAX).await?;
@@ -149,7 +150,8 @@ impl Provider {
                 return result.clone();
             }
         }
-        // In a task of its own, or callers who disconnect could start one discovery after another.
+        // Run the discovery in its own task. Otherwise callers could cancel it by disconnecting, and so start one
+        // discovery after another.
         let discovery = discover(self.issuer.clone(), Arc::clone(&self.http));
         let task = tokio::spawn(async move {
             let result = discovery.await;
@@ -180,7 +182,7 @@ impl Provider {
         let request = request.map_err(|error| Error::failed("redeem the code", &error))?;
         let request =
             request.set_pkce_verifier(PkceCodeVerifier::new(attempt.pkce_verifier.clone()));
-        // The provider's description of an error, and that of a parser, can quote a token.
+        // Leave the provider's error description and parser errors out of the message, because they can quote a token.
         request.request_async(&*self.http).await.map_err(|error| match error {
             RequestTokenError::ServerResponse(reply) => match reply.error() {
                 CoreErrorResponseType::InvalidGrant => {
@@ -204,7 +206,8 @@ impl Provider {
         attempt: &Attempt,
     ) -> Result<(), ClaimsVerificationError> {
         let client = self.client(metadata);
-        // Zitadel adds the project and its other clients. They are harmless in a token that was issued to us.
+        // Zitadel adds the project and its other clients as audiences. Extra audiences are harmless in a token that was
+        // issued to our client (`azp`).
         let is_ours = payload(token).is_some_and(|it| it["azp"] == *self.settings.client_id);
         let verifier = client.id_token_verifier().set_other_audience_verifier_fn(move |_| is_ours);
         token.claims(&verifier, &Nonce::new(attempt.nonce.clone())).map(drop)
@@ -241,7 +244,8 @@ fn payload(token: &CoreIdToken) -> Option<Value> {
     serde_json::from_slice(&bytes).ok()
 }
 
-/// The host is left to the provider, which knows the registered ones. A console can have any name in the DNS.
+/// Checks that a redirect URL is the console's callback page. The host is not checked, because a console can have any
+/// DNS name, and the provider checks the URL against the registered ones.
 fn check_redirect(text: &str) -> Result<RedirectUrl> {
     let is_callback =
         |url: &Url| url.scheme() == "https" && url.path() == CALLBACK_PATH && is_bare(url);
@@ -251,7 +255,7 @@ fn check_redirect(text: &str) -> Result<RedirectUrl> {
     })
 }
 
-/// Whether the network cannot read what is sent to this URL.
+/// Whether requests to this URL are safe from eavesdropping on the network.
 fn is_private(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback =
@@ -259,7 +263,7 @@ fn is_private(url: &Url) -> bool {
     url.scheme() == "https" || (url.scheme() == "http" && is_loopback)
 }
 
-/// Refuses plain HTTP, also where the provider's description asks for it.
+/// An HTTP client that refuses plain HTTP, even if the provider's discovery document names such a URL.
 struct Encrypted(Https);
 
 impl<'c> AsyncHttpClient<'c> for Encrypted {

@@ -23,7 +23,8 @@ use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembersh
 
 /// The most entries that are applied between two publications of the state.
 const PUBLISH_ENTRIES: usize = 1024;
-/// Bounds the entries that a restart replays, and that are purged at once.
+/// The most entries for which snapshots are skipped. This bounds how many a restart replays, and how many are purged at
+/// once.
 const SNAPSHOT_GAP_MAX: u64 = 50_000;
 
 /// A consistent state, and its position in the log.
@@ -100,7 +101,7 @@ impl StateMachine {
         self.view.subscribe()
     }
 
-    /// While this flag is set, the next snapshot is not skipped.
+    /// Returns the flag that requests a snapshot. While it is set, the next snapshot is not skipped.
     pub(crate) fn snapshot_request(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_snapshot_requested)
     }
@@ -109,8 +110,8 @@ impl StateMachine {
         self.applied.map_or(0, |id| id.index)
     }
 
-    /// A snapshot encodes every VM. With at least one entry per VM between two of them, their cost per entry does not
-    /// grow with the cluster.
+    /// Whether enough entries have been applied since the last snapshot. A snapshot encodes every VM, so requiring one
+    /// entry per VM keeps the snapshot cost per entry independent of the cluster's size.
     fn is_snapshot_worthwhile(&self) -> bool {
         let gap = (self.replica.front().vms.len() as u64).min(SNAPSHOT_GAP_MAX);
         self.applied_index() >= self.snapshot_index + gap
@@ -224,7 +225,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// After a refusal, openraft asks again when another `snapshot_entries` are committed.
+    /// Returns `None` to skip a snapshot. openraft then asks again after another `snapshot_entries` are committed.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let is_requested = self.is_snapshot_requested.swap(false, Ordering::Relaxed);
         match force || is_requested || self.is_snapshot_worthwhile() {

@@ -1,29 +1,31 @@
 //! Applies commands without copying the state.
 //!
-//! A published state is shared with readers, so it cannot be changed in place, and copying the state of a large
-//! cluster costs as much as thousands of commands. So copies take turns: while one is published, the next batch is
-//! applied to a spare, after the commands that it missed. `apply` is deterministic, so all copies are the same.
+//! A published state is shared with readers, so it cannot be changed in place, and copying the state of a large cluster
+//! costs as much as thousands of commands. So several copies are used in rotation: while one (the *front*) is
+//! published, a *spare* catches up on the commands that it missed, and gets the next batch. `apply` is deterministic,
+//! so all copies reach the same state.
 //!
-//! One spare is enough until a reader holds it. Then another is made, and both stay in use for as long as readers are
-//! that slow. Without this, a busy controller would copy all VMs whenever a reader is preempted.
+//! One spare is enough unless a reader still holds it. Then another spare is made, and both are kept for as long as
+//! readers stay that slow. Without this, a busy controller would copy all VMs whenever a reader is preempted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bellwether_core::{Command, Outcome, State};
 
-/// A spare may miss this many commands, or one for each VM. Beyond that, a new copy is cheaper.
+/// A spare state may lag by this many commands, or by one per VM if that is more. Beyond that, making a new copy is
+/// cheaper than catching up.
 const MISSED_COMMANDS_MIN: usize = 4096;
 const SPARES_MAX: usize = 3;
-/// A spare is dropped after it was not needed for this many times the commands that it may miss.
+/// An unneeded spare state is dropped after this multiple of its maximum lag, counted in commands.
 const SURPLUS_FACTOR: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Replica {
     front: Arc<State>,
-    /// The oldest first.
+    /// The spare states, oldest first.
     spares: VecDeque<Spare>,
-    /// How many commands were applied since fewer than two spares were free.
+    /// The number of commands applied while at least two spares were continuously free.
     surplus_commands: usize,
     #[cfg(test)]
     copies_made: usize,
@@ -37,7 +39,7 @@ struct Spare {
 }
 
 impl Spare {
-    /// It is no longer published, so it gets no new readers.
+    /// Whether no reader holds this spare. It is no longer published, so it cannot get new readers.
     fn is_free(&self) -> bool {
         Arc::strong_count(&self.state) == 1
     }
@@ -98,7 +100,8 @@ impl Replica {
         Arc::new(State::clone(&self.front))
     }
 
-    /// Drops a spare that has long been unneeded. Each spare takes memory, and has every command applied to it.
+    /// Drops a spare that has not been needed for a long time. Each spare costs memory, and the CPU time to apply every
+    /// command to it.
     fn drop_surplus(&mut self, commands: usize, after_commands: usize) {
         let has_surplus = self.spares.iter().filter(|spare| spare.is_free()).count() > 1;
         self.surplus_commands = if has_surplus { self.surplus_commands + commands } else { 0 };

@@ -34,8 +34,8 @@ use crate::versions::Versions;
 /// A generous bound on the bytes that protobuf and HTTP/2 add to a payload.
 const FRAME_BYTES: usize = 4096;
 
-/// Each lane is a TCP connection of its own: entries must not wait behind a snapshot, and a
-/// heartbeat must wait behind neither.
+/// A class of traffic to a peer. Each lane has its own TCP connection, so that entries never wait behind a snapshot,
+/// and heartbeats never wait behind either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Lane {
     Replication,
@@ -75,7 +75,7 @@ impl Links {
     }
 }
 
-/// Makes clients for openraft, which share connections.
+/// Creates the network clients for openraft. The clients share their connections.
 pub(crate) struct NetworkFactory {
     id: u64,
     links: Arc<Links>,
@@ -282,7 +282,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let wanted = request.entries.len();
         let payload = self.fit(&mut request)?;
-        // openraft's timeout is one heartbeat interval, which the peer's disk alone may need.
+        // Allow more time for entries: openraft's timeout is one heartbeat interval, and the peer's disk write alone
+        // may take that long.
         let ttl = if wanted == 0 { option.soft_ttl() } else { self.timers.append_timeout };
         let answer = self.call(Method::AppendEntries, payload, ttl).await?;
         match (answer, request.entries.last()) {
@@ -301,7 +302,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         self.call(Method::Vote, self.encode(&request), option.soft_ttl()).await
     }
 
-    // openraft's default grants every pre-vote without asking anyone.
+    // Overridden because openraft's default implementation grants every pre-vote without asking the peer.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,

@@ -27,7 +27,7 @@ pub enum StoreError {
          {supported} at most; start the newer program"
     )]
     NewerFormat { found: u32, supported: u32 },
-    /// A controller that has lost its vote could vote twice in one term.
+    /// The database was lost. The controller must not start, because without its vote it could vote twice in one term.
     #[error(
         "open raft database {path}: it is missing or empty, but this controller may already have \
          taken part in its cluster (a complete database or {marker} existed). Restore the data \

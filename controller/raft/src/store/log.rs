@@ -114,7 +114,7 @@ impl RaftLogStorage<TypeConfig> for Store {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         lock(&self.shared.memory).committed = committed;
         if let Some(id) = committed {
-            // Queued behind the entries that it covers, so it is never on disk before them.
+            // This job is queued behind the appends of the committed entries, so it never reaches the disk before them.
             self.jobs.send(Job::Committed(id)).await.map_err(|_| StoreError::Closed)?;
         }
         Ok(())
@@ -137,7 +137,7 @@ impl RaftLogStorage<TypeConfig> for Store {
             records.push((entry.log_id.index, bytes));
         }
         {
-            // Readable when this returns, although not on disk yet.
+            // Cache the entries, so that they are readable when this call returns, although they are not on disk yet.
             let mut memory = lock(&self.shared.memory);
             for (entry, size) in fresh {
                 memory.last = Some(entry.log_id);
@@ -151,7 +151,8 @@ impl RaftLogStorage<TypeConfig> for Store {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let first = last.next_index();
         self.ask(|done| Job::Truncate(first, done)).await?;
-        // Update memory only now, because until here a queued append may still mark its entries as durable.
+        // Truncate the cache only after the writer has finished, because until then a queued append may still mark its
+        // entries as durable.
         let mut memory = lock(&self.shared.memory);
         memory.recent.truncate(first);
         if memory.last.next_index() > first {

@@ -91,7 +91,7 @@ struct Shared {
     snapshot_turn: tokio::sync::Mutex<u64>,
     on_fatal: FatalHook,
     versions: Arc<Versions>,
-    /// A record in Protocol Buffers has been queued for writing, so each commit also writes [`FORMAT`].
+    /// Whether a record in Protocol Buffers has been queued for writing. If so, each commit also writes [`FORMAT`].
     has_protobuf: AtomicBool,
 }
 
@@ -128,7 +128,8 @@ impl Store {
         let path = data_dir.join(DATABASE_FILE);
         make_directory(data_dir)?;
         let marker = Marker::beside(&path);
-        // A database gets its name only once it is complete, so an empty file means that it was lost.
+        // A database is linked under this name only once it is complete, so an empty file means that its contents were
+        // lost.
         match fs::metadata(&path).map(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 marker.require_absent(&path)?;
@@ -268,16 +269,16 @@ impl Marker {
     }
 }
 
-/// Verifies every page's checksum on open. By default redb trusts a file that was closed cleanly, and one flipped bit
-/// in a record's key could then hide the vote.
+/// Configures redb to verify every page's checksum on open. By default redb trusts a file that was closed cleanly, and
+/// one flipped bit in a record's key could then hide the vote.
 fn builder(options: &StoreOptions) -> Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(options.cache_bytes).set_check_integrity_on_open(true);
     builder
 }
 
-/// Creates a database under a temporary name, and links it under its own when it is complete. A crash in between
-/// leaves nothing that the next start would have to refuse.
+/// Creates a database under a temporary name, and links it under its final name when it is complete. A crash in between
+/// leaves no partial database, which the next start would have to refuse.
 fn make_database(data_dir: &Path, path: &Path, options: &StoreOptions) -> Result<(), StoreError> {
     let scratch = path.with_extension("redb.new");
     let io = |operation, path: &Path| {

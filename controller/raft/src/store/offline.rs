@@ -29,7 +29,7 @@ pub struct OfflineDatabase {
     path: PathBuf,
     /// The state with the whole log applied, committed or not, because the lost controllers may have committed it.
     pub state: State,
-    /// The highest term that it has seen.
+    /// The highest term that the stopped controller has seen.
     pub term: u64,
     pub last_index: u64,
 }

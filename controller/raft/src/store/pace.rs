@@ -7,12 +7,12 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// A load is steady after this many transactions without a break.
+/// The load counts as steady after this many transactions without a long pause.
 const STEADY_TRANSACTIONS: u32 = 32;
-/// A pause of this many gaps ends a steady load.
+/// A pause of this many times the commit gap ends a steady load.
 const BREAK_GAPS: u32 = 4;
-/// The sizes of transactions, in entries, that are followed by a gap. A single entry may mean a single proposer, and
-/// a large transaction already amortises its cost.
+/// The writer leaves a gap only after a transaction whose number of entries is in this range. A single entry may mean a
+/// single proposer, and a large transaction already amortises its cost.
 const SMALL_ENTRIES: Range<usize> = 2..64;
 
 pub(crate) struct Pace {

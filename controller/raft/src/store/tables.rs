@@ -18,7 +18,7 @@ pub(crate) const FORMAT: u32 = 2;
 
 /// Log index -> record of the entry.
 pub(crate) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
-/// Name -> record; `format` alone is a bare `u32 LE`, so that every program can read it.
+/// Name -> record. The exception is `format`, a bare `u32 LE`, so that every release can read it.
 pub(crate) const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 /// (generation, number) -> one piece of a snapshot image.
 pub(crate) const SNAPSHOT: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("snapshot");
@@ -185,8 +185,8 @@ pub(crate) fn read_snapshot(
     let corrupt = |source| StoreError::Corrupt { subject: "the snapshot".into(), source };
     let found = image.len() as u64;
     if found != record.length {
-        let said = record.length;
-        return Err(corrupt(codec::CodecError::Length { said, found }));
+        let declared = record.length;
+        return Err(corrupt(codec::CodecError::Length { said: declared, found }));
     }
     codec::verify_snapshot(&image).map_err(corrupt)?;
     Ok(Some((record, image)))

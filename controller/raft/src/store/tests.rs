@@ -69,8 +69,8 @@ async fn a_controller_that_lost_its_database_does_not_start() {
         drop(store);
         lose(&database).unwrap();
         for _ in 0..2 {
-            let said = refused(dir.path());
-            assert!(said.contains("missing or empty") && said.contains("join-token"), "{said}");
+            let message = refused(dir.path());
+            assert!(message.contains("missing or empty") && message.contains("join-token"), "{message}");
         }
     }
 }
@@ -78,7 +78,7 @@ async fn a_controller_that_lost_its_database_does_not_start() {
 #[tokio::test]
 async fn interrupted_first_start_is_not_a_lost_database() {
     let dir = tempfile::tempdir().unwrap();
-    // A crash before the database got its name, and one before the marker was set.
+    // Simulate two crashes: one before the database got its final name, and one before the marker file was created.
     std::fs::write(dir.path().join("raft.redb.new"), "half").unwrap();
     open_store(dir.path()).close().await.unwrap();
     std::fs::remove_file(dir.path().join(MARKER_FILE)).unwrap();

@@ -33,7 +33,8 @@ pub(crate) type AppendDone = openraft::storage::IOFlushed<TypeConfig>;
 /// A request to the writer.
 pub(crate) enum Job {
     Vote(Vote, Done),
-    /// Written with the next commit. Losing it only makes a restart wait for the leader.
+    /// Records the committed log ID with the next transaction. Losing it only makes a restarted controller wait for the
+    /// leader.
     Committed(LogId),
     Append {
         records: Vec<(u64, Vec<u8>)>,
@@ -189,7 +190,7 @@ impl Writer {
         }
     }
 
-    /// Collects the queued jobs, up to the limits of one transaction. Returns a stop separately.
+    /// Collects the queued jobs, up to the limits of one transaction. A `Job::Stop` is returned separately.
     fn gather(&mut self, first: Job) -> (Vec<Job>, Option<Job>) {
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(job) = next.take() {
@@ -248,7 +249,7 @@ impl Writer {
         })
     }
 
-    /// Closes the database, so that its lock is free when the stop is answered.
+    /// Closes the database before acknowledging the `Job::Stop`, so that the requester finds the lock free.
     fn close(&mut self, stop: Job) {
         self.shared.close();
         stop.answer(&self.shared, self.failed.as_ref().map_or(Ok(()), Err));

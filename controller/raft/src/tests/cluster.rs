@@ -109,7 +109,7 @@ impl Cluster {
         member.node
     }
 
-    /// Waits until all of these agree that one of them leads, and returns it.
+    /// Waits until all controllers in `ids` agree that one of them leads, and returns the leader's ID.
     pub async fn leader_among(&self, ids: &[u64]) -> u64 {
         let mut watches: Vec<_> = ids.iter().map(|id| self[*id].watch_status()).collect();
         loop {

@@ -174,14 +174,14 @@ async fn write_accepted_by_an_isolated_leader_has_an_unknown_outcome() {
 async fn leader_reports_the_time_since_each_controllers_last_reply() {
     let cluster = Cluster::of(3, plain).await;
     let long = Duration::from_secs(1);
-    let heard = |status: &RaftStatus, id| status.heard_ago.get(&id).is_some_and(|ago| *ago < long);
+    let has_replied = |status: &RaftStatus, id| status.heard_ago.get(&id).is_some_and(|ago| *ago < long);
     let mut status = cluster[1].watch_status();
-    soon("both", status.wait_for(|it| heard(it, 2) && heard(it, 3))).await.unwrap();
+    soon("both", status.wait_for(|it| has_replied(it, 2) && has_replied(it, 3))).await.unwrap();
     cluster.isolate(3, true);
-    let seen = soon("a silence", status.wait_for(|it| !heard(it, 3))).await.unwrap();
-    assert!(heard(&seen, 2), "{seen:?}");
+    let seen = soon("a silence", status.wait_for(|it| !has_replied(it, 3))).await.unwrap();
+    assert!(has_replied(&seen, 2), "{seen:?}");
     cluster.isolate(3, false);
-    soon("its return", status.wait_for(|it| heard(it, 3))).await.unwrap();
+    soon("its return", status.wait_for(|it| has_replied(it, 3))).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -190,7 +190,7 @@ async fn a_cut_off_follower_does_not_raise_the_term() {
     let term = cluster[1].confirm_leadership().await.unwrap().term;
     cluster.isolate(3, true);
     let mut status = cluster[3].watch_status();
-    // It misses heartbeats for several election timeouts, and its pre-votes get no reply.
+    // The isolated follower misses heartbeats for several election timeouts, and its pre-votes get no reply.
     let asked = status.wait_for(|status| status.role == Role::Candidate || status.term > term);
     assert!(tokio::time::timeout(Duration::from_secs(6), asked).await.is_err());
     cluster.isolate(3, false);
@@ -278,7 +278,7 @@ async fn removed_controller_no_longer_counts_for_the_quorum() {
     let status = cluster[1].status();
     assert_eq!(status.voters.keys().copied().collect::<Vec<_>>(), [1, 2]);
     assert!(status.learners.is_empty());
-    // Two of two are the quorum now, and the third is not needed.
+    // The two remaining voters are the quorum now, so the removed controller is not needed.
     cluster.isolate(3, true);
     cluster.propose(1, 0..5).await;
 }

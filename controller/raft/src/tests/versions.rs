@@ -1,4 +1,4 @@
-//! The cluster version decides the encoding, and with it whether the first release could take over a database.
+//! Tests that the cluster version decides the encoding, and so whether the first release can still open a database.
 
 use std::path::Path;
 
@@ -47,7 +47,7 @@ async fn postcard_is_written_until_the_version_rises() {
     cluster[1].propose(new_command()).await.unwrap();
     cluster.propose(1, 150..350).await;
     soon("a purge", cluster[1].watch_status().wait_for(|it| it.purged > Some(200))).await.unwrap();
-    // It catches up through a snapshot in the new encoding.
+    // Controller 3 catches up through a snapshot in the new encoding.
     cluster.restart(3, &node).await;
     cluster.applied(3, 0..350).await;
     cluster.propose(1, 350..500).await;

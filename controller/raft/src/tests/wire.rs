@@ -173,7 +173,7 @@ async fn many_entries_are_split_over_messages() {
     for result in futures::future::join_all(together).await {
         result.unwrap();
     }
-    // The leader offers it all the missing entries at once.
+    // The leader tries to send all the missing entries to the restarted controller at once.
     cluster.restart(3, &node).await;
     cluster.applied(3, 0..2500).await;
 }

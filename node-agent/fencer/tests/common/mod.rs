@@ -105,7 +105,7 @@ impl Vmm {
         self.child.id()
     }
 
-    /// Waits for it to exit, and returns whether SIGKILL ended it.
+    /// Waits for the process to exit, and returns whether SIGKILL ended it.
     pub fn was_killed(&mut self) -> bool {
         self.child.wait().unwrap().signal() == Some(9)
     }

@@ -17,12 +17,12 @@ use crate::failure::{Result, parse_vm};
 
 pub struct AtRest {
     source: Source,
-    /// `None` for a block device.
+    /// The file's version when it was opened; `None` for a block device.
     version: Option<DiskVersion>,
 }
 
 impl AtRest {
-    /// `slot` is that of a writable disk.
+    /// Opens the file and plans its upload. `slot` is set only for a writable disk.
     pub fn open(job: &v1::BackupJob, file: File, slot: Option<u32>) -> Result<(Self, Upload)> {
         let vm = parse_vm(&job.vm_id)?;
         let (storage, source) = (Path::new(&job.storage), Source::open(&file.path)?);
@@ -40,7 +40,8 @@ impl AtRest {
                 .map_err(|doubt| doubt.to_string()),
             None => Err("only writable disks are tracked".into()),
         };
-        // The changes since that point also cover those since this backup.
+        // Keep the previous backup's tracking token: the changes since that token include all changes since this
+        // backup.
         let token = if changed.is_ok() { token.clone() } else { String::new() };
         let data = data_blocks(source, CHUNK)?;
         let upload = file.plan(Survey { bytes: source.bytes, changed, data, token, version });
@@ -61,7 +62,7 @@ impl AtRest {
     }
 }
 
-/// Whether a read-only file is still at its path, with the version that a backup has recorded. It reads no data.
+/// Whether a read-only file is still at its path, with the version that a backup has recorded. No data is read.
 pub fn is_unchanged(recorded: &str) -> bool {
     let now = |path| Some(describe(DiskVersion::at(path).ok()??, 0, path));
     original_path(recorded).and_then(now).is_some_and(|now| now == recorded)

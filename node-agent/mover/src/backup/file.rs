@@ -13,15 +13,15 @@ use crate::link::Link;
 use crate::restore::target;
 
 pub const CHUNK: u64 = CHUNK_BYTES as u64;
-/// The longest read.
+/// The maximum size of one read.
 const READ_BYTES: u64 = 4 << 20;
-/// One in this many consecutive backups of a tracked disk checks its tracking.
+/// Every this many backups, a tracked disk is compared in full, to verify its changed-block tracking.
 const SCRUB_EVERY: u32 = 30;
 
 /// A file, and its record in the previous backup.
 pub struct File {
     pub path: PathBuf,
-    /// Empty if there is none.
+    /// The file's record in the previous backup; empty if there is none.
     pub previous: BackupFile,
     /// The reason to read the whole file even if its changes are known.
     pub distrust: Option<&'static str>,
@@ -34,17 +34,18 @@ pub struct Survey {
     pub bytes: u64,
     /// The chunks that may differ from the previous backup, or why they are not known.
     pub changed: std::result::Result<Bitmap, String>,
-    /// Of the chunks that matter, those that may not be zero.
+    /// The chunks that may hold non-zero data. The bits of chunks reused from the parent backup are ignored.
     pub data: Bitmap,
     pub token: String,
     pub version: String,
 }
 
-/// The work on one file.
+/// The planned upload of one file.
 pub struct Upload {
     pub record: BackupFile,
     parent: Option<Parent>,
-    /// The chunks that are not taken from the parent, and those of them that are read. The others become zero.
+    /// `replaced` has the chunks that are not reused from the parent backup. Those that are also in `read` are read
+    /// from the file, and the others are stored as zeros.
     replaced: Bitmap,
     read: Bitmap,
     /// The changes that tracking reported, if they can be checked against a comparison.
@@ -111,7 +112,8 @@ impl Upload {
         runs(&self.read, self.record.bytes, u64::MAX).map(|run| run.end - run.start).sum()
     }
 
-    /// After the upload: a note if the comparison has found a change that tracking had not reported.
+    /// Call this after the upload. Returns a warning if the comparison found a change that changed-block tracking had
+    /// not reported.
     pub fn missed_changes(&self, writer: &Writer, vm: &str) -> Option<String> {
         let (claimed, name) = (self.claimed.as_ref()?, &self.record.name);
         let is_missed = |chunk: &u64| !claimed.any(&(chunk * CHUNK..(chunk + 1) * CHUNK));
@@ -126,7 +128,7 @@ impl Upload {
     }
 }
 
-/// The adjacent chunks of a set, as ranges of at most `bytes_max` that end within the file.
+/// Merges adjacent chunks into byte ranges, each at most `bytes_max` long and clipped to the end of the file.
 fn runs(chunks: &Bitmap, file_bytes: u64, bytes_max: u64) -> impl Iterator<Item = Range<u64>> {
     let mut chunks = chunks.blocks_from(0).take_while(move |it| it.start < file_bytes).peekable();
     std::iter::from_fn(move || {
@@ -178,7 +180,7 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    /// A backup without data also passes the failpoint.
+    /// Ends the upload. This passes the failpoint `mover-uploading` if the backup had no data to trigger it.
     pub fn end(mut self) -> Result<()> {
         self.pass_failpoint()
     }

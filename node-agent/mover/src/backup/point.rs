@@ -22,7 +22,7 @@ pub fn request(job: &v1::BackupJob, consumer: &str, disks: &[(u32, File)]) -> v1
     }
 }
 
-/// Pairs the job's disks with the point's.
+/// Matches the job's disks to the point's disks, and plans the upload of each.
 pub fn plan(
     mut files: Vec<(u32, File)>,
     mut disks: Vec<v1::PointDisk>,

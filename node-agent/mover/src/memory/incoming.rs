@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use super::{incoming_prefix, state_directory};
 use crate::failure::{Failure, Result, parse_vm};
 
-/// The largest consistency group.
+/// The most state files in one stream: one for each VM of the largest consistency group.
 const FILES_MAX: usize = 32;
 
 /// The state files of one stream. The caller holds the replica's lock.
@@ -35,7 +35,8 @@ struct Part {
 }
 
 impl Incoming {
-    /// `storage` is the default storage. This removes what an earlier stream of the replication has left.
+    /// Removes the incomplete state files that an earlier stream of this replication has left, and starts with none.
+    /// `storage` is the default storage.
     pub fn new(storage: &Path, replication: &str, state_key: &[u8]) -> Self {
         let (directory, prefix) = (state_directory(storage), incoming_prefix(replication));
         let entries = fs::read_dir(&directory).into_iter().flatten();
@@ -67,8 +68,8 @@ impl Incoming {
         Ok(())
     }
 
-    /// Verifies a VM's state file, and adopts it into this cluster, to resume on `disks` as they are now. That includes
-    /// the read-only disks. `None` if the VM has come without memory.
+    /// Verifies a VM's state file and adopts it into this cluster, so that the VM can resume on the current versions of
+    /// `disks`, which must include the read-only disks. Returns `None` if no state file was sent for the VM.
     pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
         let vm = parse_vm(vm_id)?;
         let Some(part) = self.parts.get(&vm) else { return Ok(None) };
@@ -79,7 +80,7 @@ impl Incoming {
         let hash = described.hash.as_slice().try_into().map_err(|_| incomplete())?;
         fs::set_len(&part.file, described.bytes).map_err(failed(&part.path))?;
         let key = super::state_key(&self.state_key)?;
-        // This also marks the file, so that no VMM opens the paths in it.
+        // Adopting also marks the file, so that no VMM opens the other site's paths that it contains.
         let file_key = sealed.key.as_slice().try_into().map_err(|_| incomplete())?;
         adopt(&part.file, vm, &FileKey(file_key), &key).map_err(failed(&part.path))?;
         part.file.sync_data().map_err(failed(&part.path))?;
@@ -87,7 +88,8 @@ impl Incoming {
         let opened = StateFile::open_knowing(&part.path, &expect, Some(&key), Known::default())?;
 
         let path = self.directory.join(opened.header().identity.file_name());
-        // The sites may use the same paths, and the file names the source's disks.
+        // Record which local disks the state may resume on. The file itself names the source site's disks, and both
+        // sites may use the same paths.
         let publish = || {
             let versions = disks.iter().map(|disk| DiskVersion::at(disk));
             let versions: Vec<_> = versions.collect::<io::Result<_>>()?;

@@ -45,10 +45,10 @@ pub fn run(job: &v1::MirrorJob, mut inputs: Inputs, link: &Link) -> Result<v1::B
 }
 
 impl Mirror<'_> {
-    fn send_pieces(&mut self, told: &v1::MirrorPieces) -> Result<()> {
-        if !told.pieces.is_empty() {
-            let file = self.open(&told.path)?;
-            for piece in told.pieces.iter().filter_map(|it| it.piece.as_ref()) {
+    fn send_pieces(&mut self, announced: &v1::MirrorPieces) -> Result<()> {
+        if !announced.pieces.is_empty() {
+            let file = self.open(&announced.path)?;
+            for piece in announced.pieces.iter().filter_map(|it| it.piece.as_ref()) {
                 match piece {
                     Piece::Chunks(chunks) => {
                         let chunks = (chunks.first..).zip(&chunks.present);
@@ -64,7 +64,7 @@ impl Mirror<'_> {
             }
             self.file = Some(file);
         }
-        let mark = v1::MemoryMark { vm_id: self.vm_id.into(), count: told.count };
+        let mark = v1::MemoryMark { vm_id: self.vm_id.into(), count: announced.count };
         self.link.send_frame(Frame::Mark(mark))
     }
 
@@ -107,7 +107,7 @@ impl Mirror<'_> {
         self.send(file, place.file_offset..place.file_offset + place.length)
     }
 
-    /// Leaves out what was sent before, and pages of zeros.
+    /// Sends a range of the file, skipping the parts that were already sent and pages of zeros.
     fn send(&mut self, file: &Export, range: Range<u64>) -> Result<()> {
         const PAGE: usize = PAGE_SIZE as usize;
         for start in range.clone().step_by(FRAME_BYTES as usize) {

@@ -21,7 +21,8 @@ pub fn incoming_prefix(replication: &str) -> String {
     format!("incoming.{replication}.")
 }
 
-/// A jailed mover's job has no key, because its jailer derives the key of each file.
+/// Parses the job's key for state files. A jailed mover's job has none, because its jailer derives the key of each
+/// file.
 fn state_key(bytes: &[u8]) -> Result<StateKey> {
     if bellwether_broker::is_jailed() {
         return Ok(StateKey::brokered());

@@ -26,7 +26,8 @@ struct Stream<'a> {
     inputs: Inputs,
     link: &'a Link,
     signals: &'a Signals,
-    /// Declared before the receiver, so that it is dropped first: it must clean up under the replica's lock.
+    /// This field is declared before `receiver` so that it is dropped first: it must clean up while the replica's lock
+    /// is still held.
     memory: Incoming,
     receiver: Receiver,
 }
@@ -58,8 +59,8 @@ impl<'a> Stream<'a> {
         'a: 's,
     {
         let (mut hashing, link) = (None, self.link);
-        // Answer marks on another thread. The output may be full of hashes, which drain only while this thread keeps
-        // reading.
+        // Answer `mark` frames on another thread. The output may be full of hashes, which drain only while this thread
+        // keeps reading.
         let (marks, to_answer) = std::sync::mpsc::channel();
         let answer =
             move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));

@@ -54,7 +54,7 @@ impl Sender<'_> {
                     changes_at_rest(&self.storage, (vm, slot as usize), disk, &base.token);
                 Some((base, changed.ok()?))
             });
-            // The changes since that token also cover those since this point.
+            // Keep the base's tracking token: the changes since that token include all changes since this point.
             if let Some((base, mut changed)) = tracked {
                 file.token.clone_from(&base.token);
                 changed.add(&unpack_blocks(&base.also, bytes).map_err(malformed)?);
@@ -67,7 +67,7 @@ impl Sender<'_> {
             let known = before.map(|it| Ok(it.content_hash.clone()));
             file.content_hash = known.unwrap_or_else(|| self.hash(&source))?;
         }
-        // Looking for holes takes long in a fragmented file, and is only worth it if much is to be read.
+        // Searching for holes is slow in a fragmented file, so do it only if the whole file has to be read.
         let data = match candidates.bytes() >= bytes && before.is_none() {
             true => data_blocks(&source, BLOCK_BYTES)?,
             false => candidates.clone(),

@@ -45,13 +45,13 @@ impl<'a> Comparison<'a> {
         let mut blocks = blocks.map(|block| block.start..block.end.min(*bytes)).peekable();
         let mut buffer = vec![0; RUN_BYTES as usize];
         while blocks.peek().is_some() {
-            let told = self.next_hashes(name)?;
-            if told.has_file && slot.is_none() {
+            let reply = self.next_hashes(name)?;
+            if reply.has_file && slot.is_none() {
                 self.sent.done_bytes += offer.candidates.bytes();
                 return Ok(());
             }
-            let hashed = (told.hashes.len() / BLOCK_HASH_BYTES) as u64;
-            for (mut count, mut theirs) in [(told.zero_blocks, &[][..]), (hashed, &told.hashes)] {
+            let hashed = (reply.hashes.len() / BLOCK_HASH_BYTES) as u64;
+            for (mut count, mut theirs) in [(reply.zero_blocks, &[][..]), (hashed, &reply.hashes)] {
                 while count > 0 {
                     let mut run = blocks.next().ok_or_else(out_of_turn)?;
                     let has_data = offer.data.any(&run);
@@ -90,19 +90,19 @@ impl<'a> Comparison<'a> {
         loop {
             let mover_input::Kind::Frame(frame) = self.link.receive(self.inputs)? else { continue };
             match frame.kind {
-                Some(Frame::Hashes(told)) if told.name == name => {
-                    let is_whole = told.hashes.len().is_multiple_of(BLOCK_HASH_BYTES);
-                    let is_bounded = told.zero_blocks <= u64::from(u32::MAX);
-                    return (is_whole && is_bounded).then_some(told).ok_or_else(out_of_turn);
+                Some(Frame::Hashes(reply)) if reply.name == name => {
+                    let is_whole = reply.hashes.len().is_multiple_of(BLOCK_HASH_BYTES);
+                    let is_bounded = reply.zero_blocks <= u64::from(u32::MAX);
+                    return (is_whole && is_bounded).then_some(reply).ok_or_else(out_of_turn);
                 }
                 // Skip the reply for a file that has no blocks.
-                Some(Frame::Hashes(told)) if told.has_file => {}
+                Some(Frame::Hashes(reply)) if reply.has_file => {}
                 _ => return Err(out_of_turn()),
             }
         }
     }
 
-    /// Where `theirs` has no hash, the replica has zeros.
+    /// Compares our data with the replica's hashes, `theirs`. A missing hash means that the replica has zeros there.
     fn compare(&mut self, name: &str, start: u64, ours: &[u8], theirs: &[u8]) -> Result<()> {
         let theirs = theirs.chunks(HASH_BYTES).chain(std::iter::repeat(&ZERO_HASH[..]));
         let pages = (start..).step_by(PAGE_BYTES as usize).zip(ours.chunks(PAGE_BYTES as usize));

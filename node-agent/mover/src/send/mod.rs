@@ -28,7 +28,7 @@ struct Offer {
     /// The blocks that may differ from the replica's, and the blocks that may have data.
     candidates: Bitmap,
     data: Bitmap,
-    /// `None` if it is read through the VMM.
+    /// The open file, if no VMM is writing it; `None` if it is read through the VMM.
     at_rest: Option<AtRest>,
 }
 
@@ -39,7 +39,7 @@ struct Sender<'a> {
     vmm_socket: &'a str,
     inputs: Inputs,
     link: &'a Link,
-    /// The files at rest as the last point recorded them, by name.
+    /// The state that the last point recorded for each file that no VMM was writing, by name.
     seen: BTreeMap<String, Seen>,
 }
 
@@ -212,7 +212,7 @@ fn path_of(source: &v1::FileSource) -> &Path {
     Path::new(source.file.as_ref().map_or("", |file| &file.path))
 }
 
-/// The replica's base for a file, unless it is in doubt.
+/// The version of a file that the replica already has, if it has a token for changed-block tracking.
 fn base_of<'r>(request: &'r v1::CutRequest, source: &v1::FileSource) -> Option<&'r v1::FileBase> {
     request.base.iter().find(|base| base.name == source.name && !base.token.is_empty())
 }

@@ -8,8 +8,8 @@ use super::*;
 
 const DATA_BYTES: u64 = 2 * MIB + 512;
 
-/// Does what a VMM and a backup of the running VM would: it begins to track the disk, and commits a backup of zeros
-/// with that token.
+/// Imitates a backup of the running VM: starts changed-block tracking on the disk, and commits a backup of zeros with
+/// the tracking token.
 fn begin_tracking(site: &Site, tracked_runs: u32) -> Tracker {
     site.disk().set_len(0).and_then(|()| site.disk().set_len(DISK_BYTES)).unwrap();
     let tracker = Tracker::new(site.path("disk"), 0);
@@ -27,7 +27,7 @@ fn begin_tracking(site: &Site, tracked_runs: u32) -> Tracker {
     tracker
 }
 
-/// The guest writes, and then its VM stops.
+/// Simulates a tracked write by the guest, after which its VM stops.
 fn guest_writes(site: &Site, tracker: &Tracker, offset: u64, data: &[u8]) {
     assert!(tracker.note(&site.disk(), DISK_BYTES, &(offset..offset + data.len() as u64)));
     site.write(offset, data);

@@ -14,7 +14,7 @@ const OWN_DISK: &str = "w /own, w /own.restoring, w /own.part, w /own.new-map";
 const ORIGINAL: &str = "r /kernel, r /kernel.restoring";
 const TRACKING: &str = "w /s/claims/VM.disk-*, r /s/claims/VM.claim";
 
-/// The files, then the sockets, then the keys.
+/// Formats the grants as text: first the files, then the sockets, then the keys.
 fn describe(grants: &Grants) -> String {
     assert!(grants.runner.is_none() && grants.disks.is_empty() && grants.nics.is_empty());
     let files = grants.files.iter().map(|it| {
@@ -70,7 +70,7 @@ fn assert_grants(job: &v1::MoverJob, expected: &[&str]) {
     assert_eq!(describe(&of_job(job)), expected.join(", "));
 }
 
-/// What a frame adds to the job's first grants.
+/// Describes the grants that a frame adds to the job's initial ones.
 fn added_by(job: &v1::MoverJob, frame: Frame) -> String {
     let frame = v1::ReplicaFrame { kind: Some(frame) };
     let input = v1::MoverInput { kind: Some(mover_input::Kind::Frame(frame)) };

@@ -29,7 +29,7 @@ const DISK_BYTES: u64 = 16 * MIB + 512;
 /// A storage with the files of the VM `web`, and a repository.
 struct Site {
     dir: tempfile::TempDir,
-    /// Each backup is an hour after the one before.
+    /// A simulated clock, which dates each backup an hour after the previous one.
     hours: AtomicU64,
 }
 
@@ -70,7 +70,8 @@ impl Running {
         }
     }
 
-    /// Passes all stages. What was listed after the last one is in the result's `backups`.
+    /// Lets the job pass all stages, and returns its result. The backups listed after the last stage are added to the
+    /// result's `backups`.
     async fn finish(mut self) -> Result<v1::BackupProgress, Status> {
         let mut listed = Vec::new();
         loop {
@@ -98,7 +99,7 @@ impl Running {
 }
 
 impl Site {
-    /// The disk has data in its first and its ninth MiB, and in its last sector.
+    /// Creates a site whose disk has data in its first and its ninth MiB, and in its last sector.
     async fn new() -> Self {
         let site = Self { dir: tempfile::tempdir().unwrap(), hours: AtomicU64::new(1) };
         for name in ["repository", "claims", "state"] {
@@ -130,7 +131,8 @@ impl Site {
         File::options().read(true).write(true).open(self.path("disk")).unwrap()
     }
 
-    /// The file system's clock may be too coarse to show the change.
+    /// Writes to the disk and advances its modification time, because the file system's clock may be too coarse to show
+    /// the change.
     fn write(&self, offset: u64, data: &[u8]) {
         let disk = self.disk();
         let before = disk.metadata().unwrap().modified().unwrap();
@@ -181,7 +183,7 @@ impl Site {
         self.run(Job::Backup(self.backup_job())).await.unwrap().backups.remove(0)
     }
 
-    /// Also checks the method, and that the backup restores to what the disk has now.
+    /// Makes a backup, and checks that it used `method` and that it restores to the disk's current contents.
     async fn back_up_by(&self, method: &str) -> v1::Backup {
         let backup = self.back_up().await;
         assert_eq!(backup.files[0].method, method, "{backup:?}");

@@ -14,7 +14,7 @@ use super::disk::{Change, SECTOR, apply, random};
 /// The failure at the chosen operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// It fails without an effect, and everything after it succeeds.
+    /// The operation fails without an effect, and all later operations succeed.
     Once,
     /// A write is partly applied, and reported as failed.
     Torn,

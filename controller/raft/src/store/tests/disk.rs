@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use redb::{Database, StorageBackend};
 
-/// A crash image is taken at every this many writes.
+/// The number of writes between two crash images.
 const CRASH_EVERY: u64 = 3;
 pub const SECTOR: usize = 512;
 
@@ -53,7 +53,7 @@ impl Disk {
         Database::builder().create_with_backend(self.clone()).unwrap()
     }
 
-    /// No flush begins until the disk resumes.
+    /// Blocks all flushes until the disk is resumed.
     pub fn stall(&self) {
         *self.0.stalled.lock().unwrap() = true;
     }

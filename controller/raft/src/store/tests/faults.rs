@@ -237,7 +237,7 @@ async fn a_fault_while_opening_is_an_error_and_loses_nothing() {
     }
 }
 
-/// A script that openraft could ask for.
+/// Generates a random sequence of requests that openraft could make.
 fn random_script(rng: &mut u64, length: usize) -> Vec<Step> {
     let mut script = Vec::new();
     let (mut contents, mut term) = (Contents::default(), 1);
@@ -289,7 +289,7 @@ async fn random_scripts_on_a_failing_device() {
     }
 }
 
-/// One bit is flipped in each run of this many bytes.
+/// The test flips one bit in each block of this many bytes.
 const CELL: usize = 32;
 
 /// Flips one bit anywhere in the used part of the database. Either the database is refused, or the bit has no effect.

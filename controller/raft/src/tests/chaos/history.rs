@@ -13,7 +13,7 @@ enum WriteOutcome {
     Nothing,
     /// The write was acknowledged at this time.
     Done(u64),
-    /// It was refused, and nothing was done.
+    /// The write was refused, and had no effect.
     Refused,
 }
 
@@ -95,8 +95,8 @@ impl History {
         let known = *self.states.entry(index).or_insert(digest);
         assert_eq!(known, digest, "two controllers have different states as of entry {index}");
         for number in order.keys() {
-            let told = self.writes[number].told;
-            assert_ne!(told, WriteOutcome::Refused, "write {number} was refused, but applied");
+            let outcome = self.writes[number].told;
+            assert_ne!(outcome, WriteOutcome::Refused, "write {number} was refused, but applied");
         }
     }
 

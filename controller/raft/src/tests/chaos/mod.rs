@@ -439,13 +439,13 @@ async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> RunStats {
 
 #[test]
 fn acknowledged_writes_survive_random_faults() {
-    // Short, because openraft and gRPC are not optimised in tests.
+    // The run is short, because test builds of openraft and gRPC are not optimised.
     let met = run(1, 10);
     assert!(met.acknowledged > 30 && met.reads > 3, "{met:?}");
     assert!(met.faults.values().sum::<u64>() > 0, "{met:?}");
 }
 
-/// `cargo xtask sim --openraft` runs this one.
+/// The long chaos test, which `cargo xtask sim --openraft` runs.
 #[test]
 #[ignore = "runs for as long as it is told to"]
 fn seed_after_seed() {
