@@ -6,11 +6,11 @@
 //!   usable -----------------------------> condemned -------------------------------------------------------> deleted
 //! ```
 //!
-//! A writer that registers after the mark does not use the pack. One that registered before it is waited for, by this
-//! collection or, through a record in `pending/`, by a later one. A mark is never taken back, and a pack is deleted only
-//! while each needed blob in it has an intact copy in a pack without a mark. So of two collectors, the one that marks
-//! later sees the other's mark, and they cannot each rely on the pack that the other deletes. Every step can be
-//! repeated after a crash.
+//! A writer that registers after a pack is marked as condemned does not use that pack. A writer that registered earlier
+//! is waited for, by this collection or, through a record in `pending/`, by a later one. A mark is never revoked, and a
+//! pack is deleted only while each needed blob in it has an intact copy in an unmarked pack. So of two concurrent
+//! collectors, the one that marks later sees the other's mark, and they cannot each rely on the pack that the other
+//! deletes. Every step can be repeated after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +57,7 @@ impl Repository {
         collector.remove_leftovers()?;
         collector.run()?;
         if collector.was_full && collector.deleted_bytes > 0 {
-            // Now there may be space to repack.
+            // The target was full, but the deletions may have freed enough space to repack now.
             (collector.was_full, collector.notes) = (false, Vec::new());
             collector.run()?;
         }
@@ -142,8 +142,8 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Adds the blobs that all backups need. Returns false if damage hides some of them, in which case nothing may be
-    /// deleted.
+    /// Adds the blobs that any backup needs to `self.needs`. Returns false if damage hides some of them, in which case
+    /// nothing may be deleted.
     fn find_needs(&mut self, index: &Arc<Index>) -> Result<bool> {
         let listing = self.repository.list()?;
         let fetcher = Fetcher::new(self.repository, Some(index.clone()));
@@ -162,7 +162,7 @@ impl<'a> Collector<'a> {
     }
 
     /// Returns the condemned packs that no running writer can rely on, and the pending records that are now obsolete.
-    /// It records which writers the other packs wait for.
+    /// For the other condemned packs, it records which writers must end first.
     fn release(&self, condemned: &Packs) -> Result<(Packs, Vec<u128>)> {
         let (repository, store) = (self.repository, &*self.repository.store);
         let writers = WRITERS.list(store)?;
@@ -200,8 +200,8 @@ impl<'a> Collector<'a> {
     fn delete(&mut self, index: &Arc<Index>, released: &Packs) -> Result<Packs> {
         let store = &*self.repository.store;
         if index.packs_from(Source::Nowhere).iter().any(|(pack, _)| released.contains(pack)) {
-            // Only the file maps show what a pack without a table holds, and the first walk may not have consulted
-            // them.
+            // If a pack's table is lost, only the file maps show which blobs it holds. The first scan may not have
+            // collected those, so scan again from scratch.
             self.needs = Needs::default();
         }
         if !self.find_needs(index)? {
@@ -223,8 +223,8 @@ impl<'a> Collector<'a> {
         Ok(deleted)
     }
 
-    /// Gives each needed blob in `packs` a copy in another, usable pack. With `is_final`, a copy that exists already
-    /// counts only after it was read. Returns the packs for which that failed.
+    /// Ensures that each needed blob in `packs` has a copy in another, usable pack. With `is_final`, an existing copy
+    /// counts only after it has been read back. Returns the packs that could not be evacuated.
     fn evacuate(
         &mut self,
         index: &Index,
@@ -285,7 +285,7 @@ impl<'a> Collector<'a> {
         for_each(REQUESTS, &index.objects, |id| INDEX.delete(&*self.repository.store, *id))
     }
 
-    /// Removes what killed and fenced writers left, other than packs.
+    /// Removes the objects that killed and fenced writers left behind, other than packs.
     fn remove_leftovers(&mut self) -> Result<()> {
         let store = &*self.repository.store;
         let (temporaries, heartbeats) = (store.list(TEMPORARY)?, HEARTBEATS.list(store)?);

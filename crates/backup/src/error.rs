@@ -2,7 +2,7 @@
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Names the operation, the subject and the remedy, and never a secret.
+/// A repository error. Its message names the operation, the subject and the remedy, and never contains a secret.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {

@@ -9,13 +9,13 @@ use crate::repository::Found;
 use crate::threads::lock;
 use crate::{Error, Repository, Result};
 
-/// A request reads at most this much, and spans unwanted data up to `GAP_BYTES`.
+/// One request reads at most this many bytes. It may span gaps of unwanted data of up to `GAP_BYTES`.
 const REQUEST_BYTES: u64 = 5 << 20;
 const GAP_BYTES: u64 = 384 << 10;
 /// How many times the index is consulted for a blob that repacks keep moving.
 const LOOKUPS: usize = 4;
 
-/// Splits sorted blobs into the runs that one request reads.
+/// Splits sorted blobs into runs, each of which can be read with one request.
 pub fn runs<T>(mut items: &[T], blob: impl Fn(&T) -> &Blob) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
         let first = blob(items.first()?);
@@ -30,7 +30,7 @@ pub fn runs<T>(mut items: &[T], blob: impl Fn(&T) -> &Blob) -> impl Iterator<Ite
     })
 }
 
-/// Reads exactly these copies, and calls `each` with the position in `blobs` and what was found.
+/// Reads exactly these copies of blobs, and calls `each` with the position in `blobs` and the result of the read.
 pub fn read_copies<E: From<Error>>(
     repository: &Repository,
     blobs: &[Blob],
@@ -61,8 +61,8 @@ pub fn read_copies<E: From<Error>>(
     Ok(())
 }
 
-/// Reads blobs from wherever they are. Maps say where each blob was stored, so the index is loaded only once a
-/// repack or damage makes that wrong.
+/// Reads blobs from any pack that holds them. A file's map records where each blob was stored, so the index is loaded
+/// only once a repack or damage has made such a location wrong.
 pub struct Fetcher {
     pub repository: Repository,
     index: Mutex<Option<Arc<Index>>>,

@@ -15,8 +15,8 @@ struct Preloaded {
     time_zone: Option<(String, TimeZone)>,
 }
 
-/// Reads one time zone. `pid_namespace` is the result of [`pid_namespace`] outside the jail. Only the first call has an
-/// effect.
+/// Caches the PID namespace and one time zone for use in the jail. `pid_namespace` is the result of [`pid_namespace`]
+/// outside the jail. Only the first call has an effect.
 pub fn preload(pid_namespace: Option<String>, zone_name: Option<String>) {
     let time_zone = zone_name.and_then(|name| time_zone(&name).map(|zone| (name, zone)));
     PRELOADED.get_or_init(|| Preloaded { pid_namespace, time_zone });

@@ -1,4 +1,4 @@
-//! Which packs hold which blobs.
+//! The index, which maps each blob to the packs that hold it.
 //!
 //! The listing of `packs/` is authoritative. Index objects only cache the packs' tables: the table of a pack that they
 //! do not cover is read from the pack, and their entries for deleted packs are ignored. So losing them loses nothing.
@@ -23,7 +23,7 @@ pub struct Index {
     /// The index objects that were listed.
     pub objects: BTreeSet<u128>,
     pub damaged_objects: usize,
-    /// Whether the objects describe packs twice, or packs that are gone.
+    /// Whether the index objects describe some pack twice, or describe packs that are gone.
     pub has_surplus: bool,
     /// Sorted by blob ID, and then by pack.
     entries: Vec<Entry>,
@@ -33,7 +33,7 @@ pub struct Pack {
     pub id: PackId,
     pub bytes: u64,
     pub source: Source,
-    /// Whether a new backup may rely on it: it is not condemned, and has the size that its table says.
+    /// Whether a new backup may rely on this pack: it is not condemned, and its size matches its table.
     pub is_usable: bool,
 }
 
@@ -55,7 +55,7 @@ struct Entry {
 impl Index {
     pub fn load(repository: &Repository) -> Result<Self> {
         let store = &*repository.store;
-        // List the marks before the packs, because a collector deletes a pack before its mark.
+        // List the condemned marks before the packs, because a collector deletes a pack before its mark.
         let condemned = CONDEMNED.list(store)?;
         let mut packs = Vec::new();
         for object in store.list(PACKS.name)? {

@@ -12,7 +12,8 @@ pub const TAG_BYTES: usize = 16;
 
 const MAGIC: &[u8; 8] = b"BWBACKUP";
 const FORMAT: u32 = 1;
-/// Each mover derives the key when it starts, so this cost is part of an instant restore.
+/// The iterations of the key derivation. Each data mover derives the key when it starts, so this cost delays an instant
+/// restore.
 const ITERATIONS: u32 = 100_000;
 const ITERATIONS_MAX: u32 = 100_000_000;
 const HEADER_BYTES: usize = 64;
@@ -50,7 +51,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The record of a new repository.
+    /// Generates the config record of a new repository.
     pub fn generate(key: &[u8]) -> Result<Vec<u8>> {
         let (id, salt, master) = (random::<16>()?, random::<32>()?, random::<32>()?);
         let header = [&MAGIC[..], &FORMAT.to_le_bytes(), &ITERATIONS.to_le_bytes(), &id, &salt];
@@ -62,7 +63,7 @@ impl Config {
         Ok(record)
     }
 
-    /// `None` if the record is damaged.
+    /// Parses a config record; `None` if it is damaged.
     pub fn parse(record: &[u8]) -> Result<Option<Self>> {
         let Some((mut body, checksum)) = record.split_last_chunk::<32>() else { return Ok(None) };
         if blake3::hash(body) != *checksum || take(&mut body) != Some(*MAGIC) {
@@ -85,7 +86,7 @@ impl Config {
         (iterations.get() <= ITERATIONS_MAX).then_some(config)
     }
 
-    /// `None` if the key is wrong.
+    /// Decrypts the repository's keys; `None` if `key` is wrong.
     pub fn unlock(&self, key: &[u8]) -> Option<Keys> {
         let mut sealed = self.sealed_master;
         let cipher = stretch(key, &self.salt, self.iterations);
@@ -114,7 +115,7 @@ impl Keys {
         u128::from_le_bytes(std::array::from_fn(|n| hash.as_bytes()[n]))
     }
 
-    /// The key depends on the object's name, so an object that was renamed fails to decrypt.
+    /// The cipher for one object. Its key depends on the object's name, so a renamed object fails to decrypt.
     pub fn cipher(&self, name: &str, salt: &[u8]) -> Cipher {
         let input = [name.as_bytes(), &[0], salt].concat();
         Cipher::new(blake3::keyed_hash(&self.objects, &input).as_bytes())

@@ -15,7 +15,7 @@ use crate::{Error, ErrorKind, Repository, Result, Store};
 /// One backup of one VM.
 #[derive(Clone, PartialEq, Message)]
 pub struct Manifest {
-    /// 16 hexadecimal digits. Set by [`crate::Writer::commit`].
+    /// The backup's ID: 16 hexadecimal digits. Set by [`crate::Writer::commit`].
     #[prost(string, tag = "1")]
     pub id: String,
     #[prost(string, tag = "2")]
@@ -43,13 +43,13 @@ pub struct Manifest {
     pub pause_us: u64,
     #[prost(uint64, tag = "13")]
     pub duration_ms: u64,
-    /// Opaque to the repository.
+    /// The VM's specification, which is opaque to the repository.
     #[prost(bytes = "vec", tag = "14")]
     pub specification: Vec<u8>,
 }
 
 impl Manifest {
-    /// The file of this name, or `NotFound`.
+    /// Returns the backup's file with this name, or `NotFound`.
     pub fn file(&self, name: &str) -> Result<&BackupFile> {
         self.files.iter().find(|file| file.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.files.iter().map(|file| file.name.as_str()).collect();
@@ -68,21 +68,21 @@ pub struct BackupFile {
     /// Set by [`crate::Writer::commit`].
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The location of its map. Set by [`crate::Writer::commit`].
+    /// The location of the root node of the file's map. Set by [`crate::Writer::commit`].
     #[prost(bytes = "vec", tag = "3")]
     pub root: Vec<u8>,
-    // The rest is opaque to the repository.
+    // The remaining fields are opaque to the repository.
     #[prost(string, tag = "4")]
     pub method: String,
     #[prost(string, tag = "5")]
     pub method_note: String,
-    /// The tracking token of the point.
+    /// The changed-block tracking token of the point in time that was backed up.
     #[prost(string, tag = "6")]
     pub token: String,
     /// Identifies the version of the source file.
     #[prost(string, tag = "7")]
     pub version: String,
-    /// How many consecutive backups have relied on tracking.
+    /// How many consecutive backups have relied on changed-block tracking.
     #[prost(uint32, tag = "8")]
     pub tracked_runs: u32,
 }
@@ -91,7 +91,7 @@ pub struct BackupFile {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
     pub id: String,
-    /// Empty and 0 if its manifest cannot be read.
+    /// The VM's name. If the backup's manifest cannot be read, the fields taken from it are empty or 0.
     pub vm: String,
     pub at_ms: u64,
     pub problem: String,
@@ -99,7 +99,7 @@ pub struct Damage {
 
 #[derive(Default, Debug)]
 pub struct Listing {
-    /// The oldest first.
+    /// The readable backups, oldest first.
     pub backups: Vec<Manifest>,
     pub unreadable: Vec<Damage>,
 }

@@ -1,7 +1,7 @@
 //! The map of a file: a hash tree whose leaves name its chunks.
 //!
-//! A node is a blob that lists up to 256 children, without the zero ones at its end. The leaves are level 0. The
-//! file's size gives the level of the root.
+//! A node is a blob that lists up to 256 children, omitting trailing all-zero children. The leaves are level 0. The
+//! file's size determines the level of the root.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -98,7 +98,7 @@ impl FileMap {
         self.leaves.get(&(chunk / FANOUT)).map_or(0, |leaf| leaf[(chunk % FANOUT) as usize])
     }
 
-    /// Returns the previous ID.
+    /// Sets the blob ID of a chunk, and returns its previous ID.
     pub fn set(&mut self, chunk: u64, id: BlobId) -> BlobId {
         if id == 0 && self.get(chunk) == 0 {
             return 0;

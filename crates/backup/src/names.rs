@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use crate::{Result, Store};
 
-/// Two copies of one record. Without it nothing can be decrypted.
+/// The names of the two copies of the config record, without which nothing can be decrypted.
 pub const CONFIGS: [&str; 2] = ["config", "config.copy"];
-/// Where a directory keeps objects while they are written, as `RANDOM.FOLDER.ID`.
+/// The folder in which a directory repository keeps objects while they are written, as `RANDOM.FOLDER.ID`.
 pub const TEMPORARY: &str = "tmp";
 
 pub const BACKUPS: Folder<BackupId> = Folder::new("backups");
@@ -55,7 +55,7 @@ impl<T: Copy + Ord + Into<u128> + TryFrom<u128>> Folder<T> {
         u128::from_str_radix(text, 16).ok()?.try_into().ok()
     }
 
-    /// Ignores foreign files.
+    /// Lists the IDs of the objects in this folder, ignoring files with other names.
     pub fn list(&self, store: &dyn Store) -> Result<BTreeSet<T>> {
         Ok(store.list(self.name)?.iter().filter_map(|object| self.parse(&object.name)).collect())
     }

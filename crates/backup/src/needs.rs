@@ -13,14 +13,15 @@ use crate::{Damage, Manifest, Result};
 pub struct Needs {
     nodes: HashSet<BlobId>,
     chunks: HashSet<BlobId>,
-    /// Copies that maps point to, in packs whose tables the index lacks.
+    /// The blob copies that file maps refer to, in packs whose tables are missing from the index.
     unindexed: BTreeSet<Blob>,
-    /// Nodes that cannot be read. What they refer to is unknown.
+    /// Map nodes that cannot be read, so the blobs that they refer to are unknown.
     pub lost_nodes: HashSet<BlobId>,
 }
 
 impl Needs {
-    /// Adds what these backups need. A node that they share with each other or with earlier calls is read once.
+    /// Adds the blobs that these backups need. A map node that they share with each other or with earlier calls is read
+    /// only once.
     pub fn add(&mut self, fetcher: &Fetcher, index: &Index, backups: &[Manifest]) -> Result<()> {
         let mut levels: BTreeMap<u32, Vec<Blob>> = BTreeMap::new();
         for file in backups.iter().flat_map(|backup| &backup.files) {
@@ -43,7 +44,7 @@ impl Needs {
         Ok(())
     }
 
-    /// Whether the blob is new.
+    /// Records a needed blob, and returns whether it is new.
     fn insert(&mut self, index: &Index, blob: Blob, is_node: bool) -> bool {
         if blob.is_zero() {
             return false;
@@ -104,7 +105,7 @@ pub fn affected(
 struct Search<'a> {
     fetcher: &'a Fetcher,
     lost: &'a HashSet<BlobId>,
-    /// By node, whether it or anything below it is lost.
+    /// For each map node, whether it or anything below it is lost.
     verdicts: HashMap<BlobId, bool>,
 }
 

@@ -7,7 +7,7 @@ use crate::names::{PACKS, PackId};
 use crate::repository::Found;
 use crate::{CHUNK_BYTES, Error, ErrorKind, Repository, Result};
 
-/// The bytes of a table for one blob: its ID and its length.
+/// The size of one row of a pack's table: a blob's ID and its length.
 pub const ROW_BYTES: usize = 20;
 /// The size of the trailer after the rows: their authentication tag and their count.
 pub const TRAILER_BYTES: usize = TAG_BYTES + 4;
@@ -58,7 +58,7 @@ impl Blob {
     }
 }
 
-/// The contents of one pack.
+/// The list of the blobs in one pack.
 pub struct Table {
     pub pack: PackId,
     pub rows: Vec<u8>,

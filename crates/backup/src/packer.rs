@@ -14,9 +14,9 @@ use crate::pack::{Blob, BlobId, Encoded, OpenPack, ROW_BYTES, ROWS_MAX, TRAILER_
 use crate::threads::{Pool, lock, pause_until};
 use crate::{CHUNK_BYTES, Repository, Result};
 
-/// With the pack that is being filled, this bounds the memory for packs.
+/// The most concurrent uploads. Together with the pack that is being filled, this bounds the memory used for packs.
 const UPLOADS: usize = 3;
-/// How far a writer that has fallen behind its bandwidth limit may catch up.
+/// The burst allowance of the bandwidth limit: how much unused time a writer may catch up on.
 const BURST: Duration = Duration::from_millis(100);
 /// Under a bandwidth limit, a pack holds this many seconds' worth of data, because each pack is sent at full link
 /// speed.
@@ -38,7 +38,7 @@ struct State {
     open: Option<OpenPack>,
     closed: Vec<Table>,
     packs: Vec<PackId>,
-    /// The position in `packs`, the offset and the length.
+    /// For each added blob: the position of its pack in `packs`, its offset and its length.
     places: HashMap<BlobId, (u32, u32, u32)>,
     bandwidth: Bucket,
 }
@@ -86,7 +86,7 @@ impl Packer {
         lock(&self.state).get(id)
     }
 
-    /// Blocks while the uploads are behind, or ahead of the bandwidth limit.
+    /// Adds a blob to the open pack. Blocks while the upload queue is full or the bandwidth limit is exceeded.
     pub fn add(&self, id: BlobId, encoded: Encoded<'_>) -> Result<Blob> {
         let mut state = lock(&self.state);
         if let Some(blob) = state.get(id) {

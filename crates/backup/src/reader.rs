@@ -10,7 +10,7 @@ use crate::pack::{Blob, BlobId};
 use crate::threads::{for_each, lock, readers};
 use crate::{BackupFile, CHUNK, CHUNK_BYTES, Error, Progress, Repository, Result};
 
-/// 12 MiB, for the maps of 64 GiB.
+/// The number of cached map nodes. They take 12 MiB, and cover 64 GiB of a file.
 const CACHED_NODES: usize = 1024;
 const CHUNKS_PER_FETCH: usize = 16;
 
@@ -23,7 +23,7 @@ pub struct Reader {
     nodes: Mutex<HashMap<BlobId, Arc<[Blob]>>>,
 }
 
-/// Chunks that are not zero, in ascending order.
+/// A batch of non-zero chunks, in ascending order.
 #[derive(Default)]
 struct Batch {
     chunks: Vec<u64>,
@@ -67,7 +67,7 @@ impl Reader {
         Ok(out)
     }
 
-    /// The offset up to which the file is known to be zero from `offset` on; `offset` itself if data is stored there.
+    /// The end of the run of known zeros that starts at `offset`; `offset` itself if data is stored there.
     pub fn zero_until(&self, offset: u64) -> Result<u64> {
         let batch = self.next_batch(&mut (offset / CHUNK..self.bytes.div_ceil(CHUNK)), 1)?;
         Ok(batch.chunks.first().map_or(self.bytes, |chunk| chunk * CHUNK).max(offset))

@@ -47,7 +47,7 @@ pub enum Found<T> {
 }
 
 impl<T> Found<T> {
-    /// Reads `object` with `open`, which returns `None` for damage.
+    /// Decodes an intact object with `open`, which returns `None` if it finds damage.
     pub fn and_then<U>(self, open: impl FnOnce(T) -> Option<U>) -> Found<U> {
         match self {
             Self::Intact(object) => open(object).map_or(Found::Damaged, Found::Intact),
@@ -120,12 +120,12 @@ impl Repository {
         Self { tuning, ..self }
     }
 
-    /// 32 hexadecimal digits.
+    /// The repository's ID: 32 hexadecimal digits.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Public for the fuzz target, which forges objects.
+    /// Encrypts and writes an object. Public for the fuzz target, which forges objects.
     #[doc(hidden)]
     pub fn put_sealed(&self, name: &str, data: &[u8]) -> Result<()> {
         self.store.put(name, self.keys.seal(name, data)?.into())
@@ -153,7 +153,7 @@ fn identify(store: &dyn Store, required_id: Option<&str>) -> Result<(Config, Str
     }
 }
 
-/// The first intact copy, or `None` if there is no copy at all.
+/// Reads the first intact copy of the config record; `None` if there is no copy at all.
 fn read_config(store: &dyn Store) -> Result<Option<Config>> {
     let mut exists = false;
     for name in CONFIGS {

@@ -1,4 +1,4 @@
-//! Which backups to keep. This reads no clock.
+//! Decides which backups to keep, without reading a clock.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ pub struct Retention {
     pub monthly: u32,
 }
 
-/// Equal for two times in the same period.
+/// Maps a time to a key that is equal for all times in the same period (hour, day, week or month).
 type Period = fn(&Zoned) -> (i16, i16, i8, i32);
 
 impl Retention {

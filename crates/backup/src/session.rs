@@ -9,9 +9,10 @@
 //!                              \----- it does not --------> aborted/ID
 //! ```
 //!
-//! `writers/ID` is deleted only once the outcome is settled. So a collector that does not see it sees the manifest,
-//! or else no manifest of that ID will ever count. `fenced/` and `aborted/` are never cleaned, because a writer may
-//! be paused for any time. Heartbeats only decide when to fence, and fencing a live writer only costs its backup.
+//! `writers/ID` is deleted only once the backup's outcome is settled. So a collector that does not see `writers/ID`
+//! either sees the manifest, or no manifest of that ID will ever count. `fenced/` and `aborted/` are never cleaned,
+//! because a writer may be paused for any length of time. Heartbeats only decide when to fence, and fencing a live
+//! writer only fails its backup.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -30,7 +31,7 @@ pub struct Session {
     pub id: BackupId,
     repository: Repository,
     heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
-    /// A manifest may still arrive, so a collector must settle the outcome.
+    /// Set if the manifest may still arrive at the target, so that a collector must settle the backup's outcome.
     is_in_doubt: bool,
 }
 
@@ -89,7 +90,7 @@ impl Drop for Session {
             let _ = thread.join();
         }
         if !self.is_in_doubt {
-            // If this fails, a collector fences the writer.
+            // If unregistering fails, a collector fences the writer later.
             let _ = unregister(&*self.repository.store, self.id);
         }
     }

@@ -30,7 +30,7 @@ pub fn into_inner<T>(mutex: Mutex<T>) -> T {
     mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Only for rate limits, and for polling a target that cannot notify.
+/// Sleeps until the deadline. Use it only for rate limits, and for polling a target that cannot notify.
 pub fn pause_until(deadline: Instant) {
     while let Some(rest) = deadline.checked_duration_since(Instant::now()) {
         thread::park_timeout(rest);
@@ -175,7 +175,7 @@ impl Progress {
         self.bytes.load(Relaxed)
     }
 
-    /// 0 while it is unknown.
+    /// The total amount of work; 0 while it is unknown.
     pub fn total_bytes(&self) -> u64 {
         self.total_bytes.load(Relaxed)
     }

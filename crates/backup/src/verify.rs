@@ -16,7 +16,7 @@ use crate::{Damage, Error, Manifest, Progress, Repository, Result};
 
 #[derive(Debug)]
 pub struct Verified {
-    /// Exactly those of the given backups that cannot be restored.
+    /// The verified backups that cannot be restored, and no others.
     pub damaged: Vec<Damage>,
     /// Notes for the operator, such as damage that affects no backup.
     pub notes: Vec<String>,

@@ -29,7 +29,7 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// The chunks that are missing or known to be damaged. A file that starts from this map must replace them.
+    /// The chunks that are missing or known to be damaged. A file that uses this parent must write them again.
     pub fn missing(&self) -> &[Range<u64>] {
         &self.missing
     }
@@ -39,7 +39,7 @@ impl Parent {
     }
 }
 
-/// A file of a [`Writer`].
+/// Identifies a file that was started in a [`Writer`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FileId(usize);
 
@@ -55,7 +55,7 @@ pub struct Writer {
 
 enum Stage {
     Writing,
-    /// The root of each file.
+    /// All data is durable. Holds the root node of each file's map.
     Finished(Vec<Blob>),
     Failed(Error),
 }
@@ -140,8 +140,8 @@ impl Writer {
         Ok(FileId(files.len() - 1))
     }
 
-    /// Replaces one whole chunk, in any order, but each at most once. Other threads hash, compress and upload it, so
-    /// this blocks only while they are behind, and an error may be that of an earlier chunk.
+    /// Replaces one whole chunk. Chunks may come in any order, but each at most once. Worker threads hash, compress and
+    /// upload it, so this blocks only while their queue is full, and an error may be that of an earlier chunk.
     pub fn put(&self, file: FileId, chunk: u64, data: Vec<u8>) -> Result<()> {
         let bytes = self.with_file(file, |file| file.bytes)?;
         let length = bytes.saturating_sub(chunk.saturating_mul(CHUNK)).min(CHUNK);
@@ -163,7 +163,7 @@ impl Writer {
         })
     }
 
-    /// What has been added to the repository so far.
+    /// The bytes that this backup has added to the repository so far.
     pub fn stored_bytes(&self) -> u64 {
         self.shared.packer.stored_bytes()
     }

@@ -24,7 +24,7 @@ pub struct Confinement {
     pub uid: u32,
     /// The child's PID outside its PID namespace.
     pub host_pid: u32,
-    /// Whether its grants name a runner.
+    /// Whether the child's grants name a runner, which makes it a VMM.
     pub is_runner: bool,
 }
 

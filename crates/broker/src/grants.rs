@@ -1,6 +1,7 @@
-//! What a jailed process may ask for. The agent writes the grants, and the jailer enforces them.
+//! The grants: the files and operations that a jailed process may request. The agent writes them, and the jailer
+//! enforces them.
 //!
-//! A jailer outlives its agent, so it may read what a later release wrote: add keys, and never rename one.
+//! A jailer outlives its agent, so it may read grants that a later release wrote: add keys, and never rename one.
 
 use std::ffi::OsStr;
 use std::io;
@@ -17,34 +18,34 @@ use crate::tcp::Ports;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Grants {
-    /// Set for a VMM.
+    /// The runner's identity and limits. Set only for a VMM.
     pub runner: Option<RunnerGrant>,
-    /// The VMs whose state files it may decrypt.
+    /// The VMs whose state files the process may decrypt.
     pub keys_of: Vec<VmId>,
-    /// Opened only together with their locks.
+    /// The VM's disks. They are opened only through the service that also locks them.
     pub disks: Vec<DiskGrant>,
     pub files: Vec<FileGrant>,
-    /// The Unix sockets to which it may connect.
+    /// The Unix sockets to which the process may connect.
     pub sockets: Vec<PathBuf>,
     pub nics: Vec<NicGrant>,
-    /// Whether it may have the jailer start `swtpm`.
+    /// Whether the process may have the jailer start `swtpm`.
     pub tpm: bool,
-    /// Where it may listen for an incoming migration.
+    /// The address and ports on which a VMM may listen for an incoming migration.
     pub listen: Option<Ports>,
-    /// The destination of its outgoing migration.
+    /// The destination to which a VMM may connect for an outgoing migration.
     pub peer: Option<SocketAddr>,
 }
 
-/// The runner that a VMM may be.
+/// The identity and limits under which a VMM may take its VM's claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunnerGrant {
     pub vm_id: VmId,
     pub node: NodeId,
     pub boot_id: BootId,
     pub claim: PathBuf,
-    /// The highest epoch under which it may take the claim.
+    /// The highest epoch under which the VMM may take the claim.
     pub epoch_max: u64,
-    /// The longest pause that it may promise in the claim. A successor waits for that long.
+    /// The longest `pause_ms` that the VMM may record in its pause promise. A successor waits for that long.
     pub pause_ms: u32,
     pub lease_page: PathBuf,
     /// The roots of the storages that passed the ownership probe.
@@ -79,14 +80,14 @@ pub struct NicGrant {
     pub bridge: String,
     /// An existing tap, in place of a bridge.
     pub tap: String,
-    /// The new tap's name is derived from it, and the firewall's rules match on that name.
+    /// The NIC's MAC address. The new tap's name is derived from it, and the firewall's rules match on that name.
     pub mac: Option<Mac>,
     pub vlan: u16,
     pub isolated: bool,
 }
 
 impl NicGrant {
-    /// The NIC must have its MAC address ([`NicSpec::named_at`]).
+    /// The grant for a NIC, whose MAC address must already be set ([`NicSpec::named_at`]).
     pub fn of(nic: &NicSpec) -> Self {
         let (bridge, tap) = (nic.bridge.clone(), nic.options.tap.clone());
         Self { bridge, tap, mac: nic.mac, vlan: nic.options.vlan, isolated: nic.options.isolated }
@@ -97,7 +98,7 @@ impl NicGrant {
 pub struct FileGrant {
     pub path: PathBuf,
     pub reach: Reach,
-    /// It may also create, write, link, rename and remove regular files and directories.
+    /// Whether the process may also create, write, link, rename and remove regular files and directories.
     pub writable: bool,
 }
 
@@ -105,7 +106,7 @@ pub struct FileGrant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reach {
     File,
-    /// The entries of the path's directory whose names begin with its name, and everything below them.
+    /// The entries in the path's directory whose names begin with the path's last component, and everything below them.
     Prefix,
     /// The directory and everything below it.
     Tree,

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::tcp::{self, Ports};
 use crate::{Grants, Serve, Service, call, is_jailed, refused};
 
-/// The NBD sockets of a VMM's points.
+/// The names of the NBD sockets on which a VMM serves point-in-time views of its disks, for backups and replication.
 const POINT_SOCKETS: [&str; 4] = ["api.nbd", "api.nb1", "api.nb2", "api.nb3"];
 /// A port number follows this prefix. Programs listen on these sockets for the guest's vsock connections.
 const VSOCK_PREFIX: &str = "vsock.sock_";
@@ -32,12 +32,13 @@ pub enum Request {
     ConnectTcp(SocketAddr),
 }
 
-/// Has the jailer write `exit.json`, of at most 8 KiB. With a descriptor, a VMM could fill the runtime directory.
+/// Has the jailer write `exit.json`, of at most 8 KiB. A VMM that got a descriptor instead could fill the runtime
+/// directory.
 pub fn record_exit(record: Vec<u8>) -> io::Result<()> {
     call::<_, Option<u64>>(Service::Host, &Request::RecordExit(record), &[]).map(drop)
 }
 
-/// Has the jailer bind the socket of a point, in place of a stale one. The listener does not block.
+/// Has the jailer bind one of the VMM's NBD sockets, replacing a stale one. The listener is non-blocking.
 pub fn listen(path: &Path) -> io::Result<UnixListener> {
     socket(&Request::Listen(path.into())).map(UnixListener::from)
 }

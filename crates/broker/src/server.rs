@@ -14,12 +14,13 @@ use serde::de::DeserializeOwned;
 use crate::wire::{self, WireError};
 use crate::{Grants, Service};
 
-/// Each channel costs the jailer a thread.
+/// The most channels of one child, because each costs the jailer a thread.
 pub(crate) const CHANNELS_MAX: usize = 256;
 
 /// The server half of a service. It is called on several threads.
 pub trait Serve: Send + Sync {
-    /// Encoded by position, like the reply: add variants only at the end, and change none.
+    /// The service's request. Requests and replies are encoded by position: add variants only at the end, and change
+    /// none.
     type Request: DeserializeOwned;
     type Reply: Serialize;
 
@@ -75,7 +76,7 @@ impl Server {
     }
 
     fn open_channel(self: &Arc<Self>) -> io::Result<UnixStream> {
-        // Each channel's thread holds one reference.
+        // Each channel's thread holds one reference to the server, so the reference count limits the channels.
         if Arc::strong_count(self) > CHANNELS_MAX {
             return Err(refused("more channels"));
         }

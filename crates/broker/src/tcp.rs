@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::{Request, socket};
 use crate::is_jailed;
 
-/// An address of this host, and the ports of which the first free one is used.
+/// A local address and a range of ports to listen on. The first free port is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
     pub ip: IpAddr,
@@ -20,7 +20,7 @@ pub struct Ports {
     pub last: u16,
 }
 
-/// The listener does not block.
+/// Listens for an incoming migration. The listener is non-blocking.
 pub fn listen(ports: Ports) -> io::Result<TcpListener> {
     let bound = if is_jailed() { socket(&Request::ListenTcp(ports)) } else { listen_here(ports) };
     bound.map(TcpListener::from)

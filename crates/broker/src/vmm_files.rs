@@ -18,9 +18,9 @@ pub fn vmm_files(
     boot_files: &[PathBuf],
 ) -> Vec<FileGrant> {
     let mut files = vec![
-        // State files, their lists of accepted disks, checkpoints, and the scratch files of points.
+        // State files, their lists of accepted disk versions, checkpoints, and the scratch files of backup points.
         FileGrant::write(storage.join("state").join(format!("{vm}.")), Reach::Prefix),
-        // The tracking files, which are beside the claim.
+        // The changed-block tracking files, which are next to the claim.
         FileGrant::write(storage.join("claims").join(format!("{vm}.disk-")), Reach::Prefix),
         FileGrant::write(storage.join("logs").join(vm.to_string()), Reach::Tree),
         FileGrant::read(home.join("lease"), Reach::File),
@@ -28,9 +28,10 @@ pub fn vmm_files(
     files.extend(boot_files.iter().map(|path| FileGrant::read(path, Reach::File)));
     files.extend(firmware::paths().map(|path| FileGrant::read(path, Reach::File)));
     for disk in disks {
-        // A file next to a device node would be in the host's memory. Decide by the path, because a stat could hang.
+        // A device gets no restore map, because a file next to a device node would be in the host's memory. Detect
+        // devices by their path, because a stat could hang.
         let is_device = disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm");
-        // The map of a disk that is being restored, and its next version.
+        // The map of a disk that is being restored, and the staged file that replaces that map.
         files.extend(["restoring", "new-map"].map(|extension| FileGrant {
             path: disk.path.with_added_extension(extension),
             reach: Reach::File,

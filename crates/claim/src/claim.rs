@@ -43,16 +43,17 @@ pub enum Purpose {
     Run,
 }
 
-/// The inputs of a runner's [`PausePromise`]. The default makes no promise.
+/// The inputs of a runner's [`PausePromise`]. With the default values, the runner makes no promise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Terms {
     pub pause_ms: u32,
-    /// On CLOCK_BOOTTIME; 0 without a lease.
+    /// The deadline of the runner's lease, on CLOCK_BOOTTIME; 0 without a lease.
     pub lease_deadline_ns: u64,
 }
 
 impl Terms {
-    /// Only a runner that its storage can shut out makes a promise.
+    /// The `pause_ms` to promise under this fencing method. Only a runner that the storage can shut out makes a
+    /// promise.
     fn pause_ms_under(self, fencing: FencingMethod) -> u32 {
         if fencing == FencingMethod::Locks { 0 } else { self.pause_ms }
     }
@@ -192,7 +193,7 @@ impl Claim {
         self.state.fencing
     }
 
-    /// The promise that was in the claim when it was acquired.
+    /// The previous holder's pause promise, as found in the claim when it was acquired.
     pub fn predecessor(&self) -> Option<PausePromise> {
         self.state.predecessor
     }
@@ -257,8 +258,8 @@ impl Claim {
     }
 }
 
-/// Declines an NFS delegation: if this host died holding one, a change of the file's owner would block until this
-/// host's NFS lease expired.
+/// Opens a claim file for reading, and declines an NFS delegation: if this host died holding one, a change of the
+/// file's owner would block until this host's NFS lease expired.
 pub(crate) fn open_for_reading(path: &Path) -> Result<File, ClaimError> {
     ofd::open(path, Open::read()).map_err(io_error("opening", path))
 }

@@ -33,7 +33,7 @@ pub fn directory(storage: &Path, vm: VmId) -> PathBuf {
     storage.join("logs").join(vm.to_string())
 }
 
-/// The current file of an epoch, and the rotated one.
+/// The paths of an epoch's current log file and of its rotated one.
 fn files(directory: &Path, epoch: u64, kind: ConsoleKind) -> [PathBuf; 2] {
     let console = match kind {
         ConsoleKind::Serial => "serial",
@@ -50,7 +50,7 @@ pub fn append(directory: &Path, epoch: u64, kind: ConsoleKind, output: &[u8]) ->
         Ok(_) => {}
         Err(_) => prepare(directory, epoch)?,
     }
-    // A console can show passwords.
+    // Only the owner may read the log, because a console can show passwords.
     fs::open(current, Open::write().append().create(0o600))?.write_all(output)
 }
 
@@ -77,7 +77,7 @@ fn epochs(directory: &Path) -> io::Result<BTreeSet<u64>> {
     or_absent(fs::read_dir(directory).map(|all| all.into_iter().filter_map(epoch_of).collect()))
 }
 
-/// The recent output under each epoch that has some, oldest first.
+/// The recent console output of each epoch that has any, oldest first.
 pub fn read(directory: &Path, kind: ConsoleKind) -> io::Result<Vec<(u64, Vec<u8>)>> {
     refresh_name(directory);
     let (mut parts, mut left) = (Vec::new(), READ_BYTES_MAX);

@@ -19,7 +19,7 @@ use crate::reservation::{self, HeldLun, LunError, ReservationKey};
 use crate::service::{Request, ask, ask_for_file, lock, wire};
 use crate::{ofd, retry};
 
-/// The numbers of the jailer's locks that have reserved a LUN for this process.
+/// The IDs of the disk locks with a LUN reservation that the jailer holds for this process.
 static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 
 /// A disk could not be locked.
@@ -64,7 +64,7 @@ pub struct DiskLock(Holder<HeldLock>);
 #[derive(Clone, Debug)]
 enum Holder<T> {
     Here(T),
-    /// The number of the jailer's lock.
+    /// The jailer holds the lock, under this ID.
     Jailer(u64),
 }
 
@@ -169,7 +169,7 @@ impl Drop for DiskLock {
 pub struct ReservedLun(Holder<HeldLun>);
 
 impl ReservedLun {
-    /// Whether a path has come up that may not be registered. Only reads sysfs.
+    /// Whether a new path to the LUN has come up, which may not be registered yet. Only reads sysfs.
     pub fn has_new_path(&self) -> bool {
         match &self.0 {
             Holder::Here(lun) => lun.has_new_path(),

@@ -104,7 +104,7 @@ pub fn accepted_path(state_file: &Path) -> PathBuf {
     name.into()
 }
 
-/// What a path names now, compared with the file that was opened through it.
+/// Whether a path still names the file that was opened through it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Naming {
     SameFile,
@@ -113,12 +113,13 @@ pub enum Naming {
 }
 
 impl Naming {
-    /// A block device always counts as the same: its data does not depend on its name.
+    /// Compares the file at `path` with the open `file`. A block device always counts as the same, because its data
+    /// does not depend on its name.
     pub fn of(path: &Path, file: &File) -> io::Result<Self> {
         let open = match stat_open(file, StatxFlags::empty()) {
             Ok(open) if !is_regular(&open) => return Ok(Self::SameFile),
             Ok(open) => Some(Stat::from(open)),
-            // The NFS server has deleted it.
+            // The NFS server has deleted the file.
             Err(Errno::STALE) => None,
             Err(error) => return Err(error.into()),
         };

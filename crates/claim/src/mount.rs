@@ -125,7 +125,7 @@ pub fn classify(mountinfo: &str, mount: u64, magic: u64) -> Result<StorageClass,
     }
     match fs_type {
         "ceph" => return check_ceph(&options).map(|()| StorageClass::CephFs),
-        // Its settings are in ceph.conf, and do not show in the mount table.
+        // The settings of ceph-fuse are in ceph.conf, and cannot be checked in the mount table.
         "fuse.ceph-fuse" => return Ok(StorageClass::CephFs),
         _ => {}
     }

@@ -31,8 +31,8 @@ pub(crate) enum Mode {
 /// delegation is returned or expires. A takeover from a dead host would hang instead of finding the file locked.
 /// Linux declines delegations for an open with `O_DIRECT` (`NFS4_SHARE_WANT_NO_DELEG`); the flag is cleared afterwards.
 ///
-/// On ceph-fuse the flag stays and needs no alignment. Its page cache can miss the writes of other hosts indefinitely,
-/// even after a new open or under a lock.
+/// On ceph-fuse, `O_DIRECT` stays set and needs no alignment: the page cache of ceph-fuse can miss the writes of other
+/// hosts indefinitely, even after a new open or under a lock.
 pub fn open(path: &Path, how: Open) -> io::Result<File> {
     open_undelegated(|extra| fs::open(path, how.flags(extra)))
 }

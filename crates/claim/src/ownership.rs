@@ -44,16 +44,17 @@ pub const OWNERS: Range<u32> = 0x7040_0000..0x7FFE_0000;
 pub(crate) const OWNER_CHANGED: &str =
     "the file's owner was changed, as another node does for a takeover";
 
-/// The claim of a holder that can be shut out, as another node reads it.
+/// Another node's view of a claim whose holder can be shut out by a change of owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ObservedClaim {
     pub epoch: Epoch,
     pub serial: u64,
-    /// None if the holder has not written the claim yet, and its predecessor promised nothing.
+    /// The pause promise in the claim. None if the holder has not written the claim yet, and its predecessor promised
+    /// nothing.
     pub promise: Option<PausePromise>,
 }
 
-/// Reads a claim from the server. None unless it exists, and its holder uses ownership.
+/// Reads a claim from the server. Returns `None` unless the claim exists and its holder uses fencing by ownership.
 pub fn observe_claim(claim: &Path) -> Result<Option<ObservedClaim>, ClaimError> {
     let file = match open_for_reading(claim) {
         Err(ClaimError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -61,7 +62,7 @@ pub fn observe_claim(claim: &Path) -> Result<Option<ObservedClaim>, ClaimError> 
         }
         opened => opened?,
     };
-    // This also makes the client discard what it has cached of a file that has changed.
+    // Testing the lock also makes the NFS client discard its cached data if the file has changed.
     if !is_locked_by_owner(&file).map_err(io_error("lock test", claim))? {
         return Ok(None);
     }
@@ -70,8 +71,8 @@ pub fn observe_claim(claim: &Path) -> Result<Option<ObservedClaim>, ClaimError> 
     Ok(Some(ObservedClaim { epoch, serial, promise: slot.promise }))
 }
 
-/// Makes a durable write, as a claim's holder does. A read would not detect a server whose disk has stalled, because
-/// the server still answers reads from its cache.
+/// Tests the storage with a durable write, like those of a claim's holder. A read would not detect a server whose disk
+/// has stalled, because the server still answers reads from its cache.
 pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
     let how = Open::write().create(0o600).flags(libc::O_NOFOLLOW);
     let file = ofd::open(&storage.join(".bellwether-watch"), how)?;
@@ -81,14 +82,14 @@ pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
 
 fn is_locked_by_owner(file: &File) -> io::Result<bool> {
     let owner = owner_of(file)?;
-    // Only a lock on the whole file covers byte 0.
+    // Byte 0 is locked only by a whole-file lock, so testing it rules out a holder that does not use ownership.
     Ok(OWNERS.contains(&owner)
         && ofd::is_locked(file, Mode::Byte(owner))?
         && !ofd::is_locked(file, Mode::Byte(0))?)
 }
 
-/// Whether a runner uses ownership: its claim and all its writable disks on NFS must be on these storages. None
-/// may be on CephFS, whose locks a change of owner does not free.
+/// Whether a runner can use fencing by ownership: its claim and all its writable disks on NFS must be on these
+/// storages. None of them may be on CephFS, whose locks a change of owner does not free.
 pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<bool> {
     if !is_on(storages, claim.parent().unwrap_or(claim))? {
         return Ok(false);
@@ -113,8 +114,8 @@ pub(crate) fn is_on(storages: &[PathBuf], path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Gives the writable disks on these storages, and then the claim, new owners. The claim comes last: if this is
-/// interrupted, the next node still finds it locked by its owner and starts again.
+/// Changes the owner of the writable disks on these storages, and then that of the claim. The claim comes last: if this
+/// is interrupted, the next node still finds the claim locked by its owner and starts again.
 pub fn shut_out(
     storages: &[PathBuf],
     claim: &Path,
@@ -141,7 +142,7 @@ pub fn shut_out(
 
 /// Opens an `O_PATH` descriptor, which does not open the file at the server.
 pub(crate) fn handle(path: &Path) -> io::Result<File> {
-    // Not with `OpenOptions`, which drops this flag on musl.
+    // `OpenOptions` cannot be used, because it drops `O_PATH` on musl.
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, rustix::fs::Mode::empty())?.into())
 }
 
@@ -170,7 +171,7 @@ pub(crate) fn owner_of(file: &File) -> io::Result<u32> {
     Ok(fresh_stat(file)?.stx_uid)
 }
 
-/// Whether a file that was opened as `owner` has another one now.
+/// Whether a file that was opened as `owner` now has a different owner.
 pub(crate) fn is_shut_out(file: &File, owner: Option<u32>) -> io::Result<bool> {
     owner.map_or(Ok(false), |owner| Ok(owner_of(file)? != owner))
 }

@@ -32,7 +32,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub const SLOT: usize = 512;
-/// Slots lie on different blocks of the storage.
+/// The offsets of the two slots, which lie in different blocks of the storage.
 pub const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 pub const FILE_LENGTH: usize = 4096 + SLOT;
 

@@ -38,12 +38,12 @@ fn lease_time(statistics: &str, point: &str) -> Option<Duration> {
     let mounts = statistics
         .split("device ")
         .filter(|mount| mount.lines().next().is_some_and(|line| line.contains(&here)));
-    let told = |mount: &str| {
+    let lease_seconds = |mount: &str| {
         let value = mount.split("lease_time=").nth(1)?;
         let digits = value.split(|it: char| !it.is_ascii_digit()).next()?;
         digits.parse().ok().filter(|seconds| *seconds > 0)
     };
-    mounts.filter_map(told).min().map(Duration::from_secs)
+    mounts.filter_map(lease_seconds).min().map(Duration::from_secs)
 }
 
 #[cfg(test)]

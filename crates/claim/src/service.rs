@@ -35,17 +35,18 @@ pub enum Request {
     ReleaseClaim,
     ServerLease { mount: u64 },
     OpenDisk { path: PathBuf, read_only: bool, flags: i32 },
-    // These come with the descriptor of a disk that `OpenDisk` returned.
+    // These two requests carry the descriptor of a disk that `OpenDisk` returned.
     LockDisk,
     IsShutOut,
-    // These name a lock that `LockDisk` returned.
+    // The following requests name a lock by the number that `LockDisk` returned.
     Unlock(u64),
     RaiseLock(u64),
     HasNewPath(u64),
     RegisterPaths(u64),
 }
 
-/// Sent without a tag: the caller knows which variant answers its request, and reads only the content.
+/// The jailer's reply. It is sent without a tag: the caller knows which variant answers its request, and reads only the
+/// content.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum Reply {
@@ -76,7 +77,7 @@ pub struct LockService {
     /// Declared before the claim, so that the disk locks are released first.
     disks: Disks,
     claim: Mutex<Option<HeldClaim>>,
-    /// Decided once, when the first file is opened.
+    /// Whether this runner uses fencing by ownership. Decided once, when the first file is opened.
     uses_ownership: OnceLock<bool>,
     /// The owner uid as which the claim was first held. This runner never uses another one.
     claim_owner: OnceLock<u32>,
@@ -223,7 +224,8 @@ impl LockService {
         Ok(*self.uses_ownership.get_or_init(|| applies))
     }
 
-    /// Only the holder of the claim may take a LUN from an earlier runner.
+    /// The key for LUN reservations, if the claim is held. Only the claim's holder may take a LUN from an earlier
+    /// runner.
     fn key(&self) -> Option<ReservationKey> {
         let record = lock(&self.claim).as_ref()?.state().record;
         Some(ReservationKey::new(record.vm_id, record.epoch))

@@ -5,7 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 
 const BLOCK_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const BLOCK_END: &str = "---- END SSH2 PUBLIC KEY ----";
-/// The options of sshd(8), without the prefix `no-`. sshd ignores a key with any other text before it.
+/// The `authorized_keys` options of sshd(8), without the prefix `no-`. sshd ignores a key with any other text before
+/// it.
 const OPTIONS: [&str; 17] = [
     "agent-forwarding",
     "cert-authority",
@@ -37,7 +38,8 @@ pub fn has_private_key(text: &str) -> bool {
     })
 }
 
-/// Each key as a line for `authorized_keys`, or the number of a line that is neither one key nor a comment.
+/// Returns each key as a line for `authorized_keys`. For a line that is neither one key nor a comment, returns its
+/// number as an error.
 pub fn parse(text: &str) -> Vec<Result<String, usize>> {
     let text =
         text.replace(INVISIBLE, "").replace(|it: char| it.is_whitespace() && it != '\n', " ");
@@ -56,7 +58,7 @@ pub fn parse(text: &str) -> Vec<Result<String, usize>> {
 
 /// Whether the text has only keys that work without being cleaned.
 pub(crate) fn is_clean(text: &str) -> bool {
-    // A comment may hold anything, and follows the first two words.
+    // Compare only the first two words, because the comment after them may hold anything.
     let is_unchanged = |key: &String, line: &str| {
         key.split_ascii_whitespace().take(2).eq(line.split_ascii_whitespace().take(2))
     };
@@ -65,7 +67,7 @@ pub(crate) fn is_clean(text: &str) -> bool {
     })
 }
 
-/// Keys are often copied out of a list in YAML, JSON or Markdown.
+/// Strips list markers and quotes, because keys are often copied out of a list in YAML, JSON or Markdown.
 fn without_list_syntax(line: &str) -> &str {
     let item = line.strip_prefix(['-', '*', '•']).unwrap_or(line).trim_start();
     let quoted = item.trim_end_matches(',').strip_prefix(QUOTES);
@@ -77,7 +79,8 @@ fn from_line(line: &str) -> Option<String> {
     let words = split_unquoted(line, ' ');
     let has_options = words.first().is_some_and(|first| are_options(first));
     let [kind, blob, ..] = words[usize::from(has_options)..] else { return None };
-    // `cat` puts two keys on one line if the first file lacks its line feed, and the second would be a comment.
+    // Refuse two keys on one line, as `cat` produces if the first file lacks its line feed: the second key would be
+    // read as a comment.
     let is_alone = line.split(' ').filter(|word| key_type(word).is_some()).count() == 1;
     (key_type(blob)? == kind && is_alone).then(|| words.join(" "))
 }
@@ -100,7 +103,8 @@ fn split_unquoted(text: &str, separator: char) -> Vec<&str> {
     parts.filter(|part| !part.is_empty()).collect()
 }
 
-/// Converts the inside of an RFC 4716 block. A header has a colon, and continues after a backslash.
+/// Converts the lines inside an RFC 4716 block to an OpenSSH key. A header line has a colon, and continues after a
+/// backslash.
 fn from_block<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
     let (mut body, mut continues) = (String::new(), false);
     for line in lines {

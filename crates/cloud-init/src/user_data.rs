@@ -8,7 +8,7 @@ use crate::ssh_keys;
 
 pub const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const CLOUD_CONFIG: &str = "#cloud-config";
-/// How the formats of cloud-init's user data begin (its `INCLUSION_TYPES_MAP`).
+/// The prefixes by which cloud-init recognises the formats of user data (its `INCLUSION_TYPES_MAP`).
 const HEADERS: [&str; 6] =
     [CLOUD_CONFIG, "#!", "#include", "#cloud-boothook", "#part-handler", "## template: jinja"];
 /// cloud-init looks for the header of a MIME archive in this many bytes.
@@ -61,7 +61,7 @@ fn first_damaged_key(text: &str) -> Option<usize> {
 }
 
 fn first_problem(text: &str) -> Option<(usize, String)> {
-    // Such a line is often valid YAML with another meaning.
+    // Check this separately, because a line with a no-break space is often valid YAML with another meaning.
     let has_no_break_space = |line: &str| {
         let line = line.trim_start_matches([' ', '-']);
         line.starts_with('\u{a0}')
@@ -95,7 +95,8 @@ fn first_problem(text: &str) -> Option<(usize, String)> {
     first.or_else(|| Some((first_stray_tab(text)?, "a tab stands in place of a space".into())))
 }
 
-/// YAML allows a tab between words, but cloud-init's PyYAML only in comments, and in quoted and block scalars.
+/// Finds the first line with a tab that cloud-init would refuse. YAML allows a tab between words, but cloud-init's
+/// PyYAML allows it only in comments, and in quoted and block scalars.
 fn first_stray_tab(text: &str) -> Option<usize> {
     let mut literal_lines = BTreeSet::new();
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
@@ -126,9 +127,9 @@ mod tests {
             ("- a\n", 2),
             ("a: 1\n---\nb: 2\n", 3),
         ] {
-            let said = warning(format!("#cloud-config\n{body}").as_bytes()).unwrap_or_default();
-            assert!(said.contains(&format!("line {line}:")), "{body}: {said}");
-            assert!(!said.contains("SECRET"), "{said}");
+            let reported = warning(format!("#cloud-config\n{body}").as_bytes()).unwrap_or_default();
+            assert!(reported.contains(&format!("line {line}:")), "{body}: {reported}");
+            assert!(!reported.contains("SECRET"), "{reported}");
         }
     }
 

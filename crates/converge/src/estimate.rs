@@ -9,9 +9,9 @@ use crate::{Convergence, LastRounds, Limits, Round, RoundDecision, predicted_dow
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirtyRate {
     pub bytes_per_s: u64,
-    /// The memory that it rewrote repeatedly; none if it kept dirtying new pages.
+    /// The size of the memory that the guest rewrote repeatedly; `None` if it kept dirtying new pages.
     pub working_set_bytes: Option<u64>,
-    /// The memory that it has touched, if its VMM reports that. The first round copies no more than this.
+    /// The memory that the guest has touched, if its VMM reports that. The first round copies no more than this.
     pub in_use_bytes: Option<u64>,
 }
 

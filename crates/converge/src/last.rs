@@ -13,7 +13,7 @@ use crate::PROGRESS_RATIO;
 pub(crate) const ROUNDS_MAX: u32 = 24;
 /// How many consecutive rounds may fail to improve noticeably on the smallest dirty size so far.
 const MISSED_MAX: u32 = 2;
-/// Writing this little takes less time than the overhead of a round.
+/// Dirty memory of at most this size needs no further round: writing it takes less time than a round's overhead.
 const NEGLIGIBLE_BYTES: u64 = 96 << 10;
 
 /// Decides after each round whether to run another one.

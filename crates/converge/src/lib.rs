@@ -31,7 +31,7 @@ pub struct Limits {
     pub downtime: Duration,
     /// The most rounds after round 0.
     pub rounds_max: u32,
-    /// Later rounds may append this multiple of the memory size, but at least `append_bytes_min`.
+    /// The rounds after round 0 may write this multiple of the memory size in total, but at least `append_bytes_min`.
     pub append_factor: u64,
     pub append_bytes_min: u64,
     /// The time limit for all rounds. It is raised to `time_factor` times the duration of round 0 if that is longer.
@@ -59,7 +59,7 @@ impl Limits {
         }
     }
 
-    /// The same limits for a guest that may be throttled, which takes extra rounds without progress.
+    /// The same limits, adjusted for a guest that may be throttled, which takes extra rounds without progress.
     pub const fn slowing(self) -> Self {
         Self {
             brake_max: 90,
@@ -75,11 +75,12 @@ impl Limits {
 pub struct Round {
     /// The bytes written.
     pub bytes: u64,
-    /// Its duration, including waits for a rate limit and for the destination. `residue` was dirtied in this time.
+    /// The round's duration, including waits for a rate limit and for the destination. `residue` was dirtied in this
+    /// time.
     pub took: Duration,
-    /// The average time that each thread was busy with it.
+    /// The average time that each thread was busy with the round.
     pub busy: Duration,
-    /// The bytes that were dirty at its end.
+    /// The bytes that were dirty at the end of the round.
     pub residue: u64,
     /// How long the data took to become durable.
     pub sync: Duration,
@@ -118,7 +119,7 @@ pub struct Convergence {
 
 /// The fixed part of the downtime: stopping the vCPUs and disks, and saving the device state.
 const STOP_COST: Duration = Duration::from_millis(5);
-/// A seal syncs the data and then the header.
+/// The syncs that sealing a state file takes: one for the data, and then one for the header.
 const SYNCS: u32 = 2;
 /// A round makes no progress if it leaves at least this fraction of the previous round's dirty memory.
 const PROGRESS_RATIO: f64 = 0.9;
@@ -127,8 +128,7 @@ const PROGRESS_RATIO: f64 = 0.9;
 const WORTHWHILE_RATIO: f64 = 0.7;
 /// Dirty memory that can be written in this time is small enough; the final rounds shrink it further.
 const SMALL_WRITE_TIME: Duration = Duration::from_millis(16);
-/// A destination that keeps up lags by the data written in this time, which it needs to learn of new pieces, read
-/// them and acknowledge them.
+/// The lag of a destination that keeps up: the time that it needs to learn of new data, read it and acknowledge it.
 const WINDOW: Duration = Duration::from_millis(60);
 /// Dirty memory that can be written in this time is negligible.
 const NEGLIGIBLE_WRITE_TIME: Duration = Duration::from_micros(500);
@@ -137,13 +137,14 @@ const THROTTLE_STEP_PERCENT: u8 = 25;
 /// The consecutive rounds without progress after which the pre-copy gives up. A few can be noise, and giving up too
 /// early costs the guest a long downtime.
 const STALLED_MAX: u32 = 4;
-/// Rounds smaller than this say more about latency than about bandwidth.
+/// Smaller rounds are no sample of the bandwidth, because latency dominates their duration.
 const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
 
 /// How many bytes the source may be ahead in round 0, if the destination has `read` this many in `elapsed`. The
 /// window grows with the destination's mean speed, so that a fast one has enough to read.
 pub fn window_in_round_zero(read: u64, elapsed: Duration) -> u64 {
-    /// Enough for two of the leader's prefetch commands: one is read while the next is written.
+    /// The smallest window. It is enough for two of the leader's prefetch commands: the data of one is read while that
+    /// of the next is written.
     const BYTES_MIN: u64 = 64 << 20;
     let lead = 3 * WINDOW;
     BYTES_MIN.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
@@ -169,7 +170,8 @@ impl Convergence {
         }
     }
 
-    /// Round 0 is the initial copy of the memory, so it counts towards neither the round limit nor the byte limit.
+    /// Decides what follows round 0. That is the initial copy of the memory, so it counts towards neither the round
+    /// limit nor the byte limit.
     pub fn after_round_zero(&mut self, round: &Round) -> RoundDecision {
         let Limits { time_max, time_factor, .. } = &mut self.limits;
         *time_max = round.took.saturating_mul(*time_factor).max(*time_max);
@@ -244,7 +246,7 @@ impl Convergence {
         self.writing(residue) > NEGLIGIBLE_WRITE_TIME && left < residue as f64 * WORTHWHILE_RATIO
     }
 
-    /// How many bytes the destination may be behind at the end of a round. It must read all of round 0.
+    /// How many bytes the destination may lag behind at the end of a round. It must still read all of round 0.
     pub fn window(&self) -> u64 {
         (self.bandwidth * WINDOW.as_secs_f64()) as u64
     }

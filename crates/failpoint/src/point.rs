@@ -1,4 +1,4 @@
-//! What happens when a process reaches a point. Debug builds only.
+//! Performs a point's action when a process reaches it. Debug builds only.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,8 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
     }
 }
 
-/// A process can be held first, and then be killed or made to fail when it is released.
+/// Performs the actions that the files in `dir` request. A process can be held first, and then be killed or made to
+/// fail when it is released.
 fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), String> {
     if fs::stat(file(dir, name, "hold")).is_ok() {
         hold_here(dir, name, ("hold", Until::Gone), cancel);
@@ -119,7 +120,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// `end` is the suffix of the file that releases the process, and whether it must appear or disappear.
+/// Holds the process at a point. `end` is the suffix of the file that releases it, and whether that file must appear or
+/// disappear.
 fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
     let (kind, until) = end;
     let waited = announce(dir, name)

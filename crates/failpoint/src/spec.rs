@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What happens at a point.
+/// The action that a point performs when it is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Kill,
@@ -55,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Spec, String> {
     }
 }
 
-/// Empty entries are allowed, so that lists can be concatenated.
+/// Parses a list of points. Empty entries are allowed, so that lists can be concatenated.
 fn parse_list(text: &str) -> Result<Vec<Point>, String> {
     text.split(';').map(str::trim).filter(|entry| !entry.is_empty()).map(parse_point).collect()
 }
@@ -72,7 +72,7 @@ fn parse_point(entry: &str) -> Result<Point, String> {
     Ok(Point { name: name.to_owned(), action, only, hits: AtomicU64::new(0) })
 }
 
-/// Only digits after the last `@` are a count: a text or a path may hold an `@`.
+/// Splits off a trailing `@N`. Only digits after the last `@` are a count, because a text or a path may contain an `@`.
 fn parse_count(text: &str) -> Result<(&str, Option<u64>), String> {
     let Some((action, count)) = text.rsplit_once('@') else {
         return Ok((text, None));

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 /// The interval between checks without an event. Some file systems report no events, and it also bounds how long a
 /// cancelled wait lasts.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A jailed process cannot watch a directory.
+/// The interval between checks in a jailed process, which cannot watch a directory for events.
 const JAILED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A flag that cancels a wait.
@@ -49,7 +49,7 @@ impl Cancel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
     Exists,
-    /// Only a held process waits for this, and release builds never hold.
+    /// The file must disappear. Only a held process waits for this, and release builds never hold.
     #[cfg_attr(not(debug_assertions), allow(dead_code))]
     Gone,
 }

@@ -11,9 +11,10 @@ use crate::facts::clean;
 use crate::pipe::Pipe;
 use crate::wire::{ANSWER_MAX, AgentError, Wire};
 
-/// A healthy agent answers within milliseconds.
+/// The synchronisation timeout of an urgent request. A healthy agent answers within milliseconds.
 const URGENT_SYNC_MAX: Duration = Duration::from_secs(1);
-/// Long, because nobody waits for the poller, and a slow guest must not count as unresponsive.
+/// The synchronisation timeout of a background request. It is long, because nobody waits for the poller, and a slow
+/// guest must not count as unresponsive.
 const BACKGROUND_SYNC_MAX: Duration = Duration::from_secs(10);
 /// How long to wait for a refusal. The agent answers a refused shutdown at once, and an accepted one not at all.
 const REFUSAL_MAX: Duration = Duration::from_millis(300);
@@ -81,7 +82,8 @@ impl GuestAgent {
         }
     }
 
-    /// Executes a freeze or a thaw, ahead of background requests and with their timeout for the synchronisation.
+    /// Executes a freeze or a thaw. It goes ahead of background requests, but uses their longer synchronisation
+    /// timeout.
     pub async fn call_with_hooks(
         &self,
         command: &'static str,
@@ -96,7 +98,7 @@ impl GuestAgent {
         reply
     }
 
-    /// The outer error means that the command was not sent.
+    /// Executes a command ahead of background requests. The outer error means that the command was not sent.
     async fn call_urgently(
         &self,
         command: &'static str,
@@ -110,7 +112,8 @@ impl GuestAgent {
         Ok(wire.execute(command, arguments, longest).await)
     }
 
-    /// A synchronisation serves as the ping, because the agent writes each `guest-ping` to the guest's log.
+    /// Pings the agent with a synchronisation instead of `guest-ping`, which the agent would write to the guest's log
+    /// each time.
     pub async fn ping(&self) -> Result<(), AgentError> {
         self.in_background(async |_| Ok(())).await
     }

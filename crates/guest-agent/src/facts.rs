@@ -9,7 +9,7 @@ use crate::values::Values;
 
 const TEXT_BYTES_MAX: usize = 255;
 const ADDRESSES_MAX: usize = 32;
-/// The commands on which a service depends.
+/// The agent commands that the integration services depend on.
 const COMMANDS_USED: [&str; 12] = [
     "guest-file-close",
     "guest-file-open",
@@ -31,7 +31,7 @@ pub struct Facts {
     pub os: String,
     pub kernel: String,
     pub hostname: String,
-    /// Without loopback and link-local addresses, IPv4 first.
+    /// The guest's addresses, IPv4 first, without loopback and link-local ones.
     pub addresses: Vec<IpAddr>,
     pub values: Values,
     /// The commands that we use and that the guest's settings have disabled.

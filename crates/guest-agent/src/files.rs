@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::client::GuestAgent;
 use crate::wire::{AgentError, FILE_OPEN};
 
-/// Small enough to fit into the pipe after Base64 encoding.
+/// The size of one read or write. It is small enough to fit into the pipe after Base64 encoding.
 const CHUNK_BYTES: usize = 32 * 1024;
 
 impl GuestAgent {
@@ -33,7 +33,7 @@ impl GuestAgent {
             false => self.open_file(path, "w").await?,
         };
         let written = self.write_chunks(handle, contents).await;
-        // The agent buffers, so a full file system may show only here.
+        // The agent buffers writes, so a full file system may be reported only when the file is closed.
         let closed = self.close_file().await;
         written.and(closed)
     }

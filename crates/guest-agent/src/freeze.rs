@@ -6,7 +6,7 @@
 //! restored memory --> Unknown -- the agent is asked, and thaws if it is frozen ----------------^
 //! ```
 //!
-//! Nothing of this is saved with the VM: a VMM that resumes a guest always asks.
+//! This state is not saved with the VM: a VMM that resumes a guest always asks the agent whether the guest is frozen.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::wire::AgentError;
 
 /// The timeout for running the guest's hooks and flushing its file systems.
 const FREEZE_MAX: Duration = Duration::from_secs(60);
-/// The agent replies only after the guest's thaw hooks.
+/// The timeout for a thaw. The agent replies only after the guest's thaw hooks have run.
 const THAW_MAX: Duration = Duration::from_secs(10);
 /// The Volume Shadow Copy Service releases writes by itself after this time.
 const VSS_HOLD_MAX: Duration = Duration::from_secs(10);
-/// That time starts before the agent replies, so only this much of it is guaranteed.
+/// The part of `VSS_HOLD_MAX` that is guaranteed, because that time starts before the agent replies.
 const VSS_HOLD_CERTAIN: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
@@ -56,15 +56,15 @@ impl Freeze {
 /// A frozen guest. Dropping this thaws it in the background.
 pub struct Frozen<'a> {
     services: &'a GuestServices,
-    /// Whether its applications were notified, by a hook or by Windows' Volume Shadow Copy Service.
+    /// Whether the guest's applications were notified, by a hook or by Windows' Volume Shadow Copy Service.
     pub has_hooks: bool,
     /// On Windows, when the agent reported the freeze.
     vss_since: Option<Instant>,
 }
 
 impl Frozen<'_> {
-    /// An error means that the freeze may not have lasted. An agent that is merely silent has left the guest frozen,
-    /// except on Windows, where a freeze ends after some seconds or with the agent.
+    /// Thaws the guest. An error means that the freeze may have ended early. If the agent is merely silent, the guest
+    /// was still frozen, except on Windows, where a freeze ends after some seconds or when the agent exits.
     pub async fn thaw(self) -> Result<(), AgentError> {
         let since = Instant::now();
         let thawed = self.services.agent.call_with_hooks("guest-fsfreeze-thaw", THAW_MAX).await;
@@ -113,7 +113,7 @@ impl GuestServices {
     }
 
     async fn is_windows(&self) -> Result<bool, AgentError> {
-        // Right after a start or a migration, the poller has not asked yet.
+        // Right after a start or a migration, the poller has not queried the operating system yet.
         if self.state().facts.os.is_empty() {
             match self.agent.call("guest-get-osinfo", || json!({})).await {
                 Ok(reply) => self.state().facts.set_os(&reply),
@@ -135,7 +135,7 @@ impl GuestServices {
         Ok(false)
     }
 
-    /// Never returns.
+    /// Thaws the guest whenever a thaw is pending, and retries until it succeeds. Never returns.
     pub(crate) async fn keep_thawed(&self, vm: &impl Vm) {
         loop {
             if matches!(self.state().freeze, Freeze::Thawed | Freeze::InUse) {

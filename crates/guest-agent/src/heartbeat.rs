@@ -6,15 +6,15 @@
 //!                                                      ^------------------ an answer -------------+
 //! ```
 //!
-//! Silence counts only while the guest runs and the port is open. A guest whose kernel could still close the port
-//! does not hang: its agent was stopped, or it is shutting down. Nor does it count while the agent works on our own
-//! freeze or thaw. Nothing here is saved with the VM.
+//! Silence counts only while the guest runs and the port is open. A guest whose kernel has closed the port is not hung:
+//! its agent was stopped, or it is shutting down. Silence also does not count while the agent works on a freeze or thaw
+//! that we requested. This state is not saved with the VM.
 
 use std::time::Duration;
 
-/// More than three pings.
+/// The silence after which the heartbeat counts as lost. It spans more than three pings.
 const LOST_AFTER: Duration = Duration::from_secs(10);
-/// With a shorter timeout, one lost ping would terminate a healthy guest.
+/// The lower limit of the restart timeout. With a shorter one, one lost ping would terminate a healthy guest.
 const RESTART_AFTER_MIN: Duration = Duration::from_secs(15);
 /// A guest that still answers this long after a shutdown request has ignored it.
 const SHUTDOWN_IGNORED_AFTER: Duration = Duration::from_secs(600);
@@ -26,12 +26,12 @@ pub enum Health {
     /// No agent has answered.
     None,
     Ok,
-    /// It answered before, and no longer does.
+    /// The agent answered before, and no longer does.
     Lost,
 }
 
 impl Health {
-    /// Its name in the API.
+    /// The state's name in the API.
     pub fn word(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -62,7 +62,7 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// The guest was restored with an agent on its port.
+    /// Starts monitoring a guest that was restored with an agent on its port.
     pub fn arm(&mut self, now: Sample) {
         (self.is_armed, self.last) = (true, now);
     }
@@ -71,7 +71,7 @@ impl Heartbeat {
         self.shutting_down = Some(Duration::ZERO);
     }
 
-    /// `ran` is for how long the guest has run since the last sample.
+    /// Records a new sample. `ran` is how long the guest has run since the last one.
     pub fn observe(&mut self, now: Sample, ran: Duration) {
         let has_answered = now.answers != self.last.answers;
         self.is_armed |= has_answered;

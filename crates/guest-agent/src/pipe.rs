@@ -18,7 +18,7 @@ struct Inside {
 
 #[derive(Clone, Copy, Default)]
 struct Port {
-    /// A process in the guest has it open.
+    /// Whether a process in the guest has the port open.
     is_open: bool,
     openings: u64,
 }
@@ -29,7 +29,7 @@ pub struct Pipe {
     /// Wakes the device when there is data to send, or buffer space is free again.
     wake_device: Box<dyn Fn() + Send + Sync>,
     /// Wakes the reader.
-    news: Notify,
+    data_arrived: Notify,
 }
 
 /// A line exceeded the length limit.
@@ -42,7 +42,7 @@ impl Pipe {
             inside: Mutex::default(),
             port: watch::Sender::new(Port::default()),
             wake_device: Box::new(wake_device),
-            news: Notify::new(),
+            data_arrived: Notify::new(),
         }
     }
 
@@ -61,7 +61,7 @@ impl Pipe {
         let _is_open = self.port.subscribe().wait_for(|port| port.is_open).await.is_ok();
     }
 
-    /// Sends to the guest; false if it has not read what was sent before.
+    /// Queues bytes for the guest. Returns false if they do not fit, because the guest has not read earlier data.
     pub fn send(&self, bytes: &[u8]) -> bool {
         let mut inside = self.lock();
         let has_room = inside.to_guest.len() + bytes.len() <= BYTES_MAX;
@@ -82,12 +82,12 @@ impl Pipe {
     /// The next line from the guest, without its line terminator.
     pub(crate) async fn line(&self, bytes_max: usize) -> Result<Vec<u8>, TooLong> {
         loop {
-            let news = self.news.notified();
+            let data_arrived = self.data_arrived.notified();
             if let Some(line) = self.take_line(bytes_max) {
                 (self.wake_device)();
                 return line;
             }
-            news.await;
+            data_arrived.await;
         }
     }
 
@@ -108,7 +108,7 @@ impl Pipe {
     }
 }
 
-/// The device's side.
+/// The methods that the virtio device calls.
 impl Pipe {
     pub fn set_open(&self, is_open: bool) {
         self.port.send_if_modified(|port| {
@@ -126,7 +126,7 @@ impl Pipe {
     /// Buffers data from the guest. The device has checked the free space before.
     pub fn receive(&self, bytes: &[u8]) {
         self.lock().from_guest.extend(bytes);
-        self.news.notify_one();
+        self.data_arrived.notify_one();
     }
 
     pub fn has_output(&self) -> bool {

@@ -29,7 +29,7 @@ struct Session {
     openings: u64,
     begun: Instant,
     refresh_at: Instant,
-    /// The host's values as they were last sent, and whether the agent has stored them.
+    /// The host's key-value pairs as they were last sent, and whether the agent has stored them.
     sent: Option<(String, bool)>,
 }
 
@@ -50,7 +50,7 @@ impl<'a, V: Vm> Poller<'a, V> {
         Self { services, vm, session: Session::new(0) }
     }
 
-    /// Never returns.
+    /// Polls the agent. Never returns.
     pub async fn run(mut self) {
         loop {
             self.services.pipe.opened().await;
@@ -112,7 +112,8 @@ impl<'a, V: Vm> Poller<'a, V> {
         Ok(())
     }
 
-    /// New values are written at once. Those that the agent did not store are tried again at each refresh.
+    /// Writes the host's key-value pairs to the guest. New values are written at once, and a failed write is retried at
+    /// each refresh.
     async fn write_values(&mut self, is_refresh: bool) -> Result<(), AgentError> {
         let Some(text) = self.services.state().host_file.clone() else { return Ok(()) };
         if let Some((sent, is_stored)) = &self.session.sent
@@ -138,7 +139,7 @@ impl<'a, V: Vm> Poller<'a, V> {
     }
 
     async fn read_values(&self) -> Result<(), AgentError> {
-        // One more byte shows whether the file is too long.
+        // Read one byte more than the limit, to detect a file that is too long.
         let file = match self.services.agent.read_file(GUEST_FILE, GUEST_FILE_BYTES_MAX + 1).await {
             // There is no such file, or the command is blocked.
             Err(AgentError::Refused(_)) => Some(Vec::new()),
@@ -151,7 +152,7 @@ impl<'a, V: Vm> Poller<'a, V> {
     }
 }
 
-/// A command that is blocked, slow or badly answered must not keep the others from being sent.
+/// Turns the error of a blocked, slow or badly answered command into `None`, so that the other commands are still sent.
 fn tolerate<T>(outcome: Result<T, AgentError>) -> Result<Option<T>, AgentError> {
     match outcome {
         Ok(value) => Ok(Some(value)),

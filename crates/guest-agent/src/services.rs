@@ -17,12 +17,12 @@ use crate::wire::AgentError;
 
 /// Time is counted in steps that are capped at this length, so a stall of the host does not count as silence.
 const STEP: Duration = Duration::from_secs(1);
-/// The guest's clock is set after a restore that took longer.
+/// The guest's clock is set if a restore resumes it after a longer gap than this.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(1);
-/// The guest's clock is also set after a longer pause. Its clock keeps running during a pause, but its time daemon does
-/// not.
+/// The guest's clock is also set after a pause longer than this. Its clock keeps running during a pause, but its time
+/// daemon does not.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How often `guest-set-time` is sent to an agent that does not reply to it.
+/// How many times `guest-set-time` is sent to an agent that does not reply to it.
 const CLOCK_ATTEMPTS: u8 = 3;
 
 /// The interface to the VM that the services need.
@@ -54,9 +54,10 @@ pub struct Report {
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// `None` until the settings are known, so that a migration does not empty the file.
+    /// The contents of the host's key-value file. `None` until the settings are known, so that a migration does not
+    /// empty the file.
     pub host_file: Option<String>,
-    /// Not zero while the guest's clock is to be set.
+    /// The remaining attempts to set the guest's clock; 0 if it need not be set.
     pub clock_attempts: u8,
     pub facts: Facts,
     pub freeze: Freeze,

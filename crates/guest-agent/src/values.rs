@@ -6,9 +6,9 @@ use bellwether_types::text::excerpt;
 
 use crate::facts::clean;
 
-/// The host's values, in the guest.
+/// The file in the guest to which the host's values are written.
 pub const HOST_FILE: &str = "/run/bellwether-host.kv";
-/// The guest's values.
+/// The file in the guest from which the guest's values are read.
 pub const GUEST_FILE: &str = "/run/bellwether-guest.kv";
 /// How much of [`GUEST_FILE`] is read.
 pub(crate) const GUEST_FILE_BYTES_MAX: usize = 16 * 1024;

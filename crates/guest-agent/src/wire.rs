@@ -14,11 +14,11 @@ use crate::pipe::{Pipe, TooLong};
 
 pub const ANSWER_MAX: Duration = Duration::from_secs(3);
 pub const FILE_OPEN: &str = "guest-file-open";
-/// Enough for the list of an agent's commands, or for about 150 network interfaces.
+/// The longest reply. It is enough for the list of an agent's commands, or for about 150 network interfaces.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 /// How much stale output one synchronisation skips. It limits the CPU time that a flood can take.
 const STALE_BYTES_MAX: usize = 256 * 1024;
-/// A shorter line counts as this many bytes against that limit.
+/// A shorter line counts as this many bytes against `STALE_BYTES_MAX`.
 const STALE_LINE_BYTES_MIN: usize = 128;
 const REFUSAL_BYTES_MAX: usize = 200;
 /// Resets the agent's parser, and precedes its reply to a synchronisation.
@@ -38,7 +38,7 @@ pub enum AgentError {
     Refused(String),
     #[error("Windows holds writes for at most 10 s, so the freeze may have ended too early")]
     Lapsed,
-    /// Only background requests end this way.
+    /// An urgent request has interrupted this one. Only background requests end this way.
     #[error("a more urgent request to the guest agent took its place")]
     Interrupted,
 }
@@ -109,7 +109,7 @@ impl Wire {
         .await
     }
 
-    /// Treats this as the reply to the unanswered command, if there is one.
+    /// Treats `reply` as the reply to the unanswered command, if there is one.
     fn note(&mut self, reply: &Result<Value, AgentError>) {
         if let (Some((FILE_OPEN, _)), Ok(handle)) = (self.unanswered.take(), reply) {
             self.open_file = handle.as_i64();

@@ -124,7 +124,7 @@ impl Foreign {
     }
 }
 
-/// Completes a sentence that starts with "it".
+/// Describes the file, in words that complete a sentence starting with "it".
 impl fmt::Display for Foreign {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -151,7 +151,7 @@ fn first_member_is_ovf(header: &[u8]) -> bool {
     name.map(u8::to_ascii_lowercase).collect::<Vec<_>>().ends_with(b".ovf")
 }
 
-/// The name of the image format that a disk begins like, for the check before a guest boots.
+/// The name of the image format whose signature a disk begins with, if any. Checked before a guest boots.
 ///
 /// Archives and compressed data do not count here: a guest may write those to a raw disk of its own.
 pub fn other_format(start: &[u8]) -> Option<&'static str> {

@@ -24,8 +24,8 @@ use crate::{Foreign, LAYOUT_BYTES, Qcow2, Stretch, described_bytes};
 const PIECE_BYTES: u64 = 1 << 20;
 /// A block of zeroes, with the size of the smallest hole. Such blocks are not written.
 static BLOCK: [u8; 64 << 10] = [0; 64 << 10];
-/// The most data that is written between two syncs. This keeps the reported progress true, and the host's page cache
-/// from filling with data that nobody reads.
+/// The most data that is written between two syncs. This keeps the reported progress accurate, and keeps the host's
+/// page cache from filling with data that nobody reads.
 const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
 /// Why an import failed. It leaves no file behind.
@@ -158,7 +158,7 @@ pub struct Import<'a> {
     pub source: &'a Source,
     /// The absolute path of the new raw disk, which must not exist yet.
     pub target: &'a Path,
-    /// Its size; at least that of the image.
+    /// The size of the new disk; at least that of the image.
     pub bytes: u64,
 }
 

@@ -40,7 +40,7 @@ pub fn is_cd(file: &File) -> bool {
 
 fn sectors_of_mbr(start: &[u8]) -> Option<u64> {
     let entries = start.get(MBR_ENTRIES)?.chunks(16);
-    // The boot sector of a file system has the same signature, but code or text in place of the boot flags.
+    // A file system's boot sector has the same signature as an MBR, but code or text in place of the boot flags.
     let is_table = start[MBR_ENTRIES.end..].starts_with(&[0x55, 0xaa])
         && entries.clone().all(|entry| matches!(entry[0], 0 | 0x80));
     let used = entries.filter(|entry| is_table && !matches!(entry[4], 0 | MBR_TYPE_GPT));
@@ -49,7 +49,7 @@ fn sectors_of_mbr(start: &[u8]) -> Option<u64> {
 
 fn last_sector_of_gpt(start: &[u8]) -> Option<u64> {
     let header = start.get(GPT_HEADER..).filter(|header| header.starts_with(b"EFI PART"))?;
-    // Without the protective entry, the header is a remnant of an earlier table.
+    // Without the protective MBR entry, the GPT header is a remnant of an earlier partition table.
     start[MBR_ENTRIES].chunks(16).find(|entry| entry[4] == MBR_TYPE_GPT)?;
     let table = usize::try_from(number(header, 72, 8)?.checked_mul(SECTOR_BYTES)?).ok()?;
     let (count, entry_bytes) = (number(header, 80, 4)?, number(header, 84, 4)?.max(128));
@@ -65,7 +65,7 @@ fn bytes_of_iso(start: &[u8]) -> Option<u64> {
 fn bytes_of_ext(start: &[u8]) -> Option<u64> {
     let field = |at: usize, len| number(start, EXT_SUPERBLOCK + at, len);
     let (log_block_kib, first_block) = (field(24, 4)?, field(20, 4)?);
-    // The signature has only two bytes, so other fields must fit too.
+    // The ext superblock's signature has only two bytes, so check that other fields are plausible too.
     if field(56, 2)? != 0xef53 || log_block_kib > 6 || first_block > 1 {
         return None;
     }

@@ -34,14 +34,14 @@ pub struct Qcow2 {
     unpacked: Mutex<Unpacked>,
 }
 
-/// Where the image stores a byte of the disk.
+/// The location in the image of one byte of the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Found {
-    /// Zeroes up to this byte of the disk, and perhaps further.
+    /// The disk is zero up to the offset `end`, and perhaps further.
     Zeroes { end: u64 },
-    /// The cluster is at this byte of the file.
+    /// The cluster is stored uncompressed at the file offset `place`.
     Plain { place: u64 },
-    /// The cluster is in these bytes, compressed.
+    /// The cluster is stored compressed, in `len` bytes at the file offset `place`.
     Packed { place: u64, len: usize },
 }
 
@@ -142,7 +142,7 @@ impl Qcow2 {
         }
     }
 
-    /// Reads from one cluster, from its byte `within` on.
+    /// Reads from one cluster, starting at the offset `within` in that cluster.
     fn read_found(&self, found: Found, into: &mut [u8], within: u64) -> io::Result<()> {
         match found {
             Found::Zeroes { .. } => into.fill(0),

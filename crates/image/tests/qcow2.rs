@@ -133,7 +133,7 @@ fn an_invalid_header_is_refused() {
     assert!(open(&image).is_ok());
 }
 
-/// As an interrupted download leaves it.
+/// An interrupted download leaves such an image.
 #[test]
 fn a_truncated_image_is_an_error_and_not_read_as_zeroes() {
     let directory = tempdir().unwrap();

@@ -53,7 +53,7 @@ impl Image {
         Ok(Self { file, name, directory: path.parent().map(Path::to_owned) })
     }
 
-    /// An image that is not in any directory.
+    /// Wraps an open file that has no directory, such as a download.
     pub const fn unnamed(file: File, name: String) -> Self {
         Self { file, name, directory: None }
     }
@@ -80,7 +80,8 @@ impl Image {
         Source::raw(raw).map_err(|error| self.invalid(format!("is not a disk image: {error}")))
     }
 
-    /// Whether it needs no conversion. A raw disk that ends before its partitions or its file system is refused.
+    /// Whether the image is raw, and so needs no conversion. A raw disk that ends before the end of its partitions or
+    /// its file system is refused.
     pub fn is_raw(&self, job: &Job, format: Option<Format>) -> Result<bool, Error> {
         let is_raw = Format::detect(self, format)? == Format::Raw;
         if is_raw {
@@ -90,7 +91,7 @@ impl Image {
         }
     }
 
-    /// The bytes of the file as they are.
+    /// Treats the file as a raw disk, without conversion.
     pub fn into_bytes(self) -> Result<Source, Error> {
         let bytes = length(&self.file).map_err(Error::during("reading the image"))?;
         Ok(Source::Raw { file: self.file, bytes })
@@ -113,7 +114,7 @@ impl Image {
 /// An image's reference to its backing file.
 struct Backing {
     name: Vec<u8>,
-    /// None if the image does not record it.
+    /// The backing file's format; `None` if the image does not record it.
     format: Option<Format>,
 }
 
@@ -124,7 +125,7 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// The block options for an image and all below it, and its virtual size.
+    /// Returns QEMU's block options for an image and its backing chain, and the image's virtual size.
     fn describe(
         &mut self,
         image: &Image,
@@ -170,7 +171,8 @@ impl Walk<'_> {
         Ok((node, bytes))
     }
 
-    /// A descriptor with extents is replaced by one that names their file descriptors.
+    /// Returns QEMU's block options for a VMDK, and its parent. A VMDK descriptor with extents is replaced by one that
+    /// names the extents by their file descriptors.
     fn vmdk(&mut self, image: &Image) -> Result<(Value, Option<Backing>), Error> {
         let descriptor = vmdk::Descriptor::read(image)?;
         let backing = descriptor.backing();
@@ -189,7 +191,7 @@ impl Walk<'_> {
         Ok((self.protocol(&Image::unnamed(copy, image.name.clone()))?, backing))
     }
 
-    /// The block options for the bytes of a file.
+    /// QEMU's block options for reading the raw bytes of a file (the protocol layer).
     fn protocol(&mut self, image: &Image) -> Result<Value, Error> {
         let driver = if image.is_device() { "host_device" } else { "file" };
         Ok(json!({ "driver": driver, "filename": self.qemu.share(&image.file, &image.name)? }))

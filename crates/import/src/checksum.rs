@@ -28,7 +28,7 @@ pub struct Checksum {
 }
 
 impl Checksum {
-    /// Without a name, the length selects the algorithm.
+    /// Parses a hexadecimal digest. Without an algorithm's name, the digest's length selects the algorithm.
     pub(crate) fn new(name: Option<&str>, hex: &str) -> Option<Self> {
         let &(name, algorithm) = ALGORITHMS.iter().find(|(known, algorithm)| {
             name.is_none_or(|name| name.eq_ignore_ascii_case(known))

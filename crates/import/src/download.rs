@@ -36,8 +36,8 @@ pub enum Reach {
     Remote { proxy: Box<ProxySettings>, allowed: Vec<Cidr> },
 }
 
-/// Writes into an empty file, and returns whether the protocol marked the end of the data. If it did not, a broken
-/// connection looks like the end.
+/// Downloads into an empty file, and returns whether the protocol marked the end of the data. If it did not, a broken
+/// connection cannot be told from a complete download.
 pub(crate) fn download(job: &Job, url: &Uri, reach: &Reach, file: &File) -> Result<bool, Error> {
     job.report(STEP, 0, 0)?;
     let mut url = url.clone();
@@ -96,7 +96,7 @@ impl Reach {
     fn agent(&self, url: &Uri) -> Result<Agent, Error> {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let Self::Remote { proxy, allowed } = self else {
-            // A proxy would connect to its own loopback interface.
+            // Bypass the proxy for local addresses, because it would connect to its own loopback interface.
             let is_local =
                 host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
             return Ok(config(Proxy::try_from_env().filter(|_| !is_local)).new_agent());
@@ -119,7 +119,7 @@ impl Reach {
     }
 }
 
-/// Whether the address leads to this host itself, or to something that only its link can reach.
+/// Whether the address belongs to this host itself, or can be reached only from its local link.
 fn is_local(address: IpAddr) -> bool {
     match address {
         // Linux treats 0.0.0.0 as this host.
@@ -133,7 +133,7 @@ fn is_local(address: IpAddr) -> bool {
     }
 }
 
-/// The addresses that were checked. A second lookup could return others.
+/// A resolver that returns only the addresses that were already checked. A second DNS lookup could return others.
 #[derive(Debug)]
 struct Checked(Vec<SocketAddr>);
 

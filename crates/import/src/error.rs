@@ -7,7 +7,7 @@ use bellwether_types::text::{excerpt, shell_word};
 
 use crate::Format;
 
-/// The text follows "cannot import …: ".
+/// An error of an import or export. Its message follows "cannot import …: ".
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("`{}` cannot be opened: {source}", path.display())]
@@ -24,7 +24,7 @@ pub enum Error {
     Checksum { file: String, expected: String, actual: String },
     #[error("`{file}` is specified as {given}, but it {found}")]
     OtherFormat { file: String, given: Format, found: bellwether_image::Foreign },
-    /// The reason completes a sentence about the file.
+    /// A file is invalid. `reason` completes a sentence about the file.
     #[error("`{}` {reason}", excerpt(file))]
     Invalid { file: String, reason: String },
     #[error("`{}` is incomplete: it ends after {bytes} bytes", excerpt(file))]
@@ -57,7 +57,7 @@ impl Error {
         const TMPDIR: &str = "set TMPDIR to a writable directory with enough free space";
         Some(match self {
             Self::Scratch { .. } => TMPDIR.into(),
-            Self::QemuImg(said) if said.contains("No space left") => TMPDIR.into(),
+            Self::QemuImg(stderr) if stderr.contains("No space left") => TMPDIR.into(),
             Self::QemuImg(_) => "check the image and its format with `qemu-img check`".into(),
             Self::NoQemuImg => "install it; on Debian, `apt-get install qemu-utils`".into(),
             Self::Download(_) => {

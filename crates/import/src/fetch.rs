@@ -15,7 +15,7 @@ use crate::job::read_at;
 use crate::unpack::unpack;
 use crate::{Checksum, Error, Image, Job, Reach};
 
-/// Where an image is.
+/// The location of an image: a file or a URL.
 #[derive(Clone, Debug)]
 pub enum Location {
     File(PathBuf),

@@ -25,7 +25,7 @@ pub enum Format {
 impl Format {
     const ALL: [Self; 6] = [Self::Raw, Self::Qcow2, Self::Vhd, Self::Vhdx, Self::Vmdk, Self::Vdi];
 
-    /// Its name for `qemu-img -f`.
+    /// The format's name for `qemu-img -f`.
     pub(crate) const fn driver(self) -> &'static str {
         match self {
             Self::Raw => "raw",

@@ -16,7 +16,7 @@ use crate::{BYTES_MAX, Error};
 pub struct Scratch(TempDir);
 
 impl Scratch {
-    /// Creates it in `$TMPDIR` or `/var/tmp`. `/tmp` is often in memory, and too small for disks.
+    /// Creates the directory in `$TMPDIR` or `/var/tmp`. `/tmp` is often in memory, and too small for disks.
     pub fn new() -> Result<Self, Error> {
         let given = std::env::var_os("TMPDIR").filter(|directory| !directory.is_empty());
         let parent = PathBuf::from(given.unwrap_or_else(|| "/var/tmp".into()));
@@ -41,8 +41,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// Only its owner may enter the directory. `report` gets the step, the bytes done and their total (0 if unknown),
-    /// and can cancel the job.
+    /// Creates a job whose directory only its owner may enter. `report` gets the step, the bytes done and their total
+    /// (0 if unknown), and can cancel the job.
     pub fn new(
         directory: &Path,
         report: impl Fn(&str, u64, u64) -> ControlFlow<()> + Send + 'static,

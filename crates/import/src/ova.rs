@@ -77,7 +77,7 @@ pub fn pack(job: &Job, image: Image, configuration: Option<&str>) -> Result<Sour
 pub struct Appliance {
     pub machine: Machine,
     pub configurations: Configurations,
-    /// A sentence for each image that the VM does not get.
+    /// One warning for each image of the appliance that is not imported.
     pub warnings: Vec<String>,
     disks: Vec<ovf::Disk>,
     cd: Option<Image>,
@@ -85,7 +85,7 @@ pub struct Appliance {
 }
 
 impl Appliance {
-    /// Without a configuration, the appliance's default one is used.
+    /// Unpacks and verifies an appliance. Without a `configuration`, the appliance's default one is used.
     pub fn open(job: &Job, image: Image, configuration: Option<&str>) -> Result<Self, Error> {
         let package = require_package(&image)?;
         let parse = |file: &Image| parse(file, configuration).map(|it| (file.name.clone(), it));
@@ -149,7 +149,7 @@ impl Appliance {
         self.cd.is_some()
     }
 
-    /// The ISO in its CD drive.
+    /// The ISO in the appliance's CD drive, if any.
     pub fn cd(&self, job: &Job) -> Result<Option<Source>, Error> {
         self.cd.as_ref().map(|iso| iso.to_raw(job, None, &self.members.files)).transpose()
     }
@@ -173,7 +173,7 @@ impl Members {
         })
     }
 
-    /// The decompressed file. `format` is what the descriptor says.
+    /// Returns a member file, decompressed. `format` is the format that the descriptor declares.
     fn unpacked(&self, job: &Job, file: &FileRef, format: Option<Format>) -> Result<Image, Error> {
         let member = self.require("the descriptor", &file.href)?;
         let failed = Error::during("reading the appliance");
@@ -203,8 +203,8 @@ fn only_descriptor<'a>(archive: &Image, files: &'a [Image]) -> Result<&'a Image,
     }
 }
 
-/// A descriptor with its manifest, and those of its files that exist. It is untrusted, so neither a path nor a
-/// symbolic link may lead out of its directory.
+/// Opens a descriptor's manifest and those of its files that exist. The descriptor is untrusted, so neither a path nor
+/// a symbolic link may lead out of its directory.
 fn files_beside(descriptor: Image, hrefs: &[String]) -> Result<Vec<Image>, Error> {
     let Some(directory) = descriptor.directory.clone() else {
         let reason = "is only a descriptor; download it and its disks into one directory, and import it there";

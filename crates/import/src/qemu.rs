@@ -12,18 +12,19 @@ use serde_json::Value;
 use crate::job::read_at;
 use crate::{Error, Format, Job};
 
-/// Reading an image's headers needs little. A crafted image can ask for much more.
+/// The resource limits for inspecting an image. Reading its headers needs little, but a crafted image can ask for much
+/// more.
 const INFO_LIMITS: [&str; 3] = ["prlimit", "--as=2147483648", "--cpu=30"];
 const AS_NOBODY: [&str; 5] =
     ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--no-new-privs"];
-/// For images that only root may read. It gives no right to write.
+/// The capability to read images that only root may read. It gives no right to write.
 const READ_ANY_FILE: [&str; 2] = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
 /// How often a job is asked whether it is cancelled while `qemu-img` is silent.
 const CANCEL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// How much of each output stream is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
-/// The files that `qemu-img` gets.
+/// A run of `qemu-img`, with the files that it inherits.
 pub(crate) struct Qemu<'a> {
     job: &'a Job,
     /// Each file, with its name for messages.
@@ -116,12 +117,12 @@ impl<'a> Qemu<'a> {
         if status.success() {
             return Ok(output);
         }
-        let said = read_at(&errors, 0, OUTPUT_BYTES_MAX as u64).map_err(failed)?;
-        let cause = cause(&String::from_utf8_lossy(&said));
+        let error_output = read_at(&errors, 0, OUTPUT_BYTES_MAX as u64).map_err(failed)?;
+        let cause = cause(&String::from_utf8_lossy(&error_output));
         Err(failed(cause.map_or_else(|| status.to_string(), |text| self.with_names(text))))
     }
 
-    /// Replaces the paths of descriptors with the names that the user knows.
+    /// Replaces each `/proc/self/fd/N` in a message with the file name that the user knows.
     fn with_names(&self, text: String) -> String {
         let mut files = Vec::from_iter(&self.files);
         // Replace the higher numbers first, because the path of descriptor 1 is a prefix of that of 10.
@@ -167,7 +168,7 @@ fn percent(output: &[u8]) -> Option<u64> {
     last.split_once('.')?.0.parse().ok().filter(|percent| *percent <= 100)
 }
 
-/// The messages of `qemu-img`, without the name that it was given for the image, which means nothing to the user.
+/// The error messages of `qemu-img`, without its `json:` name for the image, which means nothing to the user.
 fn cause(errors: &str) -> Option<String> {
     let lines = errors.lines().map(|line| match line.rsplit_once("}': ") {
         Some((_, cause)) => cause,

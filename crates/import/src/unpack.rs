@@ -31,7 +31,7 @@ pub(crate) fn unpack(job: &Job, name: &str, file: File) -> Result<File, Error> {
     }
 }
 
-/// Reads all frames. The library's reader stops after the first, and does not compare its checksum.
+/// A zstd reader that reads all frames. The library's reader stops after the first, and does not verify its checksum.
 struct Zstd<R> {
     packed: R,
     frame: FrameDecoder,

@@ -60,8 +60,8 @@ fn detect(bytes: &[u8]) -> Encoding {
 
 /// Recognises UTF-16 by its ASCII characters, which every keyword and line ending consists of.
 ///
-/// Each has one zero byte, and UTF-8 text has none. A tenth of all characters is enough for a file full
-/// of Chinese comments, and too many for a stray NUL in UTF-8.
+/// Each ASCII character has one zero byte in UTF-16, and UTF-8 text has none. The threshold, a tenth of all characters,
+/// is low enough for a file full of Chinese comments, and too high for a stray NUL in UTF-8.
 fn unmarked_utf16(bytes: &[u8]) -> Option<ByteOrder> {
     let ascii_count =
         |order| code_units(bytes, 2, order).filter(|unit| (1..0x80).contains(unit)).count();

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 /// The most characters of a parser's message that can come from the file.
 const FOUND_CHARS_MAX: usize = 120;
-/// The most characters of its list of what it expected.
+/// The most characters that are shown of a parser's list of expected values.
 const EXPECTED_CHARS_MAX: usize = 600;
 
 /// A file has wrong syntax, an unknown key or a value of the wrong type.
@@ -29,7 +29,7 @@ impl SyntaxError {
         let line = position.and_then(|(line, _)| text.lines().nth(line.checked_sub(1)?));
         // Text copied from a web page can have no-break spaces, which look like spaces and are invalid.
         let line = line.unwrap_or_default().replace('\u{a0}', r"\u00a0");
-        // A URL may hold a password.
+        // Do not quote a line with a URL that may hold a password.
         let line = if line.contains("://") && line.contains('@') { "" } else { line.trim() };
         Self { position, message, line: excerpt(line) }
     }

@@ -1,4 +1,4 @@
-//! The steps into the jail, in their order.
+//! Enters the jail: applies each layer of confinement, in order.
 
 use std::fmt;
 use std::fs::File;
@@ -63,7 +63,8 @@ pub fn enter(confinement: &Confinement, profile: Profile) -> Result<Protection, 
     let is_real_time_refused = profile == Profile::Vmm && privileges::allow_real_time().is_err();
     privileges::drop_to(confinement.uid)?;
 
-    // The change of uid has cleared this signal, so the jailer may have died unnoticed.
+    // The change of uid has cleared the parent-death signal, so set it again. The jailer may have died unnoticed in
+    // between.
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(during("set the parent-death signal"))?;
     if Stat::read(&stat)?.parent != before.parent {

@@ -41,7 +41,8 @@ pub fn check_host() -> Result<(), String> {
     outcome.map(drop).map_err(|error| format!("cannot {}: {}", error.step, error.cause))
 }
 
-/// Each line has the first ID inside, the first ID outside and a count (`user_namespaces(7)`).
+/// Whether a uid or gid map includes the jail's IDs. Each line has the first ID inside, the first ID outside and a
+/// count (`user_namespaces(7)`).
 fn maps_our_ids(map: &str) -> bool {
     map.lines().any(|line| {
         let numbers: Vec<u64> = line.split_whitespace().filter_map(|n| n.parse().ok()).collect();

@@ -111,7 +111,8 @@ fn abi() -> Option<u32> {
     u32::try_from(unsafe { libc::syscall(call, nothing, 0usize, CREATE_RULESET_VERSION) }).ok()
 }
 
-/// A rule set that denies everything that this version can deny, except what no rule can allow for the profile.
+/// Creates a rule set that denies everything that this Landlock version can deny. An access right stays unrestricted if
+/// the profile needs it and no rule can express that need.
 fn create_ruleset(abi: u32, profile: Profile) -> io::Result<OwnedFd> {
     let (open_files, open_network) = match profile {
         // The files that `qemu-img` reopens lie outside the root.

@@ -31,13 +31,14 @@ pub use enter::{Protection, enter};
 pub use host::check_host;
 pub use spawn::spawn_in_pid_namespace;
 
-/// What a jailed process needs besides its descriptors and the broker.
+/// The kind of a jailed process, which decides what it may use besides its descriptors and the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
     /// KVM, userfaultfd, taps, real-time threads, and the listening sockets and io_urings that it already has.
     Vmm,
     Mover {
-        /// The TCP port of its server. With one, it stays in the host's network and can resolve names.
+        /// The TCP port of the mover's server, if any. With a port, the mover stays in the host's network namespace and
+        /// can resolve names.
         network: Option<u16>,
     },
     /// A mover that downloads a file. A server may redirect it to any TCP port.
@@ -57,7 +58,7 @@ impl Profile {
         self == Self::Downloader || self.port().is_some()
     }
 
-    /// The programs that it may run, with their libraries.
+    /// The programs that a process of this profile may run, with their libraries.
     fn programs(self) -> Vec<PathBuf> {
         let names: &[&str] = match self {
             Self::Swtpm => &["swtpm"],

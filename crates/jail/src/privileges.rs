@@ -12,7 +12,7 @@ use rustix::thread::{
 
 use crate::{JailError, during};
 
-/// A core dump would contain keys and the guest's data.
+/// Disables core dumps, which would contain keys and the guest's data.
 pub fn forbid_core_dumps() -> Result<()> {
     limit(Resource::Core, 0)
 }
@@ -53,7 +53,7 @@ fn clear_bounding_set() -> Result<()> {
 }
 
 fn change_identity(id: u32) -> Result<()> {
-    // The kernel takes the highest value to mean "unchanged".
+    // Refuse root, and the highest ID, which the kernel takes to mean "unchanged".
     if id == 0 || id == u32::MAX {
         return Err(Errno::INVAL);
     }

@@ -14,13 +14,13 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use crate::{JailError, Profile, during, swtpm};
 
-/// Where the new root is assembled. Every host has this directory, and nothing in it is needed.
+/// The mount point at which the new root is assembled. Every host has this directory, and nothing in it is needed.
 const STAGE: &str = "/proc";
 
 const INERT: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 const READ_ONLY: MountFlags = INERT.union(MountFlags::BIND).union(MountFlags::RDONLY);
 
-/// What the resolver reads, the CA certificates of the common distributions, and the targets of their links.
+/// The resolver's files, the CA certificates of the common distributions, and the targets of their symbolic links.
 const NETWORK_FILES: [&str; 12] = [
     "/etc/hosts",
     "/etc/resolv.conf",
@@ -75,7 +75,7 @@ fn add_swtpm_state() -> io::Result<()> {
     Ok(mount("state", &state, "tmpfs", INERT, c"mode=777,size=2m,nr_inodes=16")?)
 }
 
-/// This `/proc` has only the processes of the jail's PID namespace, and none of the kernel's files.
+/// Mounts a `/proc` that shows only the processes of the jail's PID namespace, and none of the kernel's files.
 fn add_process_files() -> io::Result<()> {
     bind(Path::new("/dev/null"), READ_ONLY.difference(MountFlags::NODEV))?;
     let processes = staged(Path::new("/proc"));
@@ -83,7 +83,7 @@ fn add_process_files() -> io::Result<()> {
     Ok(mount("proc", &processes, "proc", INERT | MountFlags::RDONLY, c"subset=pid")?)
 }
 
-/// The old root ends up on top of the new one, and is then detached (`pivot_root(2)`, NOTES).
+/// Switches to the new root. The old root ends up on top of the new one, and is then detached (`pivot_root(2)`, NOTES).
 fn pivot() -> rustix::io::Result<()> {
     chdir(STAGE)?;
     pivot_root(".", ".")?;
@@ -93,7 +93,7 @@ fn pivot() -> rustix::io::Result<()> {
 }
 
 fn add_network_files() -> io::Result<()> {
-    // The host's own file may name modules that cannot be loaded here.
+    // Write our own `nsswitch.conf`, because the host's may name modules that cannot be loaded in the jail.
     fs::create_dir(staged(Path::new("/etc")))?;
     fs::write(staged(Path::new("/etc/nsswitch.conf")), "hosts: files dns\n")?;
 

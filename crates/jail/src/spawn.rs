@@ -10,7 +10,7 @@ use std::{io, thread};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-/// Has the child write itself into these `tasks` files of cgroup v1, while it has only one thread.
+/// Makes the child join cgroups (v1) by writing to these `tasks` files, while it has only one thread.
 pub(crate) fn join_cgroups(command: &mut Command, tasks: Vec<File>) {
     let join = move || tasks.iter().try_for_each(|mut file| file.write_all(b"0"));
     // SAFETY: the closure only makes system calls, and neither allocates nor locks.

@@ -25,10 +25,10 @@ use rustix::thread::set_no_new_privs;
 
 use crate::{Profile, landlock, seccomp};
 
-/// In the jail, a small tmpfs.
+/// The directory for swtpm's state. In the jail it is a small tmpfs.
 pub(crate) const STATE_DIRECTORY: &str = "/tmp";
 
-/// The installed program.
+/// The path of the installed `swtpm`, if there is one.
 pub fn find() -> Option<PathBuf> {
     crate::find_program("swtpm")
 }
@@ -97,7 +97,7 @@ fn start_here() -> io::Result<UnixStream> {
     started.recv().map_err(io::Error::other)?.map(|()| ours)
 }
 
-/// Keeps the VMM's other descriptors from the child, on Linux 5.11 and later.
+/// Keeps the child from inheriting the VMM's other descriptors, on Linux 5.11 and later.
 fn close_on_exec() {
     // SAFETY: the call takes only numbers, and closes nothing before `exec`.
     unsafe { libc::syscall(libc::SYS_close_range, 3u32, c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };

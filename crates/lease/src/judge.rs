@@ -9,7 +9,7 @@
 
 use crate::LeaseView;
 
-/// What decides whether the VM may keep running.
+/// The mechanism that decides whether the VM may keep running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arbiter {
     /// The locks that the VMM holds.

@@ -48,7 +48,7 @@ pub use page::{PAGE_BYTES, parse};
 pub struct LeaseView {
     /// The epoch of the VM's runner that the lease is for; 0 before the first grant.
     pub epoch: u64,
-    /// The time until which it may run, in CLOCK_BOOTTIME nanoseconds; 0 if it may not run at all.
+    /// The time until which the runner may run its guest, in CLOCK_BOOTTIME nanoseconds; 0 if it may not run at all.
     pub deadline_ns: u64,
 }
 

@@ -47,14 +47,14 @@ pub fn renewal_period_ms(pause_ms: u32, lease_deadline_ns: u64, now_ns: u64) -> 
     (pause_ms / if is_renewed { 2 } else { 4 }).clamp(1, RENEWAL_PERIOD_MS_MAX)
 }
 
-/// What the reads of a claim show about its holder.
+/// The state of a claim's holder, as repeated reads of the claim show it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holder {
-    /// Read again after [`QuietWatch::interval_ms`].
+    /// Not known yet; read the claim again after [`QuietWatch::interval_ms`].
     Undecided,
-    /// It has written the claim, and must not be shut out.
+    /// The holder has written the claim, and must not be shut out.
     Writing,
-    /// It has written nothing for its `pause_ms`, although the storage answered all that time.
+    /// The holder has written nothing for its `pause_ms`, although the storage answered all that time.
     Quiet,
 }
 
@@ -80,8 +80,8 @@ impl QuietWatch {
         (self.pause_ms / 20).max(1)
     }
 
-    /// Records a read that ended at `now_ns`. A late one restarts the count: whether the storage or this host was
-    /// slow, the holder may have been unable to write meanwhile.
+    /// Records a read that ended at `now_ns`. A late read restarts the quiet period: whether the storage or this host
+    /// was slow, the holder may have been unable to write meanwhile.
     pub fn see(&mut self, serial: u64, now_ns: u64) -> Holder {
         if serial != self.serial {
             return Holder::Writing;

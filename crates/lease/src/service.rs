@@ -1,4 +1,4 @@
-//! Writes *held* for a jailed VMM, whose own mapping of the page is read-only.
+//! Writes the lease page's *held* word for a jailed VMM, whose own mapping of the page is read-only.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -41,8 +41,8 @@ impl FromStr for ControllerAddress {
 }
 
 impl ControllerAddress {
-    /// Refuses a name that none of a host's members knows. Only an agent keeps its list up to date, so on a host
-    /// without one the answer is a warning.
+    /// Refuses a controller name that none of this host's members knows. Only an agent keeps its list of controllers up
+    /// to date, so on a host without an agent this returns a warning instead.
     pub fn check_known(&self, members: &[&MemberConfig]) -> Result<Option<String>, MemberError> {
         let listed = members.iter().flat_map(|it| &it.controllers).filter(|it| it.id != NodeId(0));
         let own = members.iter().filter(|it| it.role == MemberRole::Controller);
@@ -66,7 +66,8 @@ impl ControllerAddress {
 }
 
 impl MemberConfig {
-    /// Gives this member another address, which this host must have. The controller of this host moves with it.
+    /// Gives this member another address, which this host must have. If the list of controllers names this host, that
+    /// entry is updated too.
     pub fn set_address(&mut self, address: IpAddr) -> Result<(), MemberError> {
         check_place(&self.name, address, &self.ports)?;
         let old = std::mem::replace(&mut self.address, address);
@@ -78,7 +79,8 @@ impl MemberConfig {
         Ok(())
     }
 
-    /// Records where a controller is. An unknown one is added with the ID 0, until the cluster supplies its real one.
+    /// Records a controller's address. An unknown controller is added with the ID 0, until the cluster supplies its
+    /// real ID.
     pub fn set_controller_address(&mut self, new: &ControllerAddress) {
         let ControllerAddress { name, address, api_port } = new;
         if self.controllers.iter().all(|it| it.name != *name) {

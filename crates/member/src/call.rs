@@ -47,7 +47,7 @@ pub enum CallFailure {
     ServerRefused(String),
     /// The server refused our certificate, so it read nothing.
     ClientRefused(String),
-    /// The peer says that it has not begun.
+    /// The peer says that it has not begun to execute the request.
     NotStarted(String),
     /// The status is the peer's own answer; its code says what it did.
     Answered,

@@ -28,17 +28,17 @@ pub struct KnownController {
 }
 
 impl KnownController {
-    /// Where it serves administrators and nodes.
+    /// The address at which the controller serves administrators and nodes.
     pub const fn api_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.api)
     }
 
-    /// Where it serves the other controllers.
+    /// The address at which the controller serves the other controllers.
     pub const fn raft_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.raft)
     }
 
-    /// Where it serves newcomers.
+    /// The address at which the controller serves joining hosts.
     pub const fn join_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.join)
     }
@@ -56,7 +56,7 @@ pub struct MemberConfig {
     pub id: NodeId,
     pub name: String,
     pub role: MemberRole,
-    /// Where the others reach this host, and what it listens on.
+    /// The address at which other hosts reach this one, and on which this member listens.
     pub address: IpAddr,
     /// The cluster's shared storage, absolute, the same path on every host.
     pub storage: PathBuf,
@@ -106,7 +106,7 @@ impl MemberConfig {
         }
     }
 
-    /// This member as the others know it.
+    /// This member's entry in other members' lists of controllers.
     pub fn as_controller(&self) -> KnownController {
         KnownController {
             id: self.id,
@@ -116,22 +116,22 @@ impl MemberConfig {
         }
     }
 
-    /// Where this member serves administrators and nodes (controllers).
+    /// For a controller: the address at which it serves administrators and nodes.
     pub const fn api_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.api)
     }
 
-    /// Where this member serves the other controllers (controllers).
+    /// For a controller: the address at which it serves the other controllers.
     pub const fn raft_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.raft)
     }
 
-    /// Where this member serves newcomers (controllers).
+    /// For a controller: the address at which it serves joining hosts.
     pub const fn join_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.join)
     }
 
-    /// Where this member receives the leader's commands (agents).
+    /// For an agent: the address at which it receives the leader's commands.
     pub const fn agent_addr(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.ports.agent)
     }

@@ -66,7 +66,7 @@ impl MemberError {
         move |source| Self::Pki { what, source: Box::new(source) }
     }
 
-    /// What the administrator can do about it.
+    /// The next step for the administrator, if there is one.
     pub fn remedy(&self) -> Option<String> {
         let text = match self {
             Self::NotAMember { .. } => {

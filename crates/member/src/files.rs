@@ -12,7 +12,7 @@ use crate::MemberError;
 
 /// Writes a file through a temporary sibling, and returns when file and name are on the disk.
 ///
-/// `mode` holds from the first byte on, so a secret is never readable for a moment. A file that root replaces keeps
+/// `mode` applies from the file's creation, so a secret is never readable by others. A file that root replaces keeps
 /// its owner, so that a service can still read it.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), MemberError> {
     let temporary = sibling(path, "tmp");
@@ -63,7 +63,7 @@ pub(crate) struct StagedDir {
 }
 
 impl StagedDir {
-    /// Starts one beside `target`, on the same file system, so that publishing is one rename.
+    /// Creates the staging directory next to `target`, on the same file system, so that publishing is one rename.
     pub(crate) fn new(target: &Path) -> Result<Self, MemberError> {
         create_private_dir(parent(target))?;
         let staged = sibling(target, "new");
@@ -75,7 +75,7 @@ impl StagedDir {
         Ok(Self { staged, target: target.to_path_buf(), published: false })
     }
 
-    /// Where to write.
+    /// The path of the staging directory, in which the caller writes its files.
     pub(crate) fn path(&self) -> &Path {
         &self.staged
     }

@@ -19,12 +19,12 @@ use ring::digest::{SHA256, digest};
 use crate::MemberError;
 
 const PREFIX: &str = "bwh1:";
-/// Eight base64 characters.
+/// The size of the checksum, which is written as eight base64 characters.
 const CHECKSUM_BYTES: usize = 6;
 /// The longest token of any kind, in bytes: two join tokens and a path of the greatest length.
 pub const TOKEN_LEN_MAX: usize = 16 << 10;
 
-/// A join token for each role, and what a host checks before it uses them.
+/// A join token for each role, and the facts about the cluster that a host checks before it joins.
 #[derive(Clone, PartialEq, Eq)]
 pub struct HostToken {
     pub cluster: ClusterId,

@@ -85,8 +85,8 @@ pub fn init_cluster(options: InitOptions) -> Result<InitReport, MemberError> {
     let admin_dir = context_dir.join(cluster_id.to_string());
     let admin = StagedDir::new(&admin_dir)?;
     save_identity(admin.path(), &ca, Role::Admin, 0, &options.admin_name)?;
-    // The cluster exists from the moment its data directory does, so that is published last. A crash between the two
-    // leaves an identity that belongs to no cluster and collides with no other.
+    // The cluster exists as soon as its data directory does, so that directory is published last. A crash before that
+    // leaves an administrator's identity that belongs to no cluster and collides with no other.
     let mark = Mark::set(&options.storage, cluster_id)?;
     admin.publish()?;
     member.publish().inspect_err(|_| {

@@ -40,11 +40,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct JoinOptions {
     /// The text from `bell cluster join-token`.
     pub token: String,
-    /// Empty or not there yet.
+    /// The new member's data directory, which must be empty or not exist yet.
     pub data_dir: PathBuf,
     pub name: String,
     pub role: MemberRole,
-    /// Where the others reach this host.
+    /// The address at which other hosts reach this one.
     pub address: IpAddr,
     pub ports: Ports,
 }
@@ -110,11 +110,11 @@ fn read_token(options: &JoinOptions) -> Result<JoinToken, MemberError> {
 
 /// The outcome of an attempt that did not succeed.
 enum Attempt {
-    /// Nothing was carried out; another controller may do it.
+    /// The request was not executed, so another controller may be asked.
     Elsewhere(String),
     /// The server at this endpoint does not belong to our cluster.
     Stranger(String),
-    /// It may have been carried out.
+    /// The request may have been executed.
     Unknown(String),
     /// The cluster has refused the request.
     Declined(Status),
@@ -202,7 +202,7 @@ fn accept(
         (MemberRole::Controller, false) => Some(reply.ca_key.as_str()),
         (MemberRole::Agent, true) => None,
         (MemberRole::Controller, true) => return Err("it lacks the CA's key".into()),
-        // Storing it would let every host issue certificates.
+        // Refuse the CA's key: storing it on agents would let every host issue certificates.
         (MemberRole::Agent, false) => {
             return Err("it carries the CA's key, which is not for agents".into());
         }

@@ -1,4 +1,4 @@
-//! Reads the errors of peers that give a fact only as text. Nothing else in this crate reads a message.
+//! Interprets errors that peers describe only in their message text. Nothing else in this crate parses a message.
 
 use tonic::{Code, Status};
 
@@ -11,13 +11,13 @@ pub fn reports_full_storage(message: &str) -> bool {
     phrases.iter().any(|it| message.contains(it))
 }
 
-/// The message of a peer's answer. A peer that relays a call can pass on tonic's error for its own connection, which
-/// is put into plain words.
+/// The message of a peer's reply, with tonic's transport errors put into plain words. A peer that relays a call can
+/// pass on such an error for its own connection.
 pub(crate) fn without_transport_terms(status: &Status) -> String {
     const TERMS: [&str; 3] =
         ["h2 protocol error", "error reading a body from connection", "transport error"];
     let message = status.message();
-    // These repeat the caller's own words, and never come from a broken connection.
+    // Errors with these codes quote the caller's own input, and never come from a broken connection.
     let is_echo = matches!(
         status.code(),
         Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
@@ -26,8 +26,8 @@ pub(crate) fn without_transport_terms(status: &Status) -> String {
     start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
 }
 
-/// When a peer's process ends, rustls reports a missing `close_notify` and refers to its manual. HTTP/2 keeps only
-/// the text of that error.
+/// Rewords the error that rustls reports when a peer's process ends: a missing `close_notify`, with a reference to its
+/// manual. HTTP/2 keeps only the text of that error.
 pub(crate) fn without_tls_terms(text: String) -> String {
     if text.contains("close_notify") { LOST.into() } else { text }
 }

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::KnownController;
 
-/// More than the controllers of the largest cluster.
+/// The limit on the list of controllers. It is more than the largest cluster has.
 const CONTROLLERS_MAX: usize = 32;
 
 type Reload = Box<dyn Fn(&IdentityFiles) -> Result<(), TlsError> + Send>;
@@ -19,7 +19,7 @@ type Reload = Box<dyn Fn(&IdentityFiles) -> Result<(), TlsError> + Send>;
 pub struct LiveIdentity {
     data_dir: PathBuf,
     files: Reloadable<Arc<IdentityFiles>>,
-    /// Locked for the whole of an installation.
+    /// The callbacks that rebuild TLS configurations. Locked for the whole installation of a new identity.
     reloads: Mutex<Vec<Reload>>,
 }
 
@@ -77,7 +77,7 @@ impl LiveIdentity {
         Ok(())
     }
 
-    /// The service for controllers. `hear` is called with the addresses that they announce.
+    /// The gRPC service that controllers call. `hear` is called with the addresses that they announce.
     pub fn server(
         self: &Arc<Self>,
         hear: impl Fn(AddressUpdate) + Send + Sync + 'static,
@@ -87,9 +87,9 @@ impl LiveIdentity {
 }
 
 pub enum AddressUpdate {
-    /// The controllers, as the leader knows them.
+    /// The leader's list of controllers.
     Controllers(Vec<KnownController>),
-    /// The calling controller listens here.
+    /// The calling controller listens at this address.
     Announced { controller: u64, address: IpAddr },
 }
 

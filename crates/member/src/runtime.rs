@@ -12,15 +12,15 @@ use tokio::runtime::{Builder, Runtime};
 /// An async runtime with low scheduling latency on a host with busy guests, because leases, elections and
 /// migrations wait for it. The calling thread gets the same priority.
 ///
-/// Threads for blocking work are ordinary ones: they may read, encode or compress for long.
+/// Threads for blocking work keep normal priority, because they may read, encode or compress for a long time.
 pub fn start_runtime() -> io::Result<Runtime> {
     be_prompt();
     let workers = available_parallelism().map_or(1, NonZero::get);
-    let (started, (tell, told)) = (AtomicUsize::new(0), mpsc::channel());
+    let (started, (ready_tx, ready_rx)) = (AtomicUsize::new(0), mpsc::channel());
     let make_prompt = move || {
         if started.fetch_add(1, Ordering::Relaxed) < workers {
             be_prompt();
-            let _heard = tell.send(());
+            let _sent = ready_tx.send(());
         }
     };
     let mut builder = Builder::new_multi_thread();
@@ -29,7 +29,7 @@ pub fn start_runtime() -> io::Result<Runtime> {
     let runtime =
         builder.worker_threads(workers).enable_all().on_thread_start(make_prompt).build()?;
     // The first threads are the workers, because no blocking work can be spawned before they run.
-    told.iter().take(workers).for_each(drop);
+    ready_rx.iter().take(workers).for_each(drop);
     Ok(runtime)
 }
 

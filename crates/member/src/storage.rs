@@ -19,7 +19,7 @@ pub const STORAGE_DIRS: [&str; 3] = ["claims", "state", "heartbeats"];
 /// Enough for a UUID and a newline, and for detecting anything longer.
 const MARK_BYTES_MAX: u64 = 64;
 
-/// The cluster whose storage this is; none where no cluster was made with it.
+/// The cluster that owns this storage; `None` if no cluster was created on it.
 pub fn storage_owner(storage: &Path) -> io::Result<Option<ClusterId>> {
     let file = match std::fs::File::open(storage.join(STORAGE_MARK)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -145,7 +145,7 @@ impl Cluster {
             asked: Arc::clone(&asked),
             down: Arc::clone(&down),
         };
-        // It has its own runtime, so that stopping it closes every connection, as a crash does.
+        // The server has its own runtime, so that stopping it closes every connection, as a crash does.
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async move {
@@ -226,7 +226,7 @@ async fn a_controller_joins_with_the_key_of_the_ca() {
 }
 
 #[tokio::test]
-async fn a_controller_that_cannot_serve_is_passed_over() {
+async fn an_unavailable_controller_is_skipped() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
     cluster.desk(&mut token, JoinBehaviour::Refuse(|| Status::unavailable("no leader")));
@@ -354,7 +354,7 @@ async fn the_error_lists_every_unreachable_address() {
     assert!(text.contains("refused"), "{text}");
 }
 
-/// As behind a firewall that drops what is sent to the join port.
+/// This happens behind a firewall that drops packets to the join port.
 #[tokio::test]
 async fn a_controller_that_never_answers_a_connection_was_not_asked() {
     let cluster = Cluster::new();

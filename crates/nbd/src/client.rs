@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use crate::REQUEST_BYTES_MAX;
 use crate::wire::*;
 
-/// Bounds the handshake of a server that never finishes its answer.
+/// The most option replies that are read, which bounds the handshake with a server that never finishes its answer.
 const REPLIES_MAX: usize = 64;
 
 /// Reads one export, one request at a time. It is for servers that take reads of any alignment.

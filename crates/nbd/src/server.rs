@@ -5,13 +5,13 @@ use std::io::{self, ErrorKind, Read, Write};
 use crate::REQUEST_BYTES_MAX;
 use crate::wire::*;
 
-/// Bounds the handshake of a client that never chooses an export.
+/// The most options that are answered, which bounds the handshake of a client that never chooses an export.
 const OPTIONS_MAX: usize = 4096;
 const TRANSMISSION_FLAGS: u16 = FLAG_HAS_FLAGS | FLAG_READ_ONLY;
 const PREFERRED_BLOCK_BYTES: u32 = 4096;
 const REPLY_HEADER_BYTES: usize = 16;
 
-/// What a server offers.
+/// The disks that a server exports.
 pub trait Exports {
     /// The name and the size in bytes of each export. A client that gives no name gets the first.
     fn list(&self) -> Vec<(String, u64)>;
@@ -164,7 +164,7 @@ fn transmit(
     name: &str,
     bytes: u64,
 ) -> io::Result<()> {
-    // The header and the data of a reply. It only grows, so that it is not cleared for each request.
+    // The buffer for a reply's header and data. It only grows, so that it need not be zeroed for each request.
     let mut buffer = vec![0; REPLY_HEADER_BYTES];
     loop {
         let request = Request::read(stream)?;

@@ -51,7 +51,7 @@ fn read(client: &mut Client<UnixStream>, offset: u64, length: usize) -> io::Resu
 /// A peer that sends fixed bytes, and records what it receives.
 struct Script<'a> {
     says: &'a [u8],
-    heard: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl Read for Script<'_> {
@@ -62,7 +62,7 @@ impl Read for Script<'_> {
 
 impl Write for Script<'_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.heard.write(data)
+        self.received.write(data)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -70,10 +70,10 @@ impl Write for Script<'_> {
     }
 }
 
-/// What the server answers to these bytes, without its greeting.
+/// The server's output for these bytes from a client, without its greeting.
 fn answer(says: &[u8]) -> io::Result<Vec<u8>> {
-    let mut client = Script { says, heard: Vec::new() };
-    serve(&mut client, &Disks).map(|()| client.heard.split_off(18))
+    let mut client = Script { says, received: Vec::new() };
+    serve(&mut client, &Disks).map(|()| client.received.split_off(18))
 }
 
 fn option(number: u32, data: &[u8]) -> Vec<u8> {
@@ -149,12 +149,12 @@ fn no_damaged_byte_makes_either_side_panic() {
     let mut read = request(0, 0, 4);
     read[8..16].copy_from_slice(&1_u64.to_be_bytes());
     let of_client = [vec![0, 0, 0, 1], go, read].concat();
-    let mut client = Script { says: &of_client, heard: Vec::new() };
+    let mut client = Script { says: &of_client, received: Vec::new() };
     serve(&mut client, &Disks).unwrap();
     let listen = |says: &[u8]| {
-        Client::connect(Script { says, heard: Vec::new() }, "first")?.read(0, &mut [0; 4])
+        Client::connect(Script { says, received: Vec::new() }, "first")?.read(0, &mut [0; 4])
     };
-    listen(&client.heard).unwrap();
+    listen(&client.received).unwrap();
     let failures = |whole: &[u8], hear: &dyn Fn(&[u8]) -> bool| {
         let fails = |at: &usize| {
             let mut damaged = whole.to_vec();
@@ -165,10 +165,10 @@ fn no_damaged_byte_makes_either_side_panic() {
         (0..whole.len()).filter(fails).count()
     };
     assert!(failures(&of_client, &|says| answer(says).is_ok()) >= 16);
-    assert!(failures(&client.heard, &|says| listen(says).is_ok()) >= 32);
+    assert!(failures(&client.received, &|says| listen(says).is_ok()) >= 32);
 }
 
-/// `cargo xtask setup` installs QEMU's tools.
+/// Runs one of QEMU's tools, which `cargo xtask setup` installs.
 fn qemu(program: &str, words: &[&str]) -> Output {
     Command::new(program).args(words).output().expect("run `cargo xtask setup`")
 }

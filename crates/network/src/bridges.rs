@@ -25,8 +25,8 @@ struct VlanRange {
     last: Option<u32>,
 }
 
-/// The bridges whose frames a forward chain of the host drops by its policy, as Docker's does. Each problem is a
-/// sentence with a remedy. Bridges that this host lacks are skipped.
+/// Reports the bridges whose frames are dropped by the policy of one of the host's forward chains, as with Docker. Each
+/// problem is a sentence with a remedy. Bridges that this host lacks are skipped.
 pub fn firewall_problems<'a>(
     bridges: impl IntoIterator<Item = &'a str>,
 ) -> Result<Vec<String>, Error> {

@@ -1,4 +1,4 @@
-//! What a node's networks should be.
+//! The desired configuration of a node's networks.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -19,7 +19,7 @@ pub struct Config {
     pub peers: Vec<IpAddr>,
     pub overlays: Vec<Overlay>,
     pub filters: Vec<NicFilter>,
-    /// Guests cannot reach these through a gateway.
+    /// The addresses that guests must not reach through a gateway.
     pub protected: Vec<IpAddr>,
 }
 
@@ -39,7 +39,7 @@ impl Config {
 /// A `nat` or `isolated` network.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Overlay {
-    /// Also its DNS domain, if it is a valid one.
+    /// The network's name, which is also its DNS domain if it is valid as one.
     pub name: String,
     pub id: u32,
     /// The VXLAN network identifier, of 24 bits.
@@ -61,8 +61,8 @@ impl Overlay {
         overlay_bridge(self.id)
     }
 
-    /// The addresses of the bridge. The first is the source of the host's own connections, which therefore survive
-    /// a move of the gateway.
+    /// The addresses of the bridge. The first is the source address of the host's own connections, which therefore
+    /// survive when another node becomes the gateway.
     pub(crate) fn addresses(&self) -> Vec<Ipv4Addr> {
         self.node_address
             .into_iter()
@@ -70,7 +70,7 @@ impl Overlay {
             .collect()
     }
 
-    /// The forwards that this node can serve: it needs an address on the network.
+    /// The port forwards that this node can serve. It serves none unless it has an address on the network.
     pub(crate) fn served_forwards(&self) -> &[Forward] {
         if self.nat && !self.addresses().is_empty() { &self.forwards } else { &[] }
     }
@@ -79,7 +79,7 @@ impl Overlay {
         (self.nat && self.is_gateway) || !self.served_forwards().is_empty()
     }
 
-    /// The nftables statement that lowers the segment size in a SYN to what the network carries.
+    /// The nftables statement that clamps the TCP MSS of a SYN to the network's MTU.
     pub(crate) fn clamp_mss(&self) -> String {
         let mss = self.mtu.saturating_sub(TCP_HEADERS_BYTES);
         format!(
@@ -93,11 +93,11 @@ impl Overlay {
 pub struct Lease {
     pub mac: Mac,
     pub address: Ipv4Addr,
-    /// DNS serves it if it is a valid host name.
+    /// The VM's name, which DNS serves if it is a valid host name.
     pub name: String,
 }
 
-/// A port of the node that leads to a VM.
+/// A port forward from the node to a VM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Forward {
     /// TCP or UDP.
@@ -114,12 +114,12 @@ pub struct NicFilter {
     pub policy: Policy,
 }
 
-/// What a NIC may send and receive, besides ARP, neighbour discovery and DHCP.
+/// The traffic that a NIC may send and receive, besides ARP, neighbour discovery and DHCP.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Policy {
     /// The first rule that matches decides; other traffic is accepted.
     Rules(Vec<FirewallRule>),
-    /// Only traffic with these addresses.
+    /// Only traffic to or from these addresses is allowed.
     Quarantine(Vec<Cidr>),
 }
 

@@ -22,7 +22,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 126;
 const LABEL_BYTES_MAX: usize = 63;
 
-/// `leasefile-ro` keeps leases out of a file, in which those of deleted VMs would block their addresses.
+/// The settings that all networks share. `leasefile-ro` disables the lease file, in which the leases of deleted VMs
+/// would block their addresses.
 const COMMON: &str = "\
 bind-interfaces
 except-interface=lo
@@ -35,7 +36,7 @@ leasefile-ro
 no-ping
 quiet-dhcp";
 
-/// Starts dnsmasq, unless it runs with this configuration.
+/// Starts dnsmasq, unless it is already running with this configuration.
 pub fn ensure(dir: &Path, overlay: &Overlay, bridge_index: u32) -> Result<(), Error> {
     let (path, wanted) = (dir.join(CONFIG_FILE), configuration(overlay, bridge_index));
     if find(dir).is_some() && fs::read_to_string(&path).is_ok_and(|text| text == wanted) {
@@ -52,7 +53,7 @@ pub fn ensure(dir: &Path, overlay: &Overlay, bridge_index: u32) -> Result<(), Er
 pub fn stop(dir: &Path) -> Result<(), Error> {
     let Some(process) = find(dir) else { return Ok(()) };
     let end = |signal| {
-        // If this fails because the process has ended, the wait succeeds.
+        // If the signal fails because the process has already ended, the wait succeeds.
         let _ = pidfd_send_signal(&process, signal);
         await_exit(&process, STOP_TIMEOUT)
     };
@@ -61,7 +62,7 @@ pub fn stop(dir: &Path) -> Result<(), Error> {
     ended.map_err(|error| DNSMASQ.failed("stop a DHCP and DNS server", &error.to_string()))
 }
 
-/// With `--conf-file`, dnsmasq does not read the host's configuration.
+/// The command line of dnsmasq. With `--conf-file`, it does not read the host's configuration.
 fn arguments(dir: &Path) -> [OsString; 2] {
     [("--conf-file=", CONFIG_FILE), ("--pid-file=", PID_FILE)].map(|(option, file)| {
         let mut argument = OsString::from(option);
@@ -85,7 +86,7 @@ fn configuration(overlay: &Overlay, bridge_index: u32) -> String {
         Ipv4Addr::from(u32::MAX.checked_shl(32 - u32::from(subnet.prefix().min(32))).unwrap_or(0));
     let domain = Some(overlay.name.as_str()).filter(|name| is_dns_name(name));
     let mut lines = vec![
-        // Its sockets are bound to these, so a change has to restart it.
+        // dnsmasq binds its sockets to this interface and these addresses. Listing them here makes a change restart it.
         format!("# interface {bridge_index}, addresses {:?}", overlay.addresses()),
         COMMON.to_owned(),
         format!("interface={}", overlay.bridge()),
@@ -112,7 +113,7 @@ fn lease_lines(Lease { mac, address, name }: &Lease, domain: Option<&str>) -> Ve
     lines
 }
 
-/// Whether the text is a valid DNS name that dnsmasq cannot misread. It parses digits as a number or an address.
+/// Whether the text is a valid DNS name that dnsmasq cannot misread: dnsmasq parses digits as a number or an address.
 fn is_dns_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::Mac;
 
-/// Something that could not be set up.
+/// A failure to set up part of a network.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("`{program}` is not installed; install the package {package}")]

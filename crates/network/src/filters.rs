@@ -21,7 +21,7 @@ struct Side {
     /// The address fields of the VM and of the other end.
     own: &'static str,
     other: &'static str,
-    /// The VM's part in address configuration: it is a client, never a server.
+    /// The match for the VM's DHCP traffic. The VM may be a client, never a server.
     dhcp: &'static str,
     router_discovery: &'static str,
 }
@@ -66,14 +66,14 @@ fn overlay_chains(config: &Config) -> Vec<String> {
     if config.overlays.is_empty() {
         return Vec::new();
     }
-    // For guests that ignore the MTU which DHCP gives them.
+    // Clamp the TCP MSS, for guests that ignore the MTU that DHCP gives them.
     let clamps = config.overlays.iter().map(|overlay| {
         format!("ip saddr {0} ip daddr {0} {1}", overlay.subnet, overlay.clamp_mss())
     });
-    // br_netfilter may skip a chain that has its own priority, which is 0.
+    // Avoid priority 0, because br_netfilter may skip a chain with the same priority as its own hook.
     let forward = ["type filter hook forward priority -100;".to_owned()].into_iter().chain(clamps);
-    // A bridge hands frames for these addresses to the host as if they came from the port, not from the bridge,
-    // so the rules for routing would miss them.
+    // A bridge passes frames for these link-local addresses to the host as if they came from the port, not from the
+    // bridge, so the routing rules would miss them.
     let link_local = "ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00";
     let drop = format!("{link_local} meta protocol {{ ip, ip6 }} drop");
     vec![
@@ -93,7 +93,7 @@ impl Side {
             let number = numbers.entry(self.rules(&filter.policy, has_conntrack)).or_insert(next);
             targets.insert(filter.mac, format!("goto {direction}_{number}"));
         }
-        // Each name in full: nft 1.0.6 lists adjacent wildcards in a form that it cannot read again.
+        // List each tap name in full, because nft 1.0.6 prints adjacent wildcards in a form that it cannot read again.
         let names = targets.iter().flat_map(|(mac, target)| {
             let prefix = tap_prefix(*mac);
             (0..10).map(move |digit| format!("\"{prefix}{digit}\" : {target}"))
@@ -102,10 +102,11 @@ impl Side {
         let macs = targets.iter().map(|(mac, target)| format!("{mac} : {target}"));
         let by_mac = format!("ether {own} vmap {}", set(macs).unwrap_or_default());
         let base = [
-            // After connection tracking, and before br_netfilter translates addresses.
+            // This priority runs after connection tracking, and before br_netfilter translates addresses.
             format!("type filter hook {hook} priority -100;"),
             format!("{port}name vmap {by_name}"),
-            // The taps of older VMMs are named `bwN`, and those that operators make have any name.
+            // Match the other taps by MAC address: those of older VMMs are named `bwN`, and those that operators create
+            // have any name.
             format!("{port}name \"bw*\" goto {direction}_by_mac"),
             format!("meta {port}kind \"tun\" goto {direction}_by_mac"),
         ];
@@ -138,7 +139,8 @@ impl Side {
             }
             Policy::Rules(rules) => {
                 lines.push("tcp flags & (syn | ack) != syn accept".into());
-                // Only the first fragment has ports, and the others are useless without it.
+                // Accept later fragments: only the first one has ports to filter on, and the others are useless without
+                // it.
                 lines.push("ip frag-off & 0x1fff != 0 accept".into());
                 lines.push("frag frag-off != 0 accept".into());
                 if has_conntrack && policy.needs_conntrack() {

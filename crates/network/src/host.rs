@@ -1,4 +1,4 @@
-//! Facts and settings of the host's network that need no program.
+//! Reads and changes the host's network settings without running a program.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use crate::Error;
 use crate::program::{BRIDGE, DNSMASQ, IP, NFT};
 
-/// VPN clients replace the default route by shorter prefixes than this, such as 0.0.0.0/1.
+/// A route with a shorter prefix counts as a default route. VPN clients install such routes, for example 0.0.0.0/1.
 const ROUTE_PREFIX_MIN: u32 = 8;
 
 /// Whether this process has the privilege and the programs to manage networks.
@@ -35,7 +35,7 @@ pub fn routes() -> Vec<Cidr> {
     table.lines().filter_map(route).collect()
 }
 
-/// The kernel prints each address as a number in the host's byte order.
+/// Parses a line of the routing table, in which the kernel prints each address as a number in the host's byte order.
 fn route(line: &str) -> Option<Cidr> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
@@ -49,7 +49,8 @@ pub(crate) fn is_sysctl_on(name: &str) -> bool {
     fs::read_to_string(Path::new("/proc/sys/net").join(name)).is_ok_and(|value| value.trim() != "0")
 }
 
-/// Sets a value below `/proc/sys/net`, unless it is set. A missing one belongs to a protocol that the kernel lacks.
+/// Sets a sysctl below `/proc/sys/net`, unless it already has this value. A missing sysctl is ignored: it belongs to a
+/// protocol that the kernel lacks.
 pub(crate) fn ensure_sysctl(name: &str, value: &str) -> Result<(), Error> {
     let path = Path::new("/proc/sys/net").join(name);
     match fs::read_to_string(&path) {

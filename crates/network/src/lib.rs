@@ -46,15 +46,16 @@ const IP_FORWARD: &str = "ipv4/ip_forward";
 #[derive(Debug)]
 pub struct Networks {
     record: PathBuf,
-    /// Once the kernel has tracked connections on bridges, it is not probed again.
+    /// Whether the kernel supports connection tracking on bridges. Once true, it is not probed again.
     has_bridge_conntrack: bool,
     is_unfiltered: bool,
 }
 
 impl Networks {
-    /// `record` is a dedicated directory, which a reboot removes. It is created when it is needed.
+    /// `record` is the directory that records what has been set up. It must be a dedicated one that a reboot removes,
+    /// and is created when it is needed.
     pub fn new(record: PathBuf) -> Self {
-        // dnsmasq changes its directory before it writes its pid file.
+        // Make the path absolute, because dnsmasq changes its working directory before it writes its pid file.
         let record = std::path::absolute(&record).unwrap_or(record);
         Self { record, has_bridge_conntrack: false, is_unfiltered: false }
     }
@@ -99,8 +100,8 @@ impl Networks {
         Ok(())
     }
 
-    /// Returns whether forwarding is, or is about to be, on only because of us. Turns it off again when this node
-    /// stops routing, before the rule that limits it is removed.
+    /// Returns whether IP forwarding is, or is about to be, enabled only because we enabled it. Disables it again when
+    /// this node stops routing, before the rule that limits forwarding is removed.
     fn note_forwarding(&self, is_router: bool) -> Result<bool, Error> {
         let mark = self.record.join("forwarding");
         if is_router && !host::is_sysctl_on(IP_FORWARD) {
@@ -112,7 +113,7 @@ impl Networks {
         Ok(mark.exists())
     }
 
-    /// Without connection tracking the rules are still loaded: they then drop too much, never too little.
+    /// Loads the NIC filters, even without connection tracking: the rules then drop too much, never too little.
     fn apply_filters(&mut self, config: &Config) -> Result<(), Error> {
         let needy = config.filters.iter().find(|filter| filter.policy.needs_conntrack());
         if needy.is_some() && !self.has_bridge_conntrack {

@@ -13,7 +13,7 @@ use crate::host::ensure_sysctl;
 use crate::program::{BRIDGE, IP};
 use crate::{Config, Error, Overlay};
 
-/// The forwarding entries with this address say where a VXLAN port floods.
+/// The FDB entries with this MAC address list the peers to which a VXLAN port floods.
 const FLOOD_MAC: &str = "00:00:00:00:00:00";
 
 /// The host's interfaces at one moment.
@@ -47,7 +47,7 @@ struct ForwardingEntry {
     dst: Option<IpAddr>,
 }
 
-/// The name must not begin with `bw`, which is how the NIC filters recognise taps.
+/// The name of an overlay's VXLAN interface. It must not begin with `bw`, which is how the NIC filters recognise taps.
 fn tunnel_name(id: u32) -> String {
     format!("vxbw{id}")
 }
@@ -115,16 +115,17 @@ impl Links {
         commands.extend(address_changes(&bridge, overlay));
         if !commands.is_empty() || !bridge.is_up_with(mtu) || bridge.address != mac.to_string() {
             commands.push(format!("link set {name} mtu {mtu} up"));
-            // With `arp_notify`, setting the link address sends a gratuitous ARP for each IP address, also if it is
-            // the same. That is how guests learn of a new gateway.
+            // With `arp_notify`, setting the MAC address sends a gratuitous ARP for each IP address, even if the MAC
+            // address is unchanged. That is how guests learn of a new gateway.
             commands.push(format!("link set {name} address {mac}"));
         }
         IP.batch("configure its bridge", &commands)?;
         Ok(bridge.ifindex)
     }
 
-    /// If the bridge was deleted under running VMs, their taps are attached again. The agent does that for taps with
-    /// an alias, which also records their isolation; those of earlier releases have none.
+    /// Creates an overlay's bridge. If the bridge was deleted under running VMs, this reattaches their taps that have
+    /// no alias, which earlier releases created. The agent reattaches the others, whose alias also records their
+    /// isolation.
     fn create_bridge(&self, overlay: &Overlay) -> Result<Link, Error> {
         let name = overlay.bridge();
         let prefixes: Vec<String> = overlay.leases.iter().map(|it| tap_prefix(it.mac)).collect();
@@ -177,7 +178,8 @@ impl Link {
     }
 }
 
-/// The first address of a subnet is the primary one, so those after the first difference are added again.
+/// The commands that give the bridge the wanted addresses. Order matters, because the first address of a subnet is the
+/// primary one, so all addresses from the first difference on are removed and added again.
 fn address_changes(bridge: &Link, overlay: &Overlay) -> Vec<String> {
     let prefix = overlay.subnet.prefix();
     let wanted: Vec<_> =

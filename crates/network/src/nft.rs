@@ -18,8 +18,8 @@ pub enum Family {
 
 /// Makes the table hold these chains, or removes it if there are none.
 ///
-/// The table carries a digest of its contents in a rule. That makes it cheap to see that it is current, and not
-/// flushed or restored from an old copy.
+/// A rule in the table holds a digest of the table's contents. That makes it cheap to check that the table is current,
+/// and was not flushed or restored from an old copy.
 pub fn ensure(family: Family, chains: &str) -> Result<(), Error> {
     let (family, what) = match family {
         Family::Inet => ("inet", "load the rules for routing"),
@@ -35,7 +35,7 @@ pub fn ensure(family: Family, chains: &str) -> Result<(), Error> {
     if is_current {
         return Ok(());
     }
-    // Adding it first lets the deletion succeed if it is missing.
+    // Add the table first, so that the deletion succeeds even if the table was missing.
     let mut script = format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n");
     if !chains.is_empty() {
         let stamp = chain("digest", [format!("return comment \"{digest}\"")]);
@@ -46,7 +46,8 @@ pub fn ensure(family: Family, chains: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Asks the kernel, without changing anything. That loads `nf_conntrack_bridge` if it is a module.
+/// Asks the kernel whether it tracks connections on bridges, without changing any rule. The query loads
+/// `nf_conntrack_bridge` if that is a module.
 pub fn has_bridge_conntrack() -> bool {
     let probe = chain("probe", ["ct state established accept"]);
     let script = format!("table bridge {TABLE} {{\n{probe}}}\n");
@@ -64,7 +65,7 @@ pub fn set(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
     (!elements.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(elements).join(", ")))
 }
 
-/// The header in which nft looks for this address.
+/// The nft header keyword (`ip` or `ip6`) for this address's family.
 pub const fn header_of(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }

@@ -17,14 +17,14 @@ use serde::de::DeserializeOwned;
 
 use crate::Error;
 
-/// Long enough to load kernel modules on a busy host.
+/// The time limit of one program run. It is long enough to load kernel modules on a busy host.
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 const REASON_CHARS_MAX: usize = 300;
 
 #[derive(Clone, Copy)]
 pub struct Program {
     name: &'static str,
-    /// Its Debian package.
+    /// The Debian package that provides the program.
     package: &'static str,
 }
 
@@ -81,7 +81,8 @@ impl Program {
     }
 }
 
-/// Uses files in memory rather than pipes, which could fill, or stay open in a daemon.
+/// Runs a command and captures its output. It uses files in memory rather than pipes, which could fill up, or stay open
+/// in a daemon.
 fn capture(command: &mut Command, input: &str) -> io::Result<(ExitStatus, String, String)> {
     let file = || memfd_create("bellwether-network", MemfdFlags::CLOEXEC).map(File::from);
     let (mut stdin, stdout, stderr) = (file()?, file()?, file()?);

@@ -7,12 +7,14 @@ use crate::config::VXLAN_PORT;
 use crate::nft::{chain, header_of, set};
 use crate::{Config, Forward, Overlay};
 
-/// Servers on these ports trust the host's address, which masquerading gives to guests: rpcbind, NFS, iSCSI, VXLAN and
-/// NFS's mountd. DHCP passes every NIC filter, so it must not leave the network either.
+/// The destination ports that guests cannot reach through a gateway. rpcbind, NFS, iSCSI, VXLAN and NFS's mountd trust
+/// the host's address, which masquerading gives to guests. DHCP passes every NIC filter, so it must not leave the
+/// network either.
 const BLOCKED_PORTS: [u16; 6] = [67, 111, 2049, 3260, VXLAN_PORT, 20048];
-/// A router never forwards to these, and a cloud provider serves the host's credentials there.
+/// The link-local subnet, which is blocked: a router never forwards to it, and cloud providers serve the host's
+/// credentials there.
 const LINK_LOCAL: &str = "169.254.0.0/16";
-/// NFS servers take a lower source port as proof that root sent the request.
+/// The source ports for masquerading. NFS servers take a lower source port as proof that root sent the request.
 const UNPRIVILEGED_PORTS: &str = "1024-65535";
 
 /// With br_netfilter loaded, frames that are only bridged pass the forward chain too. They enter and leave by the same
@@ -40,14 +42,14 @@ pub fn chains(config: &Config, owns_forwarding: bool) -> String {
     chains.concat()
 }
 
-/// The rule that continues in the chain `PREFIX_ID` of the overlay whose bridge is `key`.
+/// The rule that jumps to the chain `PREFIX_ID` of the overlay whose bridge matches the interface `key`.
 fn dispatch(overlays: &[Overlay], key: &str, prefix: &str) -> String {
     let targets =
         overlays.iter().map(|it| format!("\"{}\" : goto {prefix}_{}", it.bridge(), it.id));
     set(targets).map(|targets| format!("{key} vmap {targets}")).unwrap_or_default()
 }
 
-/// The rule that drops the addresses of overlays, for packets that did not come from their bridges. An overlay on which
+/// The rule that drops packets with an overlay's source address that did not come from its bridge. An overlay on which
 /// this node has no address is left out: the host may reach a real network with the same subnet through its router.
 fn drop_spoofed(overlays: &[Overlay]) -> String {
     let attached = overlays.iter().filter(|overlay| !overlay.addresses().is_empty());
@@ -75,7 +77,7 @@ fn input(config: &Config, subnets: &str) -> String {
     let mut rules = vec![
         "type filter hook input priority filter;".to_owned(),
         dispatch(&config.overlays, "iifname", "host"),
-        // Linux would answer for the bridges' addresses on every interface.
+        // Without this rule, Linux would accept packets for the bridges' addresses on every interface.
         format!("iifname != \"lo\" ip daddr {subnets} drop"),
         drop_spoofed(&config.overlays),
     ];
@@ -113,12 +115,12 @@ fn outbound(config: &Config, bridges: &str) -> String {
     let mut rules = vec![
         format!("oifname {bridges} drop"),
         "ct state established,related accept".into(),
-        // These would leave without translation.
+        // Invalid and untracked packets would leave without address translation.
         "ct state invalid,untracked drop".into(),
         format!("ip daddr {LINK_LOCAL} drop"),
         format!("meta l4proto {{ tcp, udp }} th dport {ports} drop"),
     ];
-    // The original address, because the host's own rules may have translated it.
+    // Match the original destination address, because the host's own rules may have translated it.
     rules.extend(protected.map(|protected| format!("ct original ip daddr {protected} drop")));
     rules.push("accept".into());
     chain("outbound", rules)
@@ -162,7 +164,8 @@ fn source_nat(overlays: &[Overlay]) -> String {
             "{leaving} meta l4proto {{ tcp, udp }} masquerade to :{UNPRIVILEGED_PORTS}"
         ));
         rules.push(format!("{leaving} masquerade"));
-        // The VM would send its replies to the gateway, which knows nothing of the connection.
+        // Rewrite the source of forwarded connections to this node's address. Otherwise the VM would send its replies
+        // to the gateway, which knows nothing of the connection.
         if let Some(own) = overlay.node_address.filter(|_| !overlay.is_gateway) {
             rules.push(format!("oifname \"{bridge}\" ct status dnat snat ip to {own}"));
         }

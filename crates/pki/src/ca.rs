@@ -26,12 +26,12 @@ use crate::identity::{
 };
 use crate::trust::TrustedCas;
 
-/// Ten years, because a rotation needs an operator, and every browser must then trust the new CA.
+/// The lifetime of a CA: ten years, because a rotation needs an operator, and every browser must then trust the new CA.
 const CA_DAYS: u64 = 3650;
 /// Operators are warned this long before a certificate expires, because its automatic renewal has failed.
 const RENEWAL_DAYS: u64 = 90;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The PEM block that follows a successor CA's private key. It holds the key of state files, in base64.
+/// The start of the PEM block that follows a successor CA's private key. It holds the state-file key, in base64.
 const BEGIN_STATE_KEY: &str = "-----BEGIN BELLWETHER STATE KEY-----";
 const END_STATE_KEY: &str = "-----END BELLWETHER STATE KEY-----";
 
@@ -153,7 +153,7 @@ pub struct Ca {
     name: String,
     pin: CaPin,
     not_after: SystemTime,
-    /// The key of state files of the cluster's first CA, if this is a later one.
+    /// The state-file key inherited from the cluster's first CA, if this CA is a successor.
     inherited_state_key: Option<Zeroizing<[u8; 32]>>,
 }
 
@@ -191,8 +191,8 @@ impl Ca {
         Ok(Self { inherited_state_key: Some(self.state_key()), ..successor })
     }
 
-    /// A certificate for the key of a successor. With it in the chain, a client that trusts only this CA accepts the
-    /// successor's servers. rustls does not apply the path length of a trust anchor; other libraries do.
+    /// Cross-signs a successor CA's key. With this certificate in the chain, a client that trusts only this CA accepts
+    /// the successor's servers. rustls does not apply the path length of a trust anchor; other libraries do.
     pub(crate) fn cross_sign(&self, successor: &Self) -> Result<CertificateDer<'static>, CaError> {
         let params = ca_params(self.cluster, &self.name, Some(successor.pin), SystemTime::now())?;
         let signed = params.signed_by(successor.issuer.key(), &self.issuer);
@@ -364,8 +364,8 @@ impl Ca {
         &self.certificate_pem
     }
 
-    /// The private key. It goes to controllers that join, over TLS, and to `ca-key.pem`. An inherited key
-    /// of state files is part of the text, so that the two cannot be separated.
+    /// The private key. It goes to controllers that join, over TLS, and to `ca-key.pem`. An inherited state-file key is
+    /// part of the text, so that the two keys cannot be separated.
     pub fn key_pem(&self) -> Zeroizing<String> {
         let private = Zeroizing::new(self.issuer.key().serialize_pem());
         let Some(inherited) = &self.inherited_state_key else { return private };
@@ -402,7 +402,7 @@ fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
     }
 }
 
-/// `successor` is the pin of a CA that is not the cluster's first.
+/// The certificate parameters of a CA. `successor` is the CA's own pin if it is not the cluster's first CA.
 fn ca_params(
     cluster: ClusterId,
     name: &str,
@@ -410,8 +410,8 @@ fn ca_params(
     now: SystemTime,
 ) -> Result<CertificateParams, CaError> {
     let mut params = named_params(name, &[])?;
-    // Two CAs must have two subjects, or a certificate of the other one would be refused for its signature rather
-    // than for its issuer.
+    // Each CA needs a distinct subject. Otherwise a certificate of the other CA would be refused for a bad signature
+    // rather than for an unknown issuer.
     let unit = match successor {
         Some(pin) => format!("{cluster} {:.16}", pin.to_string()),
         None => cluster.to_string(),
@@ -479,7 +479,7 @@ fn named_params(common_name: &str, mark: &[u8]) -> Result<CertificateParams, CaE
 fn set_validity(params: &mut CertificateParams, validity: Validity) -> Result<(), CaError> {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let since = |time: SystemTime| time.duration_since(UNIX_EPOCH).map_err(|_| CaError::Time);
-    // Whole seconds below the year 9999 keep the addition in range.
+    // Clamp to whole seconds below the year 9999, so that the addition cannot overflow.
     let clip = |d: Duration| Duration::from_secs(d.as_secs().min(253_000_000_000));
     params.not_before = epoch + clip(since(validity.not_before)?);
     params.not_after = epoch + clip(since(validity.not_after)?);

@@ -26,8 +26,8 @@ use crate::tls::Reloadable;
 
 /// The HTTP/2 flow-control window of a whole connection between members, for both of its ends.
 ///
-/// A stream whose receiver has stopped reading, such as the console of a hung guest, holds up to its own window (1 or
-/// 2 MiB) of the connection's. With the default sizes one to three such streams stall every other call on the
+/// A stream whose receiver has stopped reading, such as the console of a hung guest, uses up 1 or 2 MiB (its own
+/// window) of the connection's window. With the default sizes one to three such streams stall every other call on the
 /// connection; with this size it takes hundreds. It is a limit, not an allocation.
 pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
@@ -35,7 +35,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// reopens a window only when half of it is used.
 pub const SITE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 
-/// How soon a channel notices that its peer is gone.
+/// The timeouts that decide how soon a channel notices that its peer is gone.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelTimes {
     /// The timeout for TCP and TLS together.
@@ -47,7 +47,8 @@ pub struct ChannelTimes {
 }
 
 impl ChannelTimes {
-    /// For a connection that carries bulk data. Its pings queue behind that data, which takes long on a slow link.
+    /// The timeouts for a connection that carries bulk data. Its pings queue behind that data, which takes long on a
+    /// slow link.
     pub fn bulk() -> Self {
         Self { keep_alive_timeout: Duration::from_secs(60), ..Self::default() }
     }

@@ -73,7 +73,7 @@ impl KeyAndCsr {
         Ok(Self { key, csr_pem, self_signed })
     }
 
-    /// The request, for the wire.
+    /// The certificate request in PEM, as it is sent to the cluster.
     pub fn csr_pem(&self) -> &str {
         &self.csr_pem
     }

@@ -7,7 +7,7 @@ use std::task::Context;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse, FusedFuture};
 
-/// The default never ends its connection.
+/// A signal that ends a connection. The default value never does.
 #[derive(Default)]
 pub(crate) struct Cutoff(Option<Fuse<BoxFuture<'static, ()>>>);
 

@@ -20,7 +20,8 @@ pub(crate) const CERT: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
 pub(crate) const ROTATION: &str = "rotation.pem";
 
-/// Larger than any of our files. A device or a log file given by mistake must not fill the memory.
+/// The size limit for reading, larger than any of our files. A device or a log file given by mistake must not fill the
+/// memory.
 const FILE_LEN_MAX: u64 = 64 * 1024;
 
 /// Creates the directory with mode 0700. An existing one keeps its mode: it may be an administrator's, and the keys

@@ -290,7 +290,7 @@ impl IdentityFiles {
         disk::certificate_to_pem(&self.certificate)
     }
 
-    /// The same as [`KeyAndCsr::host_secret`](crate::KeyAndCsr::host_secret) of its key.
+    /// The same as [`KeyAndCsr::host_secret`](crate::KeyAndCsr::host_secret), for this identity's key.
     pub fn host_secret(&self) -> crate::JoinSecret {
         crate::JoinSecret::of_key(&self.key_pem())
     }

@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// The scheme of the identity's URI.
 const SCHEME: &str = "bellwether://";
-/// A name is also a DNS label and a common name.
+/// The longest name. A name is also used as a DNS label and as a common name.
 const NAME_LEN_MAX: usize = 63;
 /// The name in the certificates of all controllers.
 const ANY_CONTROLLER: &str = "controller.bellwether.internal";
@@ -130,7 +130,7 @@ impl Identity {
             name: name.to_owned(),
         };
         identity.validate()?;
-        // Another spelling of the same thing (+1, an upper-case UUID) was not written by our CA.
+        // Refuse other spellings of the same identity (`+1`, an upper-case UUID), because our CA never writes them.
         if identity.uri() != uri {
             return Err(bad());
         }

@@ -34,7 +34,7 @@ use crate::cutoff::Cutoff;
 use crate::identity::{Identity, PeerError, peer_identity, spki_of};
 use crate::tls::{Reloadable, ServerTls};
 
-/// Bounds on what unauthenticated peers can cost.
+/// Limits on the resources that unauthenticated peers can use.
 #[derive(Clone, Copy, Debug)]
 pub struct ServeLimits {
     /// A handshake that takes longer is dropped.
@@ -63,7 +63,7 @@ impl Default for ServeLimits {
 /// How long to pause accepting when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long and how much a refused client may still send.
+/// How long and how much is read from a refused client before its connection is closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const DRAIN_LEN_MAX: u64 = 64 * 1024;
 

@@ -53,7 +53,7 @@ pub fn install_crypto_provider() {
 pub struct ServerTls {
     config: Arc<ServerConfig>,
     proven: Option<ClusterId>,
-    /// The CAs of the clients; none on the join port.
+    /// The CAs that client certificates are verified against; empty on the join port.
     cas: Arc<[CertificateDer<'static>]>,
 }
 
@@ -91,7 +91,7 @@ impl<T: Clone> Reloadable<T> {
         self.current.borrow().clone()
     }
 
-    /// Replaces the value for all clones of this.
+    /// Replaces the value, also for all clones of this handle.
     pub fn replace(&self, value: T) {
         self.current.send_replace(value);
     }

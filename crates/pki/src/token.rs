@@ -23,11 +23,11 @@ use crate::ca::{CaPin, sha256};
 use crate::identity::Role;
 
 const PREFIX: &str = "bw1";
-/// Eight base64 characters: 48 bits.
+/// The length of the checksum: eight base64 characters, or 48 bits.
 const CHECKSUM_LEN: usize = 8;
-/// More than all controllers of the largest cluster.
+/// The most endpoints in a token. It is more than the largest cluster has controllers.
 const ENDPOINTS_MAX: usize = 32;
-/// The longest token has about 900 characters.
+/// The limit on a token's text. The longest valid token has about 900 characters.
 const TEXT_LEN_MAX: usize = 4096;
 
 /// Why a string is not a valid join token, or a token cannot be created.

@@ -21,7 +21,7 @@ use crate::identity::{PeerError, Role};
 
 const BEGIN_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 const END_CERTIFICATE: &str = "-----END CERTIFICATE-----";
-/// Two during a rotation, and one more while they are replaced.
+/// The most trusted CAs: two during a rotation, and one more while that set is being replaced.
 const CAS_MAX: usize = 3;
 
 #[derive(Clone)]
@@ -53,7 +53,7 @@ impl TrustedCa {
     }
 }
 
-/// At least one CA, the oldest first. On controllers each has its key.
+/// The trusted CAs, oldest first; never empty. On controllers each has its private key.
 #[derive(Clone)]
 pub struct TrustedCas(pub(crate) Vec<TrustedCa>);
 
@@ -96,7 +96,7 @@ impl TrustedCas {
         trusted.map(Some).map_err(|source| FilesError::Ca { path: dir.join(ROTATION), source })
     }
 
-    /// The text for a holder of this role. Only controllers get the keys.
+    /// The CAs in PEM, for a member with this role. Only controllers get the private keys.
     pub fn to_pem(&self, role: Role) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::with_capacity(8 * 1024));
         for ca in &self.0 {

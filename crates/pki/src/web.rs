@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Server
 use crate::ca::{Ca, CaError, Validity, not_after};
 use crate::tls::provider;
 
-/// With the day of backdating, this is within the 398 days that all browsers accept.
+/// The lifetime of the web certificate. With the day of backdating, it is within the 398 days that all browsers accept.
 pub const WEB_CERTIFICATE_DAYS: u64 = 365;
 /// The suffix of the DNS names by which members verify each other.
 const MEMBER_DOMAIN: &str = ".bellwether.internal";

@@ -294,7 +294,7 @@ async fn tls_sessions_are_never_resumed() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
     let addr = serve(tls).await;
-    // This client would resume if the server let it.
+    // This client would resume its TLS session if the server allowed it.
     let theirs = client_config(&member(&ca, Role::Controller)).unwrap();
     let mut config = builder(&ca).with_no_client_auth();
     config.client_auth_cert_resolver = theirs.client_auth_cert_resolver.clone();

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use tokio::net::TcpStream;
 use tower::{BoxError, Service, ServiceExt};
 
-/// The default has no proxy.
+/// The settings for an outbound HTTPS proxy. By default there is no proxy.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProxySettings {

@@ -49,7 +49,7 @@ impl Receiver {
         })
     }
 
-    /// The files that differ between the pending point and the one before.
+    /// The files that differ between the pending point and the previous one.
     fn changed_files(&mut self) -> Result<Outputs> {
         let vms = self.store.record.newest.as_ref().map(|it| it.vms.clone()).unwrap_or_default();
         let mut changed = Outputs::new();
@@ -86,7 +86,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Finds the journal's files, and removes what a crash has left.
+    /// Finds the journal's files, and removes the leftovers of a crash.
     pub(crate) fn load_journal(&mut self) -> Result<()> {
         let directory = self.store.directory.clone();
         directory.target(&format!("{JOURNAL}/0"))?.create_directories()?;
@@ -112,7 +112,7 @@ impl Receiver {
         self.journal_bytes += bytes;
     }
 
-    /// The journal may grow to this while a point is being copied.
+    /// The journal's size limit while a copy of a point keeps it from being trimmed.
     fn pinned_bytes_max(&self) -> u64 {
         self.journal_bytes_max.saturating_mul(2)
     }
@@ -190,7 +190,8 @@ impl Receiver {
         for (storage, disks) in storages.values() {
             let staged_bytes: u64 =
                 disks.iter().map(|(path, _)| self.staging.data_bytes(path)).sum();
-            // Finding the holes is slow, and matters only on a storage that is nearly full.
+            // Count the holes that the pages would fill only if the storage is nearly full, because finding them is
+            // slow.
             if require_space(storage, SPARE_BYTES + staged_bytes).is_err() {
                 let holes = disks.iter().map(|(path, disk)| self.staged_over_holes(path, disk));
                 require_space(storage, SPARE_BYTES + holes.sum::<Result<u64>>()?)?;

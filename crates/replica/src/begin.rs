@@ -15,13 +15,13 @@ use crate::record::{CONSISTENCIES, FileState, Version, files_of, path_of, rank};
 use crate::store::{Store, parse_vm};
 use crate::wire::{FILE_BYTES_MAX, unpack_blocks};
 
-/// The largest consistency group.
+/// The most VMs in a consistency group.
 const VMS_MAX: usize = 32;
-/// The disks, a kernel and an initrd.
+/// The most files of one VM: its disks, a kernel and an initrd.
 const FILES_MAX: usize = DISKS_MAX + 2;
 /// The limit on distinct files across all points of the journal.
 const RECORDED_FILES_MAX: usize = 4096;
-/// The candidate bitmaps for a point of this size take 512 MiB of memory.
+/// The size limit of a point. At this size, the bitmaps of its candidate blocks take 512 MiB of memory.
 const POINT_BYTES_MAX: u64 = 256 << 40;
 const TEXT_BYTES_MAX: usize = 256;
 const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
@@ -33,9 +33,9 @@ pub struct Expected {
     pub path: String,
     pub bytes: u64,
     pub candidates: Bitmap,
-    /// `None` for a read-only file that the replica already has.
+    /// The open file; `None` for a read-only file that the replica already has.
     pub disk: Option<Arc<Disk>>,
-    /// An existing point contains the file, so its changes are staged instead of written in place.
+    /// Whether an existing point contains the file, so that its changes are staged instead of written in place.
     pub is_staged: bool,
 }
 
@@ -80,7 +80,7 @@ pub fn stored(vm: &v1::ReplicaVm) -> v1::ReplicaVm {
 }
 
 impl Store {
-    /// Locks or creates the files of a valid point, and sets their paths to those that are used.
+    /// Locks or creates the files of a validated point, and updates `vms` with the paths that are actually used.
     pub fn expect(&mut self, vms: &mut [v1::ReplicaVm]) -> Result<Vec<Expected>> {
         let before = self.record.files.clone();
         let own = self.record.own.iter().filter(|(_, is_read_only)| **is_read_only).map(|it| it.0);
@@ -104,7 +104,8 @@ impl Store {
             }
         }
         self.forget_files(|record, path| {
-            // The hash of an original is kept even if it differs, so that it is not computed for every point.
+            // Keep the record of an original (this site's own copy of a read-only file) even if its hash differs, so
+            // that the hash is not computed again for every point.
             originals.contains(path)
                 || expected.iter().any(|it| it.path == path)
                 || record.files.get(path).is_some_and(|it| record.protects(it))
@@ -118,7 +119,8 @@ impl Store {
         Ok(expected)
     }
 
-    /// Uses this site's original in place of a read-only file, if the original has the right contents.
+    /// Uses the original, this site's own copy of a read-only file, instead of a transfer, if it has the right
+    /// contents.
     fn use_original(&mut self, file: &mut v1::ReplicaFile) -> bool {
         if file.slot.is_some() || file.original.is_empty() || file.content_hash.is_empty() {
             return false;
@@ -145,7 +147,7 @@ impl Store {
         is_same
     }
 
-    /// `None` if the replica has this read-only file.
+    /// Locks and records a file of the point. Returns `None` if it is read-only and the replica already has it.
     fn open(&mut self, key: &str, file: &v1::ReplicaFile) -> Result<Option<Arc<Disk>>> {
         let path = path_of(file);
         if !self.record.files.contains_key(path) && self.record.files.len() >= RECORDED_FILES_MAX {
@@ -153,7 +155,8 @@ impl Store {
         }
         let disk = self.disk(file.file.as_ref())?;
         disk.require_capacity(file.bytes)?;
-        // A token describes one file at one path.
+        // A tracking token is valid for one file at one path. Invalidate it if the file has moved, or its path is
+        // reused.
         let others =
             self.record.files.iter_mut().filter(|(at, it)| (*at == path) != (it.key == key));
         others.filter(|(_, it)| !it.is_original).for_each(|(_, it)| it.doubt());
@@ -194,7 +197,8 @@ impl Store {
                 "`{path}` has to be compared completely; the next attempt does that"
             )));
         }
-        // This may be another disk, and no token describes a file that is half overwritten by it.
+        // A full comparison may overwrite the file with a different disk. Invalidate the tracking token first, because
+        // it would not describe a half-overwritten file.
         if !is_staged
             && disk.is_some()
             && candidates.all(&(0..file.bytes))
@@ -208,7 +212,8 @@ impl Store {
     }
 }
 
-/// Gives a file another path if its own belongs to an original. That happens to a file that this site received earlier.
+/// Gives a file another path if its path is that of an original, which must never be written. That happens to a file
+/// that this site received earlier.
 fn avoid(originals: &BTreeSet<String>, file: &mut v1::ReplicaFile) {
     let Some(file) = &mut file.file else { return };
     while originals.contains(&file.path) {

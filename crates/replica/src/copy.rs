@@ -25,7 +25,7 @@ const APPLY_WAIT: Duration = Duration::from_millis(20);
 
 type Targets = BTreeMap<String, v1::FileRef>;
 
-/// Returns the point, in which the copied files have their new paths.
+/// Copies a point's files, and returns the point with the paths of the copies.
 pub fn copy_point(job: &v1::CopyPointJob, report: Report) -> Result<v1::ReplicaPoint> {
     let choice = v1::PointChoice { number: job.number, ..<_>::default() };
     let points = Points::read(job.replica.as_ref())?;
@@ -74,7 +74,7 @@ fn copy_from_journal(
         let was_pending = before.is_pending(number);
         let record = if was_pending { before } else { directory.read()? };
         let rewound = rewind(directory, &record, number, &outputs);
-        // The staging log is reused as soon as its point is applied.
+        // The staging log is reused as soon as its point is applied, so start again if that happened during the copy.
         if require_intact(directory, number)?.is_pending(number) == was_pending {
             return rewound.map(|()| drafts);
         }
@@ -93,7 +93,7 @@ fn require_intact(directory: &Directory, number: u64) -> Result<Record> {
     Err(Error::Refused(format!("recovery point {number} {problem}")))
 }
 
-/// Copies the files as they are now. The outputs are those that may not have the point's contents yet.
+/// Copies the files as they are now. The returned `Outputs` are the copies that may still need rewinding to the point.
 fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<Draft>, Outputs)> {
     let wanted: Vec<_> = files_of(&point.vms)
         .filter_map(|(vm, file)| Some((file, targets.get_key_value(&key_of(vm, file))?)))
@@ -119,7 +119,8 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
     Ok((drafts, outputs))
 }
 
-/// Checks the copy of an original, because no journal protects an original against changes.
+/// Verifies the copy of an original (this site's own read-only file), because the journal does not protect it against
+/// changes.
 fn require_original(file: &v1::ReplicaFile, copy: &Disk) -> Result<()> {
     let is_same = copy.bytes()? == file.bytes
         && (file.content_hash.is_empty() || content_hash(copy, file.bytes)? == file.content_hash);

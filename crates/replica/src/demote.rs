@@ -18,10 +18,12 @@ use crate::record::{
 use crate::store::{Directory, LOCK_WAIT, STAGING, Store, parse_vm};
 use crate::wire::pack_blocks;
 
-/// All block sets of a `ReplicaBase` must fit into one message. A disk beyond this is compared by hash.
+/// The size limit for the changed-block sets of a `ReplicaBase`, which must fit into one message. A disk whose set
+/// exceeds it is compared by hash.
 const ALSO_BYTES_MAX: usize = 2 << 20;
 
-/// Returns the paths of the disks that were missing, which the next point copies completely.
+/// Turns the disks into a replica. Returns the paths of the disks that were missing, which the next point copies
+/// completely.
 pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
     let (directory, generation) = Directory::of(job.replica.as_ref())?;
     let vms = job.point.as_ref().map_or(&[][..], |it| it.vms.as_slice());
@@ -44,7 +46,8 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
         store.record.generation = generation;
         store.save()?;
     }
-    // After a final point, the tracking is that of the next generation.
+    // Remove the tracking files, unless a switchover's final point has arrived: they then belong to the next
+    // generation.
     if !store.record.is_final {
         let storage = &store.directory.storage;
         for vm in vms {
@@ -56,7 +59,7 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
 }
 
 impl Store {
-    /// Changes the record, which the caller saves.
+    /// Updates the record so that the VMs' disks become the replica's files. The caller saves the record.
     fn convert(
         &mut self,
         job: &v1::DemoteJob,
@@ -65,7 +68,7 @@ impl Store {
         report: Report,
     ) -> Result<Vec<String>> {
         let (mut vms, missing) = self.survey(vms)?;
-        // The files of an accepted final point are the VMs' own, even those that were detached since.
+        // The files of a switchover's accepted final point belong to the VMs, even those that were detached since.
         let arrived = self.record.newest.as_ref().filter(|_| self.record.is_final);
         let arrived = arrived.map_or(&[][..], |it| it.vms.as_slice());
         let own = [arrived, vms.as_slice()].concat();
@@ -144,7 +147,7 @@ impl Store {
         Ok((vms, missing))
     }
 
-    /// The blocks that this site has changed since the point `token`; `None` if they are in doubt.
+    /// The blocks that this site has changed since the point `token`; `None` if the tracking cannot be trusted.
     fn changes(
         &self,
         vm: &v1::ReplicaVm,

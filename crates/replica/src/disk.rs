@@ -21,7 +21,7 @@ use crate::wire::{Changes, DATA_BYTES_MAX};
 
 /// The most that is read or written at once.
 pub const PIECE_BYTES: u64 = DATA_BYTES_MAX as u64;
-/// The most data that waits in the page cache. It keeps the flush of a commit short.
+/// The most written data that may stay unflushed in the page cache. This keeps the flush of a commit short.
 const UNFLUSHED_BYTES_MAX: u64 = 64 << 20;
 
 pub struct Disk {
@@ -67,12 +67,12 @@ impl Disk {
         })
     }
 
-    /// Opens it for reading, without a lock. `None` if it does not exist.
+    /// Opens a file for reading, without a lock. `None` if it does not exist.
     pub fn peek(path: &Path) -> Result<Option<Self>> {
         if_found(Source::open(path))?.map(|source| Self::new(source.file, path)).transpose()
     }
 
-    /// Opens or creates it, with the write lock that a VMM takes.
+    /// Opens or creates a file, with the write lock that a VMM takes.
     pub fn lock(target: &Target, until: Instant) -> Result<Self> {
         Self::lock_as(target, false, until)
     }
@@ -111,7 +111,8 @@ impl Disk {
         Ok(())
     }
 
-    /// A device keeps its size, and a file of the right size its modification time.
+    /// Sets the file's size. A device is left alone, and so is a file of the right size, which keeps its modification
+    /// time.
     pub fn resize(&self, bytes: u64) -> Result<()> {
         if self.is_device || self.bytes()? == bytes {
             return self.require_capacity(bytes);

@@ -27,7 +27,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the jailer has refused a file. Unlike a refusal by a file system, that has no error number.
+    /// Whether the jailer has refused access to a file. Unlike a file system's refusal, that error has no error number.
     pub(crate) fn is_not_granted(&self) -> bool {
         matches!(self, Self::Volume(VolumeError::Io { source, .. })
             if source.kind() == ErrorKind::PermissionDenied && source.raw_os_error().is_none())

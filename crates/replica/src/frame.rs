@@ -20,12 +20,12 @@ const HEADER_BYTES: u64 = 24;
 const CHECKED_FROM: usize = 16;
 const BODY_BYTES_MAX: u64 = 256 << 20;
 
-/// Changes to one file. Each list has pairs of start and end.
+/// Changes to one file. Each list holds pairs of start and end offsets.
 #[derive(Clone, PartialEq, Message)]
 pub struct Chunk {
     #[prost(string, tag = "1")]
     pub path: String,
-    /// The ranges in the frame's data.
+    /// The file ranges whose contents the frame's data holds.
     #[prost(uint64, repeated, tag = "2")]
     pub ranges: Vec<u64>,
     #[prost(uint64, repeated, tag = "3")]
@@ -72,7 +72,7 @@ pub fn encode(message: &impl Message, data: &[u8]) -> Vec<u8> {
 /// Reads the frames of a file in order.
 pub struct Reader<'a> {
     disk: &'a Disk,
-    /// The range after the last valid frame.
+    /// The unread range of the file, after the last valid frame.
     pub rest: Range<u64>,
 }
 
@@ -130,7 +130,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// The directory must exist.
+    /// Starts a new file, whose directory must exist.
     pub fn create(path: &Path) -> Result<Self> {
         let part = path.with_added_extension("part");
         let how = Open::write().create(0o600).truncate();

@@ -1,6 +1,7 @@
 //! Opens replicas that release 0.2 has written (`tests/golden/README.md`).
 //!
-//! Their records name paths and inodes that no longer exist, so the tests read below the level that checks those.
+//! Their records name paths and inodes that no longer exist, so the tests use lower-level functions that do not check
+//! them.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -117,7 +118,7 @@ fn a_replica_of_the_first_format_gives_all_its_points() {
     }
 }
 
-/// The contents of a file at a point. `newest` is where the replica's file is now.
+/// The contents of a file at a point. `newest` is the current path of the replica's file.
 fn rewound(points: &Points, number: u64, file: &v1::ReplicaFile, newest: &Path) -> Vec<u8> {
     let copy = tempfile::NamedTempFile::new().unwrap();
     fs::write(&copy, fs::read(newest).unwrap()).unwrap();

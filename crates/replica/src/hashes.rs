@@ -16,15 +16,15 @@ use crate::wire::{HASHED_BLOCKS_MAX, hash_block, is_zero};
 const BLOCKS_READ_MAX: usize = HASHED_BLOCKS_MAX / 4;
 const ZERO_BLOCKS_MAX: u64 = 1 << 20;
 
-/// Runs on its own thread, while the receiver takes the pages of the blocks that it has reported. It keeps the files
-/// locked.
+/// Hashes a point's blocks on its own thread, while the receiver accepts the pages of the blocks that are already
+/// hashed. It keeps the files locked.
 pub struct Hasher {
     pub(crate) files: Arc<[Expected]>,
     pub(crate) staging: Arc<Staging>,
 }
 
 impl Hasher {
-    /// Gives `send` the messages of all files in order, for as long as it returns true.
+    /// Calls `send` with the hash messages of all files in order, until `send` returns false.
     pub fn run(self, mut send: impl FnMut(v1::PageHashes) -> bool) -> Result<()> {
         for file in self.files.iter() {
             let is_wanted = match &file.disk {

@@ -1,4 +1,4 @@
-//! The files of the older points, and how a point is reached from the replica's files.
+//! The journal: undo files for the older points, and rewinding the replica's files to one of those points.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +24,7 @@ pub fn point_path(directory: &Directory, number: u64) -> PathBuf {
     directory.path.join(JOURNAL).join(format!("{number}.point"))
 }
 
-/// Deletes the files that are not of the points in `kept`, and stops early at `until`.
+/// Deletes the journal files of all points outside `kept`. Stops early at the deadline `until`.
 pub fn sweep(directory: &Directory, kept: Range<u64>, until: Option<Instant>) -> Result<()> {
     for (number, rest, path) in numbered(&directory.path.join(JOURNAL))? {
         if until.is_some_and(|until| Instant::now() > until) {
@@ -37,7 +37,7 @@ pub fn sweep(directory: &Directory, kept: Range<u64>, until: Option<Instant>) ->
     Ok(())
 }
 
-/// Writes the file of a point, with the data that the next one overwrites.
+/// Writes the journal file of a point, which holds the data that the next point overwrites.
 pub struct Undo {
     writer: Writer,
     bytes_max: u64,
@@ -86,7 +86,7 @@ impl Undo {
         self.append(path, &old)
     }
 
-    /// Returns the size of the file; `None` if it was discarded because it is too large.
+    /// Completes the journal file, and returns its size; `None` if it was discarded because it is too large.
     pub fn commit(mut self) -> Result<Option<u64>> {
         if self.is_too_large() {
             return Ok(None);
@@ -108,9 +108,9 @@ impl Undo {
     }
 }
 
-/// Gives `outputs` the contents of the point `number`. They have their sizes already. Each of their pages is as the
-/// replica's file had it at some time from that point until `record` was read. This can be repeated after a crash, and
-/// without outputs it only verifies the checksums.
+/// Rewinds `outputs` to the point `number`. The outputs must already have their sizes, and each of their pages must be
+/// as the replica's file had it at some time between that point and the reading of `record`. This can be repeated after
+/// a crash. Without outputs it only verifies the checksums.
 pub fn rewind(
     directory: &Directory,
     record: &Record,
@@ -128,7 +128,8 @@ pub fn rewind(
     let newest = record.newest.as_ref().map_or(0, |it| it.number);
     for number in (number..newest).rev() {
         let path = point_path(directory, number);
-        // Nothing of a pending point is applied before this file exists.
+        // No page of a pending point is applied before its undo file exists, so without that file there is nothing to
+        // undo.
         if record.is_pending(number + 1) && Disk::peek(&path)?.is_none() {
             continue;
         }

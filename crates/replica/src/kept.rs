@@ -1,5 +1,5 @@
-//! Points of the kind `unreplicated`. They are outside the record, so that one can be deleted while a receiver is
-//! running.
+//! Kept points, of the kind `unreplicated`: standalone copies of disks with writes that never reached the other site.
+//! They are outside the record, so that one can be deleted while a receiver is running.
 
 use std::path::{Path, PathBuf};
 
@@ -54,7 +54,7 @@ pub fn numbers(directory: &Directory) -> Result<Vec<u64>> {
     Ok(points.map(|(number, ..)| number).collect())
 }
 
-/// Returns whether the point existed.
+/// Deletes a kept point, and returns whether it existed.
 pub fn delete(directory: &Directory, number: u64) -> Result<bool> {
     let listed = point_path(directory, number);
     // Rename first, so that the point is no longer listed by the time its first copy disappears.

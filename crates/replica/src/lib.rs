@@ -8,9 +8,10 @@
 //!            names the new point            is durable                the record says so
 //! ```
 //!
-//! A crash while staging leaves the old point and what was staged. After the commit it leaves the new point, which the
-//! next job applies again. A point takes five flushes and one for each changed file, and two of them precede its
-//! acknowledgement. A point that changes nothing takes one. A file that no point contains is written in place.
+//! A crash while staging leaves the old point and the staged pages. A crash after the commit leaves the new point,
+//! which the next job applies again. A point takes five flushes plus one for each changed file, and two of the flushes
+//! precede its acknowledgement. A point that changes nothing takes one flush. A file that no point contains is written
+//! in place.
 //!
 //! # Format
 //!

@@ -12,9 +12,9 @@ use crate::{frame, kept};
 /// The points of a replica at one moment.
 pub struct Points {
     pub(crate) directory: Directory,
-    /// It has no points if the journal is not that of the replication's generation.
+    /// The replica's record. Its points are dropped if the journal does not belong to the replication's generation.
     pub(crate) record: Record,
-    /// This site has become the owner of a later generation than its cluster knows.
+    /// Whether this site has become the owner in a later generation than its cluster knows of.
     pub(crate) is_taken_over: bool,
 }
 
@@ -22,7 +22,8 @@ impl Points {
     pub fn read(replica: Option<&v1::ReplicaRef>) -> Result<Self> {
         let (directory, generation) = Directory::of(replica)?;
         let mut record = directory.read()?;
-        // The generations of one site are all odd or all even.
+        // Ownership alternates between the two sites, so the generations in which one site is the replica are all odd
+        // or all even.
         let is_replica =
             |record: &Record| !record.is_owner && record.generation % 2 == generation % 2;
         if is_replica(&record) {
@@ -47,7 +48,7 @@ impl Points {
         Ok(listed)
     }
 
-    /// The point with its paths and its summary.
+    /// Returns the selected point, with its paths and its summary.
     pub fn choose(&self, choice: &v1::PointChoice) -> Result<v1::ReplicaPoint> {
         if self.is_taken_over {
             return Err(Error::Refused(format!(
@@ -82,7 +83,8 @@ impl Points {
         })
     }
 
-    /// The journal's points, newest first. It ends at a point that a receiver has just trimmed, or that is damaged.
+    /// The journal's points, newest first. The sequence ends at a point that a receiver has just trimmed, or that is
+    /// damaged.
     fn journal(&self) -> impl Iterator<Item = Result<Point>> {
         let newest = self.record.newest.as_ref().map_or(0, |it| it.number);
         (self.record.oldest..=newest).rev().map_while(|number| match self.in_journal(number) {

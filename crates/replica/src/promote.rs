@@ -13,10 +13,10 @@ use crate::record::{Point, base_token, files_of, is_original, key_of, path_of};
 use crate::store::{Directory, LOCK_WAIT, STAGING, Store};
 use crate::wire::is_zero;
 
-/// How long a failover deletes journal files. [`crate::drop_stale_journal`] deletes the rest.
+/// How long a failover may spend deleting journal files. [`crate::drop_stale_journal`] deletes the rest.
 const SWEEP_MAX: Duration = Duration::from_millis(100);
 
-/// Returns the point, and whether something else has changed one of its files.
+/// Promotes the replica. Returns the point that was used, and whether one of its files was modified externally.
 pub fn promote(job: &v1::PromoteJob) -> Result<(v1::ReplicaPoint, bool)> {
     let (directory, generation) = Directory::of(job.replica.as_ref())?;
     let mut store = Store::lock(directory, LOCK_WAIT)?;
@@ -52,13 +52,14 @@ impl Store {
         let (directory, record) = (self.directory.clone(), self.record.clone());
         let points = Points { directory, record, is_taken_over: false };
         let mut point = points.find(&v1::PointChoice { number, ..<_>::default() })?;
-        // The first point of a VM that is being added is durable before the cluster counts that VM as a member.
+        // Leave out VMs that are not members yet: the first point of a VM that is being added is durable before the
+        // cluster counts that VM as a member.
         point.vms.retain(|vm| members.is_empty() || members.contains(&vm.vm_id));
         if point.copies.is_empty() {
             // Verify the journal first, because damage found halfway through would destroy the newer points too.
             rewind(&self.directory, &self.record, point.number, &Outputs::new())?;
         }
-        // No copy is kept of a read-only file that this site has itself.
+        // The replica keeps no copy of a read-only file that this site has itself, so check that the file is unchanged.
         for (_, file) in files_of(&point.vms).filter(|(_, file)| is_original(file)) {
             let known = self.record.files.get(path_of(file)).and_then(|state| state.version);
             self.record.is_in_doubt |=

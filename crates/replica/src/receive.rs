@@ -36,7 +36,7 @@ struct Incoming {
 }
 
 impl Receiver {
-    /// Takes the locks, and finishes what the last job has left.
+    /// Takes the locks, and finishes any work that the last job left incomplete.
     pub fn open(job: &v1::ReceiveJob) -> Result<Self> {
         let (directory, generation) = Directory::of(job.replica.as_ref())?;
         let mut store = Store::lock(directory, LOCK_WAIT)?;
@@ -74,7 +74,7 @@ impl Receiver {
         Ok(receiver)
     }
 
-    /// The replica's current base, at the leader's time `now_ms`.
+    /// The replica's current state, on which the sender bases the next point, at the leader's time `now_ms`.
     pub fn base(&self, now_ms: u64) -> v1::ReplicaBase {
         let record = &self.store.record;
         let states = record.files.values().filter(|it| !it.is_original);
@@ -92,7 +92,7 @@ impl Receiver {
         }
     }
 
-    /// Begins a point, in place of one that was not committed. The last point's hasher must have ended.
+    /// Begins a point, replacing any point that was not committed. The last point's hasher must have ended.
     pub fn begin(&mut self, mut point: v1::ReplicaPoint) -> Result<Hasher> {
         self.incoming = None;
         if self.store.record.pending.is_some() {
@@ -171,7 +171,7 @@ impl Receiver {
         Ok(v1::ReplicaPoint { number, summary: None, ..point })
     }
 
-    /// For the applied final point of a switchover: begins the tracking of the next generation.
+    /// Begins changed-block tracking for the next generation, after the final point of a switchover has been applied.
     pub fn begin_tracking(&mut self, point: &v1::ReplicaPoint) -> Result<()> {
         let token = base_token(self.store.record.generation.saturating_add(1));
         self.store.begin_tracking(&point.vms, &token)
@@ -235,7 +235,8 @@ fn is_same(before: &[v1::ReplicaVm], now: &[v1::ReplicaVm]) -> bool {
     before.iter().map(bare).eq(now.iter().map(bare))
 }
 
-/// A backlog must not fill the default storage: the site's own VMs need it, and so does a failover.
+/// Checks the reserve of free space on the default storage. A backlog must not fill it: the site's own VMs need space
+/// there, and so does a failover.
 fn require_reserve(directory: &std::path::Path) -> Result<()> {
     let reserve = (bellwether_volume::space(directory)?.total_bytes / 20).min(1 << 30);
     Ok(bellwether_volume::require_space(directory, reserve)?)

@@ -11,7 +11,7 @@ use prost::Message;
 use crate::disk::target;
 use crate::error::{Error, Result};
 
-/// From the worst to the best.
+/// The consistency levels, from the worst to the best.
 pub const CONSISTENCIES: [&str; 4] = ["crash", "file-system", "application", "stopped"];
 
 #[derive(Clone, PartialEq, Message)]
@@ -21,13 +21,13 @@ pub struct Record {
     pub serial: u64,
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// This site owns `generation`, so the files belong to its VMs.
+    /// Whether this site is the owner in `generation`, so that the files belong to its VMs.
     #[prost(bool, tag = "3")]
     pub is_owner: bool,
-    /// `newest` ended a switchover, so this site may have become the owner since.
+    /// Whether `newest` is the final point of a switchover, so that this site may have become the owner since.
     #[prost(bool, tag = "4")]
     pub is_final: bool,
-    /// Something else has changed a file of `newest`.
+    /// Whether a file of `newest` was modified externally.
     #[prost(bool, tag = "5")]
     pub is_in_doubt: bool,
     /// The highest number that a point of any kind has had.
@@ -41,23 +41,24 @@ pub struct Record {
     /// Set while `newest` is committed but not applied.
     #[prost(message, optional, tag = "9")]
     pub pending: Option<Pending>,
-    /// By path.
+    /// The state of each file, by path.
     #[prost(btree_map = "string, message", tag = "10")]
     pub files: BTreeMap<String, FileState>,
-    /// The paths that VMs have used at this site, and whether read-only. They are never deleted unless a job lists them.
+    /// The paths that VMs have used at this site, each with whether it was read-only. These files are never deleted
+    /// unless a job lists them.
     #[prost(btree_map = "string, bool", tag = "11")]
     pub own: BTreeMap<String, bool>,
     /// The point from which a failover began `generation`.
     #[prost(message, optional, tag = "12")]
     pub promoted: Option<Point>,
-    /// The files are not yet those of `promoted`.
+    /// Set until the files have been reverted to the point `promoted`.
     #[prost(bool, tag = "13")]
     pub is_reverting: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Pending {
-    /// The point before, whose journal file may not exist yet.
+    /// The previous point, whose journal file may not exist yet.
     #[prost(message, optional, tag = "1")]
     pub previous: Option<Point>,
     /// The length of the staging log.
@@ -75,7 +76,7 @@ pub struct Point {
     pub until_ms: u64,
     #[prost(message, repeated, tag = "4")]
     pub vms: Vec<v1::ReplicaVm>,
-    /// Of an `unreplicated` point: by `VM_ID/FILE`, the copies of its disks.
+    /// For an `unreplicated` point: the copies of its disks, by `VM_ID/FILE`.
     #[prost(btree_map = "string, message", tag = "5")]
     pub copies: BTreeMap<String, v1::FileRef>,
 }
@@ -84,10 +85,10 @@ pub struct Point {
 pub struct FileState {
     #[prost(message, optional, tag = "1")]
     pub file: Option<v1::FileRef>,
-    /// `VM_ID/FILE`.
+    /// The VM and file that this path holds, as `VM_ID/FILE`.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// As in `FileBase`.
+    /// The tracking token, as in `FileBase`.
     #[prost(string, tag = "3")]
     pub token: String,
     #[prost(bytes = "vec", tag = "4")]
@@ -95,7 +96,7 @@ pub struct FileState {
     /// The content hash of a read-only file; empty if it is unknown.
     #[prost(bytes = "vec", tag = "5")]
     pub content_hash: Vec<u8>,
-    /// Unset if the file does not exist.
+    /// The file's last known version; unset if the file does not exist.
     #[prost(message, optional, tag = "6")]
     pub version: Option<Version>,
     /// The last point that contains the file, or 0.
@@ -104,15 +105,16 @@ pub struct FileState {
     /// The file is being written in place, so only the inode of `version` is valid.
     #[prost(bool, tag = "8")]
     pub is_open: bool,
-    /// It is an `original`, which is neither written nor locked.
+    /// Whether the file is an `original`: this site's own copy of a read-only file, which is neither written nor
+    /// locked.
     #[prost(bool, tag = "9")]
     pub is_original: bool,
-    /// The owner knows what the file holds, so it need not compare all of it.
+    /// Whether the owner site knows the file's contents, and so need not compare all of it.
     #[prost(bool, tag = "10")]
     pub has_base: bool,
 }
 
-/// A `DiskVersion`. All fields are 0 for a block device.
+/// The stored form of a `DiskVersion`. All fields are 0 for a block device.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Version {
     #[prost(uint64, tag = "1")]
@@ -126,7 +128,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// `None` if there is no such file.
+    /// The version of the file at `path`; `None` if there is no such file.
     pub fn at(path: &str) -> Result<Option<Self>> {
         let path = Path::new(path);
         let found = if_found(DiskVersion::at(path).context("look up", path))?;
@@ -196,20 +198,21 @@ impl Record {
         self.pending.as_ref()?.previous.as_ref().filter(|it| it.number >= self.oldest)
     }
 
-    /// Whether this site has run the VMs since `newest`, and has given them up again by `generation`.
+    /// Whether the points are out of date in `generation`: this site has run the VMs since `newest`, and has given them
+    /// up again.
     pub fn is_stale(&self, generation: u64) -> bool {
         self.is_final && self.is_in_doubt && generation.saturating_sub(self.generation) > 1
     }
 
-    /// Whether the files have become the disks of this site's VMs after `generation`. A cluster that was recovered
-    /// from an old state does not know that.
+    /// Whether this site took over the files as its VMs' disks in a later generation than `generation`. A cluster that
+    /// was recovered from an old state does not know that.
     pub fn is_taken_over(&self, generation: u64) -> bool {
         self.is_owner && self.generation > generation
     }
 
     pub fn drop_points(&mut self) {
         if self.pending.take().is_some() {
-            // The files may hold parts of two points.
+            // The pending point may be partly applied, so the files may hold parts of two points.
             for state in self.files.values_mut() {
                 state.doubt();
                 state.is_open = true;
@@ -226,7 +229,8 @@ impl Record {
             let Some(state) = self.files.get(&path).filter(|it| !it.is_original) else { continue };
             let is_needed = self.is_newest(state.last_point) && !self.is_final;
             let (then, now) = match Version::at(&path) {
-                // The leader no longer counts it among the replica's files, for example after its points expired.
+                // The leader no longer grants access to this file as part of the replica, for example after its points
+                // expired.
                 Err(error) if error.is_not_granted() && !is_needed => {
                     self.distrust(&path, None, true);
                     self.files.remove(&path);
@@ -239,7 +243,7 @@ impl Record {
             if then == now || (!is_exact && then.map(|it| it.inode) == now.map(|it| it.inode)) {
                 continue;
             }
-            // On a node that has not mounted the storage, the file only seems to be lost.
+            // Check that the storage is mounted on this node. Otherwise the file only seems to be lost.
             target(state.file.as_ref())?;
             let is_by_path = state.file.as_ref().is_some_and(|it| it.storage.is_none());
             if now.is_none() && is_by_path && self.protects(state) {
@@ -255,8 +259,8 @@ impl Record {
         Ok(found)
     }
 
-    /// The newest point stays unless the file `is_lost`: after a disaster, an externally modified disk is better than
-    /// none.
+    /// Invalidates the points that contain an externally modified file. The newest point stays unless the file
+    /// `is_lost`: after a disaster, a modified disk is better than none.
     fn distrust(&mut self, path: &str, now: Option<Version>, is_lost: bool) {
         let Some(state) = self.files.get_mut(path) else { return };
         state.doubt();

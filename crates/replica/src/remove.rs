@@ -85,7 +85,7 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
     Ok(())
 }
 
-/// Stops listing the points, and deletes the files that the leader may not know: those of older points.
+/// Drops all points, and deletes the files that only older points use, because the leader may not know their paths.
 fn remove_unlisted(mut store: Store) -> Result<Store> {
     let record = &mut store.record;
     let may_run = record.is_final || record.is_owner;

@@ -1,7 +1,7 @@
 //! The log of the pages that the next point changes, and its index.
 //!
-//! Only a committed log has to be exact. Before the commit any staged page is harmless, because it is either compared
-//! by hash or dropped.
+//! Only a committed log has to be exact. Before the commit a wrong staged page is harmless, because it is either
+//! compared by hash or dropped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,7 +25,7 @@ pub type Run = (Range<u64>, Option<u64>);
 struct Runs(BTreeMap<u64, (u64, Option<u64>)>);
 
 impl Runs {
-    /// The first run in `within`, cut to it.
+    /// The first run in `within`, clipped to that range.
     fn first(&self, within: &Range<u64>) -> Option<Run> {
         let before = self.0.range(..within.start).next_back();
         let covering = before.filter(|(_, (end, _))| *end > within.start);
@@ -87,7 +87,7 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Reads the log up to its first invalid frame. One that was committed must have exactly `committed_bytes`.
+    /// Reads the log up to its first invalid frame. A committed log must be exactly `committed_bytes` long.
     pub fn load(log: Disk, committed_bytes: Option<u64>) -> Result<Self> {
         let (mut index, mut reader) = (Index::default(), Reader::new(&log)?);
         reader.rest.end = committed_bytes.unwrap_or(reader.rest.end);

@@ -20,7 +20,7 @@ use crate::record::{Record, files_of, path_of};
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 pub const RECORDS: [&str; 2] = ["record.0", "record.1"];
 pub const STAGING: &str = "staging";
-/// The file that a copy locks.
+/// The file that a copy of a point locks, to keep the journal from being trimmed.
 pub const READERS: &str = "readers";
 const READ_ATTEMPTS_MAX: usize = 100;
 
@@ -96,7 +96,8 @@ impl Directory {
         for _ in 0..READ_ATTEMPTS_MAX {
             let slots = [slot(RECORDS[0])?, slot(RECORDS[1])?];
             if before.as_ref() == Some(&slots) {
-                // The first write goes to the second slot, and may have been torn.
+                // The record's first write goes to the second slot and may have been torn, so an empty first slot means
+                // a new replica.
                 let is_new = slots[0].is_none();
                 let newest = slots.into_iter().flatten().flatten().max_by_key(|it| it.serial);
                 let record = newest.or_else(|| is_new.then(Record::default));
@@ -111,7 +112,8 @@ impl Directory {
     pub fn read_checked(&self) -> Result<Record> {
         let mut record = self.read()?;
         if !record.is_owner && record.note_foreign_changes()? {
-            // A receiver writes the record before it changes a file, and watches the files itself.
+            // A receiver writes the record before it changes a file, and checks the files itself. So if the record has
+            // changed meanwhile, the new one is trusted.
             let now = self.read()?;
             if now.serial != record.serial {
                 return Ok(now);
@@ -136,7 +138,7 @@ impl Store {
         let until = Instant::now() + wait;
         let lock = |name| Disk::lock(&directory.target(name)?, until);
         let slots = [lock(RECORDS[0])?, lock(RECORDS[1])?];
-        // The last job may have died before its flush.
+        // Flush the record, because the last job may have died between its write and its flush.
         slots.iter().try_for_each(Disk::sync_data)?;
         Ok(Self { record: directory.read()?, directory, disks: BTreeMap::new(), slots })
     }
@@ -162,7 +164,7 @@ impl Store {
         Ok(disk)
     }
 
-    /// Locks the recorded files, and returns whether something else has changed one.
+    /// Locks the recorded files, and returns whether one was modified externally.
     pub fn lock_disks(&mut self) -> Result<bool> {
         let states = self.record.files.iter().filter(|(_, state)| !state.is_original);
         let files: Vec<_> = states.map(|(path, it)| (path.clone(), it.file.clone())).collect();
@@ -176,7 +178,7 @@ impl Store {
         self.record.note_foreign_changes()
     }
 
-    /// Begins to track the disks for a generation that this site is to own. They must be flushed.
+    /// Begins changed-block tracking for a generation that this site is about to own. The disks must have been flushed.
     pub fn begin_tracking(&mut self, vms: &[v1::ReplicaVm], token: &str) -> Result<()> {
         for (vm, file) in files_of(vms) {
             let Some(slot) = file.slot else { continue };
@@ -189,7 +191,7 @@ impl Store {
         Ok(())
     }
 
-    /// Forgets the files that are not `wanted`, and deletes those of them that only ever were the replica's.
+    /// Forgets the files that are not `wanted`, and deletes those that no VM at this site has ever used.
     pub fn forget_files(&mut self, wanted: impl Fn(&Record, &str) -> bool) -> Result<()> {
         let unwanted = self.record.files.iter().filter(|(path, _)| !wanted(&self.record, path));
         let unwanted: Vec<_> = unwanted.map(|(path, it)| (path.clone(), it.is_original)).collect();
@@ -204,7 +206,8 @@ impl Store {
         Ok(())
     }
 
-    /// Drops the journal and all files but those of `vms`, which belong to this site's VMs from now on. The caller saves.
+    /// Drops the journal and all files except those of `vms`, which belong to this site's VMs from now on. The caller
+    /// saves the record.
     pub fn hand_over(&mut self, vms: &[v1::ReplicaVm]) -> Result<()> {
         let paths = files_of(vms).map(|(_, file)| (path_of(file).to_owned(), file.slot.is_none()));
         self.record.own.extend(paths);

@@ -10,14 +10,14 @@ use bellwether_tracking::Bitmap;
 
 pub const PAGE_BYTES: u64 = 4096;
 pub const HASH_BYTES: usize = 16;
-/// The hashes of one block. A short last block has as many, of pages that are padded with zeros.
+/// The size of the page hashes of one block. A short last block is padded with zeros, and so has as many hashes.
 pub const BLOCK_HASH_BYTES: usize = HASH_BYTES * (BLOCK_BYTES / PAGE_BYTES) as usize;
 /// The most blocks in one `PageHashes`.
 pub const HASHED_BLOCKS_MAX: usize = 1024;
 /// The most data in one `Pages` or `MemoryRange`.
 pub const DATA_BYTES_MAX: usize = 1 << 20;
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
-/// The fastest level, so that one core fills a link of 1 Gbit/s.
+/// The compression level. It is the fastest, so that one core can fill a link of 1 Gbit/s.
 const LEVEL: i32 = 1;
 
 pub type PageHash = [u8; HASH_BYTES];
@@ -30,7 +30,7 @@ fn hash(data: &[u8], padding: &[u8]) -> PageHash {
     std::array::from_fn(|at| whole.as_bytes()[at])
 }
 
-/// The hash of a page, or of the start of one whose rest is zero.
+/// The hash of a page. A short page is hashed as if it were padded with zeros.
 pub fn page_hash(page: &[u8]) -> PageHash {
     match is_zero(page) {
         true => *ZERO_HASH,
@@ -38,7 +38,7 @@ pub fn page_hash(page: &[u8]) -> PageHash {
     }
 }
 
-/// Appends [`BLOCK_HASH_BYTES`] for a block, or for the start of one whose rest is zero.
+/// Appends the [`BLOCK_HASH_BYTES`] of a block's page hashes. A short block is hashed as if it were padded with zeros.
 pub fn hash_block(block: &[u8], into: &mut Vec<u8>) {
     let hashes = block.chunks(PAGE_BYTES as usize).map(page_hash);
     let padded = hashes.chain(std::iter::repeat(*ZERO_HASH)).take(BLOCK_HASH_BYTES / HASH_BYTES);
@@ -74,7 +74,7 @@ fn within(mut set: Bitmap, file_bytes: u64) -> Bitmap {
     set
 }
 
-/// The contents of a `Pages`.
+/// The decoded contents of a `Pages` message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// The ranges whose contents follow each other in `data`.

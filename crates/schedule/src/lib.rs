@@ -14,7 +14,8 @@
 use std::ffi::{c_int, c_long};
 use std::io;
 
-/// Below the fencer's default of 50, and below the kernel's interrupt threads.
+/// The real-time priority that [`be_prompt`] requests. It is below the fencer's default of 50, and below the kernel's
+/// interrupt threads.
 pub const PROMPT_PRIORITY: u8 = 10;
 
 /// The shortest time slice that the kernel allows (`sched_setattr(2)`, `sched_runtime`).

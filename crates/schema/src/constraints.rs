@@ -4,7 +4,7 @@ use prost_reflect::{FieldDescriptor, Value};
 
 use crate::pool;
 
-/// How `values` spells the empty string.
+/// The spelling of the empty string in the option `values`.
 const EMPTY: &str = "''";
 
 /// The allowed values of a field, including the empty string if a reply can have it. Empty if any value is allowed.
@@ -21,7 +21,7 @@ pub fn values(field: &FieldDescriptor) -> Vec<String> {
     words
 }
 
-/// Whether every request with the field's message needs it.
+/// Whether the field is required in every request that contains its message.
 pub fn is_required(field: &FieldDescriptor) -> bool {
     option(field, "bellwether.v1.required").as_bool() == Some(true)
 }

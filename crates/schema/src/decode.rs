@@ -1,5 +1,5 @@
-//! Messages from JSON, and fields from the text of a path or a query. Errors never repeat a value, which may be a
-//! secret.
+//! Parses messages from JSON, and fields from the text of a path or a query. Errors never repeat a value, which may be
+//! a secret.
 
 use bellwether_types::hex;
 use prost_reflect::{
@@ -138,7 +138,8 @@ fn single_value(kind: &Kind, json: &Json) -> Result<Value, JsonError> {
     value.ok_or_else(|| JsonError::must_be(expected))
 }
 
-/// `2.0` counts as an integer, as in JSON Schema. PowerShell writes the result of a division so.
+/// Reads an integer. `2.0` counts as one, as in JSON Schema, because PowerShell writes the result of a division that
+/// way.
 fn integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
     let number = json.as_number()?;
     let whole = || number.as_f64().filter(|float| float.fract() == 0.0).map(|float| float as i128);

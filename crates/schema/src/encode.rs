@@ -80,7 +80,7 @@ impl Serialize for FieldJson<'_> {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Form {
     Whole,
-    /// Only the fields that are set and not volatile. Releases that know more fields agree on it.
+    /// Only the fields that are set and not volatile, so that releases that know more fields produce the same output.
     Stable,
     Redacted,
 }

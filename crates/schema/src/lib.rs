@@ -25,12 +25,12 @@ pub use etag::etag_of_bytes;
 pub use openapi::openapi;
 pub use operation::{Operation, PAGE_SIZE_MAX, field_at, operation, operations, value_at};
 
-/// What all REST paths begin with.
+/// The prefix of all REST paths.
 pub const API_PREFIX: &str = "/api/v1";
 /// Metadata of a gRPC error that overrides its REST code, such as `etag_mismatch` or `rate_limited`.
 pub const CODE_HEADER: &str = "bellwether-code";
-/// Metadata of a gRPC error that gives its remedy. The whole message is then the cause. It is not censored, so it must
-/// be a fixed text.
+/// Metadata of a gRPC error that gives its remedy. The whole message is then the cause. The remedy is not censored, so
+/// it must be a fixed text.
 pub const REMEDY_HEADER: &str = "bellwether-remedy";
 /// Metadata of a reply that was stored for an earlier request with the same idempotency key.
 pub const REPLAYED_HEADER: &str = "idempotency-replayed";

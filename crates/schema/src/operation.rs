@@ -18,14 +18,14 @@ pub const PAGE_SIZE_MAX: usize = 10_000;
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub method: MethodDescriptor,
-    /// Such as `/bellwether.v1.Admin/StartVm`.
+    /// The RPC's gRPC path, such as `/bellwether.v1.Admin/StartVm`.
     pub grpc_path: String,
     pub http_method: String,
-    /// Below `/api/v1`, such as `/vms/{vm}/start`.
+    /// The REST path below `/api/v1`, such as `/vms/{vm}/start`.
     pub path: String,
     pub permission: String,
     pub pooled: bool,
-    /// It changes nothing.
+    /// Whether the operation changes nothing.
     pub read_only: bool,
     pub audited: bool,
     pub secret_reply: bool,
@@ -86,7 +86,7 @@ impl Operation {
         self.method.name()
     }
 
-    /// Whether its replies are the parts of a file.
+    /// Whether the operation streams the parts of a file.
     pub fn is_download(&self) -> bool {
         self.method.output().name() == "DataFrame"
     }
@@ -160,7 +160,7 @@ impl Operation {
         self.method.output().get_field_by_name(&self.body)
     }
 
-    /// For a list in one reply that has no paging of its own: the field with its items.
+    /// The reply's field that holds the items, if the reply is a list without paging of its own.
     pub fn paged_field(&self) -> Option<FieldDescriptor> {
         let reply = self.method.output();
         let unpaged = reply.name().starts_with("List")
@@ -184,8 +184,8 @@ impl Operation {
         }
     }
 
-    /// The field of the reply that names the tasks which the request started. A stream has none: its reply lasts
-    /// until the work is done.
+    /// The reply's field that names the tasks that the request started. A streaming operation has none, because its
+    /// reply lasts until the work is done.
     pub fn task_field(&self) -> Option<FieldDescriptor> {
         self.method.output().fields().find(|field| {
             !self.read_only

@@ -1,10 +1,10 @@
-//! The pixels of a screen: assembled from the parts of frames by a viewer, and cut into them by a VMM.
+//! The pixels of a screen. A VMM splits them into the parts of frames, and a viewer assembles them again.
 
 use std::ops::Range;
 
 use bellwether_proto::v1::{ScreenFrame, ScreenRect};
 
-/// Blue, green, red, unused.
+/// The bytes of one pixel: blue, green, red, unused.
 pub const PIXEL_BYTES: usize = 4;
 /// The largest width or height of a screen.
 pub const SIDE_MAX: u32 = 4096;
@@ -34,7 +34,7 @@ pub struct Framebuffer {
     width: u32,
     height: u32,
     pixels: Vec<u8>,
-    /// Some parts of a frame have been applied, but not the last.
+    /// Whether some parts of a frame have been applied, but not its last part.
     is_partial: bool,
 }
 
@@ -79,7 +79,7 @@ impl Framebuffer {
         Some(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]))
     }
 
-    /// Whether it has a picture, and no frame is half applied.
+    /// Whether the framebuffer has a picture, and no frame is half applied.
     pub fn is_whole(&self) -> bool {
         !self.pixels.is_empty() && !self.is_partial
     }
@@ -160,7 +160,7 @@ impl Framebuffer {
         ScreenRect { x, y, width, height, pixels: rows.concat() }
     }
 
-    /// Where `width` pixels of one row are in `pixels`.
+    /// The byte range in `pixels` of `width` pixels of one row.
     fn span(&self, x: u32, y: u32, width: u32) -> Range<usize> {
         let start = (y * self.width + x) as usize * PIXEL_BYTES;
         start..start + width as usize * PIXEL_BYTES

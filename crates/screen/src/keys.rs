@@ -123,7 +123,7 @@ pub fn parse_chord(chord: &str) -> Result<Vec<u32>, KeyError> {
     let mut codes = Vec::new();
     let mut rest = Some(chord);
     while let Some(text) = rest {
-        // A separator in the place of a key is that key.
+        // A separator where a key is expected names that key, as in `ctrl--`.
         let end = text.char_indices().skip(1).find(|(_, it)| matches!(it, '-' | '+'));
         let key = end.map_or(text, |(end, _)| &text[..end]);
         rest = end.map(|(end, _)| &text[end + 1..]);
@@ -153,7 +153,7 @@ pub fn type_text(text: &str) -> Result<Vec<Vec<u32>>, KeyError> {
     (1..).zip(text.replace("\r\n", "\n").chars()).map(chord).collect()
 }
 
-/// The key of a character, after [`SHIFT`] if it needs that.
+/// The chord that types a character: its key, preceded by [`SHIFT`] if necessary.
 pub fn chord_of_char(character: char) -> Option<Vec<u32>> {
     match character {
         '\n' | '\r' => Some(vec![0x1c]),
@@ -165,7 +165,7 @@ pub fn chord_of_char(character: char) -> Option<Vec<u32>> {
     }
 }
 
-/// The key that produces an X11 keysym, with or without Shift, which a VNC client sends separately.
+/// The key that produces an X11 keysym. Shift is ignored, because a VNC client sends it separately.
 pub fn code_of_keysym(keysym: u32) -> Option<u32> {
     match keysym {
         0x20..=0x7e => chord_of_char(char::from_u32(keysym)?)?.pop(),

@@ -1,4 +1,4 @@
-//! A VM's screen and keyboard as the VMM, the controller and their clients share them. There is no I/O here.
+//! The screen and keyboard types that the VMM, the controller and their clients share. There is no I/O here.
 
 #![forbid(unsafe_code)]
 

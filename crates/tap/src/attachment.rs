@@ -11,12 +11,12 @@ use crate::{TapError, port};
 #[derive(Clone, Copy)]
 pub struct Attachment<'a> {
     pub bridge: &'a str,
-    /// 0 for none.
+    /// The VLAN ID; 0 for none.
     pub vlan: u16,
     pub isolated: bool,
 }
 
-/// The alias of a tap.
+/// Formats the settings as a tap's alias.
 impl fmt::Display for Attachment<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bridge, vlan, isolated } = self;
@@ -45,7 +45,8 @@ impl<'a> Attachment<'a> {
         Ok(())
     }
 
-    /// The tap must be down or dormant, because it is on the bridge before it has its VLAN and its isolation.
+    /// Attaches a tap to the bridge. The tap must be down or dormant, because it joins the bridge before its VLAN and
+    /// isolation are set.
     pub fn attach(self, tap: &str) -> Result<(), TapError> {
         let Self { bridge, vlan, isolated } = self;
         interface::copy_mtu(bridge, tap).map_err(TapError::call(tap, "set its MTU"))?;
@@ -67,7 +68,8 @@ impl<'a> Attachment<'a> {
         port::set_alias(index, &self.to_string()).map_err(TapError::call(tap, "set its alias"))
     }
 
-    /// After a failure the tap stays dormant, so it passes no frames and is retried.
+    /// Attaches a tap that has lost its bridge. After a failure the tap stays dormant, so it passes no frames and is
+    /// retried.
     fn reattach(self, tap: &str) -> Result<(), TapError> {
         self.check_bridge()?;
         let (index, failed) = (index(tap)?, TapError::call(tap, "set its operational state"));
@@ -94,7 +96,7 @@ pub fn reattach() -> Vec<(String, Result<(), TapError>)> {
 
 /// Makes the bridge forward nothing between this port and other isolated ports.
 pub fn isolate(tap: &str) -> Result<(), TapError> {
-    // A kernel that does not support the flag would accept the request anyway.
+    // Check for support first, because a kernel without the flag would accept the request anyway.
     if setting(tap, "brport/isolated").is_none() {
         return Err(TapError::NoIsolation);
     }

@@ -9,14 +9,14 @@ use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 /// Makes an interface a port of a bridge (linux/sockios.h).
 const SIOCBRADDIF: c_ulong = 0x89a2;
 
-/// The highest unicast address. A bridge without an address of its own takes the lowest one of its
-/// ports, so a tap with this one never replaces that of the host's NIC.
+/// The MAC address of a tap: the highest unicast address. A bridge without an address of its own takes the lowest one
+/// of its ports, so a tap never replaces the address of the host's NIC.
 const PORT_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
-/// Guests assume Ethernet's MTU even on a bridge with a smaller one, unless DHCP tells them otherwise, and a larger
-/// tap does not raise its bridge's MTU. The maximum is the tun driver's.
+/// The range of a tap's MTU. Guests assume Ethernet's MTU even on a bridge with a smaller one, unless DHCP tells them
+/// otherwise, and a larger tap does not raise its bridge's MTU. The maximum is the tun driver's.
 const MTU_MIN: c_int = 1_500;
 const MTU_MAX: c_int = 65_521;
-/// `BR_STATE_FORWARDING` and `BR_KERNEL_STP`
+/// The kernel's values of `BR_STATE_FORWARDING` and `BR_KERNEL_STP`.
 const BR_STATE_FORWARDING: u16 = 3;
 const KERNEL_STP: u16 = 1;
 
@@ -34,7 +34,8 @@ pub fn set_port_mac(name: &str) -> io::Result<()> {
     ask(libc::SIOCSIFHWADDR as _, request).map(drop)
 }
 
-/// A bridge takes the smallest MTU of its ports, and drops frames that exceed a port's.
+/// Gives a tap the MTU of its bridge, because a bridge takes the smallest MTU of its ports, and drops frames that
+/// exceed a port's.
 pub fn copy_mtu(bridge: &str, name: &str) -> io::Result<()> {
     let answer = ask(libc::SIOCGIFMTU as _, named(bridge))?;
     // SAFETY: the call has set this member of the union.

@@ -27,7 +27,7 @@ pub const HEADER_BYTES: usize = 12;
 /// A tap has at most this many queues.
 pub const ENDS_MAX: usize = 4;
 
-/// The offloads for packets to the guest: work that the host may leave to it.
+/// The offload flags for packets to the guest: work that the host may leave to the guest.
 pub const TUN_F_CSUM: u32 = 1;
 pub const TUN_F_TSO4: u32 = 2;
 pub const TUN_F_TSO6: u32 = 4;

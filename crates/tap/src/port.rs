@@ -51,7 +51,8 @@ pub fn set_alias(port: i32, alias: &str) -> io::Result<()> {
     set_link_attribute(port, IFLA_IFALIAS, alias.as_bytes())
 }
 
-/// A bridge passes no frames of a dormant port. This does not change whether the interface is up.
+/// Sets or clears a port's dormant state, in which the bridge passes none of its frames. This does not change whether
+/// the interface is up.
 pub fn set_dormant(port: i32, is_dormant: bool) -> io::Result<()> {
     set_link_attribute(
         port,

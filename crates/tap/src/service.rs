@@ -27,7 +27,7 @@ pub enum Reply {
     Link { is_forwarding: bool },
 }
 
-/// Also returns whether the bridge runs STP.
+/// Has the jailer open a NIC's tap. Returns its queues, and whether the bridge runs STP.
 pub(crate) fn open(nic: &NicSpec, ends: usize) -> io::Result<(Vec<Tap>, bool)> {
     match call(Service::Taps, &Request::Open { nic: NicGrant::of(nic), ends }, &[])? {
         (Reply::Opened { name, runs_stp }, fds) if !fds.is_empty() => {
@@ -38,7 +38,7 @@ pub(crate) fn open(nic: &NicSpec, ends: usize) -> io::Result<(Vec<Tap>, bool)> {
     }
 }
 
-/// Returns whether the bridge forwards the tap's frames.
+/// Has the jailer set or query the link state. Returns whether the bridge forwards the tap's frames.
 pub(crate) fn link(tap: &Tap, up: Option<bool>) -> io::Result<bool> {
     match call(Service::Taps, &Request::Link { up }, &[tap.as_fd()])?.0 {
         Reply::Link { is_forwarding } => Ok(is_forwarding),

@@ -90,7 +90,7 @@ impl Tap {
         Ok(tap)
     }
 
-    /// Creates a tap under the first free name for this address. Without one, the kernel chooses a name.
+    /// Creates a tap under the first free name for this MAC address. Without an address, the kernel chooses a name.
     fn create(mac: Option<Mac>, flags: c_int) -> Result<Self, TapError> {
         let Some(mac) = mac else {
             return Self::open("bw%d", flags).map_err(TapError::Make);

@@ -1,4 +1,4 @@
-//! The tracking of a VM that is not running.
+//! Changed-block tracking for a VM that is not running.
 
 use std::fs::File;
 use std::io;

@@ -1,10 +1,10 @@
-//! A set of equal blocks of a disk, addressed by byte ranges.
+//! A set of equally sized blocks of a disk, addressed by byte ranges.
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// It grows with the highest block that is set.
+/// A set of blocks. Its memory grows with the highest block that is set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bitmap {
     /// A block has `1 << shift` bytes.
@@ -18,7 +18,7 @@ impl Bitmap {
         Self { shift: block_bytes.trailing_zeros() as u8, words: Vec::new() }
     }
 
-    /// Block n is bit n % 8 of byte n / 8.
+    /// Parses a bitmap in which block n is bit n % 8 of byte n / 8.
     pub fn from_bytes(block_bytes: u64, bytes: &[u8]) -> Self {
         let word = |bytes: &[u8]| bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte));
         Self { words: bytes.chunks(8).map(word).collect(), ..Self::new(block_bytes) }

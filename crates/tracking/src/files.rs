@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::record::{Bits, Doubt, Marks};
 
-/// Its last byte is the format's version. Any other version makes the tracking untrusted, which is always safe.
+/// The magic of a tracking file. Its last byte is the format's version. Any other version makes the tracking untrusted,
+/// which is always safe.
 const MAGIC: &[u8; 8] = b"BWTRACK1";
 
 /// The tracking files of one disk.
@@ -45,14 +46,14 @@ impl Files {
         Ok((read(&self.marks)?, read(&self.bits)?))
     }
 
-    /// Overwrites the marks in place, which takes one flush. A torn write fails its checksum.
+    /// Overwrites the `.marks` file in place, which takes one flush. A torn write fails its checksum.
     pub fn write_marks(&self, marks: &Marks) -> io::Result<()> {
         let file = fs::open(&self.marks, Open::write().create(0o666))?;
         file.write_all_at(&frame(marks)?, 0)?;
         file.sync_data()
     }
 
-    /// Replaces the bits atomically.
+    /// Replaces the `.bits` file atomically.
     pub fn write_bits(&self, bits: &Bits) -> io::Result<()> {
         let staged = self.bits.with_extension(format!("bits.{}", bits.serial.0));
         fs::replace(&self.bits, &staged, Open::write().create(0o666).truncate(), |file| {

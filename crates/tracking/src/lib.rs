@@ -7,8 +7,8 @@
 //! | `<vm>.disk-<slot>.bits` | for each recent point, the 64 KiB blocks that have changed since | every few seconds |
 //! | `<vm>.disk-<slot>.marks` | the 4 MiB regions that may have changes which `.bits` lacks | before a write to an unmarked region |
 //!
-//! Together they cover every write at every moment, so a crash costs only the marked regions. Whatever suggests that
-//! something else wrote the disk is a [`Doubt`], and the caller then compares the whole disk by hash.
+//! Together the two files cover every write at every moment, so a crash only makes the marked regions count as changed.
+//! Any sign that something else wrote the disk is a [`Doubt`], and the caller then compares the whole disk by hash.
 //!
 //! Every function here blocks.
 #![forbid(unsafe_code)]

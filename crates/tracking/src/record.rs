@@ -60,7 +60,7 @@ pub type Serial = (u64, u64);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Bits {
-    /// Random, and new whenever tracking begins.
+    /// A random ID that is generated again whenever tracking begins.
     pub lineage: u64,
     pub serial: Serial,
     pub points: Vec<Since>,
@@ -69,11 +69,11 @@ pub struct Bits {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Marks {
     pub lineage: u64,
-    /// The oldest bits file that these marks complete.
+    /// The oldest version of the bits file that, together with these marks, covers every write.
     pub serial: Serial,
     pub epoch: u64,
     pub disk: PathBuf,
-    /// The disk's file; `None` for a block device. It is exact only if no region is marked.
+    /// The version of the disk's file; `None` for a block device. It is exact only if no region is marked.
     pub version: Option<Version>,
     /// The writer saves again before this time, in Unix seconds, so a later modification must come from another writer.
     pub written_until_s: i64,
@@ -122,7 +122,8 @@ impl Marks {
         if self.disk != path || inode(self.version) != inode(now) {
             return Err(Doubt::Replaced);
         }
-        // A runner that was fenced while it saved may have recorded the version that its successor left.
+        // Distrust the files of an older runner: if it was fenced during a save, it may have recorded the disk version
+        // that its successor left.
         if last_epoch.is_some_and(|last| self.epoch < last) {
             return Err(Doubt::OtherRunner);
         }

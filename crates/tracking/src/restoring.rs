@@ -17,7 +17,8 @@ use crate::files::{create_file, remove_file};
 
 /// The unit in which a disk is filled.
 pub const BLOCK_BYTES: u64 = 256 << 10;
-/// Its last byte is the format's version. The disk's size and the size of the blocks that it lacked at first follow.
+/// The magic of a map. Its last byte is the format's version. It is followed by the disk's size, and the total size of
+/// the blocks that were missing at first.
 const MAGIC: &[u8; 8] = b"BWFILL01";
 const HEADER_BYTES: usize = 24;
 
@@ -37,8 +38,8 @@ pub fn is_restoring(disk: &Path) -> io::Result<bool> {
     }
 }
 
-/// Writes the map durably. Do this before the disk has its name. A block that is not in `missing` must be durable, or
-/// be a hole that stands for zeros.
+/// Writes the map durably. Do this before the disk is renamed into place. A block that is not in `missing` must be
+/// durable, or be a hole that stands for zeros.
 pub fn create(
     disk: &Path,
     disk_bytes: u64,
@@ -58,8 +59,8 @@ pub fn create(
 /// Moves the map, if there is one, to a new file, and returns that for [`record_filled`]. The disk's lock does not
 /// cover the map, so an earlier runner's late write could otherwise set bits again.
 ///
-/// The caller holds that lock, and `confirm` fails if it has a successor. A successor that comes later removes the
-/// staged file, so that the rename fails.
+/// The caller holds the disk's lock, and `confirm` fails if another runner has taken over. A runner that takes over
+/// after that check removes the staged file, so that the rename fails.
 pub fn take_over(
     disk: &Path,
     confirm: impl FnOnce() -> io::Result<()>,
@@ -83,7 +84,7 @@ pub fn take_over(
     Ok(Some(file))
 }
 
-/// This name is no longer than the map's name, which is known to fit.
+/// The path at which a new map is staged. Its name is no longer than the map's, which is known to fit.
 pub fn staged_path(disk: &Path) -> PathBuf {
     disk.with_added_extension("new-map")
 }
@@ -105,7 +106,7 @@ pub struct Map {
 }
 
 impl Map {
-    /// `None` if the disk is complete.
+    /// Reads a disk's map; `None` if there is none, which means that the disk is complete.
     pub fn read(disk: &Path) -> io::Result<Option<Self>> {
         if !is_restoring(disk)? {
             return Ok(None);
@@ -128,8 +129,8 @@ impl Map {
     }
 }
 
-/// Records durably that the disk has the blocks at these offsets. The caller holds the disk's write lock. With `own`,
-/// the file from [`take_over`], this cannot reach a successor's map.
+/// Records durably that the blocks at these offsets have been restored. The caller holds the disk's write lock. With
+/// `own`, the file from [`take_over`], the write cannot reach a successor's map.
 pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Result<()> {
     let recorded = match own {
         Some(file) => clear_bits(file, offsets),
@@ -141,7 +142,7 @@ pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Re
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
     };
     match recorded {
-        // An earlier runner had written the last block, and has removed the map late.
+        // The map is gone because an earlier runner had restored the last block, and removed the map late.
         Err(error) if is_gone(&error) && !is_restoring(disk)? => Ok(()),
         recorded => recorded,
     }

@@ -5,8 +5,8 @@
 //!    \----- first use, doubt ----------> Off -- a point is cut --> On
 //! ```
 //!
-//! A failure ends the tracking, and delays the guest only until the files are removed. Each consumer keeps the point that it last asked about
-//! and the one after it, so a point needs neither a commit nor a rollback.
+//! A failure ends the tracking, and delays the guest only until the files are removed. For each consumer, the tracker
+//! keeps the point that it last asked about and the one after it, so a point needs neither a commit nor a rollback.
 
 use std::fs::File;
 use std::io;
@@ -24,15 +24,16 @@ use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
 /// How often [`Tracker::save`] is to be called.
 pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
-/// Two periods, and some difference between the clocks of the host and the storage.
+/// The time within which a writer is expected to save again: two periods, plus some clock skew between the host and the
+/// storage.
 const WRITTEN_WITHIN_S: i64 = 15;
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
-/// Marks cover larger ranges while writing them takes more than 1/N of the time.
+/// Marks are widened to cover larger ranges while writing them takes more than 1/N of the time, where N is this value.
 const MARK_TIME_SHARE: u32 = 50;
-/// Up to this many marks between two saves are never widened, however slow the storage is. A few scattered writes then
-/// cost a few regions after a crash, and not the whole disk.
+/// Up to this many marks between two saves are never widened, however slow the storage is. After a crash, a few
+/// scattered writes then make only a few regions count as changed, not the whole disk.
 const MARKS_BEFORE_WIDENING: u32 = 4;
-/// Two points each for four consumers. The oldest is evicted first.
+/// The most points that are tracked: two each for four consumers. The oldest is evicted first.
 const POINTS_MAX: usize = 8;
 
 /// The runner that holds the VM's claim.
@@ -40,11 +41,11 @@ const POINTS_MAX: usize = 8;
 pub struct Owner {
     pub claim: PathBuf,
     pub epoch: u64,
-    /// The epoch of the runner that held the claim before it.
+    /// The epoch of the claim's previous holder.
     pub previous_epoch: Option<u64>,
 }
 
-/// A new point.
+/// A point that [`Tracker::cut`] has just created.
 #[derive(Debug)]
 pub struct Cut {
     pub token: String,
@@ -81,7 +82,7 @@ struct Tracking {
     has_unsaved_bits: bool,
     /// The regions that were written since the last save began.
     touched: Bitmap,
-    /// How much one mark covers, and when the next one is cheap enough.
+    /// The size of the range that one mark covers. It shrinks if the next mark comes after `cheap_at`.
     mark_bytes: u64,
     cheap_at: Instant,
     marks_since_save: u32,
@@ -99,8 +100,8 @@ impl Tracker {
         self.lock().owner = Some((owner, files));
     }
 
-    /// Call this before every change of the disk. If it returns false, the change must wait and the call be repeated:
-    /// the files can be neither updated nor removed, so a later runner would trust them.
+    /// Records a change; call it before every change of the disk. If it returns false, the change must wait and the
+    /// call be repeated: the tracking files can be neither updated nor removed, so a later runner would trust them.
     #[must_use]
     pub fn note(&self, disk: &File, disk_bytes: u64, range: &Range<u64>) -> bool {
         let mut inner = self.loaded(disk);
@@ -123,8 +124,9 @@ impl Tracker {
         drop(self.loaded(disk));
     }
 
-    /// Begins a point while no write is under way. Before its token is stored anywhere, the disk must be flushed:
-    /// a write that the point shows and a power loss undoes would otherwise be a change that nobody has recorded.
+    /// Creates a point while no write is under way. The disk must be flushed before the point's token is stored
+    /// anywhere. Otherwise a power loss could undo a write that the point includes, which would be an unrecorded
+    /// change.
     pub fn cut(&self, disk: &File, disk_bytes: u64, consumer: &str, since: Option<&str>) -> Cut {
         let mut inner = self.loaded(disk);
         let token = Uuid::new_v4().simple().to_string();
@@ -142,7 +144,7 @@ impl Tracker {
         let changed = points.iter().find(|it| is_asked(it)).ok_or(doubt);
         let changed = changed.and_then(|point| point.changes(disk_bytes));
         points.retain(|point| point.consumer != consumer || is_asked(point));
-        // The points of this consumer are now the newest.
+        // Move this consumer's point to the end, so that it is evicted last.
         points.sort_by_key(is_asked);
         let (consumer, empty) = (consumer.to_owned(), Bitmap::new(BLOCK_BYTES));
         points.push(Since { consumer, token: token.clone(), disk_bytes, changed: empty });
@@ -157,7 +159,7 @@ impl Tracker {
         self.save_keeping(disk, true, is_owner);
     }
 
-    /// Saves and unmarks everything, while no write is under way.
+    /// Saves the bits and unmarks all regions. Call it while no write is under way.
     pub fn settle(&self, disk: &File) {
         self.save_keeping(disk, false, || true);
     }

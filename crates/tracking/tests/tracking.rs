@@ -46,7 +46,7 @@ impl Rig {
         rig
     }
 
-    /// Without a `settle` before it, this is a crash.
+    /// Replaces the tracker with that of the next runner. Without a `settle` before it, this simulates a crash.
     fn next_runner(&mut self) {
         let (claim, previous_epoch) = (claim_path(self.storage.path(), vm()), Some(self.epoch));
         self.epoch += 1;
@@ -112,7 +112,8 @@ fn no_change_is_missed_through_writes_discards_growth_failed_backups_and_crashes
                 5 => rig.file.set_len(rig.bytes() + MIB).unwrap(),
                 6 | 7 => rig.save(),
                 8 => {
-                    // A runner that has not saved yet leaves a doubt, which has its own test.
+                    // Save first: a runner that crashes before its first save makes the tracking untrusted, which has
+                    // its own test.
                     rig.save();
                     rig.write(first..first + 1, step);
                     rig.next_runner();
@@ -140,7 +141,7 @@ fn no_change_is_missed_through_writes_discards_growth_failed_backups_and_crashes
 }
 
 #[test]
-fn a_handover_is_exact_and_a_crash_costs_only_the_recent_regions() {
+fn a_handover_is_exact_and_a_crash_adds_only_recently_written_regions() {
     let mut rig = Rig::new();
     let token = rig.cut("a", None).token;
     rig.write(3..5, 1);
@@ -237,7 +238,7 @@ fn a_change_waits_while_the_files_can_be_neither_written_nor_removed() {
     assert!(is_admitted() && !rig.tracking_file("bits").exists());
 }
 
-/// As a new runner.
+/// Fills the first block of a disk that is being restored, as a new runner does.
 fn fill_first_block(rig: &Rig) {
     let own = restoring::take_over(&rig.path, || Ok(())).unwrap();
     restoring::record_filled(&rig.path, own.as_ref(), &[0]).unwrap();

@@ -52,7 +52,7 @@ impl Entry {
         [user, kind, address, action, target, request, outcome, error].map(String::as_str)
     }
 
-    /// What `hash` must be.
+    /// Computes the hash that the field `hash` must hold.
     pub fn digest(&self) -> Hash {
         let mut hasher = Sha256::new();
         hasher.update(self.previous);
@@ -74,12 +74,12 @@ impl Entry {
         self
     }
 
-    /// About the size of its encoding.
+    /// The approximate size of the encoded entry.
     pub fn bytes(&self) -> usize {
         96 + self.texts().iter().map(|text| text.len()).sum::<usize>()
     }
 
-    /// Checks its hash, and its link to the entry with that number and hash if there is one.
+    /// Checks the entry's hash, and its link to the previous entry if `before` gives that entry's number and hash.
     pub fn verify(&self, before: Option<(u64, Hash)>) -> Result<(), Break> {
         if self.hash != self.digest() {
             return Err(Break::Altered(self.seq));
@@ -94,7 +94,7 @@ impl Entry {
     }
 }
 
-/// Where a chain is broken.
+/// The way in which an entry breaks the chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Break {
     #[error("entry {0} was altered: it does not match its hash")]

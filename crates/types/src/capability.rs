@@ -10,7 +10,7 @@ pub const STATE_PREFIX: &str = "state:";
 /// State files record which disk files they belong to.
 pub const STATE_DISK_FILES: &str = "state:disk-files";
 
-/// The VMM serves `Capture`, and knows that a disk which is being restored lacks blocks.
+/// The VMM serves `Capture`, and handles the missing blocks of a disk that is being restored.
 pub const CAPTURE: &str = "capture";
 
 /// The VMM enters the jail when a jailer starts it.
@@ -47,7 +47,7 @@ pub const HYPERV: &str = "hyperv";
 
 /// The agent manages files on storages: it serves `HostFiles`.
 pub const VOLUMES: &str = "volumes";
-/// It continues an interrupted copy or upload.
+/// The agent resumes an interrupted copy or upload.
 pub const RESUMABLE_FILES: &str = "resumable-files";
 /// The agent manages networks and firewalls: it serves `HostNetworks`, and has the programs that this needs.
 pub const NETWORKS: &str = "networks";
@@ -63,7 +63,7 @@ pub const IMPORTS: &str = "imports";
 pub const OWNER_FENCING: &str = "owner-fencing";
 /// The agent takes new certificates and CAs while it runs: it serves `MemberIdentity`.
 pub const IDENTITY: &str = "identity";
-/// The agent hands no VM over while its failover is suspended.
+/// The agent does not hand a VM over while that VM's failover is suspended.
 pub const HANDOVER_HOLD: &str = "handover-hold";
 /// The agent runs the commands of a rolling maintenance: it serves `HostCommands`.
 pub const HOST_COMMANDS: &str = "host-commands";

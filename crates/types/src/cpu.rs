@@ -82,7 +82,7 @@ impl CpuModel {
         };
         for other in others.filter(could) {
             shown.address_bits = shown.address_bits.min(other.address_bits);
-            // Most hosts of a cluster are alike.
+            // Skip the intersection if the features are equal, as they are on most hosts of a cluster.
             if shown.features != other.features {
                 shown.features = shown.features.common(&other.features);
             }
@@ -98,7 +98,7 @@ impl CpuModel {
 pub struct Features(pub Vec<u32>);
 
 impl Features {
-    /// The features whose names are wanted.
+    /// The set of the features whose names `is_wanted` accepts.
     fn named(is_wanted: impl Fn(&str) -> bool) -> Self {
         let mut words = vec![0; WORDS.len()];
         for (word, bit, _) in FEATURES.iter().filter(|(_, _, name)| is_wanted(name)) {
@@ -201,7 +201,7 @@ impl Processor {
         (!missing.is_empty()).then(|| format!("lacks {} required by {model}", listed(&missing)))
     }
 
-    /// The highest x86-64 level that it supports, or `x86-64` for the baseline.
+    /// The highest x86-64 level that this CPU supports, or `x86-64` for the baseline.
     pub fn level(&self) -> &'static str {
         let levels = [CpuModel::V4, CpuModel::V3, CpuModel::V2];
         levels

@@ -1,4 +1,4 @@
-//! The settings of a virtual disk, and a disk with the fields of the first release.
+//! The first release's structs for a virtual disk and its settings, which keep their original fields.
 
 use std::path::PathBuf;
 use std::str::FromStr;

@@ -16,7 +16,7 @@ pub enum Word {
     /// The register sets that XSAVE can save: bits 0 to 31 of XCR0.
     Xcr0,
     LeafD1Eax,
-    /// The same for XSAVES, for supervisor state.
+    /// The supervisor register sets that XSAVES can save.
     Xss,
     Ext1Ecx,
     Ext1Edx,

@@ -1,12 +1,12 @@
 //! Bytes as hexadecimal text: two digits for each, without a prefix or separators.
 
-/// In lower case.
+/// Encodes bytes in lower-case hexadecimal.
 pub fn encode(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// Accepts either case, and nothing but pairs of digits.
+/// Decodes pairs of hexadecimal digits in either case; `None` for anything else.
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();

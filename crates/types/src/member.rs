@@ -39,13 +39,13 @@ impl fmt::Display for MemberRole {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Ports {
-    /// The API for administrators and agents (controllers).
+    /// A controller's API port, for administrators and agents.
     pub api: u16,
-    /// Raft (controllers).
+    /// A controller's Raft port.
     pub raft: u16,
-    /// Joining (controllers).
+    /// A controller's port for joining hosts.
     pub join: u16,
-    /// Commands from the leader (agents).
+    /// An agent's port, for commands from the leader.
     pub agent: u16,
 }
 

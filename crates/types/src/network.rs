@@ -21,7 +21,7 @@ pub fn is_overlay_bridge(name: &str) -> bool {
     name.strip_prefix("bwbr").is_some_and(|id| id.parse::<u32>().is_ok())
 }
 
-/// How the name of a NIC's tap device begins. One digit follows, so that two VMMs of a VM can be on one host.
+/// The prefix of the name of a NIC's tap device. One digit follows, so that two VMMs of a VM can be on one host.
 pub fn tap_prefix(mac: Mac) -> String {
     format!("bw{}", mac.to_string().replace(':', ""))
 }
@@ -83,7 +83,7 @@ pub enum Direction {
     Out,
 }
 
-/// What happens to traffic that matches a rule.
+/// The action for traffic that matches a rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     Accept,

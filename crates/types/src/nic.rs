@@ -1,4 +1,4 @@
-//! The settings of a virtual NIC, and a NIC with the fields of the first release.
+//! The first release's structs for a virtual NIC and its settings, which keep their original fields.
 
 use std::str::FromStr;
 

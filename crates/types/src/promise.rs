@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 pub struct PausePromise {
     /// How long the guest may run after the start of a successful write to the claim. Never 0.
     pub pause_ms: u32,
-    /// How far that time reached beyond the runner's lease, at the write that recorded this. `u32::MAX` if the
-    /// runner had no lease.
+    /// How far `pause_ms` extended beyond the runner's lease deadline, at the write that recorded this promise.
+    /// `u32::MAX` if the runner had no lease.
     pub beyond_lease_ms: u32,
 }
 
 /// How a failed runner loses its access to the storage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum FencingMethod {
-    /// Its locks end: with its process, or with its lease at the storage server.
+    /// The runner's locks are released: when its process exits, or when its lease at the storage server expires.
     Locks,
-    /// Another node changes the owner of its files on NFS.
+    /// Another node changes the owner of the runner's files on NFS.
     Ownership,
-    /// Ceph evicts and blocklists its host.
+    /// Ceph evicts and blocklists the runner's host.
     Eviction,
 }
 

@@ -1,7 +1,7 @@
 //! Token buckets, for requests and for bandwidth. The caller passes the time, counted from any fixed moment.
 //!
-//! A bucket's whole state is the time at which it is full again. Work may start while that time is at most the burst
-//! ahead. A large request therefore passes unsplit, and delays the requests after it.
+//! A bucket's whole state is the time at which it will be full again. Work may start while that time is no further in
+//! the future than the burst allows. A large request therefore passes unsplit, and delays the requests after it.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Rate {
     /// The time in which a bucket gains `tokens`.
     pub refill: Duration,
-    /// 0 is no limit.
+    /// The tokens gained per `refill`; 0 means no limit.
     tokens: u64,
     burst: Duration,
 }
@@ -43,13 +43,14 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Gains `per_s` tokens a second, and saves them up for as long as `burst`. A rate of 0 is no limit.
+    /// A full bucket that gains `per_s` tokens a second, and holds the tokens of at most the time `burst`. A rate of 0
+    /// means no limit.
     pub fn full(per_s: u64, burst: Duration) -> Self {
         let rate = Rate { refill: Duration::from_secs(1), tokens: per_s, burst };
         Self { rate, full_at: Duration::ZERO }
     }
 
-    /// Like [`Self::full`], with nothing saved up at `now`.
+    /// Like [`Self::full`], but the bucket is empty at `now`.
     pub fn empty(per_s: u64, burst: Duration, now: Duration) -> Self {
         Self { full_at: now.saturating_add(burst), ..Self::full(per_s, burst) }
     }
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_beyond_the_burst_passes_and_is_paid_afterwards() {
+    fn a_request_beyond_the_burst_passes_and_delays_later_ones() {
         let (mut bucket, now) = (Bucket::full(10, Duration::ZERO), Duration::from_nanos(7));
         assert_eq!(bucket.reserve(now, 50), Duration::ZERO);
         assert_eq!(bucket.wait(now), SECOND * 5);

@@ -94,7 +94,7 @@ impl Strength {
     }
 }
 
-/// What a migration or a save does if the guest dirties memory faster than it can be written.
+/// The policy of a migration or a save for a guest that dirties memory faster than it can be written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PreCopy {

@@ -6,7 +6,7 @@ use crate::text::excerpt;
 pub const SECTOR_BYTES: u64 = 512;
 /// The largest size in MiB whose number of bytes fits into 64 bits.
 pub const SIZE_MIB_MAX: u64 = u64::MAX >> 20;
-/// Enough for one MiB written in TiB. It also keeps the divisor within 128 bits.
+/// The most decimal places, enough for one MiB written in TiB. This also keeps the divisor within 128 bits.
 const DECIMALS_MAX: usize = 20;
 
 /// Parses a size into MiB: `256M`, `1.5G`, `1T`, `2 GiB`, or a plain number of MiB.

@@ -61,7 +61,7 @@ pub enum NodePhase {
     Gone,
 }
 
-/// What decides whether a VM keeps running when its node loses its lease.
+/// The mechanism that decides whether a VM keeps running when its node loses its lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Arbiter {
@@ -152,8 +152,8 @@ impl StateFileRef {
 /// the VM's claim, under the claim's lock.
 ///
 /// The record is authoritative, not the file: a failed seal may leave a file that looks sealed although its guest
-/// resumed. Every later claim preserves the record, until one is about to run a guest. That one first erases it
-/// durably (docs/dev/model.md, `NoHandoverRecord`, `RecordKept`).
+/// resumed. Every later holder of the claim preserves the record, until one is about to run a guest. That holder first
+/// erases it durably (docs/dev/model.md, `NoHandoverRecord`, `RecordKept`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// The epoch under which the VM was sealed.

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_code_decides() {
+    fn a_reason_is_classified_by_its_code_and_not_its_detail() {
         for reason in VmmReason::ALL.iter().copied() {
             assert_eq!(VmmReason::of(reason.code()), reason);
             assert_eq!(VmmReason::of(&reason.with("/administrator/io-error: guest-reset")), reason);

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 /// The timing that a node's fencer guarantees for its armed hardware watchdog, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WatchdogBound {
-    /// Twd, as read back from the device.
+    /// The watchdog's timeout (Twd), as read back from the device.
     pub watchdog_ms: u64,
-    /// P, as the fencer enforces it.
+    /// The oldest grant for which the fencer still pets the watchdog (P).
     pub pet_ms: u64,
     /// How long after its deadline a VMM that is still running is killed.
     pub stop_ms: u64,
@@ -34,7 +34,7 @@ pub struct WatchdogTiming {
     pub pet_ms: u64,
     /// Twd: the longest watchdog timeout, as the fencer reads it back.
     pub watchdog_ms: u64,
-    /// From the watchdog's expiry to the host's last write.
+    /// The time from the watchdog's expiry to the host's last write.
     pub reset_ms: u64,
     /// How long a write that has left a host may be in flight.
     pub net_ms: u64,
@@ -166,7 +166,8 @@ impl WatchdogTiming {
         Ok(())
     }
 
-    /// Checks that W also covers this node, using the values that its fencer read back from the device.
+    /// Checks that the controller's wait (W) also covers this node, using the values that its fencer read back from the
+    /// device.
     pub fn validate_for(
         &self,
         lease_ms: u64,
@@ -206,12 +207,12 @@ impl WatchdogTiming {
         }
     }
 
-    /// The real time that a clock which is slow by d takes to count `ms`.
+    /// The real time that a clock takes to count `ms` if it is slow by the maximum drift (d).
     fn slow(&self, ms: u64) -> u64 {
         (ms * 1000).div_ceil(1000 - self.drift_permille)
     }
 
-    /// The real timeout of a watchdog that is late by e.
+    /// The real timeout of a watchdog that is late by the maximum error (e).
     fn late(&self, ms: u64) -> u64 {
         (ms * (1000 + self.watchdog_error_permille)).div_ceil(1000)
     }

@@ -15,18 +15,18 @@ use crate::target::Target;
 use crate::writer::Writer;
 use crate::{Progress, Report};
 
-/// How much is copied between two reports, and so between two chances to cancel.
+/// How much is copied between two progress reports, at each of which the copy can be cancelled.
 const CHUNK_BYTES: u64 = 8 << 20;
 const LIMITED_CHUNK_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CreateOptions {
-    /// The size; 0 for that of the source.
+    /// The size of the new file; 0 for the size of the source.
     pub bytes: u64,
     /// The most that is copied per second; 0 for no limit.
     pub bytes_per_s: u64,
-    /// The path is only ever used for these contents, so an existing file is complete, and an interrupted copy is
-    /// continued.
+    /// Whether an interrupted copy is resumed. The path must only ever be used for these contents, because an existing
+    /// file then counts as complete.
     pub resumable: bool,
 }
 
@@ -44,7 +44,7 @@ pub fn create_with(
     CreateOptions { bytes, bytes_per_s, resumable }: CreateOptions,
     report: Report,
 ) -> Result<u64> {
-    // A complete file no longer needs its source.
+    // A file that is already complete needs no source, so check that before opening the source.
     if resumable && let Some(bytes) = complete_bytes(target.path())? {
         return Ok(bytes);
     }
@@ -85,7 +85,7 @@ impl Draft {
         writing_to(target.storage(), || Part::create(target).map(Self))
     }
 
-    /// The source is a file or a block device, and is not locked.
+    /// Starts a draft as a copy of `source`, which is a file or a block device, and is not locked.
     pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
         let source = open_source(source, target)?;
         let reached = |bytes| report(Progress { bytes, total_bytes: source.bytes });
@@ -120,9 +120,10 @@ fn open_source(path: &Path, target: &Target) -> Result<Source> {
     Ok(source)
 }
 
-/// Copies by reflink, else by `copy_file_range`, else by reading and writing. `reached` gets the offset.
+/// Copies by reflink, else by `copy_file_range`, else by reading and writing. `reached` is called with the offset
+/// copied so far.
 ///
-/// The file must end at the `start` of the source.
+/// The destination file must end at the source's `start` offset.
 pub(crate) fn copy(
     source: &Source,
     mut writer: Writer,

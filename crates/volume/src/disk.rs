@@ -80,7 +80,8 @@ pub(crate) fn remove_map(path: &Path) -> Result<()> {
 
 /// Grows a disk file with a hole. The present size is accepted, so that a call can be repeated.
 ///
-/// The disk's tracking is on the default storage. Without that, its next backup compares all of it.
+/// The disk's changed-block tracking is on `default_storage`. If that is `None`, the next backup compares the whole
+/// disk.
 pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Result<()> {
     let path = target.path();
     let (file, _lock) = open_locked(path)?;
@@ -88,7 +89,7 @@ pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Resu
     let present = file.metadata().context("read the size of", path)?.len();
     require_not_smaller(path, present, bytes)?;
     if bytes == present {
-        // A new modification time would keep a saved VM from resuming.
+        // Do not touch the file: a new modification time would keep a saved VM from resuming.
         return Ok(());
     }
     let lengthen =
@@ -157,7 +158,8 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
     sync_parent(&to)
 }
 
-/// Changes nothing if the owner is right already: an NFS server that squashes root refuses the change.
+/// Gives a file the owner of `like`. It does nothing if the owner is already right, because an NFS server that squashes
+/// root refuses the change.
 pub(crate) fn set_owner(file: &File, like: &Metadata) -> io::Result<()> {
     let present = file.metadata()?;
     match (present.uid(), present.gid()) == (like.uid(), like.gid()) {

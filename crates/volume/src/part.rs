@@ -1,6 +1,6 @@
 //! A new file under its temporary name.
 //!
-//! A resumable one has a sidecar, `PATH.part.pos`, with an offset up to which the part is flushed and right. These
+//! A resumable file has a sidecar, `PATH.part.pos`, with the offset up to which the part is flushed and correct. These
 //! rules keep that true, whenever a writer crashes:
 //!
 //! - Only the holder of the part's lock writes the sidecar, and it flushes the part before it raises the offset.
@@ -30,7 +30,8 @@ use crate::writer::Writer;
 pub(crate) const FILE_MODE: u32 = 0o600;
 /// Roughly the most work that a crash can lose.
 const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
-/// The call of a previous leader holds the lock until its agent notices that the leader is gone.
+/// How long to wait for the previous writer. A call from a former leader holds the lock until its agent notices that
+/// the leader is gone.
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
 const SIDECAR_BYTES_MAX: u64 = 64;
 
@@ -39,7 +40,7 @@ pub fn part_path(path: &Path) -> PathBuf {
     path.with_added_extension("part")
 }
 
-/// How many bytes of a resumable file are stored: all of them if it exists.
+/// How many bytes of a resumable file are stored: all of them if the complete file exists.
 pub fn resume_offset(target: &Target) -> Result<u64> {
     // Read the sidecar before checking for the complete file, because a writer may commit in between.
     let stored = stored_bytes(target.path());
@@ -54,11 +55,12 @@ pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     if !found.is_file() {
         return Err(VolumeError::Refused(format!("`{}` is not a regular file", path.display())));
     }
-    // A writer that had lost its NFS lock has renamed what its successor was writing.
+    // If the sidecar still exists, the file is incomplete: a writer that had lost its NFS lock has renamed the part
+    // that its successor was writing.
     if if_found(fs::fresh_stat(sidecar_path(path)).context("look up", path))?.is_some() {
         return Ok(None);
     }
-    // Its writer may have crashed right after the rename.
+    // Sync the directory, because the file's writer may have crashed right after the rename.
     sync_parent(path)?;
     Ok(Some(found.bytes))
 }
@@ -81,12 +83,13 @@ fn sidecar_path(destination: &Path) -> PathBuf {
     part_path(destination).with_added_extension("pos")
 }
 
-/// The length is fixed, so that it can be overwritten in place. The offset is repeated to detect a torn write.
+/// The sidecar's contents. The length is fixed, so that it can be overwritten in place. The offset is repeated to
+/// detect a torn write.
 fn sidecar_text(offset: u64) -> String {
     format!("{offset:020} {offset:020}\n")
 }
 
-/// Returns `None` if there was no sidecar.
+/// Removes the sidecar. Returns `None` if there was none.
 pub(crate) fn remove_sidecar(destination: &Path) -> Result<Option<()>> {
     // A jailed process gets no resumable files, and no grant for this name.
     if bellwether_broker::is_jailed() {
@@ -111,9 +114,9 @@ fn names(path: &Path, file: &File) -> bool {
     matches!(Naming::of(path, file), Ok(Naming::SameFile))
 }
 
-/// What [`Part::resume`] has found.
+/// The result of [`Part::resume`].
 pub(crate) enum Resumed {
-    /// It ends at the offset where the writer continues.
+    /// An incomplete file, which ends at the offset where the writer continues.
     Part(Part),
     /// The file exists, and has this size.
     Complete(u64),
@@ -127,9 +130,9 @@ pub(crate) struct Part {
     file: File,
     path: PathBuf,
     destination: PathBuf,
-    /// Only if it is resumable.
+    /// The open sidecar, if the part is resumable.
     sidecar: Option<File>,
-    /// The offset up to which it is written.
+    /// The offset up to which the part is written.
     reached: AtomicU64,
     /// The offset in the sidecar.
     saved: AtomicU64,
@@ -139,7 +142,8 @@ pub(crate) struct Part {
 
 impl Part {
     pub(crate) fn create(target: &Target) -> Result<Self> {
-        // The commit checks this again, but failing now avoids a long, useless copy.
+        // Fail if a VM is using the destination. The commit checks this again, but failing now avoids a long, useless
+        // copy.
         if_found(open_locked(target.path()))?;
         let file = open_part(target)?;
         let lock = lock(&file, &part_path(target.path()), false)?;
@@ -151,8 +155,9 @@ impl Part {
         Ok(part)
     }
 
-    /// Continues the work of earlier writers, and waits for one that is still there. `choose` gets the stored offset,
-    /// and returns that or a lower one. `report` gets it too. If either fails, what is stored stays.
+    /// Resumes the work of earlier writers, and waits for one that still holds the lock. `choose` gets the stored
+    /// offset, and returns that or a lower one. `report` gets the stored offset too. If either fails, the stored data
+    /// is kept.
     pub(crate) fn resume(
         target: &Target,
         choose: impl FnOnce(u64) -> Result<u64>,
@@ -170,7 +175,7 @@ impl Part {
                 Ok(lock) => break Self::new(target, file, lock),
                 Err(error) if Instant::now() >= until => return Err(error),
                 Err(VolumeError::InUse { .. }) => {}
-                // The previous writer has committed or removed it.
+                // The previous writer has committed or removed the part, so try again.
                 Err(_) if !names(&path, &file) => {}
                 Err(error) => return Err(error),
             }
@@ -207,7 +212,7 @@ impl Part {
         let path = sidecar_path(&self.destination);
         self.sidecar = Some(open(&path, Open::write().create(FILE_MODE)).context("create", &path)?);
         self.reached.store(offset, Relaxed);
-        // This also notices a removal that came too early to find the sidecar.
+        // Saving also detects that the part was removed before the new sidecar existed.
         self.save()?;
         sync_parent(&path)?;
         self.cut()
@@ -231,7 +236,7 @@ impl Part {
         Writer::new(&self.file, &self.path)
     }
 
-    /// Where the writer continues.
+    /// The offset at which the writer continues.
     pub(crate) fn offset(&self) -> u64 {
         self.reached.load(Relaxed)
     }
@@ -247,7 +252,7 @@ impl Part {
 
     fn save(&self) -> Result<()> {
         let Some(sidecar) = &self.sidecar else { return Ok(()) };
-        // Not `sync_data`: on CephFS, that leaves out the length.
+        // Use `sync_all`, because on CephFS `sync_data` does not flush the file's length.
         self.file.sync_all().context("flush", &self.path)?;
         self.require_names()?;
         let written = sidecar.write_all_at(sidecar_text(self.offset()).as_bytes(), 0);

@@ -28,7 +28,7 @@ impl Restored {
         Ok(Self { target, part, written_bytes: AtomicU64::new(0) })
     }
 
-    /// No range may be written twice. A thread that flushes does not hold up the others.
+    /// Writes data at an offset. No range may be written twice. A thread that flushes does not hold up the others.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
         writing_to(self.target.storage(), || {
             self.part.writer().write(offset, data)?;
@@ -36,14 +36,15 @@ impl Restored {
             let before = self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
             if before % UNFLUSHED_BYTES_MAX + bytes >= UNFLUSHED_BYTES_MAX {
                 self.part.file().sync_data().context("flush", self.target.path())?;
-                // A large disk would otherwise displace the host's whole page cache.
+                // Drop the flushed data from the cache, because a large disk would displace the host's whole page
+                // cache.
                 let _only_advice = fadvise(self.part.file(), 0, None, Advice::DontNeed);
             }
             Ok(())
         })
     }
 
-    /// Flushes the file and renames it into place. If ranges are `missing`, their map is durable before that.
+    /// Flushes the file and renames it into place. If ranges are `missing`, their restore map is made durable first.
     pub fn commit(self, missing: &[Range<u64>]) -> Result<()> {
         let Self { target, part, .. } = self;
         let path = target.path();

@@ -23,12 +23,12 @@ pub struct Source {
     pub bytes: u64,
     /// The most that a copy reads per second; 0 for no limit.
     pub(crate) bytes_per_s: u64,
-    /// What lies before this offset is skipped.
+    /// The offset at which reading starts; earlier data is skipped.
     pub(crate) start: u64,
 }
 
 impl Source {
-    /// Takes no lock.
+    /// Opens a file or block device, without locking it.
     pub fn open(path: &Path) -> Result<Self> {
         fs::refresh_name(path);
         // Opening anything else, such as a FIFO, could block.
@@ -75,7 +75,8 @@ impl Source {
         self.file.read_exact_at(data, offset).context("read", &self.path)
     }
 
-    /// Whether only reading can find its holes: on a block device, on CephFS, or on NFS before version 4.2.
+    /// Whether the source's holes can be found only by reading it: on a block device, on CephFS, or on NFS before
+    /// version 4.2.
     pub(crate) fn hides_holes(&self) -> Result<bool> {
         // CephFS reports every file as fully allocated.
         let may_be_sparse = self.allocated_bytes() < self.bytes || may_be_cephfs(&self.file);
@@ -107,7 +108,7 @@ pub fn next_extent(file: &File, path: &Path, within: Range<u64>) -> Result<Optio
         fs::seek_data(file, within.start).and_then(|start| Ok(start..fs::seek_hole(file, start)?));
     let extent = match extent.as_ref().err().and_then(Errno::from_io_error) {
         Some(Errno::NXIO) => return Ok(None),
-        // Block devices do not know their holes.
+        // Block devices do not report holes, so the whole range counts as data.
         Some(Errno::INVAL | Errno::OPNOTSUPP) => within.clone(),
         _ => extent.context("find the data in", path)?,
     };

@@ -8,7 +8,7 @@ use crate::error::{Context, Result, VolumeError};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Space {
     pub total_bytes: u64,
-    /// Without the blocks that are reserved for root, as `df` shows it.
+    /// The free space without the blocks that are reserved for root, as `df` shows it.
     pub free_bytes: u64,
 }
 
@@ -18,7 +18,7 @@ pub fn space(path: &Path) -> Result<Space> {
     Ok(Space { total_bytes: found.total_bytes, free_bytes: found.available_bytes })
 }
 
-/// Refuses work that would fill the storage, and so stall the VMs on it, before it fails anyway.
+/// Refuses work that does not fit. It would fail anyway, but only after filling the storage and stalling the VMs on it.
 pub fn require_space(storage: &Path, needed_bytes: u64) -> Result<()> {
     let Space { total_bytes, free_bytes } = space(storage)?;
     // A file system without a size limit reports zeros.
@@ -29,7 +29,8 @@ pub fn require_space(storage: &Path, needed_bytes: u64) -> Result<()> {
     Err(VolumeError::Full { storage: storage.into(), needed_bytes, free_bytes })
 }
 
-/// Runs work that writes to a storage. If that fills it, the error has the space that is free after the cleanup.
+/// Runs work that writes to a storage. If the storage fills up, the error reports the space that is free after the
+/// cleanup.
 pub(crate) fn writing_to<T>(storage: &Path, work: impl FnOnce() -> Result<T>) -> Result<T> {
     work().map_err(|error| match error {
         VolumeError::Io { source, .. }

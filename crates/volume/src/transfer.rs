@@ -34,8 +34,8 @@ pub fn upload(
     upload_from(target, total_bytes, None, frames, report)
 }
 
-/// [`upload`], which is resumable if it has an `offset`: so many bytes of earlier attempts are kept, at most what
-/// [`crate::resume_offset`] has said. If the file exists, it is complete, and the frames are only checked.
+/// Like [`upload`], but resumable if it has an `offset`: that many bytes of earlier attempts are kept, at most what
+/// [`crate::resume_offset`] returned. If the file exists, it is complete, and the frames are only checked.
 pub fn upload_from(
     target: &Target,
     total_bytes: u64,
@@ -81,7 +81,7 @@ pub fn upload_from(
     })
 }
 
-/// Returns `None` if the file is complete.
+/// Resumes an upload. Returns `None` if the file is already complete.
 fn resume(
     target: &Target,
     offset: u64,
@@ -107,7 +107,7 @@ fn resume(
     }
 }
 
-/// Returns the offset at which the frame ends.
+/// Validates a frame, and returns the offset at which it ends.
 fn check_frame(frame: &Frame, reached: u64, total_bytes: u64) -> std::result::Result<u64, String> {
     let (offset, bytes) = (frame.offset, frame.data.len() as u64);
     if ![0, total_bytes].contains(&frame.total_bytes) {
@@ -146,7 +146,7 @@ pub fn download(
         }
         report(Progress { bytes: chunk.end, total_bytes })
     })?;
-    // The receiver may start the VM as soon as it has the last frame.
+    // Release the lock first, because the receiver may start the VM as soon as it has the last frame.
     drop(lock);
     send(Frame { offset: total_bytes, data: Vec::new(), total_bytes, last: true })
 }

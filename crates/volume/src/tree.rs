@@ -34,7 +34,7 @@ pub fn copy_storage(from: &Path, to: &Path, mark: &str, report: Report) -> Resul
     writing_to(to, || {
         let old_mark = Source::open(&from.join(mark))?;
         let new_mark = Part::create(&Target::new(Some(to), &to.join(mark))?)?;
-        // The mark also shows whether reflinks work, which need no space.
+        // Copying the marker file also tests whether reflinks work. If they do, the copy needs no free space.
         if !new_mark.writer().reflink(&old_mark)? {
             require_space(to, plan.needed_bytes)?;
             copy(&old_mark, new_mark.writer(), to, &|_| Ok(()))?;
@@ -43,7 +43,7 @@ pub fn copy_storage(from: &Path, to: &Path, mark: &str, report: Report) -> Resul
         let mut tree = NewTree { from, to, created: Vec::new() };
         tree.fill(&plan.entries, &reached)?;
         sync_parent(&to.join(mark))?;
-        // Register the mark first, because the commit can fail after its rename.
+        // List the marker file for cleanup first, because the commit can fail after its rename.
         tree.created.push(to.join(mark));
         new_mark.commit(|| reached(total_bytes))?;
         tree.created.clear();
@@ -69,7 +69,7 @@ fn require_empty(to: &Path, from: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The copy. Dropping it removes what is listed in `created`.
+/// The copy that is being made. Dropping it removes the paths in `created`.
 struct NewTree<'a> {
     from: &'a Path,
     to: &'a Path,
@@ -132,7 +132,7 @@ impl Drop for NewTree<'_> {
     }
 }
 
-/// Also flushes the file. The owner is kept only where the storage allows it.
+/// Gives a file the attributes of `like`, and flushes it. The owner is kept only where the storage allows it.
 fn keep_attributes(file: &File, like: &Metadata, path: &Path) -> Result<()> {
     match set_owner(file, like) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {}

@@ -10,13 +10,14 @@ use bellwether_broker::fs;
 use crate::error::{Context, Result};
 use crate::source::{Source, allocated_bytes};
 
-/// The most data that waits in the page cache. It keeps the final flush short, and the reported progress accurate.
+/// The most written data that may stay unflushed in the page cache. This keeps the final flush short, and the reported
+/// progress accurate.
 pub(crate) const UNFLUSHED_BYTES_MAX: u64 = 64 << 20;
 /// The smallest hole that common file systems have.
 const BLOCK_BYTES: usize = 4096;
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// The ranges of `data` that are left without its blocks of zeros.
+/// The ranges of `data` that remain when blocks of zeros are left out.
 pub(crate) fn nonzero_runs(data: &[u8]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     for (index, block) in data.chunks(BLOCK_BYTES).enumerate() {
@@ -32,7 +33,7 @@ pub(crate) fn nonzero_runs(data: &[u8]) -> Vec<Range<usize>> {
     runs
 }
 
-/// Writes where a file has no data yet. No range may be written twice, because zeros are skipped.
+/// Writes into ranges of a file that hold no data yet. No range may be written twice, because zeros are skipped.
 pub(crate) struct Writer<'a> {
     file: &'a File,
     path: &'a Path,

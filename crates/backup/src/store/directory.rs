@@ -1,7 +1,7 @@
-//! Objects as files.
+//! Stores a repository's objects as files in a directory.
 //!
-//! `object_store`'s own back end creates missing parent directories, and so would fill the mount point of an
-//! unmounted target. Here a folder is created only beside the repository's config, and the root never.
+//! `object_store`'s own back end creates missing parent directories, and so would fill the mount point of an unmounted
+//! target. This store creates a folder only next to the repository's config, and never creates the root.
 
 use std::fmt;
 use std::fs::File;
@@ -78,7 +78,7 @@ impl Directory {
 
     fn read(&self, path: &Path, range: Option<Range<u64>>) -> io::Result<Bytes> {
         let mut file = fs::open(path, Open::read()).or_else(|_| {
-            // An NFS client caches negative lookups.
+            // Refresh the name first, because an NFS client caches negative lookups.
             fs::refresh_name(path);
             fs::open(path, Open::read())
         })?;
@@ -95,7 +95,7 @@ impl Directory {
     }
 }
 
-/// Data passes through only once, so it should not displace the rest of the host's page cache.
+/// Drops a range from the page cache. Backup data is used only once, so it should not displace other cached data.
 fn uncache(file: &File, range: Range<u64>) {
     let length = NonZero::new(range.end - range.start);
     let _only_advice = fadvise(file, range.start, length, Advice::DontNeed);
@@ -149,7 +149,7 @@ impl Store for Directory {
             let is_ours = |file: &Object| file.name.ends_with(".config");
             let is_ignored = match entry.name.to_str() {
                 Some("lost+found") => true,
-                // An interrupted creation leaves this directory behind.
+                // An interrupted creation of a repository leaves this directory behind.
                 Some(TEMPORARY) => {
                     files_in(&self.root.join(TEMPORARY)).is_ok_and(|it| it.iter().all(is_ours))
                 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use self::s3::{endpoint as s3_endpoint, port as s3_port};
 use crate::Result;
 
-/// The size limit of one read, whatever the target holds.
+/// The size limit of one read, however large the object on the target is.
 pub const READ_BYTES_MAX: u64 = 64 << 20;
 
 const FULL_REMEDY: &str = "Free space on the target, or delete old backups";
@@ -44,13 +44,13 @@ pub trait Store: fmt::Display + Send + Sync {
 /// An entry of [`Store::list`].
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// Without the folder.
+    /// The object's name, without its folder.
     pub name: String,
     pub bytes: u64,
     pub modified: SystemTime,
 }
 
-/// Where a repository is.
+/// The location of a repository.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a process has only a few")]
 pub enum Location {
@@ -59,7 +59,7 @@ pub enum Location {
 }
 
 impl Location {
-    /// An S3 request that transfers nothing for `stall_timeout` is repeated.
+    /// Creates the store for this location. An S3 request that transfers nothing for `stall_timeout` is retried.
     pub fn store(&self, stall_timeout: Duration) -> Result<Arc<dyn Store>> {
         Ok(match self {
             Self::Directory(path) => Arc::new(directory::Directory::new(path)?),
@@ -73,7 +73,7 @@ impl Location {
 pub struct S3Location {
     /// `http(s)://HOST[:PORT]/BUCKET[/PREFIX]`, or `s3://BUCKET[/PREFIX]` for Amazon S3.
     pub url: String,
-    /// Empty for `us-east-1`.
+    /// The region; empty means `us-east-1`.
     pub region: String,
     /// PEM certificates to trust besides the host's own.
     pub ca_pem: String,

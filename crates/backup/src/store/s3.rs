@@ -1,4 +1,4 @@
-//! Objects in an S3 bucket. Only PUT, GET, DELETE and listings are used, without conditions.
+//! Stores a repository's objects in an S3 bucket. Only unconditional PUT, GET, DELETE and list requests are used.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -23,7 +23,7 @@ use crate::{Error, ErrorKind, Result};
 
 /// With the pauses between them, this many attempts outlast 35 s of errors, such as a server restart.
 const ATTEMPTS: u32 = 12;
-/// Until the server has answered once, a wrong address is more likely than an outage.
+/// The lower limit on attempts until the server has answered once: a wrong address is then more likely than an outage.
 const FIRST_ATTEMPTS: u32 = 5;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// No attempt begins later than this many stall timeouts after the first failure.
@@ -33,13 +33,14 @@ pub struct S3 {
     url: String,
     prefix: Path,
     bucket: Arc<AmazonS3>,
-    /// The same bucket, for PUT. Object Lock requires a checksum, which some older servers refuse.
+    /// A client for the same bucket that sends a checksum with each PUT. Object Lock requires one, but some older
+    /// servers refuse it.
     with_checksums: Arc<AmazonS3>,
     refuses_checksums: Arc<AtomicBool>,
     versions: Arc<Versions>,
     stall_timeout: Duration,
     has_answered: AtomicBool,
-    /// `None` only while it is dropped.
+    /// The client's runtime; `None` only while the store is being dropped.
     runtime: Option<Runtime>,
 }
 
@@ -157,7 +158,7 @@ impl S3 {
         })
     }
 
-    /// Unlike `block_on`, this works on any thread.
+    /// Runs a future on the store's runtime and waits for its result. Unlike `block_on`, this works on any thread.
     fn wait_for<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,
@@ -203,7 +204,7 @@ impl Store for S3 {
                 match bucket.get_opts(&path, options).await {
                     Ok(reply) => reply.bytes().await.map(Some),
                     Err(error) if is_absent(&error) => Ok(None),
-                    // The range begins beyond the end.
+                    // The requested range begins beyond the end of the object.
                     Err(error) if refusal(&error).is_some_and(|it| it.status == 416) => {
                         Ok(Some(Bytes::new()))
                     }
@@ -248,7 +249,7 @@ impl fmt::Display for S3 {
 
 impl Drop for S3 {
     fn drop(&mut self) {
-        // An ordinary drop would panic in async code.
+        // Dropping a runtime normally would panic in async code.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -260,7 +261,7 @@ fn is_name(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
-/// The endpoint, the bucket and the prefix.
+/// Splits an S3 URL into the endpoint, the bucket and the prefix.
 fn parse<'a>(url: &'a str, region: &str) -> Option<(String, &'a str, Path)> {
     let (scheme, rest) = url.split_once("://").filter(|_| !url.contains(['@', '?', '#']))?;
     let (endpoint, path) = match scheme {

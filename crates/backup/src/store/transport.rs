@@ -33,7 +33,7 @@ const EXPLANATION_CHARS_MAX: usize = 300;
 
 pub type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// A reply other than success.
+/// An error reply from the S3 server.
 #[derive(Debug, thiserror::Error)]
 #[error("the server answered {status} {code}{explanation}")]
 pub struct Refusal {
@@ -44,7 +44,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// The reply can quote the access key ID, which is removed.
+    /// Parses an error reply, and removes the access key ID if the reply quotes it.
     fn new(status: StatusCode, body: &[u8], access_key_id: &str) -> Self {
         let body = String::from_utf8_lossy(body);
         let after = |tag| body.split_once(tag).map_or("", |(_, rest)| rest);

@@ -11,10 +11,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::transport::{BoxError, Transport};
 
-/// What Signature Version 4 escapes in a query, and in a path.
+/// The characters that Signature Version 4 escapes in a query, and in a path.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
-/// An object has one or two versions, unless Object Lock keeps them.
+/// The most versions that are listed. An object has only one or two, unless Object Lock keeps them.
 const LISTED_MAX: usize = 100;
 
 pub struct Versions {
@@ -26,7 +26,7 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Stops at the first version that the server keeps.
+    /// Deletes the old versions of an object. Stops at the first version that the server refuses to delete.
     pub async fn remove_old(&self, key: &str) -> Result<(), BoxError> {
         let prefix = utf8_percent_encode(key, IN_QUERY);
         let query = format!("?max-keys={LISTED_MAX}&prefix={prefix}&versions=");

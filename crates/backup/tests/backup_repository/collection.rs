@@ -9,7 +9,8 @@ use bellwether_backup::{ErrorKind, Progress, Repository, Result, Tuning};
 use crate::memory::{Client, Target, outage};
 use crate::support::*;
 
-/// The seeds of each VM's disk. `old` is deleted, which leaves one pack unused and one mostly unused.
+/// The random seeds of the chunks of each VM's disk. Deleting the backup of `old` leaves one pack unused and one mostly
+/// unused.
 fn seeds(vm: &str) -> Vec<u64> {
     match vm {
         "old" => (1..=8).collect(),
@@ -27,7 +28,8 @@ fn with_garbage() -> (Target, Repository) {
     (target, repository)
 }
 
-/// Every listed backup restores, before and after a prune that leaves no garbage. Returns their number.
+/// Asserts that every listed backup can be restored, before and after a prune, and that the prune leaves no garbage.
+/// Returns the number of backups.
 #[track_caller]
 fn assert_recovers(target: &Target, repository: &Repository) -> usize {
     let listing = repository.list().unwrap();
@@ -191,7 +193,7 @@ fn a_prune_at_any_request_of_a_backup_leaves_it_intact_or_fences_it() {
 }
 
 #[test]
-fn a_manifest_that_arrives_after_the_fence_never_counts() {
+fn a_manifest_that_arrives_after_its_writer_is_fenced_is_ignored() {
     let (target, repository) = with_garbage();
     let ((writer, client), pruner) = (target.client(TUNING), repository.clone());
     let has_crashed = AtomicBool::new(false);

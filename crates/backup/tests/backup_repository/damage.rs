@@ -8,7 +8,8 @@ use tempfile::TempDir;
 
 use crate::support::*;
 
-/// `web` has chunk 1 and its map in the pack that is returned. `clone` shares the chunk, and `db` does not.
+/// Creates three backups. The returned pack holds chunk 1 and the map of `web`. `clone` shares that chunk, and `db`
+/// does not.
 fn three_backups() -> (TempDir, Repository, Manifest, PathBuf) {
     let (directory, repository) = in_directory();
     let web = back_up(&repository, "web", &disk([1, 0])).unwrap();
@@ -48,7 +49,7 @@ fn verify_reports_backups_with_a_lost_chunk_and_the_next_backup_is_intact() {
         writer.finish().unwrap();
         assert!(writer.changed(file).is_empty());
         assert_restores(&repository, &writer.commit(manifest("next")).unwrap(), &disk([1, 0]));
-        // The new copy also repairs the others that need the chunk.
+        // The new copy of the chunk also repairs the other backups that need it.
         assert!(!verify(&repository).0.contains(&"clone".to_owned()));
 
         repository.delete(&web.id).unwrap();
@@ -85,7 +86,7 @@ fn a_damaged_pack_is_kept_while_it_has_the_only_copy_of_a_chunk() {
 fn a_duplicate_is_not_deleted_in_favour_of_a_damaged_copy() {
     for victim in 0..2 {
         let (directory, repository) = in_directory();
-        // Neither sees the other's pack, so both store the chunk.
+        // Neither writer sees the other's pack, so both store the chunk.
         let writers = [(); 2].map(|()| repository.writer(0).unwrap());
         for mut writer in writers {
             let file = writer.start_file(DISK, CHUNK, None).unwrap();

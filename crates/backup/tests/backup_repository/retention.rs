@@ -13,7 +13,7 @@ fn berlin() -> TimeZone {
     TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap()
 }
 
-/// The positions of the kept ones among these UTC times.
+/// The positions of the backups that `keep` retains, among backups made at these UTC times.
 fn kept(keep: Retention, zone: &TimeZone, times: &[&str]) -> Vec<usize> {
     let backups: Vec<Manifest> = times.iter().map(|time| backup("web", time)).collect();
     let expired = keep.expired(&backups, zone);

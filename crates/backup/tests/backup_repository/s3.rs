@@ -110,7 +110,7 @@ fn location(address: SocketAddr) -> S3Location {
 enum Fault {
     None,
     Refuse(u16, &'static str),
-    /// Succeeds with this text, as a bucket with versioning.
+    /// Replies with success and this body, as a bucket with versioning does.
     Answer(&'static str),
     /// The server does the work, and the connection ends in the middle of the reply.
     ShortReply,
@@ -118,7 +118,8 @@ enum Fault {
     StallInRequest,
 }
 
-/// Serves one request on each connection, with the fault that `choose` returns for its head.
+/// Starts a proxy that serves one request per connection, and injects the fault that `choose` returns for the request's
+/// header.
 fn proxy(
     server: Option<SocketAddr>,
     choose: impl FnMut(&str) -> Fault + Send + 'static,
@@ -175,7 +176,7 @@ fn relay(
     }
     client.write_all(&reply)?;
     if matches!(fault, Fault::StallInRequest | Fault::StallInReply) {
-        // Until the client gives up.
+        // Stall until the client gives up.
         io::copy(&mut input, &mut io::sink())?;
     }
     Ok(())
@@ -298,7 +299,7 @@ fn deleting_from_a_versioned_bucket_removes_old_versions_unless_refused() {
         "{versions}"
     );
 
-    // Without the permission, the object is gone for readers, and its version stays.
+    // Without permission to delete versions, the object is gone for readers, but its old version stays.
     let denied = open(proxy(Some(server.address), |head| {
         if head.contains("versionId=") { Fault::Refuse(403, "AccessDenied") } else { Fault::None }
     }));
@@ -314,7 +315,7 @@ fn version(kind: &str, name: &str, id: &str, is_latest: &str) -> String {
     )
 }
 
-/// The versions that are deleted with `packs/1`, in order, if the server lists these.
+/// The versions that deleting `packs/1` removes, in order, if the server lists `versions`.
 fn deleted_versions(is_truncated: bool, versions: &[&str]) -> Vec<String> {
     let listing: &str = format!(
         "<ListVersionsResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
@@ -334,7 +335,7 @@ fn deleted_versions(is_truncated: bool, versions: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn no_current_version_is_deleted_and_no_old_one_is_uncovered() {
+fn version_cleanup_keeps_the_current_version_and_exposes_no_old_one() {
     let marker = version("DeleteMarker", "packs/1", "marker", "true");
     let current = version("Version", "packs/1", "current", "true");
     let old = version("Version", "packs/1", "old", "false");

@@ -24,7 +24,7 @@ pub const TUNING: Tuning = Tuning {
 /// For tests in which no writer may be fenced.
 pub const PATIENT: Tuning = Tuning { writer_timeout: Duration::from_secs(60), ..TUNING };
 
-/// Incompressible bytes, none of which is zero at the end.
+/// Incompressible bytes that do not end in a zero.
 pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut data = vec![0; bytes];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut data);
@@ -80,7 +80,7 @@ pub fn prune(repository: &Repository) -> Collected {
     repository.collect_garbage(&Progress::default()).unwrap()
 }
 
-/// The VMs whose backups `verify` names, sorted, and its notes.
+/// Verifies the repository. Returns the sorted names of the VMs with damaged backups, and the notes.
 pub fn verify(repository: &Repository) -> (Vec<String>, Vec<String>) {
     let backups = repository.list().unwrap().backups;
     let verified = repository.verify(&backups, &Progress::default()).unwrap();

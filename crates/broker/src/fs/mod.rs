@@ -79,7 +79,7 @@ pub fn hard_link(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()>
     on_path(from, OnPath::HardLink(to.as_ref().into())).map(drop)
 }
 
-/// A jailed process may also create the directories that lead to a writable grant.
+/// Creates a directory. A jailed process may also create the parent directories of a writable grant.
 pub fn create_dir(path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
     on_path(path, OnPath::CreateDir(mode)).map(drop)
 }
@@ -98,7 +98,7 @@ pub fn create_dir_all(path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
     }
 }
 
-/// In a directory that only leads to grants, a jailed process sees just the granted entries.
+/// Lists a directory. If it is only a parent of granted paths, a jailed process sees just the granted entries.
 pub fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<Entry>> {
     match on_path(path, OnPath::ReadDir)?.0 {
         Outcome::Entries(entries) => Ok(entries),
@@ -111,7 +111,7 @@ pub fn sync_dir(path: impl AsRef<Path>) -> io::Result<()> {
     on_path(path, OnPath::SyncDir).map(drop)
 }
 
-/// Follows symbolic links, and may be answered from an NFS client's cache.
+/// Returns a file's attributes. Follows symbolic links, and may be answered from an NFS client's cache.
 pub fn stat(path: impl AsRef<Path>) -> io::Result<Stat> {
     stat_with(path, OnPath::Stat)
 }
@@ -145,7 +145,7 @@ pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64)
     on_files(OnFile::Fallocate { mode: mode.bits(), offset, bytes }, &[file.as_fd()]).map(drop)
 }
 
-/// The length is durable after the next `fdatasync` at the latest, also on CephFS.
+/// Sets a file's length, which is durable after the next `fdatasync` at the latest, also on CephFS.
 pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     on_files(OnFile::SetLen(bytes), &[file.as_fd()]).map(drop)
 }
@@ -183,8 +183,8 @@ fn on_path(path: impl AsRef<Path>, operation: OnPath) -> io::Result<(Outcome, Ve
     }
 }
 
-/// NFS and FUSE send these operations with the credentials of their caller, not of the file's opener. The server
-/// refuses those of a jailed process, so the jailer repeats the operation.
+/// Runs an operation on open files. NFS and FUSE send these operations with the credentials of their caller, not of the
+/// file's opener. The server refuses a jailed process's credentials, so the jailer then repeats the operation.
 fn on_files(operation: OnFile, files: &[BorrowedFd]) -> io::Result<u64> {
     match operation.run(files) {
         Err(error) if is_jailed() && error.kind() == ErrorKind::PermissionDenied => {

@@ -34,7 +34,7 @@ pub enum OnPath {
     FreshStat,
     RefreshName,
     Space,
-    /// Only a data mover sends this, and its jailer is always the same program.
+    /// Only a data mover sends this request, and its jailer is always of the same release.
     Temporary,
 }
 
@@ -132,7 +132,8 @@ pub(super) fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result
     Ok(fs::read_dir(path)?.map(entry))
 }
 
-/// The mode lets a program with another uid reopen the file through its descriptor. It has no name by then.
+/// Creates an unnamed file. Its mode lets a program with another uid reopen it through its descriptor; that is safe,
+/// because the file has no name when the mode is set.
 fn temporary(directory: &Path) -> io::Result<File> {
     let file = tempfile::tempfile_in(directory)?;
     file.set_permissions(Permissions::from_mode(0o666)).map(|()| file)
@@ -149,8 +150,8 @@ fn space(path: &Path) -> io::Result<Space> {
     Ok(Space { total_bytes, available_bytes, magic: found.f_type as u64 })
 }
 
-/// An NFS client trusts a cached name until it sees that the directory has changed. For a symbolic link, its target's
-/// directory is refreshed too.
+/// Refreshes the attributes of the path's directory, because an NFS client trusts a cached name until it sees that the
+/// directory has changed. For a symbolic link, its target's directory is refreshed too.
 fn refresh_name(path: &Path) {
     let target = fs::canonicalize(path).ok().filter(|target| target != path);
     for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent)

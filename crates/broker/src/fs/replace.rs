@@ -1,7 +1,7 @@
 //! Replaces a file atomically: the new contents are written under a staged name, and then renamed.
 //!
-//! The caller chooses that name, on the same file system, because grants and concurrent writers depend on it. A failed
-//! replacement removes the staged file.
+//! The caller chooses the staged name, on the same file system, because grants and concurrent writers depend on it. A
+//! failed replacement removes the staged file.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::{Open, open, remove_file, rename, sync_dir};
 
-/// A reader sees the old file or the new one. Nothing is flushed, unless `fill` does it.
+/// Replaces a file so that a reader sees either the old or the new contents. Nothing is flushed, unless `fill` does it.
 pub fn replace<T>(
     path: &Path,
     staged: &Path,

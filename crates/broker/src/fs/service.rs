@@ -18,7 +18,8 @@ const OPEN_FLAGS: i32 = libc::O_DIRECT
     | libc::O_NOFOLLOW
     | libc::O_CLOEXEC;
 
-/// A listing takes the jailer's memory, which has no limit. A VMM's directories have far fewer entries.
+/// The most directory entries that a VMM may list, because a listing uses the jailer's memory, which has no limit. A
+/// VMM's directories have far fewer entries.
 pub(super) const RUNNER_ENTRIES_MAX: usize = 4096;
 
 type Answer = io::Result<(Outcome, Vec<OwnedFd>)>;
@@ -35,8 +36,8 @@ impl FileService {
         Self { identity_of: Box::new(identity_of) }
     }
 
-    /// The kernel checks that the descriptors were opened with the necessary access. Using the opener's uid keeps a
-    /// fenced disk fenced.
+    /// Runs an operation on descriptors from the child. The kernel checks that they were opened with the necessary
+    /// access. Running it under the opener's uid keeps a fenced disk fenced.
     fn on_files(&self, operation: OnFile, fds: Vec<OwnedFd>) -> Answer {
         let files: Vec<File> = fds.into_iter().map(File::from).collect();
         if !files.iter().all(|file| file.metadata().is_ok_and(|it| it.is_file())) {
@@ -142,7 +143,7 @@ fn open(grants: &Grants, path: &Path, how: Open) -> Answer {
 
 /// A granted path, in a form that no symbolic link can redirect.
 struct Resolved {
-    /// The open directory that `path` goes through; none if the agent named the whole path.
+    /// The open directory through which `path` is resolved; `None` if the grant names the whole path.
     directory: Option<OwnedFd>,
     path: PathBuf,
 }
@@ -171,8 +172,8 @@ fn resolve(grants: &Grants, path: &Path, writes: bool) -> io::Result<Resolved> {
     Ok(Resolved { directory: Some(directory), path })
 }
 
-/// Resolves a name that is to be removed, replaced or linked. A device such as /dev/kvm is writable, but none of these
-/// is allowed for it.
+/// Resolves a name that is to be removed, replaced or linked. Those operations are refused for a device such as
+/// /dev/kvm, even if it is granted as writable.
 fn movable(grants: &Grants, path: &Path) -> io::Result<Resolved> {
     let resolved = resolve(grants, path, true)?;
     match std::fs::symlink_metadata(&resolved.path) {

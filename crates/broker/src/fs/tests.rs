@@ -73,7 +73,7 @@ fn granted_files_can_be_used() {
 }
 
 #[test]
-fn nothing_else_can_be_reached() {
+fn files_without_a_grant_cannot_be_reached() {
     let storage = Storage::new();
     let outside =
         ["secret", "state/other.1", "repository/../secret", "state/own.checkpoint/../other.1"];

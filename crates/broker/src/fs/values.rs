@@ -87,10 +87,10 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stat {
     pub kind: Kind,
-    /// The device that holds it.
+    /// The device that holds the file.
     pub device: u64,
     pub inode: u64,
-    /// The device number, if it is a device file.
+    /// The device number, if the file is a device node.
     pub rdev: u64,
     pub bytes: u64,
     pub allocated_bytes: u64,

@@ -144,8 +144,8 @@ impl HeldClaim {
             }
             Change::Begin => {
                 self.carried = None;
-                // With fencing by ownership, both branches prove that no other runner took over while the disks were
-                // being locked.
+                // With fencing by ownership, both branches fail if another runner took over while the disks were being
+                // locked.
                 match self.slot.handover.is_some() {
                     false => self.require_same_owner(),
                     true => self.put(Slot { handover: None, ..self.next(ours) }, terms),
@@ -242,9 +242,9 @@ impl HeldClaim {
         Ok(())
     }
 
-    /// With pNFS, writes go to a data server and do not renew the lease at the metadata server, which keeps
-    /// the locks. A statfs always goes there. It comes before the write, so that the write fails if this
-    /// call made the client discover that its locks are lost.
+    /// Renews this host's NFS lease with a statfs. With pNFS, writes go to a data server and do not renew the lease at
+    /// the metadata server, which keeps the locks; a statfs always goes to the metadata server. Call it before the
+    /// write, so that the write fails if this call made the client discover that its locks are lost.
     fn renew_server_lease(&mut self) -> io::Result<()> {
         // On CephFS a statfs goes to a monitor, whose failure must not hold up a renewal.
         if self.state.fencing == FencingMethod::Eviction {

@@ -17,7 +17,7 @@ pub(crate) struct HeldLock {
 }
 
 impl HeldLock {
-    /// `owner` is the uid as which the file was opened under [`ownership`].
+    /// Locks an open disk. `owner` is the uid as which the file was opened under [`ownership`].
     pub fn acquire(
         (file, owner): (&File, Option<u32>),
         path: &Path,
@@ -29,7 +29,7 @@ impl HeldLock {
         if !ofd::try_lock(file, mode).map_err(io_error("locking"))? {
             return Err(DiskLockError::Held { path: path.to_owned() });
         }
-        // A duplicate shares the open file, and so the lock.
+        // A duplicate descriptor shares the open file description, and therefore the lock.
         let file = file.try_clone().map_err(io_error("dup"))?;
         let mut lock = Self { file, path: path.to_owned(), reserved: None };
         if ownership::is_shut_out(&lock.file, owner).map_err(io_error("stat"))? {
@@ -69,7 +69,7 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if let Some(lun) = self.reserved.take() {
-            // If this fails, the next runner preempts the reservation. It must precede the unlock, because the LUN
+            // If the release fails, the next runner preempts the reservation. Release before unlocking, because the LUN
             // cannot tell this runner from the next one on the same host.
             let _given_back = lun.release_if_taken();
         }

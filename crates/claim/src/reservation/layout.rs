@@ -52,14 +52,14 @@ pub fn running_paths(map: &Path) -> io::Result<BTreeSet<PathBuf>> {
     Ok(members(map)?.into_iter().filter(is_running).collect())
 }
 
-/// The devices directly below this one. The resolved directories differ between SCSI sessions, even where the kernel
-/// reuses a name such as `sda`.
+/// The sysfs directories of the devices directly below this one. The resolved directories differ between SCSI sessions,
+/// even where the kernel reuses a name such as `sda`.
 fn members(device: &Path) -> io::Result<Vec<PathBuf>> {
     let mut members = vec![];
     for entry in fs::read_dir(device.join("slaves"))? {
         match entry?.path().canonicalize() {
             Ok(member) => members.push(member),
-            // It was removed since the directory was read.
+            // The device was removed since the directory was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -49,7 +49,7 @@ pub fn knows_reservations(device: &File) -> bool {
 struct Lun {
     file: File,
     layout: Layout,
-    /// The paths of a multipath LUN that the last commands were sent to, in sysfs.
+    /// The sysfs directories of the paths of a multipath LUN that the last commands were sent to.
     paths: BTreeSet<PathBuf>,
 }
 

@@ -66,7 +66,8 @@ impl<P: Device> Device for Paths<P> {
         self.any(|path| path.reserve(key))
     }
 
-    /// A registered path that is not the holder also answers with success.
+    /// Sends the release on every path, because a registered path that does not hold the reservation also reports
+    /// success.
     fn release(&self, key: ReservationKey) -> io::Result<Answer> {
         self.all(|path| path.release(key))
     }

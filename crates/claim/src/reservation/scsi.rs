@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 
 use super::{Answer, Device, ReservationKey};
 
-/// The type of a reservation, numbered as `enum pr_type`. Both let every host read: a host that prepares a VM
-/// looks at its disks.
+/// The type of a reservation, numbered as `enum pr_type`. Both types let every host read, because a host that prepares
+/// a VM inspects its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// SCSI type 1: only the path that reserved the LUN may write.
@@ -108,7 +108,7 @@ fn command<T>(device: &File, number: u64, order: &T) -> io::Result<Answer> {
     // SAFETY: the descriptor is open as long as `device` is borrowed, and the kernel only reads the
     // structure, whose size is part of the request.
     let answer = || unsafe { libc::ioctl(device.as_raw_fd(), request, order) };
-    match heard(answer)? {
+    match run_with_retries(answer)? {
         0 => Ok(Answer::Done),
         CONFLICT | SAM_STAT_CHECK_CONDITION => Ok(Answer::Conflict),
         status => Err(refused(status)),
@@ -116,7 +116,7 @@ fn command<T>(device: &File, number: u64, order: &T) -> io::Result<Answer> {
 }
 
 /// Runs a command and returns its SCSI status. Retries after CHECK CONDITION, to clear pending unit attentions.
-fn heard(mut answer: impl FnMut() -> i32) -> io::Result<i32> {
+fn run_with_retries(mut answer: impl FnMut() -> i32) -> io::Result<i32> {
     for _ in 0..CHECK_CONDITION_TRIES_MAX {
         match answer() {
             -1 => return Err(io::Error::last_os_error()),
@@ -187,7 +187,7 @@ struct SgIoHdr {
 
 /// PERSISTENT RESERVE IN with this service action.
 fn read(device: &File, action: u8, data: &mut [u8]) -> io::Result<()> {
-    match heard(|| question(device, action, data))? {
+    match run_with_retries(|| question(device, action, data))? {
         0 => Ok(()),
         status => Err(refused(status)),
     }

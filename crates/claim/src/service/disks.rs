@@ -17,7 +17,7 @@ use crate::ownership::{self, OWNER_CHANGED, OWNERS};
 use crate::reservation::HeldLun;
 use crate::{DiskLockError, ReservationKey};
 
-/// The most files that are remembered, and the most locks that are held.
+/// The most open files that are tracked, and the most locks that are held.
 const FILES_MAX: usize = 1024;
 const LOCKS_MAX: usize = 256;
 

@@ -33,7 +33,7 @@ impl Storage {
         Self { root, claim, disk }
     }
 
-    /// Only root can change owners.
+    /// Returns `None` unless the test runs as root, because only root can change a file's owner.
     fn as_root() -> Option<Self> {
         rustix::process::geteuid().is_root().then(Self::new)
     }
@@ -72,7 +72,7 @@ struct Runner {
 }
 
 impl Runner {
-    /// The reply is encoded and decoded, as it is for a VMM.
+    /// Sends a request. The reply is encoded and decoded, as it is for a VMM.
     fn ask<T: DeserializeOwned>(&self, request: Request, disk: Option<&File>) -> io::Result<T> {
         let fds = disk.map(|disk| disk.try_clone().unwrap().into()).into_iter().collect();
         let (reply, _) = self.service.serve(&self.grants, request, fds)?;
@@ -277,7 +277,7 @@ fn a_start_without_a_handover_checks_the_owner_and_writes_nothing() {
 }
 
 #[test]
-fn a_holder_that_has_not_written_the_claim_yet_is_seen() {
+fn a_holder_is_observed_before_its_first_write_to_the_claim() {
     let Some(storage) = Storage::as_root() else { return };
     storage.runner(3, false).take().unwrap();
     let file = File::options().write(true).open(&storage.claim).unwrap();

@@ -88,7 +88,7 @@ async fn silence_does_not_count_during_our_own_request_unless_that_never_ends() 
         if let Ok(frozen) = rig.services.freeze().await {
             frozen.thaw().await.unwrap();
         }
-        // Only the first one is slow.
+        // Only the first request is slow.
         agent.script().delays.clear();
         pass(700).await;
         assert_eq!(rig.has_ended(), ends, "{command} in {seconds} s");
@@ -99,7 +99,7 @@ async fn silence_does_not_count_during_our_own_request_unless_that_never_ends() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_freeze_of_windows_that_may_have_lapsed_does_not_count() {
+async fn a_windows_freeze_that_may_have_expired_is_an_error() {
     for (held_s, thaw_s, counts) in [(1, 30, true), (8, 1, true), (8, 30, false), (15, 1, false)] {
         let expected = if counts { Ok(()) } else { Err(AgentError::Lapsed) };
         let rig = Rig::start();

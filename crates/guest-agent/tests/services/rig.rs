@@ -13,7 +13,7 @@ pub const FULL_SPEED: Option<Duration> = Some(Duration::MAX);
 
 pub struct Rig {
     pub pipe: Arc<Pipe>,
-    /// There is something for the guest, or room for its output.
+    /// Notified when there is data for the guest, or buffer space for its output.
     pub work: Arc<Notify>,
     pub services: GuestServices,
     running_for: Mutex<Option<Duration>>,
@@ -21,7 +21,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// Its port is closed.
+    /// Starts the services with the agent's port closed.
     pub fn start() -> Arc<Self> {
         let work = Arc::new(Notify::new());
         let wake = Arc::clone(&work);

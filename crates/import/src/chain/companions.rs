@@ -1,4 +1,4 @@
-//! The files that an image may name.
+//! The allow list of the files that an image may refer to.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

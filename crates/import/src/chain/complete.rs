@@ -11,7 +11,7 @@ use super::{Image, big_endian, little_endian};
 use crate::job::length;
 use crate::{Error, Format, Job};
 
-/// No image that `qemu-img` opens has a larger table.
+/// The size limit of an image's table. No image that `qemu-img` opens has a larger one.
 const TABLE_BYTES_MAX: u64 = 256 << 20;
 
 const QCOW2_OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
@@ -133,7 +133,8 @@ fn qcow2(file: &Bounded<'_>, external: Option<Bounded<'_>>) -> Result<(), Error>
     Ok(())
 }
 
-/// The entry gives only the sector in which the cluster ends, and a complete file may end within that sector.
+/// Checks a compressed cluster. Its entry gives only the sector in which the cluster ends, and a complete file may end
+/// within that sector.
 fn qcow2_compressed(
     file: &Bounded<'_>,
     entry: u64,
@@ -150,7 +151,7 @@ fn qcow2_compressed(
     unpack_cluster(packing, &packed, &mut vec![0; 1 << cluster_bits]).map_err(|_| file.incomplete())
 }
 
-/// The sparse and streamOptimized extents of VMware Workstation, VirtualBox and OVAs.
+/// Checks the sparse and streamOptimized extents of VMware Workstation, VirtualBox and OVAs.
 fn vmdk_hosted(file: &Bounded<'_>) -> Result<(), Error> {
     let mut header = file.read(0, SECTOR_BYTES)?;
     if little_endian(&header[56..64]) == VMDK_DIRECTORY_AT_END {
@@ -162,7 +163,7 @@ fn vmdk_hosted(file: &Bounded<'_>) -> Result<(), Error> {
     }
     let field = |at: usize, bytes: usize| little_endian(&header[at..at + bytes]);
     let (flags, capacity, grain, entries) = (field(8, 4), field(12, 8), field(20, 8), field(44, 4));
-    // Such a file only embeds a descriptor.
+    // A file with a capacity of 0 holds no data; it only embeds a descriptor.
     if capacity == 0 {
         return Ok(());
     }
@@ -182,7 +183,7 @@ fn vmdk_hosted(file: &Bounded<'_>) -> Result<(), Error> {
     file.require(sectors(sector), bytes)
 }
 
-/// The snapshots of ESXi on VMFS 5.
+/// Checks a snapshot of ESXi on VMFS 5.
 fn vmdk_vmfs(file: &Bounded<'_>) -> Result<(), Error> {
     let header = file.read(0, 28)?;
     let field = |at: usize| little_endian(&header[at..at + 4]);
@@ -208,7 +209,7 @@ fn last_grain(
     Ok(last)
 }
 
-/// The snapshots of ESXi on VMFS 6. The top four bits of an entry give its kind.
+/// Checks a snapshot of ESXi on VMFS 6. The top four bits of a table entry give its kind.
 fn vmdk_sesparse(file: &Bounded<'_>) -> Result<(), Error> {
     let header = file.read(0, SECTOR_BYTES)?;
     let field = |at: usize| sectors(little_endian(&header[at..at + 8]));
@@ -226,7 +227,7 @@ fn vmdk_sesparse(file: &Bounded<'_>) -> Result<(), Error> {
 }
 
 fn vdi(file: &Bounded<'_>) -> Result<(), Error> {
-    /// This entry and the next higher one stand for blocks without data.
+    /// A block map entry of this value, or of the next higher one, marks a block without data.
     const DISCARDED: u64 = 0xffff_fffe;
     let header = file.read(0, 388)?;
     let field = |at: usize| little_endian(&header[at..at + 4]);
@@ -235,10 +236,10 @@ fn vdi(file: &Bounded<'_>) -> Result<(), Error> {
     last.map_or(Ok(()), |block| file.require(field(344), (block + 1) * field(376)))
 }
 
-/// Every VHD ends with a footer, which had 511 bytes in the first versions.
+/// Checks a VHD. Every VHD ends with a footer, which had 511 bytes in the first versions of the format.
 fn vhd(file: &Bounded<'_>) -> Result<(), Error> {
     let footer = file.read(file.bytes.saturating_sub(SECTOR_BYTES), SECTOR_BYTES)?;
-    // A device is usually larger than the image on it.
+    // A block device is usually larger than the image on it, so its end need not hold the footer.
     let has_footer = footer[..9].windows(8).any(|it| it == b"conectix") || file.image.is_device();
     if has_footer {
         Ok(())

@@ -11,7 +11,7 @@ use crate::{Error, Format, Job};
 const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
 const VDI_DIFFERENCING: [u8; 4] = [4, 0, 0, 0];
 
-/// From [MS-VHDX] 2.2.3 and 2.6. The GUIDs are as they are stored.
+/// Offsets and GUIDs from [MS-VHDX] 2.2.3 and 2.6. The GUIDs are in their on-disk byte order.
 const VHDX_REGION_TABLE: u64 = 192 << 10;
 const VHDX_TABLE_BYTES: u64 = 64 << 10;
 const VHDX_METADATA: &[u8] = b"\x06\xa2\x7c\x8b\x90\x47\x9a\x4b\xb8\xfe\x57\x5f\x05\x0f\x88\x6e";
@@ -37,7 +37,7 @@ fn is_vhd(image: &Image) -> Result<bool, Error> {
     Ok(footers.iter().any(|it| it.starts_with(b"conectix") && it.ends_with(&VHD_DIFFERENCING)))
 }
 
-/// Fails if a region, such as the table of blocks, is not within the file.
+/// Whether a VHDX has a parent. Fails if a region, such as the block allocation table, is not within the file.
 fn is_vhdx(file: &Bounded<'_>) -> Result<bool, Error> {
     let regions = file.read(VHDX_REGION_TABLE, VHDX_TABLE_BYTES)?;
     let mut has_parent = false;

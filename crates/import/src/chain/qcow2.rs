@@ -5,7 +5,7 @@ use bellwether_types::text::excerpt;
 use super::{Backing, Image};
 use crate::{Error, Format};
 
-/// The header, its extensions and the backing file's name are all in the first cluster.
+/// The largest cluster size. The header, its extensions and the backing file's name are all in the first cluster.
 const CLUSTER_BYTES_MAX: u64 = 2 << 20;
 const HEADER_BYTES_V2: usize = 72;
 const FEATURE_EXTERNAL_DATA: usize = 1 << 2;
@@ -46,10 +46,10 @@ pub(super) fn names(image: &Image) -> Result<Names, Error> {
 
 struct Header<'a> {
     is_encrypted: bool,
-    /// Empty for none.
+    /// The name of the backing file; empty if there is none.
     backing: &'a [u8],
     backing_format: Option<&'a [u8]>,
-    /// Empty if the image needs one and does not name it.
+    /// The name of the external data file; empty if the image needs one but does not name it.
     data_file: Option<&'a [u8]>,
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Extent {
     offset_sectors: u64,
 }
 
-/// Where a file has its descriptor.
+/// The position of the descriptor within a VMDK file.
 struct Layout {
     offset: u64,
     holds_data: bool,
@@ -94,10 +94,10 @@ impl Descriptor {
         Some(Backing { name, format: Some(Format::Vmdk) })
     }
 
-    /// A descriptor with these paths for the extents, and no text from the original.
+    /// Renders a new descriptor with these paths for the extents. It copies no text from the original.
     pub fn render(&self, paths: &[String]) -> String {
         let Self { cid, parent_cid, .. } = self;
-        // `qemu-img` requires a type that it knows, but goes by the kind of each extent.
+        // `qemu-img` requires a `createType` that it knows, but reads each extent according to the extent's own kind.
         let mut text = format!(
             "# Disk DescriptorFile\nversion=1\nCID={cid:08x}\nparentCID={parent_cid:08x}\n\
              createType=\"monolithicFlat\"\n"

@@ -30,7 +30,7 @@ pub(super) fn extract(job: &Job, archive: &Image, wanted: Wanted) -> Result<Vec<
     let failed = Error::during(&step);
     let mut tar = tar::Archive::new(job.read(&step, &archive.file)?);
     let (mut members, mut extended) = (Vec::<Image>::new(), Extended::default());
-    // The library would read an extended header of any size into memory.
+    // Use raw entries, because the library would otherwise read an extended header of any size into memory.
     for entry in tar.entries().map_err(&failed)?.raw(true) {
         let mut entry = entry.map_err(&failed)?;
         let kind = entry.header().entry_type();
@@ -97,7 +97,7 @@ fn header(file: &File) -> io::Result<tar::Header> {
     Ok(header)
 }
 
-/// What GNU and pax headers say about the member that follows them.
+/// The values that GNU and pax extended headers set for the member that follows them.
 #[derive(Default)]
 struct Extended {
     name: Option<String>,
@@ -105,7 +105,7 @@ struct Extended {
 }
 
 impl Extended {
-    /// Reads an entry if it is such a header.
+    /// Reads an entry if it is an extended header, and returns whether it was one.
     fn read(&mut self, kind: EntryType, entry: impl Read) -> io::Result<bool> {
         if !matches!(kind, EntryType::GNULongName | EntryType::XHeader | EntryType::XGlobalHeader) {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! An appliance as the API describes it.
+//! Converts between an appliance and its description in the API.
 
 use bellwether_proto::v1;
 use bellwether_types::vm::{DiskBus, NicModel};
@@ -8,7 +8,7 @@ use super::{Appliance, Configurations, Devices, Machine, only_descriptor, parse,
 use crate::chain::Package;
 use crate::{Error, Image, Job};
 
-/// Reads only the descriptor. So the ISO that it reports may turn out to be missing.
+/// Describes an appliance from its descriptor alone, so the ISO that it reports may turn out to be missing.
 pub fn describe(
     job: &Job,
     image: &Image,

@@ -110,7 +110,7 @@ impl Export {
         )
     }
 
-    /// Other hypervisors lack virtio, so the devices are ones that all of them emulate.
+    /// The descriptor's hardware section. Other hypervisors lack virtio, so it lists devices that all of them emulate.
     fn hardware(&self) -> String {
         let Machine { vcpus, memory_mib, networks, .. } = &self.machine;
         let mut items = vec![

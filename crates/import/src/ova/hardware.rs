@@ -33,7 +33,7 @@ const HOST_ONLY_LINUX_NAMES: [&str; 16] = [
     "oracle_",
     "archlinux",
 ];
-/// The same for other Linux systems.
+/// Parts of the names that VMware and VirtualBox give to other Linux systems.
 const LINUX_NAMES: [&str; 4] = ["linux", "ubuntu", "debian", "coreos"];
 
 /// The hardware of a VM besides its vCPUs and memory.
@@ -53,7 +53,7 @@ impl Devices {
         self
     }
 
-    /// A guest keeps emulated devices unless it is known to have virtio drivers.
+    /// Chooses the devices for a guest. It keeps emulated devices unless it is known to have virtio drivers.
     pub(super) fn needed_by(system: Node<'_, '_>, items: &[Item<'_>]) -> Self {
         if let Some(recorded) = Self::recorded(system) {
             return recorded;
@@ -136,7 +136,8 @@ fn operating_system(system: Node<'_, '_>) -> String {
     Vec::from_iter(names.flatten()).join(" ").to_ascii_lowercase()
 }
 
-/// oVirt gives a disk's bus as an attribute, and lists no controller for it.
+/// Whether oVirt attached this disk by virtio. oVirt gives a disk's bus as an attribute, and lists no controller for
+/// it.
 fn is_on_ovirt_virtio(system: Node<'_, '_>, drive: &Item<'_>) -> bool {
     let disk = drive.field("HostResource").and_then(|it| resource(system.document().root(), it));
     disk.and_then(|it| attribute(it, "disk-interface")).is_some_and(|it| it.starts_with("VirtIO"))

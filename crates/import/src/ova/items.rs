@@ -9,7 +9,7 @@ use super::ovf::{CPU, MEMORY, all, attribute, field};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configurations {
     pub offered: Vec<String>,
-    /// None if it offers none.
+    /// The chosen configuration; `None` if the appliance offers none.
     pub chosen: Option<String>,
 }
 
@@ -31,7 +31,7 @@ impl Configurations {
         Ok(Self { offered: offered.into_iter().map(str::to_owned).collect(), chosen })
     }
 
-    /// Says which one was chosen, if there was a choice.
+    /// A message that names the chosen configuration, if there was a choice.
     pub fn note(&self) -> Option<String> {
         let chosen = excerpt(self.chosen.as_ref().filter(|_| self.offered.len() > 1)?);
         let offered = list(&self.offered);
@@ -81,7 +81,7 @@ fn list(ids: &[impl AsRef<str>]) -> String {
 pub(super) struct Item<'a>(Vec<Node<'a, 'a>>);
 
 impl<'a> Item<'a> {
-    /// A configuration's element overrides a general one, and a later element an earlier one.
+    /// The value of a field. A configuration's element overrides a general one, and a later element an earlier one.
     pub fn field(&self, name: &str) -> Option<&'a str> {
         let values = self.0.iter().filter_map(|node| Some((*node, field(*node, name)?)));
         values.max_by_key(|(node, _)| is_specific(*node)).map(|(_, value)| value)
@@ -95,14 +95,15 @@ impl<'a> Item<'a> {
         self.number("ResourceType")
     }
 
-    /// The position of its controller.
+    /// The position in `items` of this device's controller.
     pub fn parent(&self, items: &[Self]) -> Option<usize> {
         let parent = self.field("Parent")?;
         items.iter().position(|it| it.field("InstanceID") == Some(parent))
     }
 
-    /// Descriptors that were written by hand repeat an `InstanceID` by mistake. Merging two of their disks would
-    /// lose one, so devices are merged only for a configuration.
+    /// Whether `node` describes the same device as this item. Hand-written descriptors can repeat an `InstanceID` by
+    /// mistake, and merging two disks would lose one, so devices are merged only if one of the elements belongs to a
+    /// configuration.
     fn is_continued_by(&self, node: Node<'_, '_>) -> bool {
         let kind = field(node, "ResourceType").and_then(|it| it.parse().ok());
         let has_same_id =

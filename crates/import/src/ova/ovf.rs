@@ -22,24 +22,24 @@ pub(super) const LOGICAL_DISK: u64 = 31;
 /// The virtual hardware of an appliance, except for its disks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Machine {
-    /// In an imported OVA this is any text.
+    /// The machine's name. In an imported OVA it can be any text.
     pub name: String,
     pub vcpus: u32,
     pub memory_mib: u64,
     /// The network of each NIC.
     pub networks: Vec<String>,
     pub devices: Devices,
-    /// Whether it had a cloud-init seed when Bellwether exported it.
+    /// Whether the VM had a cloud-init seed when Bellwether exported it.
     pub cloud_init: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Disk {
-    /// None for an empty disk.
+    /// The file with the disk's contents; `None` for an empty disk.
     pub file: Option<FileRef>,
     /// The format according to the descriptor. oVirt has labelled qcow2 images as VMDK, so a signature overrides it.
     pub format: Option<Format>,
-    /// 0 if only the image gives the size.
+    /// The disk's capacity; 0 if only the image gives it.
     pub bytes: u64,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Disk {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct FileRef {
     pub href: String,
-    /// 0 if the descriptor does not give the size.
+    /// The file's size; 0 if the descriptor does not give it.
     pub bytes: u64,
 }
 
@@ -56,15 +56,15 @@ pub(super) struct Descriptor {
     pub machine: Machine,
     pub configurations: Configurations,
     pub disks: Vec<Disk>,
-    /// The ISOs in its CD drives, with those first that are connected at power-on.
+    /// The ISOs in the CD drives. Those that are connected at power-on come first.
     pub cds: Vec<FileRef>,
-    /// Disk and floppy images that the VM does not get.
+    /// Disk and floppy images that are not imported.
     pub unused: Vec<String>,
-    /// All files that it lists.
+    /// All files that the descriptor lists.
     pub hrefs: Vec<String>,
 }
 
-/// An error completes a sentence about the descriptor.
+/// Parses a descriptor. The error text completes a sentence about the descriptor.
 pub(super) fn parse(xml: &str, configuration: Option<&str>) -> Result<Descriptor, String> {
     let document =
         Document::parse(xml.trim_start()).map_err(|error| format!("is not valid XML: {error}"))?;
@@ -204,7 +204,7 @@ fn disk(
     Ok(Disk { file, format: is_vmdk.then_some(Format::Vmdk), bytes: bytes.next_multiple_of(512) })
 }
 
-/// The bytes in a unit like `byte * 2^20` (DSP0004), or in one of the older words.
+/// The bytes in a unit like `byte * 2^20` (DSP0004), or in a unit with an older name.
 fn unit_bytes(text: &str) -> Result<u64, String> {
     let unit = text.replace(' ', "").to_ascii_lowercase();
     let bytes = match unit.trim_end_matches('s') {

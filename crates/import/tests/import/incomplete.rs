@@ -15,9 +15,9 @@ fn assert_no_cut_is_misread(bench: &Bench, image: &str, cut: &str, with: &[&str]
         match bench.import(image, with) {
             Ok(disk) => assert!(disk == expected, "{what}: misread when cut to {end} of {bytes}"),
             Err(error) => {
-                let said = error.to_string();
+                let message = error.to_string();
                 let causes = ["incomplete", "truncated", "shorter than"];
-                assert!(causes.iter().any(|it| said.contains(it)), "{what} at {end}: {said}");
+                assert!(causes.iter().any(|it| message.contains(it)), "{what} at {end}: {message}");
             }
         }
     }
@@ -64,7 +64,7 @@ fn put(file: &mut [u8], at: usize, numbers: &[u64], width: usize) {
     file[at..].iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
 }
 
-/// `qemu-img` reads these extents, but does not write them. Each has one grain, at its end.
+/// The extents are built here, because `qemu-img` reads them but cannot write them. Each has one grain, at its end.
 #[test]
 fn an_esxi_snapshot_needs_its_descriptor_and_its_end() {
     let bench = Bench::new();
@@ -88,7 +88,7 @@ fn an_esxi_snapshot_needs_its_descriptor_and_its_end() {
     }
 }
 
-/// VMware's streams have their directory in a footer.
+/// VMware's streamOptimized images have their grain directory in a footer.
 #[test]
 fn a_stream_needs_its_footer() {
     let bench = Bench::new();

@@ -34,7 +34,7 @@ impl Bench {
         Self { directory, disk, job: scratch.job(|_, _, _| ControlFlow::Continue(())), scratch }
     }
 
-    /// The disk with a partition table, whose one partition ends with it.
+    /// The test disk with a partition table, whose only partition extends to the end of the disk.
     fn partitioned(&self) -> Vec<u8> {
         let mut disk = [&[0; 510][..], b"\x55\xaa", &self.disk[512..]].concat();
         disk[450..462].copy_from_slice(b"\x83\0\0\0\0\x08\0\0\0\x10\0\0");
@@ -74,6 +74,6 @@ impl Bench {
 #[track_caller]
 fn assert_refused<T>(result: Result<T, Error>, text: &str) {
     let Err(error) = result else { panic!("accepted, instead of: {text}") };
-    let said = format!("{error}; {}", error.remedy().unwrap_or_default());
-    assert!(said.contains(text), "{said}");
+    let message = format!("{error}; {}", error.remedy().unwrap_or_default());
+    assert!(message.contains(text), "{message}");
 }

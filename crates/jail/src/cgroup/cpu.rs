@@ -6,15 +6,15 @@ use std::path::Path;
 
 use super::{Directories, about, create_locked, write};
 
-/// The kernel's default.
+/// The period of the CPU quota, which is the kernel's default.
 const PERIOD_US: u64 = 100_000;
 const DEFAULT: Cpu = Cpu { weight: 100, limit_percent: None };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cpu {
-    /// The share of a busy host, from 1 to 10,000. The default is 100.
+    /// The process's relative share of the CPUs of a busy host, from 1 to 10,000. The default is 100.
     pub weight: u32,
-    /// In percent of one CPU, at least 1.
+    /// The CPU limit, in percent of one CPU; at least 1.
     pub limit_percent: Option<u32>,
 }
 
@@ -24,12 +24,12 @@ impl Default for Cpu {
     }
 }
 
-/// Returns the lock on the cpu group, if that is a separate one.
+/// Applies the CPU weight and limit. Returns the lock on the `cpu` cgroup, if that is a separate directory.
 ///
-/// A v1 group of a kernel with CONFIG_RT_GROUP_SCHED admits no real-time threads unless it is given a fixed part
-/// of the host's real-time budget, and stalls them when that is used up. So there, only a process with other than
-/// the default settings gets a cpu group. Its existing real-time threads stay outside, and the others fall back
-/// to short time slices (`be_prompt`).
+/// On a kernel with CONFIG_RT_GROUP_SCHED, a v1 group admits no real-time threads unless it is given a fixed part of
+/// the host's real-time budget, and stalls them when that is used up. On such a kernel, only a process with non-default
+/// settings gets a cpu group. Its existing real-time threads stay outside the group, and its other threads fall back to
+/// short time slices (`be_prompt`).
 pub fn set(group: &Directories, cpu: Cpu) -> io::Result<Option<File>> {
     if !(1..=10_000).contains(&cpu.weight) || cpu.limit_percent == Some(0) {
         let text = "the CPU weight must be from 1 to 10000, and the limit at least 1 percent";
@@ -65,7 +65,8 @@ pub fn set(group: &Directories, cpu: Cpu) -> io::Result<Option<File>> {
     Ok(Some(lock))
 }
 
-/// A kernel without CONFIG_CFS_BANDWIDTH lacks the file, which matters only for a limit.
+/// Writes the CPU quota. A kernel without CONFIG_CFS_BANDWIDTH lacks the file, which is an error only if there is a
+/// limit.
 fn write_quota(directory: &Path, file: &str, quota_us: Option<u64>, none: &str) -> io::Result<()> {
     match quota_us {
         Some(quota_us) => write(directory, file, quota_us),

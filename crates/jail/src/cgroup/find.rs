@@ -47,7 +47,8 @@ fn has_controllers(directory: &Path) -> bool {
     ["memory", "pids"].iter().all(|name| offered.split_whitespace().any(|it| it == *name))
 }
 
-/// The processes to move are the unit's sleeping one, and VMMs that an earlier release started.
+/// Prepares a delegated cgroup by moving its processes into the leaf. They are the systemd unit's sleeping process, and
+/// VMMs that an earlier release started.
 fn delegated(directory: &Path) -> io::Result<Directories> {
     let leaf = directory.join(LEAF);
     create_directory(&leaf)?;

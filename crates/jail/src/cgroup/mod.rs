@@ -24,9 +24,9 @@ const CREATE_ATTEMPTS: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Includes the page cache, which the kernel reclaims first.
+    /// The memory limit. It includes the page cache, which the kernel reclaims first.
     pub memory_bytes: u64,
-    /// Includes the kernel's workers for io_uring and KVM.
+    /// The limit on threads and processes. It includes the kernel's workers for io_uring and KVM.
     pub tasks: u32,
     pub cpu: Cpu,
 }
@@ -55,16 +55,17 @@ impl Directories {
 pub struct Groups(Directories);
 
 impl Groups {
-    /// Finds and prepares it, or says why there is none. Also sweeps it.
+    /// Finds and prepares the parent cgroup, and removes abandoned groups from it. The error says why there is none.
     ///
-    /// Under v2 it is `guests_group`, whose own processes move to a leaf: see [`join_guests_group`].
+    /// Under v2 the parent is `guests_group`, whose own processes move to a leaf: see [`join_guests_group`].
     pub fn find(guests_group: Option<&Path>) -> Result<Self, String> {
         let groups = Self(find::parent(guests_group)?);
         groups.sweep();
         Ok(groups)
     }
 
-    /// The name must be unique on this machine, also among agents. An empty group of that name is reused.
+    /// Creates a group. Its name must be unique on this machine, also among agents. An empty group of that name is
+    /// reused.
     pub fn create(&self, name: &str, limits: &Limits) -> io::Result<Group> {
         let mut group = self.open(name);
         let Directories { is_v2, memory, pids, cpu } = &group.directories;
@@ -126,13 +127,13 @@ pub struct Group {
 }
 
 impl Group {
-    /// Moves a process here. It must not have real-time threads yet.
+    /// Moves a process into this group. The process must not have real-time threads yet.
     pub fn add(&self, pid: u32) -> io::Result<()> {
         self.used().try_for_each(|path| write(path, PROCS, pid))
     }
 
-    /// Has the process of `command` move itself here before it executes its program. Returns false under v2, where
-    /// it is left to [`Self::add`].
+    /// Makes the process of `command` move itself into this group before it executes its program. Returns false under
+    /// v2, where the caller must use [`Self::add`] instead.
     ///
     /// Moving another process takes a global lock, which waits for an RCU grace period. Since Linux 6.0, a thread
     /// that moves only itself does not.
@@ -155,12 +156,12 @@ impl Group {
         self.directories.all().into_iter().filter(is_used)
     }
 
-    /// Takes effect at once.
+    /// Changes the CPU weight and limit, with immediate effect.
     pub fn set_cpu(&self, cpu: Cpu) -> io::Result<()> {
         cpu::set(&self.directories, cpu).map(drop)
     }
 
-    /// Fails while the group has a process.
+    /// Removes the group. Fails while it contains a process.
     pub fn remove(&self) -> io::Result<()> {
         self.directories.all().into_iter().try_for_each(|path| match fs::remove_dir(path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(about("remove", path, &error)),
@@ -192,7 +193,8 @@ fn create_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The kernel takes each value in one write, and only the kernel creates these files.
+/// Writes a cgroup file in one write, as the kernel requires. The file is never created, because only the kernel does
+/// that.
 fn write(directory: &Path, file: &str, value: impl ToString) -> io::Result<()> {
     let path = directory.join(file);
     let opened = File::options().write(true).open(&path);
@@ -231,7 +233,7 @@ mod tests {
     #[ignore = "needs root and cgroup v1"]
     fn a_group_limits_its_process_and_is_swept_only_when_abandoned() {
         let (groups, name) = (Groups::find(None).unwrap(), format!("test-{}", std::process::id()));
-        // Started first, so that it never has a copy of the locks.
+        // Start the child before the group exists, so that it never inherits the group's locks.
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let created = groups.create(&name, &LIMITS).unwrap();
         groups.sweep();

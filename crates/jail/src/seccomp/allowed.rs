@@ -13,7 +13,7 @@ const PR_GET_AUXV: c_int = 0x4155_5856;
 
 const MEMORY: &[i64] = &[libc::SYS_brk, libc::SYS_madvise, libc::SYS_mremap, libc::SYS_munmap];
 
-/// `tgkill` reaches only this process, the only one in its PID namespace.
+/// The calls for threads and signals. `tgkill` reaches only this process, the only one in its PID namespace.
 const THREADS: &[i64] = &[
     libc::SYS_clone3, // Answered by the other filter.
     libc::SYS_exit,
@@ -51,7 +51,8 @@ const WAITING: &[i64] = &[
     libc::SYS_time,
 ];
 
-/// `statx` and `newfstatat` take paths too, but libraries use them for `fstat`, and the root is empty.
+/// The calls on open descriptors. `statx` and `newfstatat` take paths too, but libraries use them for `fstat`, and the
+/// jail's root is empty.
 const DESCRIPTORS: &[i64] = &[
     libc::SYS_close,
     libc::SYS_copy_file_range,
@@ -114,7 +115,7 @@ const LOADER: &[i64] = &[
     libc::SYS_set_tid_address,
 ];
 
-/// What `qemu-img`, `prlimit` and their parent need in addition. Signals stay within the PID namespace.
+/// The additional calls that `qemu-img`, `prlimit` and their parent need. Signals stay within the PID namespace.
 const CONVERTER: &[i64] = &[
     libc::SYS_dup2,
     libc::SYS_kill,
@@ -124,7 +125,7 @@ const CONVERTER: &[i64] = &[
     libc::SYS_wait4,
 ];
 
-/// What swtpm needs in addition to the common calls. It adds a filter of its own.
+/// The additional calls that swtpm needs. swtpm also installs a seccomp filter of its own.
 const SWTPM: &[i64] = &[
     libc::SYS_exit,
     libc::SYS_exit_group,
@@ -172,7 +173,7 @@ pub fn calls(profile: Profile) -> AllowList {
         Profile::Swtpm => add_swtpm(&mut list),
         Profile::Mover { .. } | Profile::Downloader | Profile::Converter => {
             list.always(&[libc::SYS_setpriority]);
-            // Not for a VMM, whose jailer takes its locks.
+            // A VMM does not get the lock commands, because its jailer takes its locks.
             for command in [libc::F_OFD_GETLK, libc::F_OFD_SETLK] {
                 list.when(libc::SYS_fcntl, &[is(1, command)]);
             }
@@ -187,7 +188,7 @@ pub fn calls(profile: Profile) -> AllowList {
     list
 }
 
-/// Child processes, but no namespaces. Only files are mapped as executable memory, and never for writing.
+/// Allows child processes, but no namespaces. Only files may be mapped as executable memory, and never for writing.
 fn add_converter(list: &mut AllowList) {
     list.always(LOADER);
     list.always(CONVERTER);
@@ -196,7 +197,8 @@ fn add_converter(list: &mut AllowList) {
     list.when(libc::SYS_mmap, &[masked(2, libc::PROT_WRITE, 0), masked(3, libc::MAP_ANONYMOUS, 0)]);
 }
 
-/// No threads, processes or sockets. Only files are mapped as executable memory, and never for writing.
+/// Allows swtpm's calls: no threads, processes or sockets. Only files may be mapped as executable memory, and never for
+/// writing.
 fn add_swtpm(list: &mut AllowList) {
     list.always(LOADER);
     list.always(SWTPM);
@@ -205,12 +207,12 @@ fn add_swtpm(list: &mut AllowList) {
     }
     list.when(libc::SYS_mmap, &[masked(2, libc::PROT_WRITE, 0), masked(3, libc::MAP_ANONYMOUS, 0)]);
     list.when(libc::SYS_prctl, &[is(0, libc::PR_SET_NO_NEW_PRIVS)]);
-    // Later versions lock their state file, and set its mode.
+    // Newer versions of swtpm lock their state file, and set its mode.
     list.when(libc::SYS_fcntl, &[is(1, libc::F_SETLK)]);
     list.always(&[libc::SYS_fchmod]);
 }
 
-/// Threads but no processes or namespaces, and no new executable memory.
+/// Allows threads, but no processes, namespaces or new executable memory.
 fn add_process(list: &mut AllowList) {
     let thread = libc::CLONE_VM | libc::CLONE_SIGHAND | libc::CLONE_THREAD;
     let optional = libc::CLONE_FS
@@ -229,7 +231,7 @@ fn add_process(list: &mut AllowList) {
 }
 
 fn add_connected_sockets(list: &mut AllowList) {
-    // One end of a datagram pair could send to any address.
+    // Datagram socket pairs are not allowed, because one end could send to any address.
     for kind in [libc::SOCK_STREAM, libc::SOCK_SEQPACKET] {
         list.when(libc::SYS_socketpair, &[is(0, libc::AF_UNIX), socket_type(kind)]);
     }
@@ -240,12 +242,12 @@ fn add_connected_sockets(list: &mut AllowList) {
     }
 }
 
-/// Outgoing TCP, the resolver's UDP, and reading the resolver's files and the CA certificates.
+/// Allows outgoing TCP, the resolver's UDP, and reading the resolver's files and the CA certificates.
 fn add_network(list: &mut AllowList) {
     list.always(&[libc::SYS_connect, libc::SYS_getdents64]);
     list.when(libc::SYS_openat, &[masked(2, libc::O_ACCMODE | libc::O_CREAT, libc::O_RDONLY)]);
     list.when(libc::SYS_sendmmsg, &[no_fast_open(3)]);
-    // Landlock does not restrict the ports of other stream protocols, such as MPTCP.
+    // Other stream protocols, such as MPTCP, are not allowed, because Landlock does not restrict their ports.
     let kinds = [
         (libc::SOCK_STREAM, 0),
         (libc::SOCK_STREAM, libc::IPPROTO_TCP),
@@ -268,7 +270,7 @@ fn add_network(list: &mut AllowList) {
     }
 }
 
-/// TCP Fast Open connects without `connect`, where Landlock checks the port.
+/// The condition that refuses TCP Fast Open. It connects without `connect`, and so would bypass Landlock's port check.
 fn no_fast_open(flags_index: u8) -> Argument {
     masked(flags_index, libc::MSG_FASTOPEN, 0)
 }

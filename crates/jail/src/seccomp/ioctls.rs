@@ -9,7 +9,7 @@ const COMMON: &[u16] = &[
     0x9409, // FICLONE
 ];
 
-/// The filter tries them in this order, so the frequent ones come first.
+/// The VMM's ioctls. The filter tests them in this order, so the frequent ones come first.
 const VMM: &[u16] = &[
     0xae80, // KVM_RUN
     0xaea5, // KVM_SIGNAL_MSI, KVM_SET_XSAVE

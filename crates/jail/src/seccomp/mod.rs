@@ -13,7 +13,7 @@ use seccompiler::{
 
 use crate::{JailError, Profile, during};
 
-/// A condition on the low 32 bits of an argument, which is all that the kernel reads of those that we check.
+/// A condition on the low 32 bits of a system call's argument. The kernel reads no more of the arguments that we check.
 #[derive(Clone, Copy)]
 struct Argument {
     index: u8,
@@ -77,7 +77,7 @@ impl Filter {
         Ok(Self { programs, only_logs })
     }
 
-    /// It does not allocate, so it can run between `fork` and `exec`.
+    /// Applies the filter to the calling thread. It does not allocate, so it can run between `fork` and `exec`.
     pub fn apply(&self) -> io::Result<()> {
         let apply = |program: &BpfProgram| seccompiler::apply_filter(program);
         self.programs.iter().try_for_each(apply).map_err(|_| io::Error::last_os_error())
@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// The filter needs no privilege, and ends with the thread.
+    /// Runs `body` on a new thread under the profile's filter, which needs no privilege and ends with the thread.
     fn filtered(profile: Profile, body: impl FnOnce() + Send + 'static) {
         let thread = thread::spawn(move || {
             assert!(install(profile).unwrap());

@@ -115,7 +115,7 @@ fn a_quarantine_cuts_open_connections_except_to_its_list() {
         guest.dhcp().unwrap();
         guest.connect("192.0.2.100:80", &world.outside.listen(80)).assert_works();
 
-        // The port decides, whatever address the guest uses.
+        // The filter applies by bridge port, whatever address the guest uses.
         let (receiver, sender) = (other.udp(5000), guest.udp(0));
         let escapes = || {
             sender.send_to(b"x", "10.88.1.3:5000").unwrap();
@@ -125,7 +125,7 @@ fn a_quarantine_cuts_open_connections_except_to_its_list() {
         assert!(!escapes());
         guest.sh(&format!("ip link set eth0 address {}", mac(1, 2)));
 
-        // The tap of an older VMM.
+        // Rename the tap to the name that an older VMM would give it.
         let tap = tap_prefix(mac(1, 2));
         world.nodes[0].host.sh(&format!("ip link set {tap}0 down; ip link set {tap}0 name bw0 up"));
         guest.dhcp().unwrap();

@@ -6,7 +6,7 @@ use crate::world::{Host, World, isolated};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Gives n1 the bridge br0, 198.51.100.1/24, with two hosts on it, which route through n1. So does the outside.
+/// Gives n1 the bridge br0, 198.51.100.1/24, with two hosts on it. They and the outside host route through n1.
 fn add_bridge(world: &World) -> [Host; 2] {
     let node = &world.nodes[0].host;
     node.sh("ip link add br0 up type bridge; ip address add 198.51.100.1/24 dev br0");
@@ -56,7 +56,7 @@ fn a_router_keeps_routing_but_takes_overlay_addresses_only_from_their_bridge() {
         world.add_network(1, true);
         bridged.connect("192.0.2.100:80", &world.outside.listen(80)).assert_works();
 
-        // As a VM with one NIC on the overlay and one on the bridge can do.
+        // Send from an overlay address, as a VM with one NIC on the overlay and one on the bridge can do.
         bridged.sh("ip address add 10.88.1.2/32 dev eth0");
         let sender = bridged.enter(|| std::net::UdpSocket::bind("10.88.1.2:0").unwrap());
         for (host, address) in [(&world.outside, "192.0.2.100:2049"), (&node, "192.0.2.1:2049")] {
@@ -64,7 +64,7 @@ fn a_router_keeps_routing_but_takes_overlay_addresses_only_from_their_bridge() {
             sender.send_to(b"x", address).unwrap();
             assert!(storage.recv(&mut [0]).is_err(), "{address}");
         }
-        // What is only bridged is not translated.
+        // Traffic that is only bridged is not translated.
         let receiver = neighbour.udp(2049);
         sender.send_to(b"x", "198.51.100.3:2049").unwrap();
         assert_eq!(receiver.recv_from(&mut [0]).unwrap().1, sender.local_addr().unwrap());

@@ -157,7 +157,7 @@ fn another_node_takes_over_the_gateway() {
         sh("ip link set n1 down");
         world.nodes[1].config.overlays[0].is_gateway = true;
         assert_eq!(world.nodes[1].apply(), [""; 0]);
-        // The guest sends nothing, so only an announcement can change this.
+        // The guest sends nothing, so only a gratuitous ARP can update its neighbour table.
         let knows = || guest.sh("ip neighbour show 10.88.1.1").contains("06:62:c0:00:02:02");
         eventually("the guest learns of the new gateway", knows);
         assert_eq!(guest.connect("192.0.2.100:80", &listener).source.ip().to_string(), "192.0.2.2");

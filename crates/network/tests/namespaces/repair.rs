@@ -6,7 +6,7 @@ use bellwether_network::{NicFilter, Policy, is_supported, link_mtu, routes};
 
 use crate::world::{Node, eventually, isolated, mac, sh};
 
-/// Handles and interface indexes change when something is made again.
+/// The node's network state, including rule handles and interface indexes, which change when something is recreated.
 fn snapshot(node: &Node) -> String {
     node.host.sh("nft --handle list ruleset; ip -oneline link; ip -4 -oneline address")
 }
@@ -49,7 +49,7 @@ fn an_unchanged_configuration_changes_nothing_and_damage_is_repaired() {
 
 #[test]
 #[ignore = "needs root and the network programs"]
-fn only_what_is_ours_is_removed() {
+fn removal_leaves_the_hosts_own_configuration() {
     isolated(|mut world| {
         let host = world.nodes[0].host.clone();
         host.sh("nft add table inet theirs; ip link add bwbr7 type bridge");
@@ -61,7 +61,8 @@ fn only_what_is_ours_is_removed() {
         world.change(|config| (config.overlays, config.filters) = (Vec::new(), Vec::new()));
         assert_eq!(inventory(), before);
 
-        // Without a record it leaves alone even a table of our name, which another agent on this kernel may own.
+        // Without its record directory, the agent leaves even a table with our name alone, because another agent on
+        // this kernel may own it.
         host.sh("nft add table inet bellwether '{ chain digest { return; }; }'");
         world.change(|_| {});
         assert!(

@@ -37,7 +37,7 @@ ip link set eth0 mtu "$mtu"
 echo "$ip/$mask router=$router dns=$dns mtu=$mtu domain=$domain"
 "#;
 
-/// Runs the calling test again in new namespaces. Their end also ends every dnsmasq that it has started.
+/// Runs the calling test again in new namespaces. When they end, so does every dnsmasq that the test has started.
 pub fn isolated(body: impl FnOnce(World)) {
     if std::env::var_os(INSIDE).is_some() {
         return body(World::new());
@@ -132,7 +132,7 @@ impl Host {
 pub struct Connection {
     client: TcpStream,
     server: TcpStream,
-    /// As the server sees it.
+    /// The client's address, as the server sees it.
     pub source: SocketAddr,
 }
 

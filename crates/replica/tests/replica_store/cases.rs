@@ -1,4 +1,4 @@
-//! Single rules of a replica.
+//! Tests of individual rules of a replica.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -88,7 +88,7 @@ fn a_copy_is_exact_while_points_arrive_and_postpones_their_trimming() {
         site.write("disk-0", 0, 8 * BLOCK, value);
         site.send(receiver);
     };
-    // The copy reports between two pieces. With a reflink there is only one, and no report.
+    // The copy reports its progress between two pieces. With a reflink there is only one piece, and so no report.
     let copied = copy_point(&job, &|_| {
         overwrite(7);
         Ok(())
@@ -109,7 +109,7 @@ fn an_apply_interrupted_halfway_is_repeated() {
         ["record.0", "record.1", "staging"].map(|it| (it, fs::read(site.path(it)).unwrap()));
     receiver.apply().unwrap();
     drop(receiver);
-    // The undo data is durable, but the record and the first page are not.
+    // Simulate a crash in which the undo data became durable, but the record and the first page did not.
     for (name, contents) in committed {
         fs::write(site.path(name), contents).unwrap();
     }
@@ -213,7 +213,7 @@ fn unreplicated_writes_are_kept_until_they_are_deleted() {
     drop(receiver);
     site.generation = 2;
     let point = site.promote(0).unwrap();
-    // Growth is a change that tracking follows without a VMM.
+    // Changed-block tracking also records the growth of a disk while no VMM runs.
     let disk = bellwether_volume::Target::new(None, &site.path("disk-0")).unwrap();
     bellwether_volume::grow(&disk, 10 * BLOCK as u64, Some(site.storage.path())).unwrap();
     let unreplicated = read(&point);
@@ -285,7 +285,7 @@ fn frames_that_do_not_fit_are_refused() {
     receiver.pages(&pages("disk-0", 0, BLOCK)).unwrap();
     assert!(receiver.pages(&pages("disk-0", 0, PAGE)).is_err());
 
-    // At another path, the changes since the token are not enough.
+    // If the file moves to another path, the changes since the token are not enough to update it.
     let mut moved = point;
     moved.vms[0].files[0].file = Some(site.file("elsewhere"));
     moved.vms[0].files[0].candidates = pack_blocks(&Bitmap::new(BLOCK as u64), 0).unwrap();

@@ -30,7 +30,7 @@ pub struct Site {
     pub files: Files,
     pub consistency: &'static str,
     pub original: String,
-    /// By token and name, the blocks that have changed since.
+    /// The blocks that have changed since each point, by the point's token and the file's name.
     pub tracking: BTreeMap<(String, String), Bitmap>,
 }
 
@@ -93,7 +93,7 @@ impl Site {
         Receiver::open(&v1::ReceiveJob { replica, journal_s, journal_bytes, ..<_>::default() })
     }
 
-    /// Cuts a point, a second after the last.
+    /// Creates a point, one second after the last.
     pub fn cut(&mut self, base: &v1::ReplicaBase) -> v1::ReplicaPoint {
         self.now_ms += 1000;
         let (token, mut files) = (format!("at-{}", self.now_ms), Vec::new());
@@ -133,10 +133,10 @@ impl Site {
     /// Begins a point, and returns the pages that differ, one frame for each block.
     pub fn offer(&self, receiver: &mut Receiver, point: &v1::ReplicaPoint) -> Vec<v1::Pages> {
         let (mut hashes, mut frames) = (BTreeMap::<String, Vec<u8>>::new(), Vec::new());
-        let collect = |told: v1::PageHashes| {
-            let all = hashes.entry(told.name).or_default();
-            all.extend(ZERO_HASH.repeat(told.zero_blocks as usize * BLOCK / PAGE));
-            all.extend(told.hashes);
+        let collect = |message: v1::PageHashes| {
+            let all = hashes.entry(message.name).or_default();
+            all.extend(ZERO_HASH.repeat(message.zero_blocks as usize * BLOCK / PAGE));
+            all.extend(message.hashes);
             true
         };
         receiver.begin(point.clone()).unwrap().run(collect).unwrap();
@@ -163,7 +163,7 @@ impl Site {
         frames
     }
 
-    /// Cuts a point and sends all of it but the end. Returns how many blocks differed.
+    /// Creates a point and sends its pages, without committing it. Returns how many blocks differed.
     pub fn stage(&mut self, receiver: &mut Receiver, attempt: u64) -> usize {
         let point = v1::ReplicaPoint { attempt, ..self.cut(&receiver.base(0)) };
         let frames = self.offer(receiver, &point);

@@ -93,7 +93,8 @@ fn describe(op: &Operation, schemas: &mut Schemas) -> Value {
     described
 }
 
-/// The message's schema is shared, so what only this operation needs is stated beside the reference.
+/// The request body of an operation. The message's schema is shared, so this operation's own requirements are stated
+/// next to the reference.
 fn request_body(op: &Operation, schemas: &mut Schemas) -> Value {
     let request = op.method.input();
     let mut schema = schemas.message(&request, Use::Request);

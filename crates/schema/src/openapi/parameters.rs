@@ -71,7 +71,7 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     all
 }
 
-/// The fields of the upload's header.
+/// The parameters of a raw upload, which are the fields of the upload's header message.
 pub fn of_raw_upload(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     let fields = single_fields(&op.method.input(), "");
     let header =

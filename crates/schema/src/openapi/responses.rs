@@ -70,7 +70,7 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Value {
     responses
 }
 
-/// The same body, for a request that a task continues.
+/// The response to a request whose work continues in a task. It has the same body as `success`.
 pub fn accepted(success: &Value) -> Value {
     let mut accepted = success.clone();
     accepted["description"] = "A task carries out the request.".into();

@@ -9,7 +9,8 @@ use super::{comment, described};
 use crate::constraints::is_required;
 use crate::{ErrorCode, field_at, operations, values};
 
-/// A reply has all its fields. A request may leave out most, so it has a separate schema.
+/// Whether a schema describes a reply or a request. A reply has all its fields; a request may leave out most, so it has
+/// a separate schema.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Use {
     Reply,

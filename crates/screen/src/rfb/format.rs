@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::RfbError;
 
-/// What ServerInit announces: the layout of [`crate::Framebuffer`].
+/// The pixel format that ServerInit announces: the layout of [`crate::Framebuffer`].
 pub const NATIVE: [u8; 16] = [32, 24, 0, 1, 0, 255, 0, 255, 0, 255, 16, 8, 0, 0, 0, 0];
 
 /// A viewer with a colour map gets a fixed one, whose indexes have these bits for red, green and blue.
@@ -51,7 +51,7 @@ impl PixelFormat {
         let bytes = usize::from(bits / 8);
         let mut format = Self { bytes, is_big_endian, has_color_map, channels, compact: 0..bytes };
         if bits == 32 && depth <= 24 && !has_color_map {
-            // If both ends are unused, viewers expect the first three bytes.
+            // ZRLE omits an unused first or last byte. If both are unused, viewers expect the first three bytes.
             match format.wire_bytes(format.pixel([255; 3])) {
                 [.., 0] => format.compact = 0..3,
                 [0, ..] => format.compact = 1..4,

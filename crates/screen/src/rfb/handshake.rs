@@ -7,7 +7,7 @@
 
 use super::RfbError;
 
-/// What the server sends first.
+/// The protocol version, which the server sends first.
 pub const VERSION: &[u8; 12] = b"RFB 003.008\n";
 /// The security type without authentication.
 pub const SECURITY_NONE: u8 = 1;
@@ -15,7 +15,8 @@ const SECURITY_VNC: u8 = 2;
 const RESULT_OK: [u8; 4] = [0; 4];
 const RESULT_FAILED: [u8; 4] = [0, 0, 0, 1];
 
-/// Random bytes for VNC authentication, and the response of a viewer that has the password. Use it only once.
+/// The random bytes for VNC authentication, and the response expected from a viewer that has the password. Use each
+/// challenge only once.
 pub struct Challenge {
     pub bytes: [u8; 16],
     pub response: [u8; 16],
@@ -37,7 +38,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Without a challenge, it offers the security type None.
+    /// Starts a handshake. Without a challenge, the server offers the security type None.
     pub fn new(challenge: Option<Challenge>) -> Self {
         Self { step: Step::Version, is_3_8: false, challenge }
     }
@@ -56,7 +57,7 @@ impl Handshake {
         }
     }
 
-    /// Takes that message, and appends the reply. An error may have a reply too.
+    /// Handles the viewer's next message, and appends the reply. An error may have a reply too.
     pub fn step(&mut self, message: &[u8], reply: &mut Vec<u8>) -> Result<(), RfbError> {
         let security = if self.challenge.is_some() { SECURITY_VNC } else { SECURITY_NONE };
         match self.step {

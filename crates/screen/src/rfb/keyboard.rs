@@ -15,7 +15,7 @@ const CONTROLS_AND_SUPERS: [u32; 4] = [0x1d, 0xe01d, 0xe05b, 0xe05c];
 const SYSRQ: u32 = 0x54;
 const PRINT_SCREEN: u32 = 0xe037;
 
-/// Caps Lock and AltGr. The viewer has already applied them to the characters that it sends.
+/// Caps Lock and AltGr are ignored, because the viewer has already applied them to the characters that it sends.
 const IGNORED_KEYSYMS: [u32; 3] = [0xffe5, 0xfe03, 0xff7e];
 const LEFT_TAB_KEYSYM: u32 = 0xfe20;
 
@@ -25,7 +25,7 @@ pub struct Keyboard {
 }
 
 impl Keyboard {
-    /// Keys that the keyboard does not have yield nothing.
+    /// Translates one key event. A key that the guest's keyboard lacks yields no events.
     pub fn translate(&mut self, keysym: u32, keycode: u32, down: bool) -> Vec<KeyEvent> {
         let physical = self.code_of_keycode(keycode, down);
         let by_keysym = || code_of_keysym(keysym).filter(|_| !IGNORED_KEYSYMS.contains(&keysym));
@@ -48,9 +48,9 @@ impl Keyboard {
         set(shift).chain([key]).chain(set(!shift)).collect()
     }
 
-    /// The keycode is a make code, with the high bit in place of the prefix 0xe0.
+    /// Converts an extended event's keycode, which is a make code with the high bit in place of the prefix 0xe0.
     fn code_of_keycode(&self, keycode: u32, down: bool) -> Option<u32> {
-        // Viewers send one code for this key, which is SysRq only with Alt.
+        // Viewers send one code for Print Screen and SysRq. The key is SysRq only with Alt.
         let is_sysrq = self.held.contains(&SYSRQ) || (down && self.holds(&ALTS));
         match keycode {
             SYSRQ if !is_sysrq => Some(PRINT_SCREEN),

@@ -33,7 +33,7 @@ pub enum Message {
         area: Rect,
         is_incremental: bool,
     },
-    /// `keycode` is 0 unless the viewer has named the physical key.
+    /// A key event. `keycode` is 0 unless the viewer has named the physical key.
     Key {
         keysym: u32,
         keycode: u32,
@@ -44,7 +44,7 @@ pub enum Message {
         y: u32,
         buttons: u8,
     },
-    /// The text follows the message.
+    /// The header of a clipboard text. The text itself follows this message.
     CutText {
         length: usize,
     },

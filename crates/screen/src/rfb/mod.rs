@@ -26,7 +26,7 @@ use self::message::Message;
 use self::updates::Updates;
 use crate::{FrameError, Framebuffer};
 
-/// The three buttons and the vertical wheel.
+/// The mask of the pointer's three buttons and its vertical wheel.
 const BUTTONS: u8 = 0x1f;
 
 /// Why a session cannot continue. No message repeats what the viewer has sent, because that may be typed text.
@@ -113,7 +113,7 @@ impl Server {
                 }
                 Ok(Some(message.len()))
             }
-            // Its one byte can ask for exclusive access, but every screen is shared.
+            // The one byte of ClientInit can ask for exclusive access. It is ignored, because every screen is shared.
             Phase::ClientInit => {
                 self.updates.write_server_init(&self.name, &mut self.replies);
                 self.phase = Phase::Messages;

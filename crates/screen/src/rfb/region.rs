@@ -45,7 +45,7 @@ impl Rect {
         }
     }
 
-    /// Cuts it into tiles of at most this size, row by row.
+    /// Splits the rectangle into tiles of at most this size, row by row.
     pub fn tiles(self, width: u32, height: u32) -> impl Iterator<Item = Self> {
         (self.top..self.bottom).step_by(height as usize).flat_map(move |top| {
             let lefts = (self.left..self.right).step_by(width as usize);
@@ -54,7 +54,7 @@ impl Rect {
     }
 }
 
-/// Rectangles that do not overlap. It may cover more than was added.
+/// A set of rectangles that do not overlap. It may cover more area than was added.
 #[derive(Default)]
 pub struct Region(Vec<Rect>);
 

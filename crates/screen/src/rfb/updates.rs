@@ -24,7 +24,7 @@ pub struct Updates {
     format: PixelFormat,
     encodings: Encodings,
     owes_color_map: bool,
-    /// Viewers send extended key events only after the server has confirmed them.
+    /// Whether the server still has to confirm extended key events. Viewers send them only after that.
     owes_extended_keys: bool,
     unseen: Region,
     /// The area for which the viewer waits.
@@ -37,7 +37,7 @@ pub struct Updates {
     zlib: zrle::Stream,
 }
 
-/// The rest of an update. It keeps the format and the encoding with which it began.
+/// The unsent rest of an update. It keeps the pixel format and the encoding with which it began.
 #[derive(Default)]
 struct Sending {
     pieces: VecDeque<Rect>,
@@ -118,7 +118,7 @@ impl Updates {
     pub fn restart_frames(&mut self) {
         self.asked = None;
         if !self.screen.is_whole() {
-            // An empty part ends the frame that was cut off. The next one is whole.
+            // End the interrupted frame with an empty part, and request a full frame next.
             let (width, height) = (self.screen.width(), self.screen.height());
             let _has_a_size =
                 self.screen.apply(&ScreenFrame { width, height, rects: Vec::new(), last: true });
@@ -165,7 +165,7 @@ impl Updates {
         }
         let (requested, mut pieces) = (self.requested.take().unwrap_or_default(), VecDeque::new());
         if self.must_resize() {
-            // It must be the last rectangle, so the pixels follow the viewer's next request.
+            // DesktopSize must be the update's last rectangle, so the pixels are sent after the viewer's next request.
             self.adopt_size();
             pseudo_rects.push((self.viewport, DESKTOP_SIZE));
         } else {
@@ -212,7 +212,7 @@ fn write_header(rect: Rect, encoding: i32, output: &mut Vec<u8>) {
     output.extend(encoding.to_be_bytes());
 }
 
-/// Sizes of screens and counts of pieces all fit into 16 bits.
+/// Writes 16-bit numbers. Screen sizes and counts of pieces all fit into 16 bits.
 fn write_shorts(numbers: &[u32], output: &mut Vec<u8>) {
     output.extend(numbers.iter().flat_map(|number| (*number as u16).to_be_bytes()));
 }

@@ -74,7 +74,7 @@ fn only_what_has_changed_and_is_requested_is_sent() {
 }
 
 #[test]
-fn a_viewer_follows_the_size_or_keeps_its_own() {
+fn a_viewer_is_resized_only_if_it_supports_desktop_size() {
     for (encodings, follows) in [(&[ZRLE, DESKTOP_SIZE][..], true), (&[ZRLE][..], false)] {
         let mut session = open(80, 20, encodings);
         for (width, height) in [(100, 70), (30, 10)] {

@@ -9,7 +9,7 @@ use super::viewer::{GREETING, Viewer};
 pub struct Session {
     pub server: Server,
     pub viewer: Viewer,
-    /// What the guest shows.
+    /// The guest's current screen.
     pub screen: Framebuffer,
     /// The last frame of the VMM's stream.
     sent: Option<Framebuffer>,

@@ -24,7 +24,7 @@ pub enum DiskFormat {
     Qcow2,
 }
 
-/// What happens when a storage request fails: the storage is full, has an I/O error, or has revoked the lock.
+/// The policy for a failed storage request: the storage is full, has an I/O error, or has revoked the lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DiskErrorPolicy {
     /// The VM pauses before its guest sees the error. The request is retried when the VM is resumed.
@@ -34,13 +34,13 @@ pub enum DiskErrorPolicy {
     Report,
 }
 
-/// What happens to the guest's discard (TRIM) requests.
+/// The handling of the guest's discard (TRIM) requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Discard {
     /// The space is freed on the storage.
     #[default]
     Unmap,
-    /// They are ignored, and the space stays allocated.
+    /// The requests are ignored, and the space stays allocated.
     Ignore,
 }
 
@@ -77,7 +77,7 @@ pub struct DiskOptions {
     pub discard: Discard,
     pub limits: DiskLimits,
     pub cache: DiskCache,
-    /// Its disk slot, from 0. `None` means its position in the specification. With explicit slots, removing a disk
+    /// The disk's slot, from 0. `None` means its position in the specification. With explicit slots, removing a disk
     /// does not move the others.
     pub slot: Option<u8>,
     pub bus: DiskBus,

@@ -20,11 +20,11 @@ pub enum MachineType {
     /// Virtio devices and a serial port.
     #[default]
     Virt1,
-    /// The same, with the chipset and the legacy devices of a PC.
+    /// The devices of `Virt1`, plus the chipset and the legacy devices of a PC.
     Pc1,
 }
 
-/// What boots a VM that has no kernel.
+/// The firmware that boots a VM without a kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Firmware {
     #[default]
@@ -48,7 +48,7 @@ pub enum BootDevice {
     Network,
 }
 
-/// How a guest reaches a disk.
+/// The bus through which a guest reaches a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DiskBus {
     #[default]
@@ -90,11 +90,11 @@ pub struct Hardware {
     pub machine: MachineType,
     pub firmware: Firmware,
     pub display: Display,
-    /// Whether it has a TPM 2.0.
+    /// Whether the VM has a TPM 2.0.
     pub tpm: bool,
-    /// Whether it has the Hyper-V enlightenments.
+    /// Whether the VM has the Hyper-V enlightenments.
     pub hyperv: bool,
-    /// What the firmware tries, in this order. Empty means the disks, then the CD.
+    /// The devices that the firmware tries to boot from, in order. Empty means the disks, then the CD.
     pub boot_order: Vec<BootDevice>,
 }
 
@@ -103,7 +103,7 @@ impl Hardware {
         self.machine == MachineType::Pc1
     }
 
-    /// Whether it has state that belongs on a disk of the bus [`DiskBus::Nvram`].
+    /// Whether the VM has state that belongs on a disk of the bus [`DiskBus::Nvram`].
     pub fn needs_nvram(&self) -> bool {
         self.firmware == Firmware::Uefi || self.tpm
     }
@@ -118,12 +118,12 @@ impl Hardware {
 }
 
 impl VmSpec {
-    /// Its first disk on this bus.
+    /// The VM's first disk on this bus.
     pub fn disk_on(&self, bus: DiskBus) -> Option<&DiskSpec> {
         self.disks.iter().find(|disk| disk.options.bus == bus)
     }
 
-    /// The first of its settings that only the machine type `pc-1` has.
+    /// The first of the VM's settings that only the machine type `pc-1` supports.
     pub fn pc_feature(&self) -> Option<&'static str> {
         let Hardware { machine: _, firmware, display, tpm, hyperv, boot_order } =
             &self.options.hardware;
@@ -141,7 +141,7 @@ impl VmSpec {
         features.into_iter().find_map(|(is_used, name)| is_used.then_some(name))
     }
 
-    /// Checks that its combination of hardware is valid.
+    /// Checks that the VM's combination of hardware is valid.
     pub(super) fn check_hardware(&self) -> Result<(), String> {
         let hardware = &self.options.hardware;
         if let Some(feature) = self.pc_feature().filter(|_| !hardware.is_pc()) {

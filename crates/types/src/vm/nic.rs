@@ -77,7 +77,7 @@ fn parse_octets(text: &str) -> Option<[u8; 6]> {
 pub struct NicOptions {
     /// An existing tap device to use instead of a bridge; empty for none.
     pub tap: String,
-    /// The VLAN ID of its bridge port; 0 for none.
+    /// The VLAN ID of the NIC's bridge port; 0 for none.
     pub vlan: u16,
     /// The bandwidth limit in each direction, in Mbit/s; 0 means no limit.
     pub mbit_s: u32,
@@ -85,9 +85,9 @@ pub struct NicOptions {
     pub spoofing: Spoofing,
     /// Port isolation: the bridge forwards nothing between this NIC and other isolated NICs.
     pub isolated: bool,
-    /// Whether its link is connected.
+    /// Whether the NIC's link is connected.
     pub link: LinkState,
-    /// Its NIC slot, from 0. `None` means its position in the specification.
+    /// The NIC's slot, from 0. `None` means its position in the specification.
     pub slot: Option<u8>,
     pub model: NicModel,
 }
@@ -102,13 +102,13 @@ pub enum LinkState {
 
 lowercase_names!(LinkState { Up => "up", Down => "down" });
 
-/// What happens to packets whose source MAC address is not the NIC's.
+/// The handling of packets whose source MAC address is not the NIC's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Spoofing {
-    /// They are dropped.
+    /// Such packets are dropped.
     #[default]
     Deny,
-    /// They are forwarded, for guests that act as bridges or share an address.
+    /// Such packets are forwarded, for guests that act as bridges or share an address.
     Allow,
 }
 

@@ -32,14 +32,14 @@ pub const NICS_MAX: usize = 8;
 pub const BIOS_PATHS: [&str; 2] =
     ["/usr/share/seabios/bios-256k.bin", "/usr/share/qemu/bios-256k.bin"];
 
-/// What the cluster does when the VM's node or VMM fails.
+/// The cluster's reaction when the VM's node or VMM fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RestartPolicy {
-    /// Restarts it: on another node if the node failed, or on the same node if only the VMM died.
+    /// Restarts the VM: on another node if the node failed, or on the same node if only the VMM died.
     #[default]
     Restart,
-    /// Leaves it stopped, and logs an event.
+    /// Leaves the VM stopped, and logs an event.
     Never,
 }
 
@@ -70,7 +70,7 @@ pub struct VmSpec {
     pub cmdline: String,
     pub disks: Vec<DiskSpec>,
     pub nics: Vec<NicSpec>,
-    /// Nodes that may run it; empty means every node.
+    /// The nodes that may run the VM; empty means every node.
     pub possible_owners: BTreeSet<NodeId>,
     /// VMs with higher values are restarted first.
     pub priority: u32,
@@ -357,7 +357,7 @@ impl VmSpec {
         self.validate_serials()
     }
 
-    /// A guest finds its disks by their serial numbers.
+    /// Checks that the disks' serial numbers are distinct, because a guest finds its disks by them.
     fn validate_serials(&self) -> Result<(), SpecError> {
         let mut seen = BTreeSet::new();
         for serial in self.disks.iter().map(|disk| &disk.options.serial) {

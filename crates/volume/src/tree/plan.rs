@@ -10,13 +10,13 @@ use crate::error::{Context, Result, VolumeError, if_found};
 use crate::source::Source;
 use crate::{Progress, Report};
 
-/// It belongs to the file system, not to the storage.
+/// This directory belongs to the file system, not to the storage.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
 const ENTRIES_MAX: usize = 1_000_000;
 
 #[derive(Default)]
 pub(super) struct Plan {
-    /// A directory comes before its contents.
+    /// The entries to copy. A directory comes before its contents.
     pub(super) entries: Vec<Entry>,
     /// The sum of the file sizes.
     pub(super) total_bytes: u64,
@@ -37,7 +37,7 @@ pub(super) enum Kind {
 }
 
 impl Plan {
-    /// Lists everything but the mark. `from` is canonical.
+    /// Lists everything except the marker file `mark`. `from` must be canonical.
     pub(super) fn new(from: &Path, to: &Path, mark: &str, report: Report) -> Result<Self> {
         let mut plan = Self::default();
         let mut directories = vec![PathBuf::new()];

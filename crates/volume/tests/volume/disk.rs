@@ -49,7 +49,7 @@ fn a_replaced_disk_keeps_its_owner_its_mode_and_its_link() {
     fs::write(&disk, "old").unwrap();
     fs::write(&new, "new").unwrap();
     fs::set_permissions(&disk, fs::Permissions::from_mode(0o640)).unwrap();
-    // Only root can give a file away.
+    // Only root can change a file's owner, so ignore a failure.
     let _ = chown(&disk, Some(1234), Some(5678));
     symlink("disk", &link).unwrap();
     let owner = || fs::metadata(&disk).map(|it| (it.uid(), it.gid())).unwrap();

@@ -1,4 +1,5 @@
-//! A test marks what is finished, in the part or in the source. The result then shows whether that was copied again.
+//! Tests of resumed copies and uploads. Each test alters the finished range, in the part or in the source, so that the
+//! result shows whether that range was copied again.
 
 use std::cell::{Cell, RefCell};
 
@@ -43,7 +44,7 @@ fn mark(path: &Path, offset: u64) {
     File::options().write(true).open(path).unwrap().write_all_at(b"mark", offset).unwrap();
 }
 
-/// Each of `mibs` is the value of all bytes of one MiB.
+/// Asserts the disk's contents. Each of `mibs` is the value of all bytes of one MiB.
 #[track_caller]
 fn assert_holds(disk: &Target, mibs: [u8; 4]) {
     assert!(fs::read(disk.path()).unwrap() == mibs.map(|it| vec![it; MIB as usize]).concat());
@@ -57,7 +58,7 @@ fn has_reflinks(source: &Path) -> bool {
 }
 
 #[test]
-fn a_cancelled_copy_continues_where_it_was() {
+fn a_cancelled_copy_resumes_at_its_stored_offset() {
     let (dir, disk) = storage();
     let source = sparse(dir.path().join("source"), 16, [0, 4, 8, 12]);
     if has_reflinks(&source) {
@@ -81,7 +82,7 @@ fn a_cancelled_copy_continues_where_it_was() {
 }
 
 #[test]
-fn a_copy_continues_from_what_a_crash_leaves() {
+fn a_copy_resumes_after_a_crash() {
     let ((dir, disk), (crashed, again)) = (storage(), storage());
     let source = sparse(dir.path().join("source"), 400, [0, 300, 310, 320]);
     if has_reflinks(&source) {
@@ -178,7 +179,8 @@ fn a_file_that_exists_is_complete() {
     assert_holds(&disk, [0; 4]);
 }
 
-/// Resumes an upload while another writer has the lock. That one calls `end` after the first attempt to lock.
+/// Resumes an upload while another writer has the lock. `end` is called for that writer after the first attempt to
+/// lock.
 fn send_after(disk: &Target, end: impl Fn() -> Result<()>) -> Result<()> {
     let lock = RefCell::new(Some(vm_lock(&part_path(disk.path()), false)));
     let reports = Cell::new(0);
@@ -202,7 +204,7 @@ fn a_writer_waits_for_the_previous_one_unless_it_is_cancelled() {
 }
 
 #[test]
-fn what_the_previous_writer_commits_meanwhile_is_not_touched() {
+fn a_file_committed_by_the_previous_writer_is_not_touched() {
     let (dir, disk) = storage();
     interrupt(&disk);
     let commit = || {
@@ -235,7 +237,7 @@ fn a_removal_leaves_nothing_whenever_the_writer_is_cancelled() {
     interrupt(&disk);
     remove(&disk).unwrap();
     assert!(names(dir.path()).is_empty());
-    // The reports come before the lock, after it, after the frame, and in the commit.
+    // Progress is reported before the lock, after it, after the frame, and in the commit.
     for (removed_at, cancelled_at) in [(0, 0), (0, 1), (1, 1), (1, 2), (2, 2), (2, 3), (3, 3)] {
         interrupt(&disk);
         let reports = Cell::new(0);

@@ -67,7 +67,8 @@ fn a_stale_runner_does_not_register_again() {
     assert_eq!(writable(&old), [false; 2]);
 }
 
-/// Epoch 5 stalls before any one command, while it takes the LUN or registers again, and epoch 6 takes over.
+/// The runner of epoch 5 stalls before each command in turn, while it takes the LUN or registers again, and the runner
+/// of epoch 6 takes over.
 #[test]
 fn a_runner_that_stalls_while_it_registers_ends_up_unable_to_write() {
     let mut takeovers = 0;
