@@ -104,7 +104,7 @@ enum Kind {
 pub struct Cluster {
     endpoints: Vec<SocketAddr>,
     tls: Reloadable<Arc<rustls::ClientConfig>>,
-    /// `None` for a login.
+    /// Renews the administrator's certificate. `None` for a login, which has no certificate.
     renewal: Option<Box<Renewal>>,
     bearer: Bearer,
     /// When the whole command gives up, if `--timeout` was given.
@@ -112,7 +112,7 @@ pub struct Cluster {
     days_to_renewal: Option<u64>,
 }
 
-/// What to do after one attempt.
+/// The action to take after one attempt.
 enum Next {
     /// Try the next controller. This one did not start the request, for the given reason.
     Elsewhere(String),
@@ -152,7 +152,7 @@ impl Cluster {
         })
     }
 
-    /// The controllers' HTTPS ports, which take the secret of a session or a token instead of a certificate.
+    /// Creates a client of the controllers' HTTPS ports, which take a session or token secret instead of a certificate.
     pub fn https(
         endpoints: Vec<SocketAddr>,
         tls: Arc<rustls::ClientConfig>,
@@ -274,7 +274,7 @@ struct Attempts<'a> {
     until: Instant,
     /// Why each controller has failed in this round.
     reasons: Vec<(SocketAddr, String)>,
-    /// How many of them will be able to serve soon.
+    /// How many of the controllers that failed will be able to serve soon.
     answering: usize,
     /// See [`Failure::is_untrusted`].
     is_untrusted: bool,
@@ -317,7 +317,7 @@ impl<'a> Attempts<'a> {
         Ok((self.endpoints[self.reasons.len()], self.share()))
     }
 
-    /// `status` is `None` for a timeout.
+    /// Records a failed attempt. `status` is `None` for a timeout.
     fn record_failure(
         &mut self,
         endpoint: SocketAddr,

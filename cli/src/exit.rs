@@ -82,7 +82,7 @@ impl Failure {
     #[must_use]
     pub fn with_global_options(mut self, options: &str) -> Self {
         for text in std::iter::once(&mut self.message).chain(&mut self.remedy) {
-            // A command that names a context is meant for another cluster.
+            // Leave a suggested command alone if it names a context, because it is meant for another cluster.
             let parts = text
                 .split("`bell --context ")
                 .map(|it| it.replace("`bell ", &format!("`bell {options}")));
@@ -118,27 +118,27 @@ impl Failure {
     pub fn from_status(what: &str, subject: &Subject, status: &Status) -> Self {
         let exit = exit_of(status.code());
         let reason = reason_of(status);
-        let said = match reason.as_str() {
+        let cause = match reason.as_str() {
             "" if status.code() == Code::Unimplemented => "the controllers are too old for this",
             "" => status.code().description(),
             message => message,
         };
-        let said = &without_repeats(what, said);
+        let cause = &without_repeats(what, cause);
         let is_rate_limited =
             status.metadata().get(CODE_HEADER).is_some_and(|it| it == "rate_limited");
         match exit {
-            _ if is_rate_limited => Self::new(Exit::Refused, format!("cannot {what}: {said}"))
+            _ if is_rate_limited => Self::new(Exit::Refused, format!("cannot {what}: {cause}"))
                 .remedy("nothing was changed; wait, and try again"),
-            Exit::Unknown => Self::outcome_unknown(what, said),
+            Exit::Unknown => Self::outcome_unknown(what, cause),
             _ => Self {
                 exit,
-                message: format!("cannot {what}: {said}"),
+                message: format!("cannot {what}: {cause}"),
                 details: Vec::new(),
                 is_untrusted: false,
                 // Refusals about backups and recovery often end with their own remedy.
                 remedy: remedy(status.code(), subject).filter(|_| {
                     !matches!(subject, Subject::Backup | Subject::Recovery)
-                        || !said.contains("`bell ")
+                        || !cause.contains("`bell ")
                 }),
             },
         }
@@ -146,11 +146,11 @@ impl Failure {
 }
 
 /// Removes text that `cannot {what}: ` already covers: that prefix itself, and the `VM NAME: ` before each problem.
-fn without_repeats(what: &str, said: &str) -> String {
-    let said = said.strip_prefix(&format!("cannot {what}: ")).unwrap_or(said);
-    let Some((_, name)) = what.rsplit_once(" VM ") else { return said.to_owned() };
+fn without_repeats(what: &str, cause: &str) -> String {
+    let cause = cause.strip_prefix(&format!("cannot {what}: ")).unwrap_or(cause);
+    let Some((_, name)) = what.rsplit_once(" VM ") else { return cause.to_owned() };
     let label = format!("VM {name}: ");
-    said.strip_prefix(&label).unwrap_or(said).replace(&format!("; {label}"), "; ")
+    cause.strip_prefix(&label).unwrap_or(cause).replace(&format!("; {label}"), "; ")
 }
 
 /// The subject of a command, so that a remedy can name the next command.
@@ -162,9 +162,9 @@ pub enum Subject {
     /// A VM that is being created.
     NewVm(String),
     Task(u64),
-    /// Anything of `bell backup`.
+    /// The subject of any `bell backup` command.
     Backup,
-    /// Anything of `bell site`, `bell replication` and `bell dr`.
+    /// The subject of any `bell site`, `bell replication` or `bell dr` command.
     Recovery,
 }
 
@@ -279,11 +279,11 @@ mod tests {
 
     #[test]
     fn a_refusal_names_its_vm_once() {
-        for (said, expected) in [
+        for (cause, expected) in [
             ("VM web: no kernel; VM web: no disk", "cannot create VM web: no kernel; no disk"),
             ("VM web-2: no kernel", "cannot create VM web: VM web-2: no kernel"),
         ] {
-            let status = Status::invalid_argument(said);
+            let status = Status::invalid_argument(cause);
             let failure = Failure::from_status("create VM web", &Subject::Cluster, &status);
             assert_eq!(failure.message, expected);
         }

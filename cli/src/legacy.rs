@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_overrules_text_that_looks_like_the_fact() {
+    fn a_structured_field_takes_precedence_over_legacy_text() {
         let reason = "keeps running on n1".to_owned();
         let older = v1::ForecastStuck { reason, ..Default::default() };
         assert!(keeps_running(&older));

@@ -18,7 +18,7 @@ use crate::output::Progress;
 
 /// How long all controllers may be unreachable before the command gives up. The task keeps running.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Updates wait here while the terminal is slow.
+/// The maximum number of updates that are queued while the terminal is slow.
 const UPDATES_MAX: usize = 64;
 
 /// Whether a task has ended.
@@ -117,7 +117,7 @@ pub struct Watcher {
     id: u64,
     rpc: Rpc,
     connections: Vec<Connection>,
-    /// How many of them have failed in this round.
+    /// How many of the connections have failed in this round.
     failed: usize,
     /// The refusal of a controller that lacks the RPC. During an upgrade another one may have it.
     too_old: Option<Failure>,
@@ -149,7 +149,7 @@ impl Watcher {
                 Ok(None) => "the controller closed the stream".into(),
                 Err(status) => self.retry_reason(&status)?,
             };
-            // A stream may be silent for as long as a step takes, so its end counts as contact.
+            // A stream may be silent for as long as a step takes, so start the reconnect timeout when the stream ends.
             if self.stream.take().is_some() {
                 self.last_contact = Instant::now();
             }

@@ -177,8 +177,8 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
     }
 }
 
-/// Counted from the VMs and volumes, not from the index that `apply` relies on. `with_shared` adds the volumes that
-/// the pool's VMs have but that still count elsewhere.
+/// A pool's resource use, counted from the VMs and volumes rather than from the index that `apply` relies on.
+/// `with_shared` adds the volumes that the pool's VMs use but that are still charged elsewhere.
 fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
     let vms = || state.vms.values().filter(|vm| vm.profile.pool == pool);
     let specs = || vms().map(|vm| &vm.spec);
@@ -195,7 +195,7 @@ fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
     ]
 }
 
-/// A name that is used again must not inherit rights.
+/// Checks for dangling references, through which a name that is used again would inherit rights.
 fn check_references(state: &State) -> Result<(), String> {
     let auth = &state.auth;
     let has_subject = |subject: &str| match directory_of(subject) {

@@ -84,7 +84,8 @@ pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
     world.told(index, outcome);
-    // A pause consists of an intent and a command. Only the intent is in the log, and it belongs to no operation.
+    // A pause consists of a committed intent and a command to the agent. Only the intent is in the log, and its entry
+    // is not linked to a client operation, so skip the linearizability check.
     if !matches!(call, ApiCall::SetPaused { .. }) {
         let mut oracle = world.oracle.borrow_mut();
         let checked = oracle.order.acknowledged(operation, index);
@@ -216,7 +217,7 @@ pub async fn request(world: Shared, request: Request) {
     if !reads {
         world.say("admin", request.to_string());
     }
-    let told = match call(&world, &request) {
+    let reply = match call(&world, &request) {
         Some(call) => ask(&world, call).await,
         None => match &request {
             Request::Balance => crate::availability::balance(&world).await,
@@ -228,7 +229,7 @@ pub async fn request(world: Shared, request: Request) {
     if reads {
         return;
     }
-    let (word, answer) = match &told {
+    let (word, answer) = match &reply {
         AdminReply::Done(Outcome::Unchanged) => ("done", Some("nothing to do".to_owned())),
         AdminReply::Done(_) => ("done", None),
         AdminReply::Refused(text) => ("refused", Some(format!("refused: {text}"))),

@@ -22,7 +22,7 @@ pub fn change(vm: Option<VmId>, for_ms: Option<u64>) -> Change {
     })
 }
 
-/// Suspensions are rare and short, so that most faults still meet a failover.
+/// Generates a random request. Suspensions are rare and short, so that most faults still lead to a failover.
 pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     let vm = rng.pick(&Vec::from_iter(state.vms.keys().copied())).copied();
     match rng.below(60) {
@@ -39,15 +39,15 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
 
 /// `bell cluster balance`, with guests that use all their vCPUs and memory. It migrates one VM at a time.
 pub async fn balance(world: &Shared) -> AdminReply {
-    let mut told = AdminReply::Done(Outcome::Unchanged);
+    let mut reply = AdminReply::Done(Outcome::Unchanged);
     for _ in 0..balance::MOVES_MAX {
         let plan = world.committed(|state| plan(state, |_| 100));
         if let Some(why) = plan.obstacle {
             return AdminReply::Refused(why);
         }
         let Some(next) = plan.moves.first() else { break };
-        told = admin::ask(world, ApiCall::Change(next.begin(Some(BY)))).await;
-        let AdminReply::Done(Outcome::Task(id)) = told else { break };
+        reply = admin::ask(world, ApiCall::Change(next.begin(Some(BY)))).await;
+        let AdminReply::Done(Outcome::Task(id)) = reply else { break };
         let outcome = || world.committed(|state| state.tasks.get(&id)?.outcome.clone());
         while outcome().is_none() {
             world.sleep(HOST, 100 * MS).await;
@@ -56,11 +56,11 @@ pub async fn balance(world: &Shared) -> AdminReply {
             return AdminReply::Refused(why);
         }
     }
-    told
+    reply
 }
 
-/// Each guest uses `busy_percent` of its vCPUs, and all its memory. A host has as many CPUs as it offers vCPUs, but
-/// at most eight.
+/// Plans a balancing run in which each guest uses `busy_percent` of its vCPUs and all its memory. A host has as many
+/// CPUs as it offers vCPUs, but at most eight.
 fn plan(state: &State, mut busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
     let (mut loads, now) = (Loads::default(), state.events.back().map_or(0, |event| event.at));
     for node in state.nodes.values() {
@@ -85,7 +85,8 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
     };
-    // A guest that this command has sealed without a state file no longer runs. Its takeover still has to wait.
+    // A guest that this command has sealed without a state file no longer runs, so its runner may be revoked. The
+    // takeover must still wait for the suspension to end.
     let was_sealed = |old: &Vm| {
         let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
         matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))

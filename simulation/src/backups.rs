@@ -92,7 +92,7 @@ fn add_repository(name: String) -> BackupChange {
     BackupChange::AddRepository { name, repository }
 }
 
-/// A verification fails, and the next one succeeds.
+/// Generates the result of a verification. Failures and successes alternate.
 fn verify(state: &State, repository: String) -> Option<(&'static str, BackupChange)> {
     let change = match state.repository(&repository).ok()?.1.verification_error {
         None => BackupChange::NoteVerificationFailure { repository, error: "bad index".into() },

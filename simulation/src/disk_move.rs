@@ -1,7 +1,7 @@
 //! An administrator who moves the disks of running VMs during the faults, in every eighth seed.
 //!
-//! The oracle checks after each write and each commit that the file which the specification names has every
-//! acknowledged record. When the faults have ended, no move may be left undecided.
+//! After each write and each commit, the oracle checks that the disk file in the VM's specification has every
+//! acknowledged record. When the faults have ended, no disk move may be left undecided.
 
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{

@@ -117,7 +117,7 @@ impl Fencer {
         pet(world, node);
         let boot = world.boot(node);
         let granted = world.granted.borrow().get(&boot).copied().unwrap_or(0);
-        // A slow clock makes P longer by the drift that the formula of the proof allows.
+        // A slow clock lengthens `pet_ms` by the drift that the watchdog proof's formula allows.
         let latest = granted + self.bound.pet_ms * MS * 10 / 9;
         if world.kernel.now() > latest {
             world.oracle.borrow_mut().petted_without_grant(node, boot);

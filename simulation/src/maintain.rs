@@ -41,7 +41,8 @@ const COMMAND_MS: u64 = 2_000;
 const SHUTDOWN_MS: u64 = 500;
 const REBOOT_MS: u64 = 6_000;
 
-/// The commands that have started, by node, task, attempt and whether it is the reboot: in which boot, and when.
+/// The boot and the start time of each command that has started. The key is the node, the task, the attempt, and
+/// whether the command is the reboot.
 pub type Started = BTreeMap<(NodeId, TaskId, u32, bool), (BootId, Nanos)>;
 
 /// `bell cluster maintain`.
@@ -174,7 +175,8 @@ fn start(world: &Shared, id: NodeId, name: Option<&str>) {
     soon(world, effects);
 }
 
-/// The modelled Raft has no transfer, so the leader stops for longer than an election takes.
+/// Makes the leader step down. The simulated Raft has no leadership transfer, so the leader is stopped for longer than
+/// an election takes.
 pub fn step_down(world: &Shared, id: u64) {
     soon(world, vec![Fault::KillController { id, for_ms: 3_000 }]);
 }
@@ -219,7 +221,8 @@ fn cancel(state: &State) -> Option<(&'static str, Change)> {
     Some(("cancel", Change::CancelTask { task, by: "admin".into() }))
 }
 
-/// One cancellation must end the task. A node that it leaves drained is resumed.
+/// The next request that ends a maintenance: a single cancellation, which must suffice, and then the resume of a node
+/// that was left drained.
 fn wind_up(state: &State, _: &mut Rng) -> Option<(&'static str, Change)> {
     match state.running_maintenance() {
         Some(it) => cancel(state).filter(|_| it.cancelled_by.is_none()),

@@ -34,7 +34,7 @@ pub enum Address {
     Vmm(ProcId),
 }
 
-/// Receives a request. It may be called while the process is paused, so it must only spawn a task.
+/// A callback that receives a request. It may be called while the process is paused, so it must only spawn a task.
 pub type Handler = Rc<dyn Fn(Request, Responder)>;
 
 /// Faults that affect the whole network.

@@ -19,8 +19,8 @@ use crate::raft::Applied;
 use crate::storage::{DiskRecord, Storage};
 use crate::wire::{claim_path, disk_of, disk_path};
 
-/// A pulse is valid for 15 s by the clock of the node that sees it. That node polls every second, and allows the
-/// storage 5 s.
+/// The maximum age of the pulse that justifies a handover. A pulse is valid for 15 s by the clock of the node that sees
+/// it. That node polls every second, and allows the storage 5 s to answer.
 const SIGN_MAX: Nanos = 22 * SECOND;
 
 /// The maximum time that a write can be in flight: `net_ms` in the time-based fence proofs.
@@ -33,11 +33,11 @@ pub struct Fact {
     pub node: NodeId,
     pub boot: BootId,
     pub epoch: Epoch,
-    /// The epoch that it was created for, which names its directory.
+    /// The epoch that the VMM was created for, which names its directory.
     pub home: Epoch,
-    /// Its arbiter is the lease.
+    /// Whether the VM uses the lease arbiter.
     pub leased: bool,
-    /// Whether the gate is open, so that the guest runs whenever the process does.
+    /// Whether nothing holds the guest, so that it runs whenever the VMM's process does.
     pub open: bool,
     /// Whether a write is in flight.
     pub busy: bool,
@@ -52,7 +52,7 @@ struct Committed {
     outcome: Outcome,
 }
 
-/// See the module.
+/// The checker of the invariants; see the module documentation.
 pub struct Oracle {
     kernel: Kernel,
     storage: Storage,
@@ -78,7 +78,7 @@ pub struct Oracle {
     leaders: BTreeMap<u64, Nanos>,
     /// The linearizability checker for the API's replies.
     pub order: Linearizability,
-    /// A recovery has lost a part of the log, and with it the order of the API.
+    /// Whether a recovery has lost part of the log. Linearizability is no longer checked then.
     is_recovered: bool,
 }
 
@@ -147,13 +147,14 @@ impl Oracle {
 
     // --- the log ---
 
-    /// The log continues from the state of a recovery.
+    /// Continues checking from the state that a recovery has produced.
     pub fn recovered(&mut self, state: State) {
         (self.reference, self.is_recovered) = (state, true);
         self.committed.clear();
     }
 
-    /// Allows a runner that the lost controllers chose. An agent obeys them until it learns of the recovery.
+    /// Allows a runner that was chosen by the controllers that a recovery has replaced. An agent obeys them until it
+    /// learns of the recovery.
     pub fn allow(&mut self, vm: VmId, runner: &bellwether_core::Runner) {
         self.allowed.insert((vm, runner.node, runner.epoch));
     }
@@ -240,7 +241,7 @@ impl Oracle {
         }
     }
 
-    /// The API has acknowledged a command.
+    /// Checks that a command which the API has acknowledged is in the log, with the same outcome.
     pub fn told(&mut self, index: u64, outcome: &Outcome) {
         let kept = self.committed.get(&index).is_some_and(|known| known.outcome == *outcome);
         self.check(kept || self.is_recovered, || {
@@ -319,8 +320,8 @@ impl Oracle {
             format!("5: {event:?} of step {step_no} advanced task {id}, which was at {now_at}")
         });
         let never_ran = started.is_none_or(|Attempt { node, epoch }| {
-            let told = self.released.iter().filter(|((by, _, of), _)| (*by, *of) == (node, vm));
-            told.into_iter().any(|(_, floor)| *floor >= epoch)
+            let floors = self.released.iter().filter(|((by, _, of), _)| (*by, *of) == (node, vm));
+            floors.into_iter().any(|(_, floor)| *floor >= epoch)
         });
         self.check(never_ran, || {
             format!("1: task {id} assumes that the guest never ran, but no agent has reported that")
@@ -338,8 +339,8 @@ impl Oracle {
         });
     }
 
-    /// A VMM that can run the guest under this epoch and write its disks, now or when it resumes. Under the lease
-    /// arbiter, no lock rules a VMM out.
+    /// Finds a VMM that can run the guest under this epoch and write its disks, now or when it resumes. Under the lease
+    /// arbiter, a VMM counts even if it holds no lock.
     fn runner_of(&self, vm: VmId, epoch: Epoch) -> Option<ProcId> {
         let runs = |(process, fact): (&ProcId, &Fact)| {
             let is_it = fact.vm == vm && fact.epoch == epoch && fact.open;
@@ -423,7 +424,7 @@ impl Oracle {
                 ));
             }
         }
-        // The lease may have run out while it waited for its locks: then the gate is still closed.
+        // The lease may have expired while the VMM waited for its locks. The guest is then still held.
         if self.vmms.get(&process).is_some_and(|fact| fact.open) {
             self.instruction(process);
         }
@@ -434,7 +435,7 @@ impl Oracle {
         self.handed_over.insert((vm, epoch));
     }
 
-    /// The disks change from now on, so the claim must no longer refer to a state file.
+    /// Checks that the claim no longer refers to a state file, because the guest changes its disks from now on.
     fn check_claim(&mut self, vm: VmId, epoch: Epoch) {
         let path = claim_path(vm);
         let claim = self.storage.server(|server| server.claims.get(&path).cloned());
@@ -497,7 +498,7 @@ impl Oracle {
         });
     }
 
-    /// The guest's flush was acknowledged.
+    /// Records that the guest's flush was acknowledged.
     pub fn acknowledged(&mut self, vm: VmId, number: u64) {
         let top = self.storage.server(|server| server.top_of(&self.disk(vm)));
         let name = self.name(vm);
@@ -521,12 +522,12 @@ impl Oracle {
 
     /// Checks a grant to a node whose agent made this promise about its watchdog: no later leader may rely on a
     /// disarmed watchdog. An armed watchdog that is not yet known only delays failover.
-    pub fn granted(&mut self, node: NodeId, boot: BootId, told: &Promise) {
+    pub fn granted(&mut self, node: NodeId, boot: BootId, promise: &Promise) {
         let known = self.reference.nodes.get(&node).and_then(|node| node.watchdog.as_ref());
         let counted =
             known.filter(|known| known.boot_id == boot).map(|known| known.promise.is_ok());
-        self.check(told.is_ok() || counted != Some(true), || {
-            format!("4: node {node} got a grant on {told:?}, and the state counts on its watchdog")
+        self.check(promise.is_ok() || counted != Some(true), || {
+            format!("4: node {node} got a grant on {promise:?}, and the state counts on its watchdog")
         });
     }
 
@@ -575,10 +576,10 @@ impl Oracle {
 
     /// Checks a command of this term that an agent executes. `kept` is the term that a restarted agent would know.
     pub fn obeyed(&mut self, node: NodeId, boot: BootId, (term, kept): (u64, u64), what: &str) {
-        let heard = self.terms.get(&(node, boot)).copied().unwrap_or(0);
+        let highest = self.terms.get(&(node, boot)).copied().unwrap_or(0);
         self.record_term(node, boot, term);
-        self.check(term >= heard, || {
-            format!("1: node {node} executes {what} of term {term} after it has seen term {heard}")
+        self.check(term >= highest, || {
+            format!("1: node {node} executes {what} of term {term} after it has seen term {highest}")
         });
         self.check(kept >= term, || {
             format!("1: node {node} accepts term {term}, but would accept an older one after an agent restart")
@@ -623,7 +624,7 @@ fn step(
             _ => fail("migrated without a seal"),
         },
         (Runner(old), Revoked(new)) if old == new => Ok(()),
-        // The destination of a migration over the network never ran, so its source is failed over.
+        // In a migration over the network whose destination never ran the guest, the source is failed over.
         (Runner(_), Revoked(new)) => match (task.map(|task| &task.step), event) {
             (
                 Some(
@@ -641,8 +642,8 @@ fn step(
         (Sealed { file, .. }, Runner(new)) if new.epoch > file.epoch => Ok(()),
         // An operator has discarded the saved memory. No step of a task does that.
         (Sealed { .. }, Stopped) if event.is_none() => Ok(()),
-        // The exception is a failover that holds the locks and cannot load the file that its lost runner did not
-        // resume.
+        // The one exception is a failover that holds the locks, but cannot load the state file that the lost runner had
+        // not resumed.
         (Sealed { .. }, Stopped) => match (task.and_then(|task| task.proof.as_ref()), event) {
             (Some(FenceProof::Storage { .. }), Some(StepEvent::Failed { .. })) => Ok(()),
             _ => fail("its memory is discarded"),

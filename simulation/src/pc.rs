@@ -13,7 +13,7 @@ use crate::raft::Applied;
 use crate::scenario::Cluster;
 use crate::world::{Shared, World};
 
-/// Of the nodes without a TPM, every second one lacks the machine type too.
+/// A host's capabilities. Every second node without a TPM also lacks the machine type `pc-1`.
 pub fn capabilities(cluster: &Cluster, host: u64) -> &'static [&'static str] {
     match cluster.tpm_nodes {
         0 => &[],

@@ -37,7 +37,8 @@ pub async fn run(world: Shared, until_ms: u64) {
     send(world, until_ms, "provisioning", request).await;
 }
 
-/// Sends the requests that `request` makes up, and counts those that change something under `group`.
+/// Sends the requests that `request` generates. Those that change something are counted in the coverage table, under
+/// `group`.
 pub async fn send(
     world: Shared,
     until_ms: u64,
@@ -50,8 +51,8 @@ pub async fn send(
             (state.version >= version::CATALOG).then(|| request(state, &mut rng))
         });
         if let Some((name, change)) = next.flatten() {
-            let told = admin::ask(&world, ApiCall::Change(change)).await;
-            if matches!(told, AdminReply::Done(outcome) if outcome != Outcome::Unchanged) {
+            let reply = admin::ask(&world, ApiCall::Change(change)).await;
+            if matches!(reply, AdminReply::Done(outcome) if outcome != Outcome::Unchanged) {
                 world.hit(group, name);
             }
         }
@@ -115,7 +116,7 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     }
 }
 
-/// The subnet is small, so that its addresses run out.
+/// A network with a small subnet, so that its addresses run out.
 fn network(index: usize) -> Option<Network> {
     let overlay = Overlay::new(true, format!("10.88.{index}.0/29").parse().ok()?, None, 1_450).ok();
     Some(Network { bridge: String::new(), vlan: 0, overlay, firewall: Vec::new() })

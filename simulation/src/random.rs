@@ -259,7 +259,7 @@ fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u
 fn watchdog(rng: &mut Rng) -> Option<Watchdog> {
     match rng.below(8) {
         0..=4 => Some(Watchdog::Hardware { period_ms: 5_000 }),
-        // This period is longer than the leader's wait covers.
+        // This watchdog's period is longer than the leader's wait for a watchdog proof allows.
         5 => Some(Watchdog::Hardware { period_ms: 30_000 }),
         6 => Some(Watchdog::Software { period_ms: 5_000 }),
         _ => None,

@@ -28,9 +28,9 @@ pub(crate) const MISSING: &str = "its disk does not exist on this node";
 /// The part of the world that only these runs have.
 #[derive(Default)]
 pub(crate) struct Readiness {
-    /// The VMs whose disks a node cannot open.
+    /// The disks that are missing, as pairs of a node and the VM whose disks it cannot open.
     missing: BTreeSet<(NodeId, String)>,
-    /// The leader's latest answers before the loss, with each VM's node.
+    /// The readiness that the leader last reported for each VM before the host was lost, with the VM's node.
     statuses: BTreeMap<String, (Option<NodeId>, Status)>,
 }
 
@@ -61,7 +61,8 @@ pub fn healthy(seed: u64) -> HostLossRun {
 pub fn impaired(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "impairments");
     let mut cluster = Scenario::random(seed).cluster;
-    // A fence device that passes its test and then fails would be a second fault, which readiness does not promise.
+    // Keep only fence devices that work. One that passes its test and then fails would be a second fault, which
+    // readiness does not cover.
     for equipment in cluster.other_equipment.values_mut().chain([&mut cluster.equipment]) {
         equipment.switch = equipment.switch.filter(|it| *it == FenceDeviceBehaviour::Works);
     }
@@ -125,7 +126,7 @@ fn trial(
     HostLossRun { run, statuses, displaced }
 }
 
-/// In these runs, surveys the nodes for as long as the leadership lasts.
+/// In a readiness run, surveys the nodes for as long as the leadership lasts.
 pub(crate) fn start(world: &Shared, leader: &Leadership, process: ProcId) {
     if world.readiness.borrow().is_some() {
         world.kernel.spawn(process, survey(Rc::clone(world), leader.clone()));

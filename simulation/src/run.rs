@@ -68,7 +68,7 @@ pub fn run(scenario: &Scenario) -> Run {
     run_in(World::new(scenario.seed, &scenario.cluster), scenario, |_| ())
 }
 
-/// `plan` adds events at the scenario's time zero.
+/// Runs a scenario in this world. `plan` adds events at the scenario's time zero.
 pub(crate) fn run_in(world: Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Run {
     let mut timeline = Timeline::default();
     begin(&world, scenario);
@@ -244,12 +244,12 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
 /// Restarts VMs that have stale state files, and waits for the cluster to converge.
 fn restart(world: &Shared, vms: &BTreeSet<VmId>, settle_ms_max: u64) -> Result<(), String> {
     world.say("heal", "VMs with old state files are restarted");
-    let anew = admin::restart_vms(Rc::clone(world), vms.iter().copied().collect());
+    let restarts = admin::restart_vms(Rc::clone(world), vms.iter().copied().collect());
     let done = Rc::new(Cell::new(false));
-    let told = Rc::clone(&done);
+    let set_done = Rc::clone(&done);
     spawn_admin(world, async move {
-        anew.await;
-        told.set(true);
+        restarts.await;
+        set_done.set(true);
     });
     let end = world.kernel.now() + settle_ms_max * MS;
     while !done.get() && world.kernel.now() < end {

@@ -46,9 +46,11 @@ pub struct Cluster {
     pub nodes: u64,
     pub controllers: u64,
     pub storage: StorageKind,
-    /// Nodes 1 to this number fence by ownership, if the storage is NFS. The others' mounts have not passed the probe.
+    /// Nodes 1 to this number fence by ownership, if the storage is NFS. The other nodes count as having failed the
+    /// ownership probe.
     pub ownership_nodes: u64,
-    /// The storage is CephFS: those nodes make the same promise, and are evicted instead.
+    /// Whether the storage is CephFS. The `ownership_nodes` then make the same pause promise, but are fenced by
+    /// eviction.
     pub is_ceph: bool,
     pub vms: Vec<VmSetup>,
     pub size: NodeSize,
@@ -169,7 +171,7 @@ pub struct VmSetup {
     pub rules: Rules,
     /// The node that it is started on at the beginning.
     pub on: Option<u64>,
-    /// Its arbiter is the lease and not the storage.
+    /// Whether the VM uses the lease arbiter instead of the storage arbiter.
     pub lease_arbiter: bool,
     pub start: bool,
     /// How fast its guest changes its memory, MiB a second.
@@ -297,7 +299,7 @@ pub enum Fault {
         node: u64,
         for_ms: u64,
     },
-    /// The host waits for its VMs to leave, and is then off for that long.
+    /// The host waits for its VMs to leave, and is then off for `for_ms`.
     ShutDown {
         node: u64,
         for_ms: u64,
@@ -350,7 +352,7 @@ pub enum Fault {
         both: bool,
         for_ms: u64,
     },
-    /// These hosts on one side, all others on the other.
+    /// A network partition, with these hosts on one side and all others on the other.
     Split {
         side: Vec<u64>,
         for_ms: u64,

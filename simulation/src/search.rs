@@ -115,7 +115,7 @@ pub struct Report {
     pub coverage: Coverage,
     /// The failed seeds in order, each with its violation.
     pub failures: Vec<(u64, String)>,
-    /// Mixed from the hashes of all runs, whichever thread ran them.
+    /// A combination of the hashes of all runs, which does not depend on the thread that ran each.
     pub trace_hash: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Shutdowns of the cluster and of hosts: what a host does, random requests, and the checks.
+//! Shutdowns of the cluster and of hosts: a host's shutdown sequence, random requests, and the checks.
 
 use std::rc::Rc;
 
@@ -76,8 +76,8 @@ async fn await_departure(world: &Shared, node: NodeId, boot_id: BootId) {
             Some(Departure::Waiting { .. }) => {}
             Some(Departure::Unannounced) => {
                 let leave = ShutdownChange::Leave { node, boot_id, timeout_ms: LEAVE_TIMEOUT_MS };
-                let told = admin::ask(world, ApiCall::Change(Change::Shutdown(leave))).await;
-                if !matches!(told, AdminReply::Done(_)) {
+                let reply = admin::ask(world, ApiCall::Change(Change::Shutdown(leave))).await;
+                if !matches!(reply, AdminReply::Done(_)) {
                     return;
                 }
             }
@@ -123,7 +123,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     }
 }
 
-/// When the faults have ended, starts a cluster whose start was lost.
+/// When the faults have ended, starts the cluster if it is still shut down because the start request was lost.
 pub fn start_if_down(world: &Shared) {
     if world.committed(State::is_shut_down) {
         happen(world, Event::Request(Request::StartCluster));
@@ -136,7 +136,8 @@ pub fn why_not_converged(state: &State) -> Option<String> {
     (!is_over).then(|| format!("a shutdown is not over: {shutdown:?}"))
 }
 
-/// Counts a committed command, and checks that a planned absence starts no VM and counts as no loss.
+/// Counts a committed command for coverage, and checks that a host's planned shutdown starts no VM and is not counted
+/// as a loss of the node.
 pub fn check(world: &World, applied: &Applied<'_>) {
     let Some(Command { at, change }) = applied.entry.command.as_deref() else { return };
     let state = applied.after;

@@ -72,7 +72,7 @@ struct Lock {
     host: HostId,
     boot: BootId,
     stamp: u64,
-    /// It covers only the byte of the file's owner, and not the whole file.
+    /// Whether the lock covers only the byte that stands for the file's owner, rather than the whole file.
     is_by_owner: bool,
 }
 
@@ -88,7 +88,7 @@ struct Waiting {
 pub struct Server {
     kind: StorageKind,
     locks: BTreeMap<String, Lock>,
-    /// Locks on the bytes of earlier owners, with their paths.
+    /// The locks that were taken under a file's earlier owners, each with the file's path.
     shut_out: Vec<(String, Lock)>,
     next_stamp: u64,
     pub claims: BTreeMap<String, Vec<u8>>,
@@ -108,7 +108,7 @@ pub struct Server {
     /// The latest boot seen from each host. A new boot releases the old one's locks.
     boots: BTreeMap<HostId, BootId>,
     expelled: BTreeSet<ProcId>,
-    /// Writes that were applied, and the highest record before each, until the oracle takes them.
+    /// The applied writes that the oracle has not yet checked, each with the disk's highest record before it.
     pub applied: Vec<(String, DiskRecord, u64)>,
     pub revoked: u64,
     pub late_refused: u64,

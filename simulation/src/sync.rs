@@ -35,7 +35,7 @@ impl Signal {
         self.version.get()
     }
 
-    /// Waits until it has changed since it was at `seen`.
+    /// Waits until the signal's version differs from `seen`.
     pub fn changed_since(&self, seen: u64) -> impl Future<Output = ()> + use<> {
         let signal = self.clone();
         std::future::poll_fn(move |_| match signal.version.get() != seen {
@@ -47,7 +47,7 @@ impl Signal {
         })
     }
 
-    /// Waits until a condition holds that changes with this signal.
+    /// Waits until a condition holds, checking it at each change of this signal.
     pub fn until<T>(&self, mut condition: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
         let signal = self.clone();
         std::future::poll_fn(move |_| match condition() {
@@ -85,7 +85,7 @@ impl<T> Promise<T> {
         Self { value: Rc::default(), signal: Signal::new(kernel) }
     }
 
-    /// Only the first value counts.
+    /// Sets the value. Only the first call has an effect.
     pub fn keep(&self, value: T) {
         if self.signal.version() == 0 {
             *self.value.borrow_mut() = Some(value);
@@ -155,7 +155,8 @@ impl Wakers {
         Self { kernel: kernel.clone(), woken: Arc::default() }
     }
 
-    /// Both the future that waits and the one that wakes it have to run in this.
+    /// Runs `work` with a real waker. Both the future that waits and the one that wakes it must run through this
+    /// method.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let waker = Waker::from(Arc::new(Wakeup(self.kernel.current(), Arc::clone(&self.woken))));
         let mut work = Box::pin(work);

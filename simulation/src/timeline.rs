@@ -52,7 +52,7 @@ pub struct Begun {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timeline {
-    /// Only moments at which something had changed.
+    /// The samples, only for the moments at which something changed.
     pub moments: Vec<Moment>,
     pub begun: Vec<Begun>,
 }

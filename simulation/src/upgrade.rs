@@ -65,7 +65,7 @@ impl World {
             .collect()
     }
 
-    /// No controller may be left with a log that it cannot read.
+    /// Checks that no controller is left with a log that its release cannot read.
     pub fn check_version(&self, applied: &Applied<'_>) {
         let command = applied.entry.command.as_ref();
         let needed = command.map_or(version::FIRST, |it| it.change.min_version());

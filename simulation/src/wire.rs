@@ -195,7 +195,7 @@ pub enum Details {
     RemoveState {
         purge: bool,
     },
-    /// Whether it ends with an error when the guest changes memory faster than it is written.
+    /// A pre-copy. With `may_give_up`, it fails if the guest dirties memory faster than it is copied.
     PreCopy {
         may_give_up: bool,
         /// The destination of a migration over the network.
@@ -249,7 +249,7 @@ pub enum VmmCall {
     Create {
         arbiter: Arbiter,
         memory_mib: u64,
-        /// 0 if it does not use ownership.
+        /// The promised pause time, or 0 if the VMM does not use fencing by ownership.
         pause_ms: u32,
         disk: String,
     },
@@ -268,7 +268,7 @@ pub enum VmmCall {
     },
     Pause,
     Resume,
-    /// Answered when the guest may be stopped; nothing depends on it.
+    /// A pre-copy, which is answered when the guest is ready to be paused. No invariant depends on it.
     PreCopy {
         may_give_up: bool,
         to: Option<bellwether_core::Attempt>,

@@ -26,7 +26,7 @@ use crate::sync::{Signal, Wakers};
 pub struct Runtime {
     pub term: u64,
     pub floors: BTreeMap<VmId, Durable>,
-    /// By VM and the epoch of the Prepare, which names the directory.
+    /// The incarnations, by VM and by the epoch of the `Prepare` command, which names their directory.
     pub incarnations: BTreeMap<(VmId, Epoch), Record>,
     pub pages: BTreeMap<(VmId, Epoch), LeaseView>,
     pub exits: BTreeMap<(VmId, Epoch), String>,
@@ -35,7 +35,7 @@ pub struct Runtime {
     /// The fencer's grant page, and the facts that it has recorded.
     pub grant: LeaseView,
     pub facts: Option<Facts>,
-    /// Its disk refuses writes.
+    /// Whether the disk under the runtime directory refuses writes.
     pub full: bool,
 }
 
@@ -230,7 +230,7 @@ impl World {
         change(self.runtimes.borrow_mut().entry(node).or_default())
     }
 
-    /// A controller has applied an entry.
+    /// Handles a log entry that a controller has applied.
     pub fn applied(self: &Rc<Self>, applied: &Applied<'_>) {
         if self.is_lost_entry(applied) {
             return;
@@ -269,7 +269,7 @@ impl World {
         });
     }
 
-    /// The host of a VMM has lost power.
+    /// Records that a VMM is gone because its host has lost power.
     pub fn vmm_vanished(&self, process: ProcId) {
         self.ended.borrow_mut().insert(process);
         self.vmm_ended.notify();

@@ -107,7 +107,7 @@ impl Cluster {
         self.apply(Change::RegisterNode(registration));
     }
 
-    /// Each rule has its check in [`Self::check_rules`].
+    /// Creates a VM with placement rules, each of which [`Self::check_rules`] checks.
     fn create(&mut self, vm: u64) {
         let mut spec = VmSpec {
             name: format!("vm-{vm}"),

@@ -1,4 +1,4 @@
-//! The runner that crashes each step. `cargo xtask sim --crashes` runs all its scenarios, optimised.
+//! Tests the runner that injects a crash at each step. `cargo xtask sim --crashes` runs all its scenarios, optimised.
 
 use bellwether_simulation::crashes::{Sweep, cases, sweep};
 use bellwether_simulation::script::Script;

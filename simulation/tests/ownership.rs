@@ -14,7 +14,7 @@ fn after_on_ceph(faults: Vec<Fault>) -> Run {
     after_on(Cluster { is_ceph: true, ..Cluster::of(4, &["web"]) }, faults)
 }
 
-/// The VM has migrated to node 4, which has no controller.
+/// Migrates the VM to node 4, which has no controller, and then injects the faults.
 fn after_on(cluster: Cluster, faults: Vec<Fault>) -> Run {
     let mut scenario = Scenario::calm(cluster);
     scenario.cluster.storage = StorageKind::Network { lease_ms: 90_000 };

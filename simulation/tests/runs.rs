@@ -17,7 +17,7 @@ fn ask(at_ms: u64, request: Request) -> Timed {
     happens(at_ms, Event::Request(request))
 }
 
-fn said(result: &Run, text: &str) -> bool {
+fn log_contains(result: &Run, text: &str) -> bool {
     result.log.iter().any(|line| line.text.contains(text))
 }
 
@@ -54,7 +54,7 @@ fn a_lost_host_is_proven_gone_by_the_storage() {
     scenario.events = vec![fault(6_000, Fault::Power { node: 1, for_ms: 40_000 })];
     let result = run(&scenario);
     assert_eq!(result.verdict, RunResult::Held);
-    assert!(said(&result, "n1 is unreachable"));
+    assert!(log_contains(&result, "n1 is unreachable"));
     assert!(result.coverage.count("proof", "storage") > 0);
     assert_eq!(result.coverage.count("proof", "rebooted"), 0);
     assert_eq!(result.coverage.count("storage", "lock-revoked"), 1);
@@ -66,7 +66,7 @@ fn a_node_that_is_cut_off_keeps_its_vm() {
     scenario.events = vec![fault(6_000, Fault::Split { side: vec![1], for_ms: 15_000 })];
     let result = run(&scenario);
     assert_eq!(result.verdict, RunResult::Held);
-    assert!(said(&result, "false alarm: VM web never stopped running"));
+    assert!(log_contains(&result, "false alarm: VM web never stopped running"));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn a_migration_seals_loads_and_leaves_no_file() {
     scenario.events = vec![ask(6_000, Request::Migrate { vm: "web".into(), node: Some(3) })];
     let result = run(&scenario);
     assert_eq!(result.verdict, RunResult::Held);
-    assert!(said(&result, "VM web runs on n3, epoch 2"));
+    assert!(log_contains(&result, "VM web runs on n3, epoch 2"));
     assert_eq!(result.coverage.count("place", "runner -> runner"), 1);
 }
 

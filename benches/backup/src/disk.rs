@@ -1,4 +1,4 @@
-//! The disks that are backed up, and the page cache.
+//! Creates the disks that are backed up, and evicts files from the page cache.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -29,8 +29,8 @@ impl Random {
     }
 }
 
-/// Fills a disk after the guest's journal. Every other MiB is random, and the rest is made of 256 different words,
-/// which compresses like text. There are no holes and no duplicates.
+/// Fills the part of a disk that follows the guest's journal. Every other MiB is random, and the rest is made of 256
+/// different words, which compresses like text. There are no holes and no duplicates.
 pub fn fill(path: &Path, mib: u64) -> Result<()> {
     let (file, mut random, mut piece) = (File::create(path)?, Random(1), vec![0; MIB]);
     for index in (JOURNAL_BYTES / MIB) as u64..mib {
@@ -43,8 +43,8 @@ pub fn fill(path: &Path, mib: u64) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-/// Makes a disk whose 256 KiB blocks all differ, so that a repository has as many chunks as for a full disk. Only
-/// their first pages take space.
+/// Creates a sparse disk whose 256 KiB blocks all differ, so that a repository has as many chunks as for a full disk.
+/// Only the first page of each block is allocated.
 pub fn fill_thinly(path: &Path, mib: u64) -> Result<()> {
     let (file, mut random, mut page) = (File::create(path)?, Random(2), [0; 4096]);
     file.set_len(mib << 20)?;

@@ -41,7 +41,7 @@ struct Cli {
 }
 
 const VM: &str = "bench";
-/// Restored from the first backup, and never backed up.
+/// The name of a VM that is restored from the first backup and never backed up, so its changes are not tracked.
 const UNTRACKED: &str = "untracked";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Long enough for the VMM to save its bitmaps, and to clear the marks of regions that are no longer written.
@@ -123,7 +123,7 @@ impl Run {
         Ok(())
     }
 
-    /// Returns the times of restic and borg.
+    /// Measures an incremental backup. Returns the seconds that restic and borg took for theirs.
     async fn incremental(&mut self, peers: &mut [Peer; 2]) -> Result<[f64; 2]> {
         self.vm.change(&self.site, 1).await?;
         let (ours_s, disk) = (self.back_up("tracked").await?, &self.vm.disk);
@@ -141,8 +141,8 @@ impl Run {
         self.report.add(name, ours as f64 / restic.min(borg) as f64, Goal::AtMost(1.1), details);
     }
 
-    /// Measures a backup after the VM's host has lost power, `delay` after a change. That makes no difference to
-    /// restic and borg.
+    /// Measures a backup after the VM's host has lost power, `delay` after a change to the disk. A failover makes no
+    /// difference to restic and borg, so their earlier times, `peers_s`, are reused.
     async fn after_failover(
         &mut self,
         name: &str,
@@ -163,7 +163,7 @@ impl Run {
         Ok(())
     }
 
-    /// Returns the seconds that it took.
+    /// Backs up the VM, and returns the duration in seconds.
     async fn back_up(&self, method: &str) -> Result<f64> {
         disk::evict(&self.vm.disk)?;
         let started = Instant::now();
@@ -189,7 +189,7 @@ impl Run {
         self.site.bell("vm delete instant --delete-disks --yes").await.map(drop)
     }
 
-    /// Measures the longest pause for a point without a freeze, while the guest writes.
+    /// Measures the longest pause of a writing guest during backups with `--no-freeze`.
     async fn pauses(&mut self) -> Result<()> {
         set(&self.site, &self.vm, "load_iops=100").await?;
         let mut pauses_ms = Vec::new();
@@ -203,7 +203,8 @@ impl Run {
         set(&self.site, &self.vm, "load_iops=0").await
     }
 
-    /// The cases alternate in short rounds, and are compared within each round, because the storage's speed drifts.
+    /// Compares the guest's write rates. The cases alternate in short rounds, and are compared within each round,
+    /// because the storage's speed drifts.
     async fn write_rates(&mut self) -> Result<()> {
         let untracked = Subject::restored(&self.site, UNTRACKED).await?;
         self.site.bell(&format!("vm start {UNTRACKED}")).await?;
@@ -230,7 +231,7 @@ impl Run {
         self.site.bell(&format!("vm delete {UNTRACKED} --delete-disks --yes")).await.map(drop)
     }
 
-    /// The guest's write rate during a backup of the previous round's changes that is limited to 1 KiB/s.
+    /// Measures the guest's write rate while a backup, limited to 1 KiB/s, reads the previous round's changes.
     async fn stalled_write_rate(&self) -> Result<f64> {
         let mark = self.vm.watch.mark();
         let running = self.site.spawn(&format!("backup create {VM} --bandwidth 1K"));
@@ -269,7 +270,7 @@ async fn set(site: &Site, vm: &Subject, rate: &str) -> Result<()> {
 async fn sample_movers(root: PathBuf, largest_kib: Arc<AtomicU64>) {
     loop {
         for mover in movers_of(&root) {
-            // It may have ended meanwhile.
+            // The mover may have exited since it was listed.
             largest_kib.fetch_max(peak_kib(mover.pid).unwrap_or(0), Ordering::Relaxed);
         }
         sleep(MEMORY_SAMPLE_INTERVAL).await;

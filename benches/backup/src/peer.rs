@@ -1,4 +1,4 @@
-//! restic and borg, with encryption and zstd like ours.
+//! Runs restic and borg for comparison, with encryption and zstd as in Bellwether's backups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ impl Program {
 pub struct Peer {
     pub program: Program,
     pub version: String,
-    /// Holds its repository, its cache and what it restores.
+    /// The directory for the program's repository, cache and restored files.
     directory: PathBuf,
     backups: u32,
 }
@@ -52,13 +52,13 @@ impl Peer {
         self.directory.join("repository")
     }
 
-    /// Returns the seconds that it took.
+    /// Backs up the file, and returns the duration in seconds.
     pub async fn back_up(&mut self, file: &Path) -> Result<f64> {
         self.backups += 1;
         let (archive, path) = (format!("::{}", self.backups), file.to_string_lossy());
         let arguments = match self.program {
             Program::Restic => vec!["backup", &path],
-            // Fixed chunks are borg's fastest way for a disk image.
+            // Fixed-size chunks are borg's fastest setting for a disk image.
             Program::Borg => {
                 vec!["create", "-C", "zstd", "--chunker-params", "fixed,4194304", &archive, &path]
             }
@@ -69,7 +69,8 @@ impl Peer {
         Ok(started.elapsed().as_secs_f64())
     }
 
-    /// Restores the newest backup, and returns the seconds until it is flushed, as ours is.
+    /// Restores the newest backup, and returns the duration in seconds. It includes a flush, as Bellwether's restore
+    /// does.
     pub async fn restore(&self, original: &Path) -> Result<f64> {
         let (target, archive) = (self.directory.join("restored"), format!("::{}", self.backups));
         fs::create_dir(&target)?;

@@ -1,4 +1,4 @@
-//! The figures of a switchover and a failover.
+//! Measures switchovers and failovers.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! The figures of a guest that writes while it is replicated.
+//! Measures the replication of a guest that writes to its disk.
 
 use std::time::{Duration, Instant};
 
@@ -85,12 +85,13 @@ impl Replicated {
         Ok(())
     }
 
-    /// The unsent changes are estimated from the write rate and the age of the newest point.
+    /// Measures how much extra data is sent after a host crash. The changes that were unsent at the crash do not count;
+    /// they are estimated from the write rate and the age of the newest recovery point.
     pub async fn crash(&mut self, report: &mut Report) -> Result<()> {
         let load = self.load(TIME_BEFORE_CRASH).await?;
         let unsent_bytes = self.age_s().await? * load.bytes_per_s;
         let sent = self.pair.wan.bytes();
-        // The guest boots without the load.
+        // After the crash, the guest boots without the write load.
         self.pair.crash_host(&self.vm).await?;
         self.pair.caught_up(WEST, VM).await?;
         let sent = self.pair.wan.bytes() - sent;

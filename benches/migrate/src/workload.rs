@@ -1,4 +1,4 @@
-//! What the test guest does while it is migrated.
+//! The test guest's workload during a migration.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use bellwether_cluster_tests::lines::Line;
 
 pub const TICK_MS: u64 = 2;
-/// Filling 4 GiB takes a while where every first touch of a page is slow.
+/// The timeout for filling memory. That is slow on hosts where the first access to each page is expensive.
 pub const FILL_TIME: Duration = Duration::from_secs(300);
 pub const ANSWER_TIME: Duration = Duration::from_secs(30);
 /// How fast a guest checks its memory during the measurements, and after them.
@@ -39,7 +39,7 @@ impl Workload {
         }
     }
 
-    /// Whether this many copies of the VM fit into the available memory, with their tables. Prints a message if not.
+    /// Whether this many copies of the VM, plus some overhead, fit into the available memory. Prints a message if not.
     pub fn fits(&self, copies: u64, what: &str, available_mib: u64) -> bool {
         let Self { memory_mib, in_use_mib } = *self;
         let needed_mib = copies * in_use_mib.unwrap_or(memory_mib) + memory_mib / 16;

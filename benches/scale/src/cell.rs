@@ -74,7 +74,8 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     }))
 }
 
-/// Times planning the loss of every node, with tests that all pass, and then the answer for every VM.
+/// Times the readiness survey: first planning the loss of every node, with probes that all pass, and then computing the
+/// readiness of every VM.
 fn readiness(cluster: &Cluster) -> Result<(f64, f64)> {
     let Cluster { state, observed, now, .. } = cluster;
     let (mut survey, host) = (Survey::default(), Host::default());

@@ -42,7 +42,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes that have joined, with no VMs yet.
+    /// Creates a cluster whose nodes have joined, with no VMs yet.
     pub fn of(nodes: u64, seed: u64) -> Self {
         let mut cluster = Self {
             state: State::default(),

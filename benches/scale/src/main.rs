@@ -68,7 +68,7 @@ enum Piece {
     Snapshot { directory: PathBuf, controller: u64 },
 }
 
-/// Nodes and VMs.
+/// A cluster size: the numbers of nodes and of VMs.
 #[derive(Clone, Copy)]
 struct Size(u64, u64);
 

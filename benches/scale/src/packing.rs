@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, Rng};
 /// How many clusters the benchmark packs.
 pub const CLUSTERS: u64 = 8;
 const NODES: u64 = 40;
-/// The lowest acceptable share of the bound.
+/// The lowest acceptable share of the cluster's capacity that the planner fills.
 const SHARE_MIN: f64 = 0.95;
 
 /// Packs random clusters in two ways: in the order of the leader's planning rounds, and in order of arrival.

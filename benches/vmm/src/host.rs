@@ -1,4 +1,4 @@
-//! What all VMs of a run share: the programs, a directory, and the parent of their cgroups.
+//! The resources that all VMs of a run share: the programs, a directory, and the parent of their cgroups.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The disk and network rows. Both VMs run all the time, and one of them works while the other is idle.
+//! Measures disk and network performance. Both VMs run all the time, and one is under load while the other is idle.
 
 use std::fs::File;
 use std::io::Write;
@@ -28,7 +28,7 @@ pub struct Workload {
 
 #[derive(Clone, Copy)]
 enum Job {
-    /// The guest's command, without its duration.
+    /// A disk job: the command for the guest, without its duration.
     Disk(&'static str),
     Send {
         frame_bytes: u64,
@@ -74,7 +74,7 @@ pub static WORKLOADS: [Workload; 11] = [
 ];
 
 impl Workload {
-    /// The names by which `--only` selects it: its own, and its group's.
+    /// The names by which `--only` selects this measurement: its own, and its group's.
     pub fn names(&self) -> [&'static str; 2] {
         [self.name, if self.uses_disk() { "disk" } else { "network" }]
     }

@@ -146,7 +146,7 @@ fn plan(host: &Host, vm: VmId, home: &Path) -> Result<Plan> {
         grants: home.join("grants.json"),
         state_key: [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).concat(),
         group: group.transpose().context("create the VMM's cgroup")?,
-        // Like QEMU it stays in this session, so that Ctrl-C ends it and the scheduler treats both alike.
+        // Like QEMU, the VMM stays in this session, so that Ctrl-C ends it and the scheduler treats both alike.
         own_session: false,
         limits_log: true,
     })

@@ -40,7 +40,7 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     let mut command = command(host, Machine::Q35)?;
     // Thread names distinguish the vCPU's thread from the others.
     command.args(["-name", "bench,debug-threads=on", "-object", "iothread,id=io"]);
-    // Both sides use the same file, one at a time, and ours holds its lock.
+    // Turn locking off: both VMMs use the same file, one at a time, and Bellwether's holds the lock on it.
     command.arg("-drive").arg(format!(
         "file={disk},file.locking=off,format=raw,if=none,id=disk,cache=none,aio=io_uring"
     ));

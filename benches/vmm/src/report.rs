@@ -5,15 +5,15 @@ use serde_json::{Value, json};
 /// How a row's ratio is formed, and what is expected of it.
 #[derive(Clone, Copy)]
 pub enum Goal {
-    /// Ours divided by QEMU's is at least this.
+    /// Bellwether's value divided by QEMU's must be at least this.
     Rate(f64),
-    /// QEMU's divided by ours is at least this.
+    /// QEMU's value divided by Bellwether's must be at least this.
     Cost(f64),
-    /// Ours divided by QEMU's is at most this.
+    /// Bellwether's value divided by QEMU's must be at most this.
     Fraction(f64),
-    /// Ours is at most this, in the row's unit. The ratio is ours divided by QEMU's.
+    /// Bellwether's value must be at most this, in the row's unit. The ratio is that value divided by QEMU's.
     Limit(f64),
-    /// The row explains another one. The ratio is ours divided by QEMU's.
+    /// The row has no goal, and only explains another row. The ratio is Bellwether's value divided by QEMU's.
     None,
 }
 

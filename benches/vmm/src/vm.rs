@@ -1,4 +1,4 @@
-//! A running VM of either side, and its serial port.
+//! A running VM under Bellwether's VMM or QEMU, and its serial port.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 pub const MEMORY_MIB: u64 = 256;
 pub const CMDLINE: &str = "bench=1";
-/// Longer than any job, and longer than the guest waits for a silent device.
+/// The timeout for the guest's output: longer than any job, and than the guest's own wait for a silent device.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The disk and the NIC of a VM that is put under load.
@@ -26,7 +26,7 @@ pub struct Devices<'a> {
 
 /// A VMM's process, and its jailer's if it has one. Dropping it kills the VMM.
 pub struct Processes {
-    /// The jailer, or else the VMM.
+    /// The jailer's process, or the VMM's if there is no jailer.
     child: Child,
     pub vmm_pid: u32,
     vmm: OwnedFd,

@@ -348,7 +348,7 @@ mod tests {
         assert!(all.len() > 25);
         for command in all {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-            // What is wrapped cannot be pasted into a shell.
+            // An example that is wrapped cannot be pasted into a shell.
             assert!(help.lines().all(|line| line.chars().count() <= WIDTH), "{help}");
             let whole = help.replace("\\\n", "");
             let lines: Vec<_> = whole.lines().filter_map(|l| l.strip_prefix("  bell ")).collect();
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_other_products_lead_to_the_same_commands() {
+    fn aliases_from_other_products_run_the_same_commands() {
         let parse = |line: &str| format!("{:?}", command_of(line));
         for (other, ours) in [
             ("bell vm snapshot list web-1", "bell vm checkpoint list web-1"),
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_is_the_default_and_cannot_be_wanted_both_ways() {
+    fn wait_is_the_default_and_conflicts_with_no_wait() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' ')).map(|cli| cli.global.no_wait);
         assert!(!parse("bell vm start web-1").unwrap());
         assert!(!parse("bell vm start web-1 --wait").unwrap());

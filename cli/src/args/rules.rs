@@ -77,7 +77,7 @@ fn nodes(names: &[String]) -> v1::NodeNames {
     v1::NodeNames { nodes: listed(names) }
 }
 
-/// The names of a list; `none` alone is the empty one.
+/// The names in a list option. The single word `none` means the empty list.
 fn listed(names: &[String]) -> Vec<String> {
     names.iter().filter(|name| *name != NONE).cloned().collect()
 }

@@ -48,7 +48,7 @@ pub enum StorageCommand {
     },
 }
 
-/// A path on the nodes cannot be relative to this machine's working directory.
+/// Requires an absolute path, because this machine's working directory means nothing on the nodes.
 fn node_directory(text: &str) -> Result<PathBuf, &'static str> {
     text.starts_with('/').then(|| text.into()).ok_or("give the absolute path that the nodes use")
 }

@@ -4,7 +4,7 @@ use clap::Command;
 
 const SYNONYMS: [&[&str]; 2] = [&["list", "ls"], &["delete", "remove", "rm"]];
 
-/// `bell vm disk remove` keeps the disk's data, which `bell disk delete` destroys.
+/// An alias that is not added: `bell vm disk remove` keeps the disk's data, whereas `bell disk delete` destroys it.
 const MISLEADING: &str = "bell vm disk delete";
 
 /// Adds the aliases to all commands below `parent`, whose command line is `path`.

@@ -1,4 +1,5 @@
-//! What `bell login` stores for a context. It is a file of its own, so that every release can read the contexts.
+//! The data that `bell login` stores for a context. It has its own file, so that older releases can still read the
+//! contexts file.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -27,7 +28,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Login {
     /// The address that was given to `bell login`.
     pub url: String,
-    /// Empty for a token.
+    /// The user's name, or empty for a login with an API token.
     pub user: String,
     /// The secret of a session or a token. Empty after `bell logout`.
     pub secret: String,

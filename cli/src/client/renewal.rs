@@ -20,7 +20,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Renewal {
     dir: PathBuf,
     files: IdentityFiles,
-    /// A handshake sets it too, so finding out about a new CA costs no request.
+    /// Whether the certificate needs renewal. A TLS handshake can set this too, so detecting a new CA costs no request.
     is_due: Arc<AtomicBool>,
     was_tried: AtomicBool,
 }
@@ -40,7 +40,7 @@ impl Renewal {
         observing_client_config(&self.files, Arc::clone(&self.is_due))
     }
 
-    /// True at most once.
+    /// Whether to attempt a renewal now. Returns true at most once.
     fn should_try(&self) -> bool {
         self.is_due.load(Ordering::Relaxed)
             && !self.was_tried.swap(true, Ordering::Relaxed)
@@ -48,7 +48,7 @@ impl Renewal {
             && self.is_own()
     }
 
-    /// Files that root wrote into another user's directory could not be read by that user.
+    /// Whether this user owns the key. If root renewed another user's identity, that user could not read the new files.
     fn is_own(&self) -> bool {
         let key = rustix::fs::stat(self.dir.join("key.pem"));
         key.is_ok_and(|key| key.st_uid == rustix::process::geteuid().as_raw())
@@ -71,7 +71,7 @@ impl Cluster {
         let trusted = TrustedCas::from_pem(&new.ca_certificate).ok()?;
         let files = renewal.files.install(&renewal.dir, &trusted, &new.certificate).ok()?;
         self.tls.replace(client_config(&files).ok()?);
-        // Its first use tells the cluster that this identity has the new certificate.
+        // Use the new certificate once, which tells the cluster that this administrator has it.
         let mut api: Authority = self.connect(endpoint);
         api.get_ca(v1::GetCaRequest {}).await.ok().map(drop)
     }

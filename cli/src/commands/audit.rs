@@ -107,7 +107,7 @@ async fn read(
     }
 }
 
-/// Returns the number of lines.
+/// Exports the audit log, and returns the number of lines written.
 async fn export(
     session: &Session<'_>,
     after: u64,

@@ -84,8 +84,8 @@ async fn begin(cluster: &Cluster) -> Result<v1::BalancePlan, Failure> {
     cluster.change("balance the cluster", &Subject::Cluster, call).await
 }
 
-/// Waits for one batch of migrations after another. Each is planned from the newest measurements, so the length of
-/// the first plan bounds the work.
+/// Runs batches of migrations in sequence. Each batch is planned again from the newest measurements, so this stops once
+/// as many migrations have begun as the first plan had.
 async fn carry_out(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -263,7 +263,7 @@ pub(super) fn summary(operation: &str, result: &v1::BackupProgress) -> String {
     }
 }
 
-/// The words after "restored" that name the backup.
+/// Describes the source backup, for the text that follows "restored".
 fn origin(result: &v1::BackupProgress) -> String {
     let from = |it: &v1::Backup| format!(" from backup {} of {}", it.id, local(it.at_ms));
     result.backups.first().map(from).unwrap_or_default()
@@ -306,7 +306,7 @@ fn choice(args: &BackupChoiceArgs, repository: String) -> v1::BackupChoice {
 /// The given time zone, or this machine's.
 fn time_zone(given: Option<String>) -> Result<String, Failure> {
     let own = TimeZone::system();
-    // A machine without a setting runs in UTC.
+    // A machine without a time zone setting runs in UTC.
     let name = own.iana_name().or(own.is_unknown().then_some("UTC")).map(str::to_owned);
     given.or(name).ok_or_else(|| {
         Failure::usage("this machine's time zone has no name")

@@ -51,7 +51,8 @@ async fn create(
         let call = async |mut c: Machines| {
             if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
         };
-        // Controllers that lack this call refuse the request below, with the exit code that scripts expect.
+        // If the controllers lack this RPC, continue to the request below. They refuse it with the exit code that
+        // scripts expect.
         if let Some(stream) = cluster.change(&what, &subject, call).await? {
             work::follow(session, cluster, &what, &subject, stream).await?;
             let text = format!("checkpoint {name} of the disks of VM {vm} was created");
@@ -110,7 +111,7 @@ async fn delete(
     finish(session, cluster, reply).await
 }
 
-/// The stop is a separate task, so the VM stays off if the restore is then refused.
+/// Restores a checkpoint. `--stop` runs as a separate task, so the VM stays off if the restore is then refused.
 async fn restore(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -128,7 +129,7 @@ async fn restore(
         query_node(cluster, node).await?;
     }
     let known = get(cluster, &args.vm.vm).await?;
-    // If the checkpoint does not exist, the cluster reports that, and nothing is lost.
+    // If the checkpoint does not exist, skip the checks and the prompt: the cluster will refuse the request.
     let named = known.checkpoints.iter().find(|it| it.name == args.name && it.state != "taking");
     if let Some(taken) = named {
         if taken.disks_only && args.on.is_some() {

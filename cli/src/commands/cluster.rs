@@ -262,7 +262,7 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
             client.set_cluster(request.clone()).await
         })
         .await?;
-    // An older controller ignores the field, and reports none.
+    // An older controller ignores `reserve_domain`, and leaves it empty in its reply.
     let is_known = status.settings.as_ref().is_some_and(|it| !it.reserve_domain.is_empty());
     if request.reserve_domain.is_some() && !is_known {
         let message =

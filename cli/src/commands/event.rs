@@ -69,17 +69,17 @@ impl Reader<'_> {
 
 async fn read(cluster: &Cluster, args: &EventList, reader: &mut Reader<'_>) -> Result<(), Failure> {
     let silence_max = if args.follow { RECONNECT_TIMEOUT } else { LIST_RECONNECT_TIMEOUT };
-    let mut heard = Instant::now();
+    let mut last_contact = Instant::now();
     loop {
         let mut reasons = Vec::new();
         for &endpoint in cluster.endpoints() {
-            match stream(cluster.client(endpoint), args.follow, reader, &mut heard).await? {
+            match stream(cluster.client(endpoint), args.follow, reader, &mut last_contact).await? {
                 Ok(()) if !args.follow => return Ok(()),
                 Ok(()) => reasons.push((endpoint, "the controller closed the stream".to_owned())),
                 Err(status) => reasons.push((endpoint, retry_reason(&status)?)),
             }
         }
-        if heard.elapsed() > silence_max {
+        if last_contact.elapsed() > silence_max {
             return Err(unreachable("read the events", &reasons));
         }
         sleep(RETRY_INTERVAL).await;
@@ -91,7 +91,7 @@ async fn stream(
     mut client: Client,
     follow: bool,
     reader: &mut Reader<'_>,
-    heard: &mut Instant,
+    last_contact: &mut Instant,
 ) -> Result<Result<(), Status>, Failure> {
     let request = v1::EventsRequest { after: reader.seen, follow };
     let mut stream = match client.list_events(request).await {
@@ -101,14 +101,15 @@ async fn stream(
     loop {
         match stream.message().await {
             Ok(Some(event)) => {
-                *heard = Instant::now();
+                *last_contact = Instant::now();
                 reader.take(event)?;
             }
             Ok(None) => return Ok(Ok(())),
             Err(status) => {
-                // A follower's stream may have been silent for hours before it broke.
+                // With `--follow`, the stream may have been idle for hours before it broke, so restart the reconnect
+                // timeout.
                 if follow {
-                    *heard = Instant::now();
+                    *last_contact = Instant::now();
                 }
                 return Ok(Err(status));
             }

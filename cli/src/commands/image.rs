@@ -31,7 +31,7 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
             kind: Kind::Image.word().into(),
             name,
             storage: storage.unwrap_or_default(),
-            // In the API, raw also turns decompression off.
+            // Omit the format `raw`, because in the API it also turns decompression off.
             format: format
                 .filter(|it| *it != Format::Raw)
                 .map(|it| it.to_string())

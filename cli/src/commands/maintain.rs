@@ -36,7 +36,7 @@ pub async fn run(session: &Session<'_>, args: MaintainArgs) -> Result<(), Failur
         return Ok(());
     }
     session.confirm(args.yes, &words(&args), "Begin?", "--dry-run only shows the plan")?;
-    // A resumed task's earlier lines were shown before.
+    // When resuming, skip the log lines that the earlier command has shown.
     let shown = if args.resume { task::get(&cluster, plan.task).await?.log.pop() } else { None };
     let call = async |mut api: Maintenance| api.start_maintenance(request.clone()).await;
     let id = cluster.change("start the maintenance", &Subject::Cluster, call).await?.task;
@@ -66,11 +66,11 @@ async fn follow(
     mut shown: Option<v1::TaskLine>,
     outage_max: Duration,
 ) -> Result<v1::Task, Failure> {
-    let mut heard = Instant::now();
+    let mut last_contact = Instant::now();
     loop {
         match task::get(cluster, id).await {
             Ok(task) => {
-                heard = Instant::now();
+                last_contact = Instant::now();
                 let seen = task.log.iter().rposition(|line| Some(line) == shown.as_ref());
                 for line in &task.log[seen.map_or(0, |at| at + 1)..] {
                     session.output.note(&escape(&line.text));
@@ -83,7 +83,7 @@ async fn follow(
             Err(failure) if !matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
                 return Err(failure);
             }
-            Err(_) if heard.elapsed() > outage_max => {
+            Err(_) if last_contact.elapsed() > outage_max => {
                 return Err(stopped_waiting("no controller answers", id));
             }
             Err(_) => {}

@@ -112,7 +112,7 @@ impl Session<'_> {
         Err(Failure::usage(format!("cannot use --detach, because {why}")).remedy(remedy))
     }
 
-    /// Refuses `--detach` for an import that this machine converts.
+    /// Refuses `--detach` for an import whose conversion runs on this machine.
     fn refuse_detached_transfer(&self) -> Result<(), Failure> {
         let remedy = "omit --detach, or give --on-cluster to import a URL";
         self.refuse_detach("the data passes through this machine", remedy)

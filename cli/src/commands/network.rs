@@ -125,7 +125,7 @@ async fn remove_forward(
     report(session, &network, &format!("The nodes no longer forward {port}."))
 }
 
-/// The request, and the port in words.
+/// Builds the request for a port forward, and a description of the port.
 fn forward_request(
     from: &ForwardedPort,
     vm: &str,

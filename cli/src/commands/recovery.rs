@@ -67,7 +67,7 @@ async fn back_up(session: &Session<'_>, to: Option<&Path>) -> Result<(), Failure
     session.output.result(&json!({ "path": backup.path }), text)
 }
 
-/// Runs the controller's program, because only that can read the database.
+/// Restores by running `bellwether-controller`, because only that program can read the database.
 fn restore(session: &Session<'_>, args: ClusterRestoreArgs) -> Result<(), Failure> {
     let program = require_program("bellwether-controller", MemberRole::Controller)?;
     check_path("--data-dir", &args.data_dir)?;

@@ -13,7 +13,7 @@ use crate::output::{Sheet, ToJson, escape};
 use crate::watch::{before, has_ended};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this many polls in one phase, the members that it waits for are named.
+/// After this many polls in one phase, the command names the members that the rotation is waiting for.
 const QUIET_POLLS: u32 = 8;
 /// The phases that end by themselves before `--finish`.
 const PREPARING: [&str; 2] = ["trust", "issue"];
@@ -32,14 +32,15 @@ async fn get(cluster: &Cluster) -> Result<v1::CaStatus, Failure> {
     cluster.query("show the CA", &Subject::Cluster, call).await
 }
 
-/// The first request may renew this identity, which its own reply does not reflect yet.
+/// Gets the CA's status. It asks twice, because the first request may renew this administrator's certificate, which
+/// only the second reply reflects.
 async fn current(session: &Session<'_>) -> Result<v1::CaStatus, Failure> {
     let cluster = session.cluster()?;
     get(&cluster).await?;
     get(&cluster).await
 }
 
-/// The refusals end with their own remedy, and the general ones are about VMs.
+/// Drops the default remedy of a refusal: it is about VMs, and the cluster's message already ends with a remedy.
 fn without_remedy(failure: Failure) -> Failure {
     match failure.exit {
         Exit::Unknown => failure.remedy("check `bell cluster rotate-ca --status` before you retry"),
@@ -95,7 +96,7 @@ async fn wait_until_ready(
         polls = if next.phase == status.phase { polls + 1 } else { 0 };
         status = next;
     }
-    // It may have been cancelled.
+    // The rotation may have been cancelled, so check its task.
     let task = task::get(cluster, id).await?;
     if has_ended(&task) { check_tasks(&[task]) } else { Ok(()) }
 }
@@ -106,7 +107,7 @@ async fn finish(
     status: &v1::CaStatus,
 ) -> Result<(), Failure> {
     let is_used = !status.old_administrators.is_empty() || !status.old_sites.is_empty();
-    // Otherwise the cluster refuses, and says why.
+    // Ask for confirmation only if the request can succeed. Otherwise the cluster refuses it, and says why.
     if status.phase == "ready" && (args.force || !is_used) {
         let command =
             format!("cluster rotate-ca --finish{}", if args.force { " --force" } else { "" });

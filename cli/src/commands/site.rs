@@ -90,7 +90,7 @@ async fn pair(
     session.output.result(&site.to_json(), || escape(&format!("paired with site {}", site.name)))
 }
 
-/// No error quotes the token, which is a secret.
+/// Reads the token. No error quotes it, because it is a secret.
 fn read_token(argument: &str) -> Result<String, Failure> {
     let bad = |reason: String| {
         Failure::usage(format!("cannot read the token: {reason}"))

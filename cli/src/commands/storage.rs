@@ -129,12 +129,12 @@ fn warn_if_low(session: &Session<'_>, storage: &v1::Storage) {
     }
 }
 
-/// A figure that is unknown unless a node reaches the storage.
+/// Formats a size of the storage, or `-` if no node can reach the storage to measure it.
 fn measured(storage: &v1::Storage, bytes: u64) -> String {
     if storage.total_bytes == 0 { "-".to_owned() } else { describe(bytes) }
 }
 
-/// Unlike in the REST API, a check that has passed has null as its problem.
+/// The storage as JSON. Unlike in the REST API, the problem of a check that has passed is null.
 fn storage_json(storage: &v1::Storage) -> Value {
     let mut json = storage.to_json();
     for check in json["checks"].as_array_mut().into_iter().flatten() {

@@ -39,7 +39,7 @@ pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Fail
 }
 
 async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), Failure> {
-    // Other tasks have no result, and controllers that know no operations have no `AwaitTask`.
+    // A task without an operation has no result to fetch, and controllers too old for operations lack `AwaitTask`.
     let last = if get(cluster, id).await?.operation.is_empty() {
         let mut ended = wait_for_tasks(cluster, &[id], &mut Progress::new(session.output)).await?;
         v1::TaskProgress { task: ended.pop(), ..Default::default() }
@@ -47,7 +47,7 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
         let left = OnInterrupt::Leave(unfinished(id, "stopped waiting", "continues"));
         Follower::of_task(session, cluster, id).last(left).await?
     };
-    // Such work ends as soon as it has started its VM's task, so wait for that task too.
+    // Work that starts or migrates a VM ends as soon as it has begun that task, so wait for that task too.
     let begun = last.work.iter().flat_map(|it| [it.start_task, it.move_task]).filter(|id| *id != 0);
     let begun =
         wait_for_tasks(cluster, &Vec::from_iter(begun), &mut Progress::new(session.output)).await?;

@@ -1,4 +1,4 @@
-//! `bell vm import` and `bell vm export`, and what all imports share.
+//! `bell vm import` and `bell vm export`, and the code that all imports share.
 
 pub(super) mod appliance;
 mod export;

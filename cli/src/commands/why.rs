@@ -30,12 +30,12 @@ pub async fn what_if(session: &Session<'_>, command: WhatIfCommand) -> Result<()
             v1::WhatIfRequest { add_vm, ..Default::default() }
         }
     };
-    let told = cluster
+    let reply = cluster
         .ask("compute the forecast", &Subject::Cluster, async |mut client| {
             client.what_if(request.clone()).await
         })
         .await?;
-    session.output.result(&told.to_json(), || forecast(&told))
+    session.output.result(&reply.to_json(), || forecast(&reply))
 }
 
 async fn new_vm(
@@ -57,20 +57,20 @@ pub async fn explain(session: &Session<'_>, command: ExplainCommand) -> Result<(
         ExplainCommand::Vm { vm } => {
             let request = v1::VmRequest { vm: vm.clone() };
             let what = format!("explain VM {vm}");
-            let told = cluster
+            let reply = cluster
                 .ask(&what, &Subject::Vm(vm), async |mut client| {
                     client.explain_vm(request.clone()).await
                 })
                 .await?;
-            session.output.result(&told.to_json(), || vm_explanation(&told))
+            session.output.result(&reply.to_json(), || vm_explanation(&reply))
         }
         ExplainCommand::Task { id } => {
-            let told = cluster
+            let reply = cluster
                 .ask(&format!("explain task {id}"), &Subject::Task(id), async |mut client| {
                     client.explain_task(v1::TaskRequest { id }).await
                 })
                 .await?;
-            session.output.result(&told.to_json(), || task_explanation(&told))
+            session.output.result(&reply.to_json(), || task_explanation(&reply))
         }
     }
 }

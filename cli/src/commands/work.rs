@@ -27,7 +27,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CHECK_RECOVERY: &str = "check with `bell replication status`, `bell site list`, `bell dr tests` or \
                                   `bell dr plan reports` before you retry";
 
-/// A step with the number that `bell task cancel` takes, unless `task` is 0.
+/// Prefixes a step with its task's number, which `bell task cancel` takes. A `task` of 0 adds no prefix.
 fn of_task(task: u64, step: &str) -> String {
     if task == 0 || step.is_empty() { step.to_owned() } else { format!("task {task} {step}") }
 }
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_gets_few_lines_and_a_terminal_gets_details() {
+    fn progress_is_coarse_in_a_log_and_detailed_at_a_terminal() {
         assert_eq!(line("copying", 3 << 20, 10 << 20, true), "copying: 30 % of 10 MiB");
         assert_eq!(line("copying", 3 << 20, 10 << 20, false), "copying: 25 %");
         assert_eq!(line("copying", u64::MAX, 1, false), "copying: 100 %");

@@ -9,7 +9,7 @@ use super::escape;
 use super::table::{Sheet, Table, or_dash};
 use super::time::{ago, coarse, duration_us, local, local_exact};
 
-/// Each time is exact enough to select its backup with `--at`.
+/// The table of backups. Each time is precise enough to select its backup with `--at`.
 pub fn backups(backups: &[v1::Backup]) -> Table {
     let mut per_second = BTreeMap::<_, usize>::new();
     for backup in backups {
@@ -85,7 +85,7 @@ pub fn damage(damaged: &[v1::BackupDamage]) -> Table {
     table
 }
 
-/// The VMs that could not be restored come first.
+/// The table of each VM's backup status. VMs without a usable backup come first.
 pub fn status(vms: &[v1::VmBackupStatus], now_ms: u64) -> Table {
     let mut table =
         Table::new(&["VM", "LAST BACKUP", "REPOSITORY", "CONSISTENCY", "POLICIES", "NOTE"]);

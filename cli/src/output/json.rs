@@ -21,7 +21,7 @@ impl<M: Message + Name> ToJson for [M] {
     }
 }
 
-/// The released form of the cluster's status, which differs from the REST API's in two keys.
+/// The cluster's status in the JSON form of earlier releases, which differs from the REST API's in two keys.
 pub fn status_json(status: &v1::ClusterStatus) -> Value {
     let mut json = status.to_json();
     // Release 0.1 sends no version.

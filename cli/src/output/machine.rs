@@ -14,7 +14,8 @@ use super::time::{ago, coarse, local, now_ms};
 /// The most characters shown of one text from a guest. JSON has all of it.
 const GUEST_CHARS_MAX: usize = 200;
 
-/// The columns of the first release keep their positions. POOL and TAGS are left out if no VM has one.
+/// The table of VMs. The columns of the first release keep their positions. POOL and TAGS are left out if no VM has
+/// one.
 pub fn vms(vms: &[v1::Vm]) -> Table {
     let has_tags = vms.iter().any(|vm| !vm.tags.is_empty());
     let mut header = vec!["NAME", "STATE", "DESIRED", "NODE", "MEMORY", "VCPUS", "ADDRESS"];
@@ -74,7 +75,7 @@ fn note(vm: &v1::Vm) -> String {
     }
 }
 
-/// `nodes` supplies the names for node IDs. The long-running work on this VM is taken from `tasks`.
+/// Renders one VM in detail. `nodes` supplies the names for node IDs, and `tasks` the long-running work on the VM.
 pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
     let spec = vm.spec.clone().unwrap_or_default();
     let owners = names(&spec.possible_owners, nodes);
@@ -336,7 +337,7 @@ fn names(numbers: &[u64], nodes: &[v1::Node]) -> String {
     numbers.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// The rule, how it is violated, and what follows.
+/// Describes a violated rule, with its cause and its remedy.
 pub fn violation(v1::RuleViolation { text, cause, remedy, .. }: &v1::RuleViolation) -> String {
     match cause.is_empty() {
         true => format!("{text}; {remedy}"),

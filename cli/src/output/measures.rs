@@ -24,7 +24,7 @@ pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -
     parts.into_iter().map(|(name, value)| format!("{} {value}", label(name))).collect()
 }
 
-/// The keys are released, so some have older terms than the output.
+/// The label for a measure's key. Keys cannot change between releases, so some use older terms than their labels.
 fn label(name: &str) -> String {
     match name {
         "dirty" => "dirty rate".into(),
@@ -48,7 +48,8 @@ pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
     outage.into_iter().chain(parts).collect()
 }
 
-/// Marks the load, so that a reader who adds up the phases does not count it twice.
+/// Like `exact_measure`, but marks the load phase as part of the commit, so that a reader who adds up the phases does
+/// not count it twice.
 fn exact_measure_beside_commit(key: &str, value: u64) -> (&str, String) {
     let (name, shown) = exact_measure(key, value);
     (name, if key == "load_us" { format!("{shown} (within commit)") } else { shown })
@@ -99,8 +100,8 @@ pub fn copied(task: &v1::Task) -> String {
     {
         return format!(", {} of {} of disk data copied", mebibytes(bytes), mebibytes(total));
     }
-    let told = (part("precopy_rounds"), part("precopy_bytes"), part("predicted_outage_us"));
-    let (Some(rounds), Some(bytes), Some(outage)) = told else { return String::new() };
+    let values = (part("precopy_rounds"), part("precopy_bytes"), part("predicted_outage_us"));
+    let (Some(rounds), Some(bytes), Some(outage)) = values else { return String::new() };
     if task.step != "pre-copy" {
         return String::new();
     }
@@ -131,9 +132,9 @@ mod tests {
 
     #[test]
     fn no_downtime_is_predicted_in_the_first_round() {
-        let told =
+        let values =
             [("precopy_rounds", 1), ("precopy_bytes", 300 << 20), ("predicted_outage_us", 0)];
-        let measures = told.map(|(key, value)| (key.to_owned(), value)).into();
+        let measures = values.map(|(key, value)| (key.to_owned(), value)).into();
         let task = v1::Task { step: "pre-copy".into(), measures, ..Default::default() };
         assert_eq!(copied(&task), ", round 1: 300 MiB written");
     }

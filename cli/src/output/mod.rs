@@ -94,7 +94,7 @@ impl Output {
         }
     }
 
-    /// A table; `empty` says on standard error that there is nothing to show.
+    /// Prints a table. If it has no rows, prints the message `empty` on standard error instead.
     pub fn table(&self, json: &Value, table: &Table, empty: &str) -> Result<(), Failure> {
         if !self.is_json() && table.is_empty() {
             self.note(empty);
@@ -116,12 +116,12 @@ impl Output {
         self.line(&format!("{}\n", table.render(None)))
     }
 
-    /// One line of result.
+    /// Prints one line of a result.
     pub fn line(&self, text: &str) -> Result<(), Failure> {
         self.bytes(format!("{}\n", escape_lines(text)).as_bytes())
     }
 
-    /// Bytes of result, as they are.
+    /// Writes bytes to standard output, without escaping them.
     pub fn bytes(&self, bytes: &[u8]) -> Result<(), Failure> {
         if let Some(last) = bytes.last() {
             self.in_line.store(*last != b'\n', Ordering::Relaxed);

@@ -8,7 +8,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use super::{Output, escape};
 
-/// No task has this number.
+/// A number that no task has, for progress that belongs to no task.
 const NO_TASK: u64 = 0;
 
 /// The last displayed state of a task.

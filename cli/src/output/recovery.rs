@@ -42,7 +42,7 @@ pub fn report(report: &v1::RecoveryReport) -> String {
     format!("{}\n{}", sheet.render(), table.render(None))
 }
 
-/// What the failover of a dry run would lose, in whole lines.
+/// Describes the data that a failover would lose, from the report of its dry run.
 pub fn loss(report: &v1::RecoveryReport) -> String {
     let vms = report.vms.iter().map(|vm| match &vm.point {
         Some(point) => format!(

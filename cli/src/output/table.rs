@@ -118,7 +118,7 @@ pub fn nodes(nodes: &[v1::Node]) -> Table {
             format!("{}/{}", memory(node.memory_used_mib), memory(node.memory_mib)),
             format!("{}/{}", node.vcpus_used, node.vcpus),
             node.vms.len().to_string(),
-            heard(node.heard_ms_ago),
+            last_seen(node.heard_ms_ago),
         ];
         table.row(labels.append(cells, &node.site, &node.rack));
     }
@@ -133,8 +133,8 @@ fn phase(node: &v1::Node) -> String {
     }
 }
 
-/// A leader knows only the contacts since its own election.
-fn heard(ms_ago: Option<u64>) -> String {
+/// Formats the time since a member's last contact. A leader knows only the contacts since its own election.
+fn last_seen(ms_ago: Option<u64>) -> String {
     match ms_ago {
         None => "not by this leader".to_owned(),
         Some(passed) => ago(0, passed),
@@ -151,7 +151,7 @@ pub fn node(node: &v1::Node) -> String {
         .add("Address", node.address.clone())
         .add("Site", node.site.clone())
         .add("Rack", node.rack.clone())
-        .add("Last seen", heard(node.heard_ms_ago))
+        .add("Last seen", last_seen(node.heard_ms_ago))
         .add(
             "Memory",
             format!("{} of {} used", memory(node.memory_used_mib), memory(node.memory_mib)),
@@ -286,10 +286,10 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
 
 /// The outcome of a checkpoint, and its cost to the guest.
 pub fn checkpoint_summary(task: &v1::Task) -> String {
-    let said = task.log.last().map(|line| escape(&line.text)).unwrap_or_default();
+    let outcome = task.log.last().map(|line| escape(&line.text)).unwrap_or_default();
     match task.measures.get("outage_us") {
-        Some(us) => format!("{said}; the guest was paused for {}", duration_us(*us)),
-        None => said,
+        Some(us) => format!("{outcome}; the guest was paused for {}", duration_us(*us)),
+        None => outcome,
     }
 }
 
@@ -302,7 +302,7 @@ pub fn migration(task: &v1::Task) -> String {
     };
     let parts = measures(task, measure);
     let detail = if parts.is_empty() { String::new() } else { format!("\n  {}", parts.join(", ")) };
-    // An older leader does not report it.
+    // An older leader does not report the migration's path.
     let via =
         if task.via.is_empty() { String::new() } else { format!(", via {}", escape(&task.via)) };
     format!("VM {} migrated {path}: {downtime}{via}{detail}", task.vm_name)
@@ -338,7 +338,7 @@ pub fn cluster_status(status: &v1::ClusterStatus) -> String {
             member.id.to_string(),
             member.address,
             raft_role(controller).to_owned(),
-            heard(controller.heard_ms_ago),
+            last_seen(controller.heard_ms_ago),
             log_position(controller, status.last_applied),
         ];
         table.row(labels.append(cells, &controller.site, &controller.rack));

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_short() {
+    fn times_are_formatted_compactly() {
         assert_eq!(ago(5_000, 5_400), "now");
         assert_eq!(ago(9_000, 5_000), "now");
         assert_eq!(ago(0, 12_345), "12 s ago");

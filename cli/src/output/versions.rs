@@ -44,7 +44,7 @@ fn cluster_version(status: &v1::ClusterStatus) -> String {
     }
 }
 
-/// Names the members only if they differ.
+/// Lists the releases in use, and names the members only if their releases differ.
 fn by_release(members: BTreeMap<&str, Vec<String>>) -> String {
     let is_uniform = members.len() == 1;
     let each = members.into_iter().map(|(release, names)| match is_uniform {

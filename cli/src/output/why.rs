@@ -11,19 +11,19 @@ use super::time::{coarse, duration_us, local};
 /// The maximum number of VMs listed under one heading in text output.
 const LISTED_VMS_MAX: usize = 50;
 
-pub fn forecast(told: &v1::Forecast) -> String {
-    if !told.refused.is_empty() {
-        return format!("The request would be refused: {}", escape(&told.refused));
+pub fn forecast(reply: &v1::Forecast) -> String {
+    if !reply.refused.is_empty() {
+        return format!("The request would be refused: {}", escape(&reply.refused));
     }
-    let (staying, down): (Vec<_>, Vec<_>) = told
+    let (staying, down): (Vec<_>, Vec<_>) = reply
         .stuck
         .iter()
         .filter(|one| !one.before)
         .partition(|one| crate::legacy::keeps_running(one));
-    let mut parts = vec![summary(told, down.len(), staying.len())];
-    parts.extend(told.quorum.as_ref().map(quorum));
-    if !told.moves.is_empty() {
-        parts.push(moves(&told.moves));
+    let mut parts = vec![summary(reply, down.len(), staying.len())];
+    parts.extend(reply.quorum.as_ref().map(quorum));
+    if !reply.moves.is_empty() {
+        parts.push(moves(&reply.moves));
     }
     if !staying.is_empty() {
         parts.push(with_reasons("Cannot be migrated:", &staying));
@@ -31,17 +31,17 @@ pub fn forecast(told: &v1::Forecast) -> String {
     if !down.is_empty() {
         parts.push(with_reasons("Would not run:", &down));
     }
-    parts.push(capacity(&told.nodes));
+    parts.push(capacity(&reply.nodes));
     parts.join("\n\n")
 }
 
-fn summary(told: &v1::Forecast, down: usize, staying: usize) -> String {
-    let before = told.stuck.len() - down - staying;
+fn summary(reply: &v1::Forecast, down: usize, staying: usize) -> String {
+    let before = reply.stuck.len() - down - staying;
     let mut text = format!(
         "Would start or migrate: {}. Would not run: {}. Estimated time: {}.",
-        vms(told.moves.len()),
+        vms(reply.moves.len()),
         vms(down),
-        seconds(told.ends_ms)
+        seconds(reply.ends_ms)
     );
     if staying > 0 {
         text.push_str(&format!(
@@ -52,7 +52,7 @@ fn summary(told: &v1::Forecast, down: usize, staying: usize) -> String {
     if before > 0 {
         text.push_str(&format!(" Already not running: {}.", vms(before)));
     }
-    if !told.finished {
+    if !reply.finished {
         text.push_str(" The forecast is incomplete: it covers only the first hour.");
     }
     text
@@ -130,25 +130,25 @@ fn capacity(nodes: &[v1::ForecastNode]) -> String {
     table.render(None)
 }
 
-pub fn vm_explanation(told: &v1::VmExplanation) -> String {
+pub fn vm_explanation(reply: &v1::VmExplanation) -> String {
     let mut sheet = Sheet::new();
-    sheet.add("VM", told.vm.clone()).add("Node", or_dash(&told.node));
-    if let Some(placed) = &told.placed {
+    sheet.add("VM", reply.vm.clone()).add("Node", or_dash(&reply.node));
+    if let Some(placed) = &reply.placed {
         let by =
             format!("{} (task {}), requested by {}", placed.kind, placed.task, placed.requested_by);
         sheet
             .add("Placed", format!("{}: {by}", local(placed.at_ms)))
             .add("Reason", placed.why.clone());
     }
-    sheet.add("Pending", told.pending.clone()).add("Next placement", told.next.clone());
-    if let Some(known) = &told.dirtying {
+    sheet.add("Pending", reply.pending.clone()).add("Next placement", reply.next.clone());
+    if let Some(known) = &reply.dirtying {
         let (changed, taken) = (known.bytes_per_s >> 20, known.bandwidth_bytes_per_s >> 20);
         let when = local(known.at_ms);
         let text = format!("{changed} MiB/s; storage bandwidth {taken} MiB/s ({when})");
         sheet.add("Dirty rate", text);
     }
     let mut table = Table::new(&["NODE", "ELIGIBLE", "DETAILS"]);
-    for node in &told.nodes {
+    for node in &reply.nodes {
         let free = || {
             let room =
                 format!("{} and {} vCPUs free", memory(node.memory_free_mib), node.vcpus_free);
@@ -166,17 +166,17 @@ pub fn vm_explanation(told: &v1::VmExplanation) -> String {
     format!("{}\n{}", sheet.render(), table.render(None))
 }
 
-pub fn task_explanation(told: &v1::TaskExplanation) -> String {
-    let task = told.task.clone().unwrap_or_default();
+pub fn task_explanation(reply: &v1::TaskExplanation) -> String {
+    let task = reply.task.clone().unwrap_or_default();
     let mut lines: BTreeMap<(u64, u64), String> = BTreeMap::new();
-    for (number, event) in told.events.iter().enumerate() {
+    for (number, event) in reply.events.iter().enumerate() {
         lines.insert(
             (event.at_ms, number as u64),
             format!("event {}", event_line(event).trim_start()),
         );
     }
     for (number, line) in task.log.iter().enumerate() {
-        let order = (line.at_ms, (told.events.len() + number) as u64);
+        let order = (line.at_ms, (reply.events.len() + number) as u64);
         lines.insert(order, format!("step  {}  {}", local(line.at_ms), escape(&line.text)));
     }
     let lines: String = lines.into_values().map(|line| format!("  {line}\n")).collect();
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn forecast_shows_restarted_vms_stuck_vms_and_remaining_capacity() {
-        let told = v1::Forecast {
+        let reply = v1::Forecast {
             moves: vec![v1::ForecastMove {
                 vm: "web-1".into(),
                 kind: "failover".into(),
@@ -230,15 +230,15 @@ mod tests {
             finished: true,
             ..Default::default()
         };
-        let text = forecast(&told);
-        for said in [
+        let text = forecast(&reply);
+        for expected in [
             "Would start or migrate: 1 VM. Would not run: 1 VM. Estimated time: 1.7 s.",
             "Already not running: 1 VM.",
             "web-1  failover  n3    n1  1.7 s",
             "Would not run:\n  db: no room",
             "4G -> 3840M",
         ] {
-            assert!(text.contains(said), "{said}\n{text}");
+            assert!(text.contains(expected), "{expected}\n{text}");
         }
         let refused = v1::Forecast { refused: "no".into(), ..Default::default() };
         assert_eq!(forecast(&refused), "The request would be refused: no");
@@ -254,8 +254,8 @@ mod tests {
         }];
         let text = forecast(&v1::Forecast { stuck, finished: true, ..Default::default() });
         let listed = format!("Cannot be migrated:\n  db: {reason}");
-        for said in ["Would not run: 0 VMs", "would not finish: 1 VM cannot", listed.as_str()] {
-            assert!(text.contains(said), "{said}\n{text}");
+        for expected in ["Would not run: 0 VMs", "would not finish: 1 VM cannot", listed.as_str()] {
+            assert!(text.contains(expected), "{expected}\n{text}");
         }
     }
 

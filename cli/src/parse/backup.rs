@@ -188,7 +188,7 @@ mod tests {
             assert!(bytes_per_s(bad).is_err(), "{bad}");
         }
         assert_eq!((mib_per_s("1G"), mib_per_s("0")), (Ok(1024), Ok(0)));
-        // Rounded down, it would mean no limit.
+        // Rounding this rate down would give 0, which means no limit.
         assert!(mib_per_s("512K").unwrap_err().contains("whole number"));
     }
 }

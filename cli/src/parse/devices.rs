@@ -25,7 +25,7 @@ pub enum DiskSource {
 #[derive(Clone, PartialEq, Debug)]
 pub struct DiskArg {
     pub source: DiskSource,
-    /// Its path is empty for a managed disk.
+    /// The disk's specification. Its path is empty for a managed disk.
     pub spec: DiskSpec,
 }
 
@@ -145,7 +145,7 @@ pub struct NicArg {
 }
 
 impl NicArg {
-    /// The bridge in `spec` until the network has been looked up.
+    /// The placeholder for a NIC's bridge until its network has been looked up.
     pub const UNRESOLVED_BRIDGE: &str = "unresolved";
     pub const NETWORK_ALONE: &str =
         "a NIC has one network, which decides its bridge and VLAN; leave out bridge, tap and vlan";

@@ -24,7 +24,7 @@ pub fn bytes_or_none(text: &str) -> Result<u64, String> {
     if matches!(text, "0" | "none") { Ok(0) } else { super::disk_bytes(text) }
 }
 
-/// The other site's name for something, and this site's. The latter is empty to remove a mapping.
+/// Parses a mapping from a name at the other site to a name at this site. An empty second name removes the mapping.
 pub fn mapping(text: &str) -> Result<(String, String), String> {
     super::key_value(text).map_err(|_| {
         format!("`{}` is not a mapping; write THEIRS=OURS, or THEIRS= to remove one", excerpt(text))

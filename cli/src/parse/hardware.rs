@@ -30,7 +30,7 @@ pub fn disk_bus(word: &str) -> Result<DiskBus, String> {
     one_of(bus, word, "virtio or sata")
 }
 
-/// Empty for the default order.
+/// The boot devices in order. An empty list means the default order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BootOrder(pub Vec<BootDevice>);
 

@@ -168,7 +168,7 @@ pub fn interface_address(text: &str) -> Result<Cidr, String> {
     })
 }
 
-/// What happens to a VM whose node fails.
+/// Parses the restart policy, which applies when a VM's node fails.
 pub fn restart_policy(word: &str) -> Result<RestartPolicy, String> {
     match word {
         "restart" => Ok(RestartPolicy::Restart),

@@ -14,7 +14,8 @@ use crate::exit::Failure;
 
 const USER_DATA_BYTES_MAX: usize = 256 << 10;
 
-/// None if the VM gets no seed. It gets one with an image, or with any setting for it.
+/// The cloud-init settings, or `None` if the VM gets no seed. A VM gets a seed if it is created from an image, or if
+/// any cloud-init option is given.
 pub fn settings(args: &CloudInitArgs, has_image: bool) -> Result<Option<v1::CloudInit>, Failure> {
     if args.no_cloud_init || (!has_image && *args == CloudInitArgs::default()) {
         return Ok(None);

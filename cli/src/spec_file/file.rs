@@ -22,11 +22,11 @@ use crate::parse::{self, DiskArg, ManagedDisk, NicArg};
 #[serde(deny_unknown_fields, default)]
 pub struct SpecFile {
     pub name: Option<String>,
-    /// Like on the command line.
+    /// The memory size, written as on the command line.
     pub memory: Option<NumberOrText>,
-    /// Or as `bell vm show -o json` prints it.
+    /// The memory size in MiB, as `bell vm show -o json` prints it. An alternative to `memory`.
     pub memory_mib: Option<u64>,
-    /// 0 for all.
+    /// The balloon target; 0 means all memory.
     pub memory_target_mib: Option<u64>,
     pub vcpus: Option<u32>,
     pub kernel: Option<PathBuf>,
@@ -77,7 +77,7 @@ pub enum VmState {
     Absent,
 }
 
-/// The fields and words of the message `Disk`, and those of a managed disk.
+/// A disk in a file: the fields and values of the API message `Disk`, and the options of a managed disk.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct DiskEntry {
@@ -132,7 +132,7 @@ impl DiskEntry {
     }
 }
 
-/// The fields and words of the message `Nic`, and the name of a network.
+/// A NIC in a file: the fields and values of the API message `Nic`, and the name of a network.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct NicEntry {

@@ -10,7 +10,7 @@ use crate::args::PcArgs;
 use crate::exit::Failure;
 use crate::parse;
 
-/// The table `hardware`, with the fields and words of the message `Hardware`.
+/// The table `hardware`, with the fields and values of the API message `Hardware`.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct HardwareEntry {
@@ -42,7 +42,7 @@ impl HardwareEntry {
 }
 
 impl Draft {
-    /// The CD as the disk that follows the others.
+    /// The CD drive as a disk specification, placed after the VM's other disks.
     pub fn cd_at(&self, path: String) -> DiskSpec {
         let disks = self.disks.iter().enumerate();
         let taken = Vec::from_iter(disks.map(|(index, disk)| disk.spec.slot_at(index)));

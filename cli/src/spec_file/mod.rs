@@ -34,7 +34,7 @@ const IMAGE_MEMORY_MIB: u64 = 1024;
 /// A specification in which nodes, managed disks and networks are still names.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Draft {
-    /// Complete but for `possible_owners`, `disks` and `nics`.
+    /// The specification, without `possible_owners`, `disks` and `nics`.
     pub spec: VmSpec,
     pub disks: Vec<DiskArg>,
     pub cdrom: Option<v1::Cdrom>,
@@ -43,13 +43,13 @@ pub struct Draft {
     pub nics: Vec<NicArg>,
     /// Whether the VM gets a NIC on the network `default`, if there is one.
     pub wants_default_nic: bool,
-    /// Names or numbers.
+    /// The possible owners, as node names or numbers.
     pub owners: Vec<String>,
     pub rules: v1::VmChanges,
     pub arbiter: Option<Arbiter>,
     pub pool: Option<String>,
     pub cloud_init: Option<v1::CloudInit>,
-    /// Its tags, description and heartbeat policy; none if it has none of them.
+    /// The VM's tags, description and heartbeat policy, or `None` if none of them is set.
     pub edit: Option<v1::EditVmRequest>,
 }
 
@@ -294,7 +294,7 @@ fn word<T>(
     word.filter(|word| !word.is_empty()).map(read).transpose().map_err(Failure::usage)
 }
 
-/// `bell vm show -o json` prints an absent path as an empty one.
+/// Treats an empty path as absent, because `bell vm show -o json` prints an absent path that way.
 fn given(path: Option<PathBuf>) -> Option<PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }

@@ -19,7 +19,7 @@ const ID: &str = "5f1c9a0e7b3d2c48";
 const AT_MS: u64 = 1_772_372_000_123;
 const DISK_BYTES: usize = 6 << 20;
 
-/// Data at both ends, and zeros between them.
+/// The test disk's contents: data at both ends, and zeros between them.
 fn disk() -> Vec<u8> {
     let mut disk = vec![0; DISK_BYTES];
     for start in [0, (2 << 20) - 100, DISK_BYTES - 5000] {
@@ -62,7 +62,7 @@ fn backup(repository: &str, at_ms: u64) -> Backup {
     }
 }
 
-/// Its ID is its name.
+/// A VM whose ID equals its name.
 fn vm(name: &str, tags: &[&str]) -> Vm {
     let spec = Some(VmSpec { name: name.into(), ..Default::default() });
     let tags = tags.iter().map(|tag| ((*tag).to_owned(), String::new())).collect();
@@ -139,7 +139,7 @@ fn a_backup_can_be_cancelled_detached_or_lost() {
 #[test]
 fn every_listed_time_selects_its_backup() {
     const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
-    // Two in one second, and both occurrences of 02:30 on the day on which the clocks go back.
+    // Two backups in one second, and one at each occurrence of 02:30 on the day on which the clocks go back.
     let times = [AT_MS - 5000, AT_MS, AT_MS + 400, 1_792_888_200_500, 1_792_891_800_500];
     let (lab, state) = mock::serve();
     state.lock().unwrap().backups = times.map(|at_ms| backup("nas", at_ms)).into();

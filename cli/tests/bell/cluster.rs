@@ -31,9 +31,9 @@ fn tables_and_json_go_to_standard_output_alone() {
 #[test]
 fn a_validation_shows_each_check_and_fails_with_one_of_them() {
     let (lab, _) = Lab::with(Behaviour::Serve);
-    let told = lab.bell("cluster validate");
-    assert_eq!(told.code, 1, "{told:?}");
-    let lines: Vec<_> = told.stdout.lines().collect();
+    let ran = lab.bell("cluster validate");
+    assert_eq!(ran.code, 1, "{ran:?}");
+    let lines: Vec<_> = ran.stdout.lines().collect();
     assert_eq!(
         lines,
         [
@@ -42,7 +42,7 @@ fn a_validation_shows_each_check_and_fails_with_one_of_them() {
             "FAILED   n1          power        power was tried",
         ]
     );
-    assert!(told.stderr.contains("1 of 3 checks failed"), "{}", told.stderr);
+    assert!(ran.stderr.contains("1 of 3 checks failed"), "{}", ran.stderr);
     let json = lab.bell("cluster validate -o json");
     assert_eq!(json.code, 1);
     assert_eq!(
@@ -54,9 +54,9 @@ fn a_validation_shows_each_check_and_fails_with_one_of_them() {
 #[test]
 fn validation_times_out_when_a_host_stalls() {
     let (lab, _) = Lab::with(Behaviour::Stall);
-    let told = lab.bell("cluster validate --timeout 1s");
-    assert_eq!((told.code, told.stdout.lines().count()), (6, 3), "{told:?}");
-    assert!(told.stderr.contains("timed out after 3 checks"), "{told:?}");
+    let ran = lab.bell("cluster validate --timeout 1s");
+    assert_eq!((ran.code, ran.stdout.lines().count()), (6, 3), "{ran:?}");
+    assert!(ran.stderr.contains("timed out after 3 checks"), "{ran:?}");
 }
 
 #[test]
@@ -114,13 +114,13 @@ fn members_are_removed_each_in_its_role() {
 #[test]
 fn what_if_and_explain_answer_queries() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
-    let told = lab.bell("what-if node-down n1 --and n2");
-    assert!(told.stdout.contains("Would start or migrate: 1 VM."), "{told:?}");
+    let ran = lab.bell("what-if node-down n1 --and n2");
+    assert!(ran.stdout.contains("Would start or migrate: 1 VM."), "{ran:?}");
     assert_eq!(lab.bell("what-if drain n1 -o json").json()["moves"][0]["to"], "n2");
     assert_eq!(lab.bell("what-if add-vm big --memory 1G --kernel /k").code, 0);
     let vm = lab.bell("explain vm web-1");
-    for said in ["n1 had room", "n1    no        runs the VM now", "n2    yes"] {
-        assert!(vm.stdout.contains(said), "{said}: {vm:?}");
+    for expected in ["n1 had room", "n1    no        runs the VM now", "n2    yes"] {
+        assert!(vm.stdout.contains(expected), "{expected}: {vm:?}");
     }
     let task = lab.bell("explain task 12");
     assert!(task.stdout.contains("n1 is unreachable"), "{task:?}");
@@ -321,7 +321,7 @@ fn irreversible_commands_need_confirmation() {
     }
     let looks = |call: &String| call.starts_with("get ") || call.starts_with("node ");
     assert!(calls.lock().unwrap().iter().all(looks), "{calls:?}");
-    // Nothing is lost with a VM that has no memory.
+    // Deleting a VM without saved memory loses nothing, so it needs no `--yes`.
     for line in ["vm delete web-1", "vm delete saved --yes"] {
         assert_eq!(lab.bell(line).code, 0, "{line}");
     }
@@ -352,12 +352,12 @@ fn stuck_drain_gives_its_reason_and_continues_without_the_client() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let late = lab.bell("node drain n2 --timeout 2s");
     assert_eq!((late.code, late.stdout.as_str()), (6, ""), "{late:?}");
-    for said in [
+    for expected in [
         "node n2 is draining, remaining VMs: web-1; web-1: n1 has 128 MiB left, 256 wanted\n",
         "error: timed out; the drain of node n2 continues in the background",
         "remedy: check its progress with `bell node show n2`, or cancel it with `bell node resume n2`",
     ] {
-        assert!(late.stderr.contains(said), "{said}\n{late:?}");
+        assert!(late.stderr.contains(expected), "{expected}\n{late:?}");
     }
     let resumed = lab.bell("node drain resumed");
     assert_eq!(resumed.code, 4, "{resumed:?}");
@@ -370,14 +370,14 @@ fn task_continues_when_the_client_stops_waiting() {
     let (lab, _) = Lab::with(Behaviour::BreakWatching);
     let mut child = lab.command("vm migrate web-1").stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr = BufReader::new(child.stderr.take().unwrap());
-    let mut said = String::new();
-    stderr.read_line(&mut said).unwrap();
-    assert_eq!(said, "task 12 migrate web-1: prepare\n");
+    let mut output = String::new();
+    stderr.read_line(&mut output).unwrap();
+    assert_eq!(output, "task 12 migrate web-1: prepare\n");
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    stderr.read_to_string(&mut said).unwrap();
+    stderr.read_to_string(&mut output).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(6));
-    assert!(said.contains("task 12 will continue in the background"), "{said}");
+    assert!(output.contains("task 12 will continue in the background"), "{output}");
 
     let (lab, _) = Lab::with(Behaviour::BreakWatching);
     let late = lab.bell("vm migrate web-1 --timeout 2s");
@@ -490,12 +490,12 @@ fn leaderless_error_lists_responding_controllers_and_a_remedy() {
     for line in ["cluster status --timeout 4s", "vm start web-1 --timeout 4s"] {
         let ran = lab.bell(line);
         assert_eq!(ran.code, 5, "{line}: {ran:?}");
-        for said in [
+        for expected in [
             "the cluster has no leader; 1 of 3 controllers responded:\n  127.0.0.1:1: ",
             ": responded: no leader is known\n",
             "remedy: start controllers",
         ] {
-            assert!(ran.stderr.contains(said), "{said}\n{ran:?}");
+            assert!(ran.stderr.contains(expected), "{expected}\n{ran:?}");
         }
     }
 }
@@ -633,7 +633,7 @@ fn console_ends_on_matching_text_or_timeout() {
 }
 
 #[test]
-fn a_closed_pipe_is_no_error_and_hides_none() {
+fn a_closed_pipe_is_not_an_error_and_hides_no_failure() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let unread = |line: &str| Ran::from(lab.command(line).stdout(closed_pipe()).output().unwrap());
     let listed = unread("event list");

@@ -153,7 +153,8 @@ impl Agent {
         Ok(())
     }
 
-    /// A handover requires evidence of a quorum that is newer than the node's last contact with the controllers.
+    /// Has the oracle check a decision to hand over. It requires evidence of a quorum that is newer than the node's
+    /// last contact with the controllers.
     fn check_verdict(&self) {
         let contact = self.session.borrow().heard_at;
         let rose = self.world.storage.server(|server| server.pulse_rose.get(&self.node).copied());

@@ -39,7 +39,7 @@ pub struct Body {
     pub loaded_file: Option<PathBuf>,
 }
 
-/// One VM's part of a node.
+/// The agent's I/O for one VM.
 pub struct VmHost {
     pub agent: This,
     pub vm: VmId,
@@ -65,7 +65,7 @@ impl VmHost {
         known.unwrap_or_else(|| "killed".to_owned())
     }
 
-    /// The socket exists for as long as the process does.
+    /// The connection to the VMM, whose socket exists for as long as its process does.
     fn connection(&self) -> Result<ProcId, VmmError> {
         self.process()
             .ok_or_else(|| VmmError::Unreachable("cannot reach the VMM; try again".into()))
@@ -428,7 +428,7 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let call = match verb {
-            // A modelled pre-copy has ended before the next order is admitted.
+            // A simulated pre-copy always ends before the next command is admitted.
             Verb::EndPreCopy => return Ok(()),
             Verb::HandOver => VmmCall::HandOver,
             Verb::Pause => VmmCall::Pause,
@@ -438,8 +438,9 @@ impl Host for VmHost {
         self.call(call, nanos(at_most), Some(order)).await.map(drop)
     }
 
-    /// In the product, the owner hands out the connection for a pre-copy and continues; this one waits for the
-    /// pre-copy. Nothing depends on a prefetch, so that command is only admitted.
+    /// Forwards a disk move or a pre-copy to the VMM. In the product, the VM's owner task hands out the connection for
+    /// a pre-copy and continues; here it waits for the pre-copy. Nothing depends on a prefetch, so that command is only
+    /// admitted.
     async fn pass_on(&self, order: &AgentCommand) -> Result<Done<CommandReply>, Failure> {
         if let Details::MoveDisk { to, verb } = order.details.clone() {
             let call = self.call(VmmCall::MoveDisk { to, verb }, CHANGE_MAX, Some(&order.stamped));

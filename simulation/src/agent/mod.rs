@@ -66,7 +66,7 @@ struct NodeSession {
     /// The newest request sent, and the newest one answered.
     asked: u64,
     answered: u64,
-    /// The page of each VM: the epoch that names its incarnation's directory.
+    /// The VMs that have a lease page, each with the epoch that names its incarnation's directory.
     pages: BTreeMap<VmId, Epoch>,
 }
 
@@ -439,9 +439,9 @@ impl Agent {
     }
 }
 
-/// The fencer of this node.
+/// The agent's side of the protocol with this node's fencer.
 impl Agent {
-    /// The promise to the controllers, derived from the facts that the fencer has recorded.
+    /// The agent's promise to the controllers about its watchdog, derived from the facts that the fencer has recorded.
     pub fn promise(&self) -> Promise {
         match self.world.runtime(self.node, |runtime| runtime.facts) {
             None => Err("the fencer is not running".to_owned()),

@@ -19,7 +19,7 @@ const ANSWER_MAX: Nanos = 2 * SECOND;
 /// The delay before registering again at a controller's request.
 const REGISTER_PAUSE: Nanos = 50 * MS;
 
-/// Runs for as long as the agent.
+/// Registers the node and renews its lease, for as long as the agent runs.
 pub async fn run(agent: This) {
     let controllers = (1..=agent.world.cluster.controllers).collect();
     let rotation = Rotation::new(controllers, agent.node);
@@ -159,7 +159,7 @@ impl Renewal {
         self.agent.world.leases_sent.borrow_mut().insert((self.agent.boot, stamped.nonce), sent_at);
         let (node, boot_id) = (self.agent.node, stamped.boot_id);
         let watchdog = self.agent.promise();
-        let told = watchdog.clone();
+        let promised = watchdog.clone();
         let call = ApiCall::Renew { node, boot_id, nonce: stamped.nonce, vms, watchdog };
         let ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, hold, grants, register } =
             self.ask(controller, at_most, call).await?
@@ -180,7 +180,7 @@ impl Renewal {
         let answer = self.agent.answered(nonce, lease_ms, grants);
         if let LeaseAnswer::Granted { deadline_ns } = answer {
             self.check_deadline(nonce, lease_ms, deadline_ns);
-            self.agent.world.oracle.borrow_mut().granted(node, boot_id, &told);
+            self.agent.world.oracle.borrow_mut().granted(node, boot_id, &promised);
             self.agent.world.granted.borrow_mut().insert(boot_id, sent_at);
             self.agent.grant_fencer(term, stamped.stamp);
         }

@@ -47,14 +47,14 @@ impl Agents for Commands {
         let vm = self.vm()?;
         let details = Details::Prepare { memory_mib: vm.spec.memory_mib, disk: disk_of(vm), terms };
         self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await?;
-        // The reply only adds a line to the task's log.
+        // Return a constant, because the result only adds a line to the task's log.
         Ok(false)
     }
 
     async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
         let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
         Ok(match self.ask(attempt, What::TakeOver, details).await? {
-            // The modelled takeover does not watch the claim, so no holder is taken for dead.
+            // The simulated takeover does not watch the claim, so it always reports the holder as alive.
             CommandReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
             CommandReply::Answer(Answer::TakenOver { handover, predecessor }) => {
                 let file = |it| state_file::handed_over(Path::new(""), self.vm_id, &it);
@@ -64,7 +64,7 @@ impl Agents for Commands {
         })
     }
 
-    /// All rounds in one call. The destination is asked once.
+    /// Runs all pre-copy rounds in one call. The destination gets at most one prefetch command.
     async fn pre_copy(
         &self,
         source: &Runner,
@@ -173,13 +173,13 @@ impl Agents for Commands {
         }
     }
 
-    /// The agent admits the command, and the modelled VMM has no devices.
+    /// Simulates a hotplug: the agent only admits the command, because the simulated VMM has no devices.
     async fn plug(&self, runner: &Runner, _: bool) -> Result<StepEvent> {
         self.ask(of(runner), What::Adjust, Details::Plain).await?;
         Ok(StepEvent::Plugged { has: Plugged::of(&self.vm()?.to_plug()), problems: Vec::new() })
     }
 
-    /// The agent admits the command, and no file is written.
+    /// Simulates a checkpoint: the agent only admits the command, and no file is written.
     async fn checkpoint(&self, runner: &Runner, _: &Progress) -> Result<StepEvent> {
         self.ask(of(runner), What::Adjust, Details::Plain).await?;
         let kept =

@@ -1,5 +1,5 @@
-//! Evicts Ceph clients as `controller/src/fencing/evictions.rs` and `node-agent/src/ceph/evict.rs` do, with their rules.
-//! The watch uses the evicting node's way to the storage, but runs in the leader's process.
+//! Evicts Ceph clients by the same rules as `controller/src/fencing/evictions.rs` and `node-agent/src/ceph/evict.rs`.
+//! The watch for writes runs in the leader's process, but uses the evicting node's connection to the storage.
 
 use std::rc::Rc;
 
@@ -13,12 +13,12 @@ use crate::sync::within;
 use crate::wire::claim_path;
 
 const ROUND: Nanos = 100 * MS;
-/// The monitors' commit of a blocklist entry.
+/// How long the Ceph monitors take to commit a blocklist entry.
 const COMMIT: Nanos = 150 * MS;
 const COMMAND_MAX: Nanos = 10 * SECOND;
 
 impl super::Controller {
-    /// A renewal names the client of its boot.
+    /// Records the Ceph client of a node's boot, as a lease renewal reports it.
     pub(super) async fn record_ceph_client(&self, node: NodeId, boot_id: BootId) {
         if !self.world.cluster.is_ceph {
             return;
@@ -27,8 +27,8 @@ impl super::Controller {
         let (fsid, clients) = (String::new(), vec![high.rotate_left(32) ^ low]);
         let report = CephReport { boot_id, fsid, clients, can_evict: true };
         self.observed.borrow_mut().evictions.record_report(node, Some(report));
-        let news = self.observed.borrow().evictions.client_updates(&self.state());
-        for change in news {
+        let updates = self.observed.borrow().evictions.client_updates(&self.state());
+        for change in updates {
             let _found_again = self.propose(change).await;
         }
     }
@@ -64,7 +64,7 @@ async fn attempt(this: &This, eviction: &Eviction) -> Option<&'static str> {
     Some(if eviction.watch.is_some() { "evicted" } else { "earlier boot" })
 }
 
-/// None if the storage stalls.
+/// Watches whether the node has stopped writing its heartbeat and claims. Returns `None` if the storage stalls.
 async fn is_silent(this: &This, eviction: &Eviction, watch: &Watch) -> Option<bool> {
     let (mut quiet, begun) = (EvictionWatch::new(watch.quiet_ms), this.now_ms());
     loop {

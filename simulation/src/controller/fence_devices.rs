@@ -1,5 +1,5 @@
-//! The hosts' fence devices, used as `controller/src/fencing/power/mod.rs` uses them. The core decides which host to power
-//! off and what counts as proof that it is off.
+//! The hosts' fence devices, used as `controller/src/fencing/power/mod.rs` uses them. The core decides which
+//! host to power off and what counts as proof that it is off.
 
 use std::rc::Rc;
 

@@ -85,7 +85,7 @@ struct Leader {
     rounds: Rounds<Leadership>,
     carried: BTreeMap<TaskId, TaskNo>,
     ended: Queue<TaskId>,
-    /// Releases that are under way.
+    /// The releases of stray VMMs that are in progress.
     strays: Rc<RefCell<BTreeSet<Stray>>>,
     is_maintaining: Rc<std::cell::Cell<bool>>,
 }
@@ -106,19 +106,20 @@ impl Leader {
 
     async fn lead(&mut self) {
         while self.leadership.still_leads() {
-            let news = self.leadership.next_change();
+            let changed = self.leadership.next_change();
             if self.rounds.run().await {
                 self.carry_on();
                 self.clear_strays();
                 self.maintain();
-                // In the product a lost controller is told to exit, and agents refuse its evictions.
+                // In the product, a controller that a recovery has replaced is told to exit, and agents refuse its
+                // evictions.
                 if !self.this.world.recovery.borrow().is_lost(self.this.id) {
                     fence_devices::look(&self.this);
                     evictions::look(&self.this);
                 }
             }
             let ended = self.ended.clone();
-            let tick = first(news, self.leadership.sleep(TICK));
+            let tick = first(changed, self.leadership.sleep(TICK));
             if let futures::future::Either::Right(id) = first(tick, ended.pop()).await {
                 self.carried.remove(&id);
             }
@@ -219,10 +220,10 @@ impl steps::Leader for Leadership {
 
     fn next_change(&self) -> impl Future<Output = ()> + use<> {
         let (states, reports) = (&self.this.raft.changed, &self.this.reports);
-        let news =
+        let changed =
             first(states.changed_since(states.version()), reports.changed_since(reports.version()));
         async move {
-            news.await;
+            changed.await;
         }
     }
 

@@ -14,7 +14,7 @@ use crate::sync::first;
 use crate::wire::{Code, Status};
 use crate::world::Shared;
 
-/// `part` is the feature's state in the leader's memory.
+/// A leadership together with `part`, the state that one feature keeps in the leader's memory.
 pub struct Leading<T> {
     pub leadership: Leadership,
     pub part: T,

@@ -273,8 +273,8 @@ impl Controller {
                     self.record_ceph_client(node, boot_id).await;
                 }
                 let capabilities = self.world.capabilities_of(node.0);
-                let news = self.state().capability_update(node, boot_id, capabilities);
-                if let Some(change) = news.filter(|_| !register) {
+                let update = self.state().capability_update(node, boot_id, capabilities);
+                if let Some(change) = update.filter(|_| !register) {
                     self.commit(change).await?;
                 }
                 let (pulse_ms, leads_in) = (self.now_ms(), self.raft.term());

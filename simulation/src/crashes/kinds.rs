@@ -1,4 +1,4 @@
-//! The crashes of each kind of task. A new kind does not compile until it has a line here, or in `work/kinds.rs`.
+//! The crash tests of each kind of task. A new kind does not compile until it has a line here, or in `work/kinds.rs`.
 
 use std::rc::Rc;
 
@@ -37,12 +37,12 @@ macro_rules! in_file {
     };
 }
 
-/// The source of the crash runs for a kind of task.
+/// How the crash tests start a task of one kind.
 #[derive(Clone, Copy)]
 enum How {
-    /// The file is swept with the others, so its case only checks that it has a task of the kind.
+    /// By a scenario file. All files are swept anyway, so this case only checks that the file has a task of the kind.
     File(&'static str),
-    /// Scenario files have no such requests. They are for a running VM, and only the last one is crashed.
+    /// By requests that scenario files cannot express. They go to a running VM, and only the last one gets crashes.
     Requests(&'static [fn(VmId) -> Change]),
     Rotation,
     /// Each operation has its own case.
@@ -150,7 +150,7 @@ fn calm(cluster: Cluster) -> Script {
 }
 
 impl How {
-    /// `is_done` has to hold at the end, unless the crash may fail the task.
+    /// Builds the test case. `is_done` must hold at the end, unless the crash is allowed to fail the task.
     fn case(
         self,
         name: String,
@@ -199,7 +199,7 @@ async fn rotate(world: Shared) {
     rotation::rotate_once(&world).await;
 }
 
-/// Work that outlives its leader has to succeed unless it is cancelled.
+/// The case for one operation. Work that survives a change of leader must succeed unless it is cancelled.
 fn work_case(name: String, operation: Operation, version: u32, keeps_running: bool) -> Case {
     Case::new(name, WORK, move |at| {
         let mut script = calm(Cluster::of(3, &[]));

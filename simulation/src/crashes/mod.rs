@@ -26,13 +26,13 @@ use crate::world::{Shared, World};
 
 /// Events before this time only prepare the scenario's operation.
 pub(crate) const PREPARATION_MS: u64 = 5_000;
-/// By then the reply to a request has arrived, and an agent has begun its next order.
+/// A delay after which the reply to a request has arrived, and an agent has begun its next command.
 const SOON: Nanos = 3 * MS;
 const SETTLE_MS_MAX: u64 = 240_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crash {
-    /// The step's work is done, but the next leader does not know that.
+    /// The leader dies when the step's work is done but not committed, so the next leader does not know of it.
     LeaderBeforeCommit,
     LeaderAfterCommit,
     Agents,
@@ -44,7 +44,7 @@ pub enum Crash {
 }
 
 impl Crash {
-    /// Whether the operation may fail. Its expectations must survive a leader's crash.
+    /// Whether this crash is allowed to fail the operation. A leader's crash is not.
     pub(crate) fn may_fail(self) -> bool {
         !matches!(self, Self::LeaderBeforeCommit | Self::LeaderAfterCommit)
     }
@@ -55,14 +55,14 @@ impl Crash {
 }
 
 pub(crate) const LEADER: &[Crash] = &[Crash::LeaderBeforeCommit, Crash::LeaderAfterCommit];
-/// The modelled jobs call no agents.
+/// The crashes for long-running work. They spare the agents, because the simulated jobs call none.
 pub(crate) const WORK: &[Crash] = &[
     Crash::LeaderBeforeCommit,
     Crash::LeaderAfterCommit,
     Crash::Cancel { kills_leader: false },
     Crash::Cancel { kills_leader: true },
 ];
-/// The scenarios move their VMs between n1 and n3.
+/// The crashes for tasks that call agents. The power cuts hit n1 and n3, between which the scenarios migrate their VMs.
 const ALL: &[Crash] = &[
     Crash::LeaderBeforeCommit,
     Crash::LeaderAfterCommit,
@@ -111,7 +111,7 @@ pub struct Failure {
     pub log: Vec<Line>,
 }
 
-/// The number of the step that gets a crash.
+/// The crash to inject, with the number of the step at which it happens.
 pub(crate) type At = Option<(usize, Crash)>;
 /// The steps that a run reached, and its failure if any.
 pub(crate) type Played = (Vec<Step>, Option<Failure>);
@@ -132,8 +132,8 @@ impl Trigger {
     }
 }
 
-/// The script's expectations must survive a leader's crash. Other crashes may fail the operation; then the invariants
-/// must still hold and the cluster must converge.
+/// Runs the script with each crash at each step. Its expectations must survive a leader's crash. Other crashes may fail
+/// the operation; then the invariants must still hold and the cluster must converge.
 pub fn sweep(script: &Script) -> Sweep {
     let world = || World::new(script.scenario.seed, &script.scenario.cluster);
     sweep_with(ALL, &|at| play_in(world(), script, at, |_| (), |_| true))
@@ -147,7 +147,8 @@ fn sweep_with(crashes: &[Crash], play: &dyn Fn(At) -> Played) -> Sweep {
         sweep.failures.push(Failure { what, log: Vec::new() });
     }
     for (number, step) in sweep.steps.iter().enumerate() {
-        // A lost request starts no operation.
+        // Skip crashes before the commit of a client's request: the request would be lost, and no operation would
+        // start.
         let applies = |crash: &Crash| !step.is_request || !crash.is_before_commit();
         for crash in crashes.iter().copied().filter(applies) {
             sweep.runs += 1;
@@ -160,7 +161,7 @@ fn sweep_with(crashes: &[Crash], play: &dyn Fn(At) -> Played) -> Sweep {
     sweep
 }
 
-/// `plan` adds requests to the script's. `is_done` is one more expectation, of the state at the end.
+/// Runs the script once. `plan` adds further requests, and `is_done` is an extra check of the final state.
 fn play_in(
     world: Shared,
     script: &Script,
@@ -238,7 +239,8 @@ fn step_name(state: &State, change: &Change) -> Option<String> {
     })
 }
 
-/// The commits of work that is not recorded step by step. From a client, they only prepare an operation.
+/// The step name for a commit of work that is not recorded step by step. If a client sends the same change, it only
+/// prepares an operation.
 fn own_step_name(change: &Change) -> Option<String> {
     match change {
         Change::Catalog(change) => Some(variant(change)),

@@ -95,7 +95,7 @@ impl Core {
     }
 }
 
-/// The last byte identifies the encoding of the rest.
+/// Encodes the state for a snapshot. The last byte identifies the encoding of the rest.
 fn encode(state: &State) -> Vec<u8> {
     let (encoding, mut bytes) = encode_state(state);
     assert_eq!(encoding, Encoding::of_version(state.version), "the state is ahead of its version");

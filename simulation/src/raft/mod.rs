@@ -40,7 +40,7 @@ const CONFIRM_MAX: Nanos = 2_000 * MS;
 /// A snapshot is taken when the log reaches this many entries.
 const SNAPSHOT_ENTRIES: usize = 96;
 
-/// One entry; the first of each leadership is empty.
+/// A log entry. The first entry of each leadership is empty.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Entry {
     pub term: u64,
@@ -105,7 +105,7 @@ pub struct Image {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskFault {
     Full,
-    /// EIO, for reads as well.
+    /// The disk returns EIO, for reads as well as writes.
     Failing,
 }
 
@@ -154,7 +154,7 @@ enum Role {
 /// Why a proposal has no outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposeError {
-    /// Nothing was done.
+    /// This controller is not the leader, so nothing was done.
     NotLeader,
     Unknown,
 }
@@ -213,7 +213,7 @@ pub struct Raft {
     pub snapshots: Rc<Cell<(u64, u64)>>,
 }
 
-/// Ends the process whose commit has failed.
+/// A callback that ends the process after a disk write has failed.
 pub type OnFatal = Rc<dyn Fn(DiskFault)>;
 
 /// The inputs for starting one controller's Raft.
@@ -530,9 +530,9 @@ impl Raft {
         self.be_patient();
         let mut core = self.core.borrow_mut();
         core.role = Role::Follower;
-        let news = core.leader.replace(leader) != Some(leader);
+        let is_new_leader = core.leader.replace(leader) != Some(leader);
         drop(core);
-        if news {
+        if is_new_leader {
             self.changed.notify();
         }
     }

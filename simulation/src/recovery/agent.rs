@@ -25,7 +25,7 @@ pub enum Reply {
 }
 
 impl Agent {
-    /// Leaders of lower terms are refused.
+    /// The term of the latest recovery that the agent knows of. It refuses leaders of lower terms.
     pub fn recovery_term(&self) -> u64 {
         self.world.recovery.borrow().known.get(&self.node).copied().unwrap_or(0)
     }

@@ -22,7 +22,7 @@ use crate::scenario::{Event, Fault, Request, Scenario, Timed};
 use crate::world::{Shared, World};
 use crate::{controller, faults};
 
-/// When the quorum is lost. Times count like those of the scenario's events.
+/// The timing of a quorum loss. Times are relative to the scenario's time zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuorumLoss {
     pub survivor: u64,
@@ -42,7 +42,7 @@ pub struct Recovery {
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
     down: Vec<u64>,
-    /// The term in the storage's notice, and in that of each agent's data directory.
+    /// The recovery's term in the notice on the storage, and (`known`) in each agent's data directory.
     on_storage: u64,
     known: BTreeMap<NodeId, u64>,
     /// The specification that each VMM was built from.
@@ -72,7 +72,7 @@ impl Recovery {
 pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
     let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "quorum loss"));
     (scenario.cluster.controllers, scenario.cluster.is_latest) = (3, true);
-    // The checks of these requests need the whole log.
+    // Remove disk moves and maintenances, because their checks need the whole log.
     scenario.events.retain(|it| {
         !matches!(it.event, Event::Request(Request::MoveDisk { .. } | Request::Maintain(_)))
     });
@@ -86,7 +86,7 @@ pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
         recovered_at_ms,
     };
     if rng.below(5) == 0 {
-        // A node that the survivor reaches only after the recovery has proceeded without it.
+        // Cut one node off, so that the survivor reaches it only after the recovery has proceeded without it.
         let (from, to, for_ms) = (loss.survivor, loss.survivor % 3 + 1, 30_000);
         let event = Event::Fault(Fault::Cut { from, to, both: true, for_ms });
         let index = scenario.events.partition_point(|it| it.at_ms <= lost_at_ms);

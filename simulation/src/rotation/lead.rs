@@ -1,6 +1,6 @@
-//! The leader's calls in a rotation, after `controller/src/certificates/renewal.rs`.
+//! The leader's calls in a CA rotation, modelled on `controller/src/certificates/renewal.rs`.
 //!
-//! The core says what each member must have, and what a round commits.
+//! The core decides which certificates each member must have, and what a round commits.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -66,7 +66,7 @@ impl Rounds {
             checked.extend(done.iter().copied());
             let change = confirmation(&self.leader.state(), now, &done, !due.is_empty());
             if let Some(change) = change {
-                // The members stay due if it fails.
+                // If the proposal fails, the members stay due and are checked again in the next round.
                 let _repeated = self.leader.propose(Change::Identity(change)).await;
             }
         }
@@ -81,7 +81,8 @@ impl Rounds {
         members.filter(|member| !checked.contains(member) || is_missing(*member)).collect()
     }
 
-    /// Reads a member's identity and replaces it. `None` if the member may not have what `asked_in` calls for.
+    /// Reads a member's identity, and replaces it if needed. Returns `None` if it is not certain that the member now
+    /// has the identity that the stage `asked_in` requires.
     async fn check(&self, member: MemberId, asked_in: Stage) -> Option<()> {
         let replaces = self.call(member, Call::Describe).await?;
         let new = self.wanted(&replaces)?;
@@ -95,7 +96,7 @@ impl Rounds {
         self.call(member, Call::Install { replaces, new }).await.map(drop)
     }
 
-    /// Outside a rotation, members trust what the leader trusts.
+    /// The identity that a member should have. Outside a rotation, members trust the same CAs as the leader.
     fn wanted(&self, in_use: &Identity) -> Option<Identity> {
         let state = self.leader.state();
         let Some(rotation) = &state.authorities.rotation else {

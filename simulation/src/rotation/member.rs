@@ -1,4 +1,4 @@
-//! A member's certificate and trusted CAs, after `crates/member/src/live.rs` and `crates/pki/src/trust.rs`.
+//! A member's certificate and trusted CAs, modelled on `crates/member/src/live.rs` and `crates/pki/src/trust.rs`.
 
 use std::rc::Rc;
 
@@ -29,7 +29,7 @@ impl Identity {
 
 pub struct Member {
     pub identity: Identity,
-    /// The process that is replacing the files. Its lock ends with it.
+    /// The process that is replacing the files. Its lock is released when it exits.
     writer: Option<ProcId>,
 }
 

@@ -65,7 +65,7 @@ pub struct Identities {
     members: BTreeMap<MemberId, Member>,
     /// How many CAs were created after the first.
     created: u64,
-    /// The pins of the CA that the last rotation has left, and of those before it.
+    /// The pin of the CA in use since the last rotation, and (`retired`) the pins of the earlier CAs.
     current: String,
     retired: BTreeSet<String>,
     stage: Stage,
@@ -133,10 +133,10 @@ pub fn takes_part(seed: u64) -> bool {
 pub fn run(seed: u64) -> Run {
     let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "rotation scenario"));
     scenario.cluster.is_latest = true;
-    // A phase waits for every member, so few would end under all the faults.
+    // Keep only a third of the faults: a phase waits for every member, so few phases would end under all of them.
     scenario.events.retain(|it| match it.event {
         Event::Fault(_) => rng.below(3) == 0,
-        // Without its fault, the confirmation could be false.
+        // Drop `confirm-down` requests, which could be false once their fault is removed.
         Event::Request(Request::ConfirmDown { .. }) => false,
         Event::Request(_) => true,
     });
@@ -170,7 +170,7 @@ pub(crate) async fn rotate_once(world: &Shared) {
     }
 }
 
-/// After the faults, it only finishes the rotation that is under way.
+/// The administrator's loop. After the faults have ended, it only finishes the rotation that is under way.
 async fn administer(world: Shared) {
     let mut rng = world.rng(GROUP);
     loop {
@@ -185,7 +185,7 @@ async fn administer(world: Shared) {
     }
 }
 
-/// Some requests come in a phase that must refuse them.
+/// Generates a random request. Some deliberately come in a phase that must refuse them.
 fn request(world: &World, state: &State, rng: &mut Rng) -> Option<(&'static str, ApiCall)> {
     if !world.founded.get() || state.version < version::MAINTENANCE {
         return None;

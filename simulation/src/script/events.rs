@@ -12,7 +12,7 @@ use super::words::{Result, Words, duration_ms, memory_mib, number, permille};
 use crate::raft::DiskFault;
 use crate::scenario::{Event, Fault, Request, Resize, Rules, VmSetup};
 
-/// What may follow the time on an `at` line, for error messages.
+/// The words that may follow the time on an `at` line, for error messages.
 pub const EVENT_SYNTAX: &str = "bell …, power off, shut down, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
                          fill, break, jump clock, bad network, lose answers, disarm";
 
@@ -327,8 +327,8 @@ fn arbiter(word: &str) -> Result<bool> {
     }
 }
 
-/// One rule of a VM: an option of `bell vm set` and its value.
-/// `also` ends the error for an unknown option, and lists the caller's own options.
+/// Parses one rule of a VM: an option of `bell vm set` and its value. `also` lists the caller's own options, and is
+/// appended to the error for an unknown option.
 pub fn rule(
     rules: &mut Rules,
     option: &str,

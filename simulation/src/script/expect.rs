@@ -9,7 +9,7 @@ use crate::timeline::{Moment, NodeSeen, Timeline, VmSeen};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Expectation {
     pub line: usize,
-    /// As it was written.
+    /// The line's original text.
     pub text: String,
     what: What,
 }
@@ -167,7 +167,7 @@ pub struct Evidence<'a> {
 }
 
 impl Expectation {
-    /// The latest time that it names.
+    /// The latest time that the expectation mentions.
     pub fn latest_ms(&self) -> u64 {
         let when = match &self.what {
             What::Vm { when, .. } | What::Node { when, .. } => *when,

@@ -24,7 +24,7 @@ const RUN_ON_MS: u64 = 60_000;
 /// The maximum length of an error message.
 const ERROR_CHARS_MAX: usize = 600;
 
-/// What is wrong with a file, and how to fix it.
+/// An error in a scenario file, with advice on how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ParseError {
     pub line: usize,

@@ -104,7 +104,7 @@ impl Script {
     }
 
     pub(crate) fn judge(&self, run: &Run) -> Played {
-        let entries = without_repetitions(run.log.iter().filter_map(told));
+        let entries = without_repetitions(run.log.iter().filter_map(decision_line));
         let log: Vec<String> = entries.iter().map(written).collect();
         let until_ms = self.scenario.heal_at_ms;
         let evidence = Evidence { timeline: &run.timeline, log: &log, until_ms };
@@ -156,7 +156,7 @@ pub fn with_log(text: &str, log: &[String]) -> String {
 }
 
 /// Converts a line for the decision log. Lines about the simulator's internals are omitted.
-fn told(line: &Line) -> Option<Line> {
+fn decision_line(line: &Line) -> Option<Line> {
     let Line { at_ms, source, text } = line;
     let controller = source.strip_prefix('c').and_then(|id| id.parse::<u64>().ok());
     let (source, text) = match (source.as_str(), controller) {
@@ -169,17 +169,17 @@ fn told(line: &Line) -> Option<Line> {
 
 /// Logs an attempt only once if it is repeated for the same reason.
 fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
-    let mut told: BTreeMap<String, String> = BTreeMap::new();
+    let mut placements: BTreeMap<String, String> = BTreeMap::new();
     let mut is_new = |line: &Line| {
         let (vm, rest) = line.text.split_once(" is placed on ").unwrap_or_default();
         if line.source == "place" {
-            let last = told.insert(vm.to_owned(), rest.to_owned());
+            let last = placements.insert(vm.to_owned(), rest.to_owned());
             return last.is_none_or(|last| last != rest);
         }
         // A new task makes a new decision.
         if let Some((_, vm)) = line.text.split_once(" of VM ").filter(|_| line.source == "cluster")
         {
-            told.remove(&format!("VM {}", vm.split(' ').next().unwrap_or_default()));
+            placements.remove(&format!("VM {}", vm.split(' ').next().unwrap_or_default()));
         }
         true
     };

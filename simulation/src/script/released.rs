@@ -7,13 +7,13 @@
 /// of the line.
 const PHRASES: &str = include_str!("released-wording.txt");
 
-/// Whether release 0.1 recorded this log, whose first line says who leads.
+/// Whether release 0.1 recorded this log. The first line of such a log names the leader.
 pub fn is_released_log(log: &[String]) -> bool {
     log.first().is_some_and(|line| line.ends_with(" leads"))
 }
 
-/// Whether release 0.2 recorded a maintenance in this log. It began a host's command before the last migration had
-/// ended, so the times differ from there on.
+/// Whether release 0.2 recorded a maintenance in this log. That release began a host's command before the last
+/// migration had ended, so the times differ from there on.
 pub fn has_released_maintenance(log: &[String]) -> bool {
     log.iter().any(|line| line.contains("s  host     ") && !line.ends_with(", and has no VMs"))
 }

@@ -26,7 +26,7 @@ pub enum Call {
         vms: BTreeMap<VmId, ReplicaVm>,
     },
     Sync(Reports),
-    /// A whole stream with one point. `attempt` is 0 unless that is the final one of a switchover.
+    /// A whole replication stream, with one recovery point. `attempt` is 0 unless the point is a switchover's last.
     Point {
         generation: u64,
         term: u64,
@@ -91,7 +91,7 @@ impl Lead {
         Some(())
     }
 
-    /// Returns the promise for the reply.
+    /// Handles a call from the other site. For a `Sync`, returns how long this site promises not to fail over.
     async fn serve(&self, call: Call) -> Result<u64> {
         match call {
             Call::Create { .. } if self.own().is_ok() => {}
@@ -134,7 +134,7 @@ impl Lead {
         steps::commit_point(self, opened, attempt, || Ok(encode(point))).await
     }
 
-    /// Refuses some of the VMs that were never sent.
+    /// Selects the VMs that are new to the replica. Randomly refuses VMs that are in no recovery point yet.
     fn new_members(
         &self,
         own: &Replication,

@@ -59,7 +59,7 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
             _ if crash.may_fail() => true,
             // A replica that loses its leader ends the stream, and with it a switchover.
             Event::Switchover { .. } => crashed == WEST || has_ignored_shutdown(pair),
-            // It is a request and no task, so it is lost with its only commit.
+            // Adding a VM is a single commit and not a task, so a crash before that commit loses the request.
             Event::AddVm => {
                 crashed == EAST && step == 0 && matches!(crash, Crash::LeaderBeforeCommit)
             }

@@ -129,7 +129,7 @@ impl Site for Lead {
         self.part.pair.refuses(5).then(|| "there is no free space".to_owned())
     }
 
-    /// A point's memory becomes a file only when its VM is installed.
+    /// Does nothing: a recovery point's memory becomes a file only when its VM is installed.
     async fn discard_memory(&self, _: &Prepared) -> Result<()> {
         Ok(())
     }
@@ -174,7 +174,7 @@ impl Lead {
     }
 }
 
-/// A point is read at one instant, and sent in one call.
+/// A stream of recovery points. Each point is read at one instant, and sent in one call.
 struct Points<'a> {
     lead: &'a Lead,
     opened: &'a Replication,

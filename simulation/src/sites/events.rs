@@ -101,7 +101,7 @@ pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
             _ => {}
         }
     }
-    // Some come just before a failover, which then happens during the first copy.
+    // Some VMs are added just before a failover, which then happens during their first copy.
     let failovers = events.iter().filter(|(.., event)| matches!(event, Event::Failover));
     let mut times =
         Vec::from_iter(failovers.map(|(at_ms, ..)| at_ms.saturating_sub(rng.below(1_000))));

@@ -35,7 +35,7 @@ use crate::scenario::{Cluster, Opening, Request, Scenario};
 use crate::wire::ApiCall;
 use crate::world::World;
 
-/// Its group in the coverage table.
+/// The group of the two-site cases in the coverage table.
 pub const GROUP: &str = "sites";
 /// The cases that the standard set of seeds must cover.
 pub const CASES: &[&str] = &[
@@ -58,12 +58,13 @@ const STEP: Nanos = 25 * MS;
 const WAIT_MAX: Nanos = 240 * SECOND;
 const REST: Nanos = 5 * SECOND;
 
-/// Whether a set of seeds also runs two sites with this one.
+/// Whether this seed also gets a run with two sites.
 pub fn takes_part(seed: u64) -> bool {
     seed.is_multiple_of(16)
 }
 
-/// Runs the two sites of a seed. The coverage has only [`GROUP`], so that it hides no hole in that of one site.
+/// Runs the two sites of a seed. Only [`GROUP`] is counted for coverage, so that these runs cannot hide a case that the
+/// single-site runs miss.
 pub fn run(seed: u64) -> Run {
     let mut rng = Rng::of(seed, "sites");
     let has_witness = rng.below(2) == 0;
@@ -71,7 +72,7 @@ pub fn run(seed: u64) -> Run {
     run_with(seed, (cluster, has_witness), |pair, oracle| drive(pair, oracle, &mut rng))
 }
 
-/// `drive` begins once the VM is replicated.
+/// Runs two sites, and calls `drive` once the VM is replicated.
 fn run_with(
     seed: u64,
     (cluster, has_witness): (Cluster, bool),
@@ -142,14 +143,14 @@ fn wait(pair: &Pair, is_done: impl Fn() -> bool) -> Result<(), String> {
 
 /// Commits a change of the setup, before any fault.
 fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), String> {
-    let (world, told) = (&pair.sites[index].world, Rc::new(RefCell::new(None)));
-    let (there, answer) = (Rc::clone(world), Rc::clone(&told));
+    let (world, reply) = (&pair.sites[index].world, Rc::new(RefCell::new(None)));
+    let (there, answer) = (Rc::clone(world), Rc::clone(&reply));
     run::spawn_admin(world, async move {
-        let told = admin::ask(&there, ApiCall::Change(Change::Dr(change))).await;
-        answer.replace(Some(told));
+        let reply = admin::ask(&there, ApiCall::Change(Change::Dr(change))).await;
+        answer.replace(Some(reply));
     });
-    wait(pair, || told.borrow().is_some())?;
-    match told.take() {
+    wait(pair, || reply.borrow().is_some())?;
+    match reply.take() {
         Some(AdminReply::Done(_)) => Ok(()),
         other => Err(format!("sites: a change of the setup ended with {other:?}")),
     }

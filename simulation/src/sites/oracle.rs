@@ -14,7 +14,8 @@ use crate::storage::DiskRecord;
 pub struct Oracle {
     vm: VmId,
     seen: [Seen; 2],
-    /// Generations that an operator took while the other site was down, and that it must therefore respect.
+    /// Generations that an operator's failover took while the other site was down. That site must respect them when it
+    /// returns.
     taken_in_outage: BTreeSet<u64>,
 }
 
@@ -22,7 +23,7 @@ pub struct Oracle {
 #[derive(Default)]
 struct Seen {
     role: Option<Role>,
-    /// The last generation that it owned, and the one under which its last guest began.
+    /// The last generation that the site owned, and (`guest`) the generation under which its last guest started.
     owned: u64,
     guest: u64,
     guests_begun: usize,
@@ -87,7 +88,7 @@ impl Oracle {
             _ => return,
         };
         site.note(case);
-        // A witness would confirm the old owner.
+        // Skip automatic failover, where a witness would confirm the old owner.
         if is_new && own.automatic.is_none() && pair.sites[1 - index].was_down.get() {
             self.taken_in_outage.insert(own.generation);
             site.note("taken over in an outage");
@@ -118,7 +119,8 @@ impl Oracle {
         }
     }
 
-    /// A switchover brings every record, unless the source has since overridden its surrender.
+    /// Checks that a switchover has transferred every disk record, unless an operator has since forced the source to
+    /// take the VM back.
     fn check_copy(
         &self,
         pair: &Pair,
@@ -134,7 +136,7 @@ impl Oracle {
         }
     }
 
-    /// No guest acts after one of a newer generation has begun, unless an operator has forced that.
+    /// Checks that no guest acts after one of a newer generation has started, unless an operator has forced that.
     fn check_writer(&self, pair: &Pair, index: usize) -> Result<(), String> {
         let (old, new) = (self.seen[index].guest, self.seen[1 - index].guest);
         let excuses = |generation: &u64| {

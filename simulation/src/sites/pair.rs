@@ -24,21 +24,22 @@ pub struct Pair {
     pub sites: [Site; 2],
     pub witness: Witness,
     pub cut_until: [Cell<Nanos>; 3],
-    /// The share of messages that are lost, of those that are late, and of those that are sent twice.
+    /// The probability, in thousandths, of each message fault: loss, delay and duplication.
     pub trouble_permille: Cell<u32>,
-    /// Whether the replica refuses some surrenders and new VMs.
+    /// Whether the replica randomly refuses to take ownership, or to accept new VMs.
     pub has_refusals: Cell<bool>,
     pub rng: RefCell<Rng>,
     /// Every point that was read, oldest first. Messages and commands name one by its index.
     pub points: RefCell<Vec<Point>>,
-    /// For the oracle: the generations that an operator has asked for, and whether one has confirmed an ownership.
+    /// For the oracle: the generations that an operator has forced, and (`has_confirmed`) whether an operator has
+    /// confirmed a site's ownership.
     pub forced: RefCell<BTreeSet<u64>>,
     pub has_confirmed: Cell<bool>,
 }
 
 pub struct Site {
     pub world: Shared,
-    /// By term.
+    /// The site's leaders, by term.
     pub leads: RefCell<BTreeMap<u64, Rc<Lead>>>,
     /// All hosts have lost power, and no leader has committed `Doubt` since.
     pub was_down: Cell<bool>,
@@ -50,7 +51,7 @@ pub struct Site {
 /// A point's generation, the term of its sender, and its index. Streams deliver points in this order.
 pub type Sent = (u64, u64, usize);
 
-/// Like the product's replica, the files remember their generation, so that a deposed leader cannot change them.
+/// The replica's files. As in the product, they record their generation, so that a deposed leader cannot change them.
 #[derive(Clone, Copy, Default)]
 pub struct Files {
     pub generation: u64,
@@ -152,7 +153,7 @@ impl Site {
         is_taken
     }
 
-    /// Makes the replica the disks of its VMs, once for each generation.
+    /// Turns the replica into the live disks of its VMs, once for each generation.
     pub fn promote(&self, own: &Replication, points: &[Point]) {
         let (files, generation) = (self.files.get(), own.generation);
         let point = files.point.and_then(|point| points.get(point));

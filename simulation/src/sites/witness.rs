@@ -29,7 +29,7 @@ impl Witness {
     }
 }
 
-/// It commits at once, and never waits.
+/// The witness commits at once, and never waits.
 impl Log for Witness {
     type Error = Status;
 

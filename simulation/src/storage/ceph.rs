@@ -1,4 +1,4 @@
-//! What a watcher sees on CephFS, and the eviction of a client. As after a change of owner, the evicted runner's locks
+//! CephFS: watching a node's writes, and evicting its client. As after a change of owner, the evicted runner's locks
 //! are set aside, so the oracle checks that its guest has stopped before the next one starts.
 
 use bellwether_types::{BootId, NodeId};
@@ -7,8 +7,8 @@ use super::{IoError, Lock, Server, Storage};
 use crate::kernel::HostId;
 
 impl Storage {
-    /// A write of the watcher's own, and the content of a node's heartbeat and claims. Nothing can be read of a
-    /// client that does not answer Ceph.
+    /// Checks that the watcher itself can write, and reads a node's heartbeat and claims. The result is empty if the
+    /// node's client does not answer Ceph.
     pub async fn watch_node(
         &self,
         host: HostId,
@@ -27,7 +27,7 @@ impl Storage {
         .await
     }
 
-    /// Blocklists the client of a boot. It reconnects by itself, without its locks.
+    /// Blocklists the Ceph client of a boot. The client reconnects by itself, without its locks.
     pub async fn evict(&self, host: HostId, boot: BootId) -> Result<(), IoError> {
         self.ask(host, move |server| server.check().map(|()| server.evict(boot))).await
     }
@@ -42,7 +42,7 @@ impl Server {
         for (path, lock) in lost {
             match lock.is_by_owner {
                 true => self.shut_out.push((path, lock)),
-                // Its runner has made no promise.
+                // This lock's runner has made no pause promise, so treat the lock as revoked.
                 false => drop(self.expelled.insert(lock.process)),
             }
         }

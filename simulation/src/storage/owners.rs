@@ -1,5 +1,6 @@
-//! Fencing by ownership. A lock by the owner stands for the open, the lock and the check of the owner together, so
-//! the server needs no uids: a change of owner sets that lock aside. `tests/model` explores the steps in between.
+//! Fencing by ownership. In this model, taking a lock as the file's owner stands for three steps together: the open,
+//! the lock and the check of the owner. So the server needs no uids, and a change of owner just sets that lock aside.
+//! `tests/model` explores the steps in between.
 
 use bellwether_claim::record::{self, Slot};
 
@@ -22,7 +23,7 @@ impl Storage {
         .await
     }
 
-    /// Gives a file a new owner. That does nothing to a holder that has locked all of it.
+    /// Gives a file a new owner. This does not affect a process that has locked the whole file.
     pub async fn change_owner(&self, host: HostId, path: String) -> Result<(), IoError> {
         self.ask(host, move |server| {
             server.check()?;

@@ -69,7 +69,7 @@ impl Vmm {
         Err(status(Code::FailedPrecondition, "the state has not arrived over the network"))
     }
 
-    /// Before a handover: writes the file that a seal for the network has left out.
+    /// Writes the state file before a handover, if the VM was sealed for a migration over the network and so has none.
     pub(super) async fn store_sealed(&self) -> Result<(), Status> {
         let sealed = self.state.borrow().sealed.clone();
         if let Some((_, generation)) = sealed.filter(|(file, _)| file.is_direct()) {

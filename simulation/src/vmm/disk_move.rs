@@ -14,17 +14,17 @@ use crate::wire::{Code, Status, VmmReply};
 pub(super) struct DiskFile {
     pub path: String,
     moving: Option<Moving>,
-    /// The targets of earlier moves.
+    /// The target paths of earlier disk moves.
     ended: BTreeSet<String>,
 }
 
 #[derive(Clone)]
 struct Moving {
     to: String,
-    /// The stamp of the target's lock, and that of the claim's when it was taken.
+    /// The stamp of the lock on the target, and the stamp of the claim's lock at the time the target was locked.
     stamps: (u64, u64),
     copied_at: Nanos,
-    /// Between two commands, this means that the copy was reported as ready.
+    /// Whether the guest's writes are held. Between two commands, this means that the copy was reported as ready.
     is_held: bool,
 }
 
@@ -41,7 +41,7 @@ impl Vmm {
         self.state.borrow().disk.moving.as_ref().is_some_and(|it| it.is_held)
     }
 
-    /// Before a save.
+    /// Abandons a disk move before a save. Fails if the disk is about to be switched.
     pub(super) fn interrupt_move(&self) -> Result<(), Status> {
         if self.holds_disk() {
             return Err(refused("a disk is about to be switched to another file"));
@@ -64,7 +64,7 @@ impl Vmm {
             (MoveVerb::Switch, _) if has_ended => return Err(refused("the move has ended")),
             (MoveVerb::Switch, Some(moving)) if moving.is_held => self.switch(moving).await?,
             (MoveVerb::Abort, moving) if !is_switched => {
-                // Slow, like the switch, so that faults hit these steps.
+                // An abort takes up to a second, as a switch does, so that faults can happen during it.
                 self.takes(MS, SECOND).await;
                 let disk = &mut self.state.borrow_mut().disk;
                 disk.moving.take_if(|_| moving.is_some());
@@ -126,7 +126,7 @@ impl Vmm {
         self.takes(MS, SECOND).await;
         let stamp = match self.claim_stamp()? == stamps.1 {
             true => stamps.0,
-            // The locks were released and taken back since.
+            // The locks were released and reacquired since the move began, so lock the target again.
             false => self.take(to.clone(), 0).await?,
         };
         let mut state = self.state.borrow_mut();

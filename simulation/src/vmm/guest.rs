@@ -72,7 +72,7 @@ pub(super) async fn watch_page(this: This) {
     }
 }
 
-/// The guest and its disk.
+/// Runs the guest, which writes records to its disk.
 pub(super) async fn guest(this: This) {
     loop {
         let state = &this.state;
@@ -105,7 +105,7 @@ impl Vmm {
         }
     }
 
-    /// Under the lease arbiter nothing is submitted after the deadline.
+    /// Checks that, under the lease arbiter, no write is submitted after the deadline.
     fn check_deadline(&self) {
         let late = self.page().deadline_ns <= self.world.kernel.boottime(self.host());
         if self.state.borrow().arbiter == Arbiter::Lease && late {
@@ -140,7 +140,8 @@ async fn write(this: &This) {
         // The storage is full, and nothing was written. The guest retries.
         Err(IoError::Full) => {}
         Err(IoError::Denied) => this.note_shut_out(),
-        // Each write was on the server before it was acknowledged, and this one is repeated.
+        // The server has revoked the locks. No acknowledged write is lost, because each had reached the server, and
+        // this write will be repeated.
         Err(_) if this.world.storage.is_network() => {
             this.state.borrow_mut().is_revoked = true;
             this.set_hold(Hold::Unlocked, true);

@@ -18,7 +18,7 @@ impl Vmm {
         held.or(state.unlocked).unwrap_or_default()
     }
 
-    /// The driver does one thing at a time.
+    /// Waits until the driver is free, and marks it as busy. The driver does one thing at a time.
     pub(super) async fn begin(&self) {
         let is_free = || (!self.driver_busy.get()).then_some(());
         self.gate.until(is_free).await;

@@ -48,9 +48,9 @@ enum Hold {
     NotStarted,
     Superseded,
     Lease,
-    /// It has neither a lease nor a recent write to its claim.
+    /// The VMM has neither a lease nor a recent write to its claim, so it keeps its pause promise.
     Promise,
-    /// Its files have a new owner.
+    /// The VM's files have a new owner.
     ShutOut,
     /// The locks were released, or are about to be because the server has revoked them.
     Unlocked,
@@ -79,7 +79,7 @@ struct State {
     nonce: u64,
     /// The promised pause time, or 0 if the VMM does not use ownership.
     pause_ms: u32,
-    /// Its claim records its own promise, and no longer its predecessor's.
+    /// Whether the claim records this VMM's own pause promise, rather than its predecessor's.
     has_promised: bool,
     /// When its last successful write to the claim began.
     written_ns: Nanos,
@@ -438,7 +438,7 @@ impl Vmm {
         })
     }
 
-    /// A guest that boots reads its disk.
+    /// Boots the guest, which reads its disk.
     async fn boot(&self, had_locks: bool) -> Result<(), Status> {
         let read = self.world.storage.read_disk(self.host(), self.disk()).await;
         match read {
@@ -473,7 +473,7 @@ impl Vmm {
         self.enforce();
     }
 
-    /// Checks that the record tells an adopting agent that the guest may have run.
+    /// Checks that the incarnation's record would tell an adopting agent that the guest may have run.
     fn check_record(&self) {
         let record = self.world.runtime(self.node, |runtime| {
             runtime.incarnations.get(&(self.vm, self.home)).map(|record| record.may_have_run)

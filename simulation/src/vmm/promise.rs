@@ -1,4 +1,4 @@
-//! A runner that uses ownership: it renews its claim, and pauses its guest by the product's rules in
+//! A runner on a storage that fences by ownership. It renews its claim, and pauses its guest by the product's rules in
 //! `bellwether_lease::promise`.
 
 use bellwether_lease::promise::{lease_deadline_ns, promise, renewal_period_ms, run_until_ns};
@@ -35,7 +35,7 @@ impl Vmm {
         self.set_hold(Hold::Promise, is_over);
     }
 
-    /// The server has refused a write because the file has a new owner.
+    /// Handles a write that the server has refused because the file has a new owner.
     pub(super) fn note_shut_out(&self) {
         self.world.hit("ownership", "write refused");
         self.state.borrow_mut().reason = VmmReason::ClaimLostPermanently.code();

@@ -1,4 +1,4 @@
-//! The model of each kind of work: what it uses, and the order of its steps, after the product's job.
+//! The model of each kind of work: the resource that it uses, and its steps in the order of the product's job.
 
 use bellwether_core::tasks::work::Operation;
 
@@ -8,7 +8,7 @@ use crate::crashes::each_kind;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Uses {
     Nothing,
-    /// The oracle lets nothing else that reads or replaces a VM's disks run beside work that replaces them.
+    /// While work replaces a VM's disks, the oracle allows no other work that reads or replaces them.
     ReadsDisks,
     ReplacesDisks,
     Vm,
@@ -18,16 +18,16 @@ pub enum Uses {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// A step without a command, and one that cannot be undone.
+    /// A step without a command. `Final` is a step that cannot be undone.
     Note,
     Final,
     /// A step that records a new volume.
     Volume,
     /// Takes time, and can fail or be cancelled until a final step is taken.
     Copy,
-    /// Waits as the table of exclusions says.
+    /// Waits for conflicting work, as the table of exclusions requires.
     Wait,
-    /// The result: without a command, completing the volume, or creating a VM with it.
+    /// The last step. `Done` has no command, `Finish` completes the volume, and `Provision` creates a VM with it.
     Done,
     Finish,
     Provision,
@@ -41,7 +41,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
     use Uses::{Nothing, Plan, ReadsDisks, ReplacesDisks, Repository, Vm};
     let job = |uses, parts: &'static [Part]| Some((uses, parts));
     let all = each_kind!(Operation {
-        // This is how cluster version 2 records the other copies.
+        // `Copy` has no job of its own: cluster version 2 records the other kinds of copies under it.
         Copy => None,
         Create => job(Nothing, &[Volume, Copy, Provision]),
         CreateDisk => job(Nothing, &[Volume, Copy, Finish]),
@@ -57,7 +57,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         Verify => job(Repository, &[Copy]),
         Prune => job(Repository, &[Copy]),
         DeleteBackup => job(Repository, &[Copy]),
-        // Two sites run the real steps of these two.
+        // The two-site runs (`crate::sites`) execute the real steps of these two operations.
         Switchover => job(Vm, &[Note, Wait, Copy]),
         SiteFailover => job(Vm, &[Copy, Final, Copy]),
         RecoveryTest => job(Nothing, &[Note, Volume, Copy, Provision]),
@@ -65,7 +65,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         Reboot => job(Vm, &[Note, Copy, Final, Copy]),
         Import => job(Nothing, &[Volume, Copy, Note, Copy, Finish]),
         Export => job(ReadsDisks, &[Note, Volume, Copy, Finish]),
-        // These are never tasks.
+        // These operations never run as tasks.
         DeleteCheckpoint => None,
         DeletePlan => None,
         DeleteVm => None,

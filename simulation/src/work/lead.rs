@@ -26,7 +26,7 @@ use crate::provisioning::VOLUME_BYTES;
 use crate::wire::{Code, Status};
 use crate::world::World;
 
-/// How the paths of the jobs' volumes begin.
+/// The path prefix of the jobs' volumes.
 pub const VOLUMES: &str = "/s/disks/work-";
 const VOLUME_STEP: &str = "volume";
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl Lead {
         task
     }
 
-    /// The message contains the ID of a VM, and the name for a new one.
+    /// Runs a simulated job. `message` holds the ID of a VM, and the name for a new VM.
     async fn run_job(&self, task: &Task, message: &str) -> Result<()> {
         let operation = task.read(|work| work.operation);
         let request = message.split_once(' ').and_then(|(vm, name)| Some((vm.parse().ok()?, name)));
@@ -145,7 +145,8 @@ impl Lead {
         done
     }
 
-    /// A job that repeats the step which records its volume gets a second one, as in the product.
+    /// The path of the job's volume. As in the product, a job that repeats the step which records its volume gets a
+    /// second volume.
     fn volume_path(&self, task: &Task) -> String {
         let known = task.value(VOLUME_STEP).and_then(|value| String::from_utf8(value).ok());
         let (key, term) = (task.read(|work| work.key.clone()), self.log.leadership.term);

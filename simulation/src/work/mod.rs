@@ -96,7 +96,8 @@ pub(crate) fn world(scenario: &mut Scenario, version: u32, failure_permille: u32
     world
 }
 
-/// Asks the leader for work on one of [`VMS`]. A VM that it creates is named after their number, so names collide.
+/// Asks the leader for work on one of [`VMS`]. A new VM is named after the current number of VMs, so that names
+/// sometimes collide.
 pub(crate) fn request(
     world: &World,
     operation: Operation,

@@ -16,7 +16,7 @@ use super::lead::VOLUMES;
 use crate::raft::Applied;
 use crate::world::World;
 
-/// Follows the log itself, rather than trusting the state's record of it.
+/// The checker of long-running work. It follows the log itself, rather than trusting the state's record of the work.
 #[derive(Default)]
 pub struct Oracle {
     steps: BTreeSet<(TaskId, String)>,
@@ -82,7 +82,7 @@ impl Oracle {
         require(!is_both, id, "was cancelled, and took a step that cannot be undone")
     }
 
-    /// A task has made its one volume if it has succeeded, and otherwise none.
+    /// Checks that an ended task has left exactly one volume if it succeeded, and none otherwise.
     fn check_end(&self, task: &ClusterTask, work: &Work, state: &State) -> Checked {
         let (id, is_done) = (task.id, task.outcome == Some(Ok(())));
         let prefix = format!("{VOLUMES}{}", work.key);
@@ -119,7 +119,7 @@ fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String>
         let both = [uses(new), uses(other)];
         let on_disks =
             |it: &Option<Uses>| matches!(it, Some(Uses::ReadsDisks | Uses::ReplacesDisks));
-        // From then on a restore only watches its VM.
+        // Once committed, a restore only watches its VM, and no longer uses the disks.
         let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
         other.key != new.key
             && !is_over

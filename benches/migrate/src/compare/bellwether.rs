@@ -1,4 +1,4 @@
-//! The guest in the Bellwether cluster.
+//! Runs and migrates the test guest in the Bellwether cluster.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -54,7 +54,7 @@ impl<'a> BellwetherVm<'a> {
 }
 
 impl Vm for BellwetherVm<'_> {
-    /// `MigrateVmRequest.via`.
+    /// The migration path, as a value of `MigrateVmRequest.via`.
     type Method = &'static str;
 
     fn serial(&self) -> &Serial {

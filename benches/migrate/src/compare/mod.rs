@@ -42,7 +42,7 @@ pub enum Contender {
 }
 
 impl Contender {
-    /// Its key in the JSON output.
+    /// The contender's key in the JSON output.
     fn key(self) -> &'static str {
         match self {
             Self::Storage => "storage",
@@ -103,7 +103,7 @@ trait Vm {
 
 struct Completed {
     source: Serial,
-    /// The number of the source's lines at the request.
+    /// The number of lines that the source had printed when the migration was requested.
     mark: usize,
     requested_at: Instant,
     /// When the guest was running on the destination with all its memory.

@@ -16,24 +16,25 @@ use crate::workload::{ANSWER_TIME, Workload};
 
 const ADDRESS: &str = "127.0.0.1";
 const TUNED_DOWNTIME_LIMIT_MS: u64 = 10;
-/// Far above what a loopback connection carries.
+/// The bandwidth limit of the tuned settings: far above what a loopback connection carries.
 const TUNED_BYTES_PER_S: u64 = 1 << 40;
 /// The cipher of Bellwether's direct path. It is faster than GnuTLS's first choice, AES-256-GCM.
 const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
-/// QEMU never gives up by itself. This is about five passes over memory at its default bandwidth limit.
+/// QEMU never abandons a migration by itself. This timeout allows about five passes over memory at QEMU's default
+/// bandwidth limit.
 const TIME_LIMIT_PER_GIB: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Settings {
     Default,
     Tuned,
-    /// Tuned, over mutual TLS.
+    /// The tuned settings, over mutual TLS.
     Tls,
 }
 
 pub struct QemuVm {
     guest: Guest,
-    /// For certificates, sockets and logs.
+    /// The directory for certificates, sockets and logs.
     directory: PathBuf,
     process: Process,
     /// How many destinations have been started.
@@ -181,7 +182,7 @@ impl Process {
     }
 }
 
-/// From the source's reply to `query-migrate`.
+/// Extracts the measurements from the source's reply to `query-migrate`.
 fn measures(status: &Value) -> BTreeMap<String, u64> {
     let fields = [
         ("downtime_ms", "/downtime"),

@@ -37,7 +37,7 @@ pub struct Received {
     pub line: Line,
 }
 
-/// Its thread ends with the VMM process.
+/// A serial port that a thread reads. The thread ends when the VMM process exits.
 pub struct Serial {
     pub attached_at: Instant,
     lines: watch::Receiver<Vec<Received>>,
@@ -154,7 +154,7 @@ impl Serial {
         if workload.in_use_mib.is_none() {
             self.ask("verify-fill", FILL_TIME, |line| *line == Line::FillVerified).await?;
         }
-        // The first pass may have begun earlier.
+        // Wait for two passes, because the first may have begun before the mark.
         let is_pass = |line: &Line| matches!(line, Line::Pattern { .. });
         self.wait((mark, 2), "the guest to verify its memory", FILL_TIME, is_pass).await.map(drop)
     }
@@ -207,7 +207,7 @@ impl Reader {
                 Some(command) = input.recv() => stdin.write_all(&command)?,
                 first = output.read_u8() => {
                     buffer[0] = first?;
-                    // While Tokio watches the pipe, each byte wakes this thread.
+                    // Take the pipe out of Tokio during the sleep. Otherwise each byte would wake this thread.
                     let mut unwatched = File::from(output.into_nonblocking_fd()?);
                     tokio::time::sleep(BATCH_DELAY).await;
                     let more = Read::read(&mut unwatched, &mut buffer[1..]).unwrap_or(0);

@@ -12,31 +12,31 @@ const WINDOW_MS: f64 = 50.0;
 /// One line of output.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// By the host's clock.
+    /// The line's arrival time, by the host's clock.
     pub arrived_ms: f64,
     /// The guest's time, if the line is a tick.
     pub guest_ms: Option<f64>,
 }
 
-/// Each silence includes up to one tick interval.
+/// The gaps in the guest's output during one migration. Each includes up to one tick interval.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Silence {
     /// The longest silence within [`WINDOW_MS`] of the switchover.
     pub downtime_ms: f64,
-    /// From the source's last line to the destination's first.
+    /// The time from the source's last line to the destination's first.
     pub switchover_ms: f64,
-    /// The same gap by arrival times, without the correction for batches.
+    /// The switchover gap by raw arrival times, without the correction for batching.
     pub arrival_gap_ms: f64,
     /// The longest silence of the whole migration.
     pub longest_ms: f64,
     /// The longest gap between two ticks in the window, by the guest's clock.
     pub guest_clock_gap_ms: f64,
-    /// How far the guest's clock fell behind the host's. The gap by that clock is too short by as much.
+    /// How far the guest's clock fell behind the host's. `guest_clock_gap_ms` is too short by this amount.
     pub guest_clock_lag_ms: f64,
 }
 
 impl Silence {
-    /// None unless both sides printed a tick.
+    /// Measures the gaps in the output. Returns `None` unless both sides printed a tick.
     pub fn between(source: &[Sample], destination: &[Sample]) -> Option<Self> {
         let offsets = [clock_offset_ms(source)?, clock_offset_ms(destination)?];
         let (before, after) = (written_ms(source, offsets[0]), written_ms(destination, offsets[1]));

@@ -110,8 +110,8 @@ impl Run<'_> {
         let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = PAUSED_PHASES.iter().filter_map(|part| task.measures.get(*part)).sum();
         let inside = u64::try_from(outage.as_micros())?;
-        // The longest pause is the migration, or a later stall while memory loads. Both are the
-        // guest's downtime. A clock that paused with the guest would measure nothing.
+        // The longest pause is the migration, or a later stall while memory loads. Both count as downtime. A pause far
+        // shorter than the task reports means that the guest's clock stopped too, and so measured nothing.
         if inside < stood / 2 {
             bail!(
                 "the guest's clock counted {inside} us during a migration that paused it for {stood} us; \
@@ -160,7 +160,7 @@ fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Migration
     })
 }
 
-/// The phases in which the guest is certainly paused. The others end with a reply, which may arrive late.
+/// The phases in which the guest is certainly paused. The other phases end with a reply, which may arrive late.
 const PAUSED_PHASES: [&str; 6] =
     ["stop_us", "save_us", "seal_us", "load_us", "lock_us", "resume_us"];
 
@@ -186,7 +186,7 @@ fn parts(measures: &BTreeMap<String, u64>) -> String {
     format!("[{}, {rounds} rounds]", PARTS.iter().map(part).collect::<Vec<_>>().join(", "))
 }
 
-/// All of the guest's pauses, once it has reported the migration's and has ticked again.
+/// Waits until the guest has reported the migration's pause and has ticked again, and returns all its pauses.
 async fn pauses_of_move(watch: &Watch, mark: usize, source: Option<usize>) -> Result<Vec<Pause>> {
     wait_for("the guest's ticks after the migration", MIGRATION_TIMEOUT, async || {
         let record = watch.record();

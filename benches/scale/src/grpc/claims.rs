@@ -13,7 +13,7 @@ use tonic::Status;
 struct Claim {
     node: NodeId,
     epoch: Epoch,
-    /// Its VMM is alive, so the lock is held.
+    /// Whether the holder's VMM is alive, and so still holds the lock.
     held: bool,
     runs: bool,
 }

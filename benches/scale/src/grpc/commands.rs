@@ -25,7 +25,7 @@ pub struct Host {
     pub dark: Arc<AtomicBool>,
 }
 
-/// What an order is about, checked as an agent checks it.
+/// The VM and epoch of a command whose boot ID and term have been checked, as an agent checks them.
 struct CommandTarget {
     vm: VmId,
     epoch: Epoch,
@@ -49,7 +49,7 @@ impl Host {
         Ok(CommandTarget { vm, epoch: Epoch(order.epoch) })
     }
 
-    /// What the next report says; a change is reported at once, as a real agent does.
+    /// Sets the VM's state for the next report. As in a real agent, a change is reported at once.
     fn post(&self, vm: VmId, epoch: Epoch, state: VmState) {
         let observation = Observation {
             epoch,

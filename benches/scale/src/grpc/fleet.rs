@@ -57,10 +57,10 @@ pub struct Fleet {
 struct Agent {
     node: Arc<Node>,
     dark: Arc<AtomicBool>,
-    /// The renewal task. A power cut stops only this: the port stays open, because a host without power refuses no
-    /// connection.
+    /// The lease renewal task. A simulated power cut stops only this task. The port stays open, because a host without
+    /// power is silent rather than refusing connections.
     renewal: JoinSet<()>,
-    /// Held for as long as the agent lives.
+    /// The task that serves the agent's port, for as long as the agent exists.
     _port: JoinSet<()>,
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{Bench, load, milliseconds};
 
 const NODES: usize = 50;
-/// The reports of more running VMs would keep a small machine busy simulating the hosts.
+/// The maximum number of running VMs. With more, a small machine would be busy simulating the hosts' reports.
 const RUNNING_MAX: usize = 10_000;
 const POOLS: usize = 10;
 /// One VM in this many has tags and a description.
@@ -65,7 +65,8 @@ impl Bench {
         }
         self.say("creating the VMs");
         load::each(admin, self.vms, async |mut client, index| {
-            // The leader compares each new disk with all others, which would take most of the time.
+            // Create the VMs without disks. The leader compares each new disk with all others, which would take most of
+            // the time.
             let spec = Some(v1::VmSpec { disks: Vec::new(), ..load::spec(index) });
             let request = v1::CreateVmRequest { spec, pool: pool(index), ..Default::default() };
             client.create_vm(request).await.map(drop)

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Pace {
     seconds: f64,
-    /// Sorted, milliseconds.
+    /// The latencies in milliseconds, sorted.
     latencies: Vec<f64>,
 }
 

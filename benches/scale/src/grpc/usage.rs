@@ -8,7 +8,7 @@ pub struct Usage {
     pub resident_bytes: u64,
     /// The peak resident memory.
     pub peak_bytes: u64,
-    /// User and system, of all threads. The kernel counts it in steps of 10 ms.
+    /// The user and system CPU time of all threads. The kernel counts it in steps of 10 ms.
     pub cpu_ms: f64,
 }
 

@@ -94,7 +94,7 @@ pub struct RetentionArgs {
 }
 
 impl RetentionArgs {
-    /// `None` if it would keep everything.
+    /// The retention that the options describe, or `None` if it would keep every backup.
     pub fn retention(&self) -> Option<v1::Retention> {
         let keep = v1::Retention {
             last: self.keep_last.unwrap_or(0),

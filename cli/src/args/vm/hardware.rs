@@ -38,7 +38,7 @@ pub struct PcArgs {
     pub disk_bus: Option<DiskBus>,
 }
 
-// What `bell vm set` and `bell vm import` share. A doc comment here would become their help.
+// The options shared by `bell vm set` and `bell vm import`. A doc comment here would become their help.
 #[derive(Args, Clone, Debug, Default)]
 pub struct PcSettings {
     /// Firmware: bios or uefi

@@ -111,7 +111,7 @@ fn free_name(all: &Contexts, cluster: &str) -> String {
     names.find(|name| !all.contexts.contains_key(name)).unwrap_or_default()
 }
 
-/// The name is used for a directory, and must not replace a context that uses a certificate.
+/// Refuses a name that is unsuitable for a directory, or that belongs to a context with a certificate.
 fn check_context_name(all: &Contexts, name: &str) -> Result<(), Failure> {
     let is_plain = name.len() <= 100
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -28,7 +28,7 @@ pub fn read_secret(
         .map_err(|reason| Failure::usage(format!("cannot read the {what}: {reason}")))
 }
 
-/// Like [`read_secret`] without a file, but a terminal asks twice.
+/// Like [`read_secret`] without a file, but at a terminal it asks for the password twice.
 pub(super) fn read_new_password(session: &Session<'_>) -> Result<String, Failure> {
     let password = read_secret(session, "new password", None)?;
     if stdin().is_terminal() && read_secret(session, "new password again", None)? != password {
@@ -45,7 +45,7 @@ pub(super) fn read_stdin() -> Result<String, String> {
     decode(&bytes).map_err(|_| "standard input is not text".to_owned())
 }
 
-/// Spaces belong to a secret; the line ending does not.
+/// Removes the line ending from a secret, but keeps its spaces.
 fn one_line(text: &str) -> Result<String, String> {
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err("it is empty".into()),
@@ -58,7 +58,7 @@ fn one_line(text: &str) -> Result<String, String> {
 fn prompt(session: &Session<'_>, what: &str) -> Result<String, String> {
     let before = tcgetattr(stdin()).map_err(|error| error.to_string())?;
     let mut hidden = before.clone();
-    // Ctrl-C ends the line instead of the process, which would leave the terminal without echo.
+    // Make Ctrl-C end the line. If it ended the process, the terminal would be left without echo.
     hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = CTRL_C;
     tcsetattr(stdin(), OptionalActions::Now, &hidden).map_err(|error| error.to_string())?;

@@ -66,7 +66,7 @@ pub struct Devices {
     grow_disks: Vec<v1::ResizeVolumeRequest>,
     remove_disks: Vec<String>,
     add_nics: Vec<NicArg>,
-    /// Each with the NIC that it replaces.
+    /// The changed NICs, each with the existing NIC that it replaces.
     set_nics: Vec<(NicArg, v1::Nic)>,
     remove_nics: Vec<String>,
 }
@@ -179,7 +179,7 @@ impl Devices {
 
     fn add_disk(&mut self, arg: &DiskArg, known: &Known<'_>) -> Result<(), Failure> {
         let mut arg = arg.clone();
-        // An earlier run may have created it and failed to attach it.
+        // An earlier run may have created the disk and failed to attach it.
         if let Some(volume) = arg.name().and_then(|name| known.volume("disk", name).ok()) {
             arg.source = DiskSource::Existing(volume.name.clone());
         }
@@ -249,7 +249,7 @@ impl Devices {
         Ok(())
     }
 
-    /// Creates and grows managed disks, and adds the rest to the request. `created` gets the new disks.
+    /// Creates and grows managed disks, and adds the other changes to `hardware`. New disks are appended to `created`.
     pub async fn prepare(
         self,
         session: &Session<'_>,
@@ -322,7 +322,7 @@ fn check_unambiguous(
     ))
 }
 
-/// The API leaves out slots and MAC addresses that follow from a device's position.
+/// Fills in the slots and MAC addresses that the API omits because they follow from a device's position.
 fn spelled_out(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::VmSpec {
     let mut spec = spec.clone();
     for (index, disk) in (0..).zip(&mut spec.disks) {

@@ -14,7 +14,7 @@ pub fn is_implied(draft: &Draft, bus: &str) -> bool {
     [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()].contains(&bus) && !is_listed
 }
 
-/// `is` is `None` for a VM that does not exist yet.
+/// The hardware changes that the file requires. `is` is `None` for a VM that does not exist yet.
 pub fn changes(
     draft: &Draft,
     is: Option<&v1::VmSpec>,

@@ -14,7 +14,7 @@ use crate::output::escape;
 use crate::parse;
 
 const KIND: &str = "backup policy";
-/// Not this machine's zone: a file means the same wherever it is applied.
+/// The default is not this machine's time zone, so that a file means the same wherever it is applied.
 const DEFAULT_TIME_ZONE: &str = "UTC";
 
 #[derive(Deserialize, Default)]

@@ -199,7 +199,7 @@ impl VmChange {
             Ok(call!(on, Client, set_vm, request).task)
         }
         .await;
-        // With an unknown outcome, the VM may be about to get the disks.
+        // Delete the new disks after a failure, unless the outcome is unknown: then they may still get attached.
         if changed.as_ref().is_err_and(|failure| failure.exit != Exit::Unknown) {
             for v1::Volume { name: disk, path, .. } in created {
                 if vm::resolve::delete_disk(cluster, &disk, &path).await.is_err() {

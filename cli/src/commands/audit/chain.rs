@@ -103,8 +103,8 @@ mod tests {
             (format!("{}\n{}", lines[0], lines[2]), "line 2: entry 3 follows entry 1"),
             (format!("{}\n{{", lines[0]), "line 2: not an entry"),
         ] {
-            let said = verify(&text).unwrap_err();
-            assert!(said.contains(words), "{said}");
+            let error = verify(&text).unwrap_err();
+            assert!(error.contains(words), "{error}");
         }
     }
 }

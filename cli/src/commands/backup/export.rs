@@ -92,12 +92,12 @@ async fn export(
     Ok(paths)
 }
 
-/// Whether a name from a repository stays inside the directory.
+/// Whether a name from a repository is safe as a file name, and cannot lead out of the export directory.
 fn is_plain(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// A disk gets its format as an extension: a read-only one may be qcow2.
+/// The exported file's name. A disk's extension is its format, because a read-only disk may be qcow2.
 fn file_name(vm: &v1::BackedUpVm, name: &str) -> String {
     let index = vm.disks.iter().position(|disk| disk.file == name);
     match index.and_then(|index| vm.spec.as_ref()?.disks.get(index)) {
@@ -122,13 +122,13 @@ fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
 
 /// The VM in the format of `bell vm create --file`. Owners are left out: they are node IDs of one cluster.
 fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
-    // All fields are named, so that a new one does not compile until it has been decided on (ADR 0053).
+    // Name every field, so that adding one fails to compile until someone decides how to export it (ADR 0053).
     #[rustfmt::skip]
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, heartbeat_restart_s, networks, disks, cpu_weight, cpu_limit_percent,
-        // The file has no place for these.
+        // A specification file cannot express these fields.
         values: _, quarantined: _, quarantine_allow: _, pending: _, other_pending: _, forwards: _, cdrom: _,
-        // These mean something only in the VM's cluster.
+        // These fields are meaningful only in the VM's own cluster.
         cluster_id: _, start_after_ids: _, peer_name: _, is_complete: _,
     } = vm;
     let path = |name: &str| directory.join(file_name(vm, name)).display().to_string();
@@ -181,7 +181,7 @@ fn remove_defaults(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_defaults),
         Value::Object(fields) => {
-            // Slot 0 differs from no slot.
+            // Drop the fields with default values, but keep slot 0, which differs from having no slot.
             fields.retain(|key, value| {
                 !defaults.contains(value) || (key == "slot" && value.is_number())
             });

@@ -27,7 +27,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// `what` completes "cannot …".
+    /// Opens a backup for reading. `what` names the operation in errors, after "cannot".
     pub async fn open(
         source: &'a Source,
         what: &'a str,

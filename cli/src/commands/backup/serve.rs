@@ -127,7 +127,7 @@ async fn answer<'a>(
     }
 }
 
-/// The blocks that small reads have fetched last, each with its disk and offset.
+/// The most recently fetched blocks of small reads, each with its disk and offset.
 #[derive(Default)]
 struct Cache(VecDeque<(String, u64, Vec<u8>)>);
 
@@ -188,7 +188,7 @@ impl bellwether_nbd::Exports for Disks {
     }
 }
 
-/// Dropping it removes the socket's file.
+/// A listening socket whose file is removed on drop.
 struct Socket {
     listener: UnixListener,
     path: PathBuf,

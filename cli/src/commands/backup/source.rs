@@ -24,9 +24,10 @@ pub const READS_MAX: usize = 8;
 pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>>>;
 
 pub enum Source {
-    /// With the repository's name, which may be empty.
+    /// A repository that is read through the cluster, with its name, which may be empty.
     Cluster(Cluster, String),
-    /// A job without its kind. It never becomes an `OpenJob`, the only one that creates a repository.
+    /// A repository that is read directly: the template of a mover job, without its kind. The kind is never set to
+    /// `OpenJob`, the only job that creates a repository.
     Direct(Box<v1::MoverJob>),
 }
 
@@ -169,7 +170,7 @@ impl Source {
         }
     }
 
-    /// The failure for an error among the replies. Reading changes nothing, so no outcome is unknown.
+    /// Converts an error in the reply stream to a failure. Reading changes nothing, so the outcome is never unknown.
     pub fn failure(&self, what: &str, status: &Status) -> Failure {
         let plain = |exit| Failure::new(exit, format!("cannot {what}: {}", reason_of(status)));
         match (self, exit_of(status.code())) {

@@ -53,7 +53,7 @@ pub async fn run(session: &Session<'_>, args: &ImportArgs, to: &Path) -> Result<
     Ok(())
 }
 
-/// Opens an image that can be read without `qemu-img`; `None` if it needs it.
+/// Opens the image with the built-in reader. Returns `None` if the image needs `qemu-img`.
 fn open_directly(args: &ImportArgs) -> Result<Option<Source>, ImageError> {
     let format = match args.format {
         Format::Raw => DiskFormat::Raw,

@@ -9,7 +9,7 @@ use bellwether_types::text::shell_word;
 
 use crate::args::ImportArgs;
 
-/// What to run instead of an import that was refused; `target` is absolute.
+/// The commands to run instead of an import that was refused. `target` is absolute.
 pub fn remedy(args: &ImportArgs, target: &Path, error: &ImageError) -> Option<String> {
     let commands = Commands::new(args, target)?;
     Some(match error {
@@ -24,7 +24,7 @@ pub fn remedy(args: &ImportArgs, target: &Path, error: &ImageError) -> Option<St
 /// The words of the commands, quoted for a shell.
 struct Commands {
     source: String,
-    /// An unused name beside the target, where there must be free space for a disk anyway.
+    /// An unused path for a temporary file. It is beside the target, where there must be space for a disk anyway.
     scratch: String,
     /// The options of the import, except for the format.
     options: String,
@@ -81,7 +81,8 @@ impl Commands {
         )
     }
 
-    /// The other tools write to the scratch name, because only the import never overwrites a disk.
+    /// The command that imports the scratch file. The other tools write to that file and not to the target, because
+    /// only `bell disk import` refuses to overwrite a disk.
     fn import_scratch(&self, format: Format) -> String {
         let Self { scratch, options, .. } = self;
         format!("bell disk import {scratch} --format {format} {options} && rm {scratch}")

@@ -1,4 +1,4 @@
-//! What managed disks and images have in common: listing, showing, deleting and output.
+//! Code shared by managed disks and images: listing, showing, deleting and output.
 
 use std::path::Path;
 
@@ -101,7 +101,7 @@ pub async fn delete(
     session.output.result(&json, || format!("{word} {} deleted", escape(&args.name)))
 }
 
-/// With a `path`, it deletes that volume, even if another one has taken its name.
+/// Deletes a volume. A non-empty `path` selects that exact volume, even if another one has taken its name.
 pub async fn remove(cluster: &Cluster, kind: Kind, name: &str, path: &str) -> Result<(), Failure> {
     let request = v1::VolumeRequest {
         kind: kind.word().into(),

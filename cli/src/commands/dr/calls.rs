@@ -1,4 +1,4 @@
-//! The RPCs of disaster recovery, whose failures point to its own commands.
+//! The RPCs of disaster recovery. Their failures suggest disaster recovery commands as remedies.
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;

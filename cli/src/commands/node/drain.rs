@@ -88,8 +88,8 @@ pub(super) async fn poll_node(
     }
 }
 
-/// The MiB that running migrations have written of the memory that still counts for the node. A migration whose state
-/// cannot be read counts as not started.
+/// The MiB of memory that running migrations have already copied, for the VMs that are still on the node. A migration
+/// whose task cannot be read counts as not started.
 async fn under_way_mib(cluster: &Cluster, node: &v1::Node, tasks: &[u64]) -> u64 {
     let mut all = 0;
     for id in tasks {

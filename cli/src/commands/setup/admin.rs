@@ -66,7 +66,7 @@ pub fn ensure_context(
     Ok(context)
 }
 
-/// Undoes the changes that [`ensure_context`] made to the file.
+/// Undoes the changes that [`ensure_context`] made to the contexts file.
 pub fn remove_context(
     session: &Session<'_>,
     name: &str,
@@ -88,7 +88,7 @@ pub fn sudo_user() -> Option<String> {
     std::env::var("SUDO_USER").ok().filter(|user| is_root() && user != "root")
 }
 
-/// Under sudo: why `bell` alone will not find the cluster, and what to do.
+/// If run under sudo, explains why `bell` without sudo will not find the cluster, and what to do.
 pub fn sudo_advice(identity: &Path, controller: &MemberConfig) -> Option<String> {
     let user = sudo_user()?;
     Some(format!(

@@ -10,7 +10,7 @@ use crate::client::{Cluster, RETRY_INTERVAL, Users};
 use crate::commands::cluster::cluster_status;
 use crate::exit::{Failure, Subject};
 
-/// A controller reports its address as soon as it listens.
+/// How long to wait for the console's address. A controller reports it as soon as it listens.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

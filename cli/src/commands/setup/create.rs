@@ -32,7 +32,7 @@ use crate::exit::{Failure, Subject};
 const ROLES: [MemberRole; 2] = [Controller, Agent];
 /// The cluster version with networks, users and the recovery key.
 const VERSION_NEEDED: u32 = 2;
-/// The agent's token is used at once.
+/// The lifetime of the agent's join token. It is short, because the token is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
 /// The values that the checks have determined.
@@ -115,7 +115,8 @@ fn choose_storage(
     Ok(path)
 }
 
-/// The storage may have moved since `member.toml` was written, so its mark counts too.
+/// Refuses a `--storage` that is not this host's storage. The storage may have moved since `member.toml` was written,
+/// so any directory that is marked with this cluster's ID is accepted too.
 fn same_storage(member: &MemberConfig, given: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let is_ours = |path: &Path| storage_owner(path).is_ok_and(|it| it == Some(member.cluster_id));
     match given {
@@ -139,7 +140,8 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     run.start(Controller).await?;
     if plan.is_finished {
         run.start(Agent).await?;
-        // If the controller is waiting for others, stopping it again would keep them from forming a quorum.
+        // Keep the services running after a failure. The controller may be waiting for other controllers, and stopping
+        // it would keep them from forming a quorum.
         run.keep();
     }
     let status = run.wait(Controller, async || serving(&cluster, plan.is_finished).await).await?;
@@ -211,7 +213,8 @@ fn create_cluster(run: &mut Run<'_>, plan: &Plan) -> Result<MemberConfig, Failur
     Ok(report.config)
 }
 
-/// A finished host may belong to a cluster that is kept at an older version.
+/// Checks that the cluster answers and has the required version. A host that is already set up is exempt from the
+/// version check, because its cluster may be kept at an older version.
 async fn serving(cluster: &Cluster, is_finished: bool) -> Result<v1::ClusterStatus, String> {
     let status = cluster_status(cluster).await.map_err(reason)?;
     match is_finished || status.cluster_version >= VERSION_NEEDED {
@@ -259,7 +262,7 @@ async fn online(
     agent: &MemberConfig,
     is_finished: bool,
 ) -> Result<v1::Node, String> {
-    // The phase alone could be stale, from before a restart.
+    // Also connect to the agent, because the node's phase could be stale, from before a restart.
     let address = agent.agent_addr();
     TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
     let nodes = node::all(cluster).await.map_err(reason)?;

@@ -21,7 +21,7 @@ const SYSTEM_DIR: &str = "/var/lib/bellwether";
 #[derive(Clone)]
 pub struct Layout {
     pub base: PathBuf,
-    /// Whether it was given with `--dir`. Then nothing outside it is used, and root is not needed.
+    /// Whether the directory was given with `--dir`. Then nothing outside it is used, and root is not needed.
     pub is_private: bool,
 }
 
@@ -44,7 +44,7 @@ impl Layout {
         self.base.join("run")
     }
 
-    /// Exists from the first change until the host works.
+    /// The marker file that exists from the first change until the host is fully set up.
     pub fn unfinished_mark(&self) -> PathBuf {
         self.base.join("unfinished")
     }

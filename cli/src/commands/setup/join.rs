@@ -150,7 +150,7 @@ async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Fail
     .await
 }
 
-/// A controller is never stopped again, because that could cost the cluster its quorum.
+/// Starts the controller. A later failure does not stop it, because that could cost the cluster its quorum.
 async fn start_controller(run: &mut Run<'_>) -> Result<(), Failure> {
     run.start(Controller).await?;
     run.keep();

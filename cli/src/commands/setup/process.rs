@@ -66,7 +66,7 @@ fn boot_id_file(layout: &Layout) -> PathBuf {
     layout.base.join("boot_id")
 }
 
-/// Whether the pid file names a process of this data directory. After a reboot it may name any other.
+/// Whether the pid file names a process of this data directory. After a reboot it may name an unrelated process.
 pub fn is_running(layout: &Layout, role: MemberRole) -> bool {
     let pid =
         read_text(&pid_file(layout, role)).ok().and_then(|pid| pid.trim().parse::<u32>().ok());
@@ -106,7 +106,7 @@ pub fn spawn(layout: &Layout, role: MemberRole) -> Result<Child, Failure> {
     Ok(child)
 }
 
-/// SIGTERM, and SIGKILL if that does not end it.
+/// Stops the process with SIGTERM, and with SIGKILL after a timeout.
 pub async fn stop(child: &mut Child) {
     let pid = child.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
     // Both signals fail only if the process has ended already.
@@ -124,7 +124,8 @@ pub fn log_tail(layout: &Layout, role: MemberRole) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The controller reads its settings from its data directory; its unit makes the same link.
+/// Links the packaged settings into the data directory, where the controller reads them. The systemd unit makes the
+/// same link.
 fn link_controller_settings(layout: &Layout) -> Result<(), Failure> {
     let packaged = Path::new("/etc/bellwether/controller.toml");
     let link = layout.data_dir(MemberRole::Controller).join("controller.toml");
@@ -134,7 +135,7 @@ fn link_controller_settings(layout: &Layout) -> Result<(), Failure> {
     std::os::unix::fs::symlink(packaged, &link).map_err(|error| io_failure("create", &link, &error))
 }
 
-/// The agent's settings file. A private one is written once, so that the user's changes stay.
+/// The agent's settings file. In a private layout it is written only once, so that the user's edits are kept.
 fn agent_settings(layout: &Layout) -> Result<Option<PathBuf>, Failure> {
     if !layout.is_private {
         return Ok(Some(locate(Path::new("/etc/bellwether/agent.toml"))).filter(|it| it.exists()));

@@ -53,7 +53,7 @@ impl<'a> Run<'a> {
     /// Creates and locks the host's directory, and marks the host as unfinished if there is work to do.
     pub fn begin(&mut self, is_finished: bool) -> Result<(), Failure> {
         let layout = &self.host.layout;
-        // The controller's unit has its own user, who must be able to pass through.
+        // Under systemd the controller runs as its own user, who must be able to traverse this directory.
         self.create_dirs(&layout.base, if layout.is_private { 0o700 } else { 0o755 })?;
         let failed = |error| io_failure("lock", &layout.base, &error);
         let lock = File::open(&layout.base).map_err(failed)?;
@@ -87,7 +87,7 @@ impl<'a> Run<'a> {
         self.made.push(made);
     }
 
-    /// Records those of the paths that do not exist yet.
+    /// Records the paths that do not exist yet, so that a failed run removes them.
     pub fn will_create(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
         self.made.extend(paths.into_iter().filter(|path| is_missing(path)).map(Made::Path));
     }
@@ -152,7 +152,7 @@ impl<'a> Run<'a> {
             let Err(failure) = self.undo(made).await else { continue };
             self.session.output.warning(&format!("Not undone: {}", failure.message));
             if is_service {
-                // The service still uses its files, so leave them. The next run completes the host.
+                // The service still uses its files, so leave them. The next run finishes the setup.
                 return;
             }
         }
@@ -189,7 +189,8 @@ fn remove(path: &Path) -> Result<(), Failure> {
     removed.map_err(|error| io_failure("remove", path, &error))
 }
 
-/// Ctrl-C, SIGTERM, a closed terminal and `--timeout`. Once this exists, they take effect only in [`Self::guard`].
+/// Catches Ctrl-C, SIGTERM, a closed terminal and `--timeout`. Once this value exists, they take effect only in
+/// [`Self::guard`].
 pub struct Interrupt {
     signals: [Signal; 3],
     deadline: Option<Instant>,

@@ -90,7 +90,8 @@ impl Services {
         Ok(())
     }
 
-    /// Fails if a process that this run has started has ended. Units are restarted, so they get the full time.
+    /// Fails if a process that this run started has exited. Units are not checked: systemd restarts them, so they get
+    /// the full timeout.
     pub fn check_alive(&mut self) -> Result<(), Failure> {
         let mut children = self.children.iter_mut();
         match children.find_map(|(role, child)| Some((*role, child.try_wait().ok()??))) {

@@ -131,7 +131,7 @@ async fn download(
     let broken = Failure::new(Exit::Refused, format!("cannot {what}: the download broke off"));
     let failed =
         |status: tonic::Status| match Failure::from_status(what, &Subject::Cluster, &status) {
-            // Nothing in the cluster changes, so no outcome is unknown.
+            // A download changes nothing in the cluster, so do not report an unknown outcome.
             failure if failure.exit == Exit::Unknown => {
                 broken.clone().details([reason_of(&status)])
             }

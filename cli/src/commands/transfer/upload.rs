@@ -41,9 +41,9 @@ pub struct Destination<'a> {
     cluster: &'a Cluster,
     product: Product,
     storage: Option<String>,
-    /// What is imported, for display.
+    /// The name of the source, for display.
     source: String,
-    /// Changes whenever the contents may have changed.
+    /// A fingerprint of the source, which changes whenever its contents may have changed.
     identity: u64,
 }
 
@@ -64,7 +64,7 @@ impl Found {
         if let Self::Upload(upload) = self { Some(upload) } else { None }
     }
 
-    /// The upload, if this header continues it.
+    /// The unfinished upload, if its resume key and size match this header.
     fn own(self, header: &v1::UploadHeader) -> Option<v1::UploadStatus> {
         self.upload().filter(|it| it.resume_key == header.resume_key && it.bytes == header.bytes)
     }
@@ -104,7 +104,7 @@ impl<'a> Destination<'a> {
         Self { product: Product::Vm(Box::new(options)), identity, ..file }
     }
 
-    /// Adds the options that affect the contents to the identity.
+    /// Includes in the source's fingerprint the options that affect the contents.
     #[must_use]
     pub fn read_with(self, format: Option<Format>, companions: &[PathBuf]) -> Self {
         let companions = Vec::from_iter(companions.iter().map(|path| identity(path)));
@@ -152,8 +152,8 @@ impl<'a> Destination<'a> {
         Ok(self.find(self.cluster, &volume.name).await?.1.upload())
     }
 
-    /// Looks for the unfinished upload of this name, and also returns a client of the controller that has answered.
-    /// `Cluster::change` would limit the whole upload to the time for one reply.
+    /// Looks for the unfinished upload of this name, and also returns a client of the controller that has answered. The
+    /// upload uses that client, because `Cluster::change` would limit it to the timeout of a single reply.
     async fn find(&self, cluster: &Cluster, name: &str) -> Result<(Storages, Found), Failure> {
         let request = v1::UploadRequest { kind: self.kind().into(), name: name.to_owned() };
         let call = async |mut client: Storages| {
@@ -205,7 +205,7 @@ impl<'a> Destination<'a> {
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
         let (can_resume, raw) = (!matches!(found, Found::Unsupported), Arc::new(raw));
         let mut upload = found.own(&header).unwrap_or_default();
-        // Set while the retries store nothing new.
+        // The deadline for retries. It is cleared whenever a retry has stored new data.
         let mut give_up_at = None;
         loop {
             header.offset = upload.offset;
@@ -312,7 +312,8 @@ async fn attempt(
     let (frames, mut receiver) = mpsc::channel(FRAMES_AHEAD);
     let first = header.clone();
     let mut call = pin!(async move {
-        // Reading up to the offset may take longer than the cluster lets a request be idle.
+        // Read the first frame before sending the request: skipping to the offset may take longer than the cluster lets
+        // a request be idle.
         let data = if first.offset > 0 { receiver.recv().await } else { None };
         let first =
             std::iter::once(v1::UploadFrame { header: Some(first), data: None }).chain(data);
@@ -364,7 +365,7 @@ fn trim(at: u64, data: &[u8], offset: u64) -> Option<(u64, &[u8])> {
     (!rest.is_empty()).then_some((at.max(offset), rest))
 }
 
-/// Whether another request may succeed where one from this offset has failed.
+/// Whether a retry may succeed after a request that began at `offset` has failed with this status.
 fn is_transient(status: &Status, offset: u64) -> bool {
     match status.code() {
         // The leader has changed.

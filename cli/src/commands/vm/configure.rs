@@ -39,7 +39,7 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
         }
     };
     let now = reply.vm.clone().unwrap_or_default();
-    // An older leader ignores the field.
+    // An older leader silently ignores `affinity`, so check that it was applied.
     let groups = now.rules.unwrap_or_default().affinity;
     if args.changes().affinity.is_some_and(|wanted| wanted.groups != groups) {
         let message = "the leader is too old for --affinity; it applied only the other changes";
@@ -56,7 +56,8 @@ async fn set_vm(cluster: &Cluster, request: v1::SetVmRequest) -> Result<v1::VmRe
     let vm = request.vm.clone();
     let needs_pc = request.hardware.as_ref().is_some_and(needs_pc);
     let reply = act(cluster, "change", &vm, request, async |mut c, r| c.set_vm(r).await).await?;
-    // A leader that knows these fields refuses them for a VM of another type.
+    // A leader that knows the `pc-1` settings refuses them for another machine type. So if the request succeeded and
+    // the VM has no `hardware`, the leader has ignored them.
     let spec = reply.vm.as_ref().and_then(|vm| vm.spec.as_ref());
     if needs_pc && spec.is_some_and(|spec| spec.hardware.is_none()) {
         let message = "the leader is too old for the hardware of pc-1, and ignored those settings";
@@ -185,7 +186,7 @@ async fn add_new_disk(
     let add_disks = vec![disk.at(path.clone())];
     match set_hardware(cluster, vm, v1::HardwareChanges { add_disks, ..Default::default() }).await {
         Ok(reply) => conclude(session, cluster, reply).await,
-        // With an unknown outcome, the VM may be about to get the disk.
+        // Delete the new disk after a failure, unless the outcome is unknown: then it may still get attached.
         Err(failure)
             if failure.exit != Exit::Unknown
                 && resolve::delete_disk(cluster, &name, &path).await.is_ok() =>

@@ -20,7 +20,7 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     let draft = draft(args)?;
     let cluster = session.cluster()?;
     let name = draft.spec.name.clone();
-    // The released call also works with old controllers, but those would ignore the hardware of a PC.
+    // Prefer the plain `CreateVm` RPC, which old controllers have too. Not for a PC, whose hardware they would ignore.
     let is_plain =
         draft.cloud_init.is_none() && draft.edit.is_none() && !draft.spec.options.hardware.is_pc();
     if draft.new_disks().is_empty() && is_plain {
@@ -29,7 +29,7 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
         let reply =
             cluster.act(&what, &subject, async |mut c| c.create_vm(request.clone()).await).await?;
-        // An older leader ignores the field.
+        // An older leader silently ignores `affinity`, so check that it was applied.
         let rules = reply.vm.as_ref().and_then(|vm| vm.rules.clone()).unwrap_or_default();
         if draft.rules.affinity.is_some_and(|wanted| wanted.groups != rules.affinity) {
             session.output.warning("the leader is too old for affinity groups; the VM has none");
@@ -42,7 +42,7 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     conclude(session, &cluster, (&name, &done), args.start, &settings).await
 }
 
-/// A new VM gets the quarantine of its disks, or of the VM that it is cloned from.
+/// Warns if the new VM is quarantined, which it inherits from its disks or from the VM that it was cloned from.
 fn warn_of_quarantine(session: &Session<'_>, reply: &v1::VmReply) {
     if let Some(name) = reply.vm.as_ref().filter(|vm| vm.quarantined).map(super::name_of) {
         session.output.warning(&format!(
@@ -78,7 +78,8 @@ pub async fn provision(
         work::follow(session, cluster, &what, &subject, stream).await
     };
     let done = provision.await.map_err(|failure| name_lists(failure, "image"))?;
-    // The seed's warning is printed before the copy, and also with a controller that sends no notes.
+    // Skip the note that repeats the cloud-init warning. `bell` prints that itself, so that it appears before the copy,
+    // and also with a controller that sends no notes.
     let printed = request.cloud_init.as_ref().and_then(seed_warning);
     let notes = done.notes.iter().filter(|note| Some(*note) != printed.as_ref());
     notes.for_each(|note| session.output.warning(note));
@@ -108,7 +109,7 @@ pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failu
     conclude(session, &cluster, (&args.name, &done), args.start, &network).await
 }
 
-/// These requests name a storage as well as their source.
+/// Adds a remedy to a "not found" failure. The missing name may be that of the source or of the storage.
 fn name_lists(failure: Failure, source: &str) -> Failure {
     match failure.exit {
         Exit::NotFound => failure
@@ -126,7 +127,7 @@ async fn conclude(
     settings: &v1::CloudInit,
 ) -> Result<(), Failure> {
     let concluded = async {
-        // A leader of release 0.2 starts nothing.
+        // A leader of release 0.2 does not start the new VM, so start it here.
         let reply = if start && done.start_task == 0 {
             session.signals.check()?;
             Verb::Start(None).send(cluster, name, &done.vm_id).await?

@@ -91,8 +91,8 @@ async fn unshared_disks(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<v1::Vol
     Ok(managed_disks(cluster).await?.into_iter().filter(is_unshared).collect())
 }
 
-/// Asks if saved state, TPM state, disks or checkpoints would be lost, or if tags chose the VMs, which the operator has then not
-/// seen.
+/// Asks for confirmation if saved state, TPM state, disks or checkpoints would be lost, or if the VMs were selected by
+/// tag, so that the operator has not seen their names.
 fn confirm(
     session: &Session<'_>,
     args: &ConfirmedSelection,
@@ -176,8 +176,8 @@ async fn delete_vm(
     cluster.act(&what, &subject, call).await.map(drop)
 }
 
-/// Lists each managed disk of a deleted VM as deleted or kept. Before cluster version 3, this function has to delete
-/// them.
+/// Lists each managed disk of a deleted VM as deleted or kept. Before cluster version 3 the cluster does not delete the
+/// disks, so this function does.
 async fn settle_disks(
     cluster: &Cluster,
     vm: &v1::Vm,

@@ -19,7 +19,7 @@ const WHAT: &str = "list the VMs";
 pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure> {
     let cluster = session.cluster()?;
     let node = match &args.node {
-        // VMs carry only the name of their node, and a wrong name must not look like an empty node.
+        // Look the node up: VMs carry only their node's name, and a wrong name must not look like a node without VMs.
         Some(node) => node::query_node(&cluster, node).await?.node.unwrap_or_default().name,
         None => String::new(),
     };
@@ -115,7 +115,7 @@ pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<
     Ok(vms)
 }
 
-/// For controllers of the first release, whose VMs have no pool, description or address.
+/// Filters on the client, for controllers of the first release. Their VMs have no pool, description or address.
 fn matches(filter: &v1::FindVmsRequest, vm: &v1::Vm) -> bool {
     let has_tag = |tag: &String| match tag.split_once('=') {
         Some((key, value)) => vm.tags.get(key).is_some_and(|it| it == value),

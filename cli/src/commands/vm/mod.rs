@@ -103,7 +103,7 @@ pub(super) async fn get(cluster: &Cluster, vm: &str) -> Result<v1::Vm, Failure> 
     get_to(cluster, "show", vm).await
 }
 
-/// Looks a VM up as the first step of `verb`, which a failure then names.
+/// Looks a VM up as the first step of an operation. A failure names `verb` as that operation.
 pub(super) async fn get_to(cluster: &Cluster, verb: &str, vm: &str) -> Result<v1::Vm, Failure> {
     let request = v1::VmRequest { vm: vm.to_owned() };
     let reply = cluster
@@ -205,7 +205,7 @@ fn outcome_json(vm: &v1::Vm, task_id: u64, task: Option<&v1::Task>) -> Value {
     json!({ "vm": vm.to_json(), "task_id": task_id, "task": task.map(ToJson::to_json) })
 }
 
-/// What `--no-wait` prints: the number of the task, or nothing if there is nothing to do.
+/// The output of `--no-wait`: the number of the task, or nothing if there is nothing to do.
 fn number(tasks: &[u64]) -> String {
     tasks.first().map(u64::to_string).unwrap_or_default()
 }
@@ -216,9 +216,9 @@ fn summary(vm: &v1::Vm, task: Option<&v1::Task>) -> String {
     task.and_then(task_summary).unwrap_or_else(state)
 }
 
-/// The result of a task that has more to say than the VM's state.
+/// The summary of a migration or checkpoint task, or `None` for tasks where the VM's state says enough.
 pub(super) fn task_summary(task: &v1::Task) -> Option<String> {
-    // A migration that a stop had to wait for ends with that stop.
+    // A migration at the step `release` has ended with a stop that was waiting for it, so it gets no summary.
     if task.kind == "migrate" && task.step != "release" {
         return Some(migration(task));
     }

@@ -12,7 +12,7 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, migration_plan};
 use crate::watch::{Rpc, Watcher};
 
-/// One request, sent once. A node is the destination; without one, the cluster chooses.
+/// One request, sent once. The node in a variant is the destination; without one, the cluster chooses.
 pub enum Verb {
     Start(Option<String>),
     Restore(Option<String>),
@@ -22,8 +22,8 @@ pub enum Verb {
     },
     Shutdown,
     Stop,
-    /// A cluster before version 3 only shuts the VM down, or stops it. So `Start` must follow, and such a cluster
-    /// refuses `detach`.
+    /// A cluster before version 3 only shuts the VM down or stops it, so `Start` must follow. Such a cluster refuses
+    /// `detach`.
     Reboot {
         hard: bool,
         detach: bool,
@@ -91,7 +91,8 @@ impl Verb {
         act(cluster, self.word(), name, key.to_owned(), call).await
     }
 
-    /// Sends the request that follows the task `earlier`. A reboot has already started its VM.
+    /// Sends the request that follows the task `earlier`. If that task was a reboot, it has already started the VM, so
+    /// this returns its start task instead.
     async fn send_after(
         &self,
         cluster: &Cluster,
@@ -129,7 +130,7 @@ pub async fn stop(session: &Session<'_>, args: &ConfirmedSelection) -> Result<()
     run_all(session, cluster, vms, &[Verb::Stop]).await
 }
 
-/// The VMs that a question is about.
+/// The VMs that a confirmation prompt is about.
 enum Target<'a> {
     Named(&'a str),
     Selected(&'a [v1::Vm]),
@@ -228,7 +229,7 @@ async fn send_all(cluster: &Cluster, verb: &Verb, members: &mut [Member]) {
     for member in members.iter_mut().filter(|member| member.failure.is_none()) {
         let earlier = member.task.take();
         member.task_ids.clear();
-        // Otherwise each further VM would wait for the same timeout.
+        // Send nothing once the cluster is unreachable, or each further VM would wait for the same timeout.
         let reply = match is_reachable {
             true => {
                 verb.send_after(cluster, (name_of(&member.vm), &member.vm), earlier.as_ref()).await

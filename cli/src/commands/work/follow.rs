@@ -68,16 +68,17 @@ impl<'a> Position<'a> {
     }
 }
 
-/// What a signal or `--timeout` does to the work.
+/// The effect of a signal or `--timeout` on the work.
 pub enum OnInterrupt {
     Cancel,
     /// The work continues, and the command ends with this failure.
     Leave(Failure),
-    /// A dry run before a prompt. Signal handlers cannot be removed, so it has none: Ctrl-C must end the prompt.
+    /// For a dry run before a prompt. No signal handlers are installed, because they cannot be removed and Ctrl-C must
+    /// still end the prompt.
     EndDryRun,
 }
 
-/// Shows the progress of a request, and returns its result. `what` completes "cannot …".
+/// Shows the progress of a request, and returns its result. `what` names the operation in errors, after "cannot".
 pub async fn follow<R: Reply>(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -107,7 +108,7 @@ pub struct Follower<'a> {
 
 enum Source {
     Request(Updates),
-    /// With the failure of the request's stream, if there was one.
+    /// Updates come from `AwaitTask`. Also holds the failure of the request's own stream, if there was one.
     Task(Box<Watcher>, Option<Failure>),
 }
 
@@ -157,7 +158,7 @@ impl<'a> Follower<'a> {
             _ => Interrupt::new(session)?,
         };
         let followed = tokio::select! {
-            // An update that has arrived may have the task's number.
+            // Read pending updates first, because one may carry the task's number, which cancelling needs.
             biased;
             last = self.show_progress() => Ok(last),
             exit = interrupt.wait() => Err(exit),
@@ -238,7 +239,7 @@ impl<'a> Follower<'a> {
     ) -> Result<v1::TaskProgress, Failure> {
         let (what, id) = (self.what, self.task);
         let mut stopped = cancelled(what, exit);
-        // Disaster recovery keeps its released exit code, because it may have done part of its work.
+        // Disaster recovery keeps the exit code of earlier releases, because part of its work may have been done.
         let is_recovery = *self.subject == Subject::Recovery;
         if is_recovery {
             stopped.exit = Exit::Unknown;
@@ -277,7 +278,8 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// The exit code of a command whose task someone else has cancelled. Copies and backups keep their released one.
+/// The exit code of a command whose task someone else has cancelled. Copies and backups keep the code that earlier
+/// releases gave them.
 fn exit_if_cancelled(task: &v1::Task) -> Option<Exit> {
     let is_released = matches!(task.kind.as_str(), "copy" | "backup");
     task.cancelled.then_some(if is_released { Exit::Conflict } else { Exit::Refused })
@@ -299,7 +301,7 @@ pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
     }
 }
 
-/// Cancels a task, also after `--timeout`, and returns it if it ends soon, for whatever reason.
+/// Cancels a task, even after `--timeout` has run out. Returns the task if it ends soon, for whatever reason.
 pub async fn cancel_task(cluster: &Cluster, id: u64) -> Result<v1::Task, Failure> {
     let cluster = cluster.without_deadline();
     let refusal = task::request_cancel(&cluster, id).await.err();

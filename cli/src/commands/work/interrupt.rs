@@ -11,7 +11,7 @@ use crate::commands::Session;
 use crate::exit::{Exit, Failure};
 use crate::watch::before;
 
-/// Once it exists, its signals no longer end the process.
+/// Catches signals and the deadline. Once this value exists, the signals no longer end the process.
 pub struct Interrupt {
     signals: Vec<Signal>,
     deadline: Option<Instant>,
@@ -44,7 +44,8 @@ impl Interrupt {
     }
 }
 
-/// Lets signals end a command that continues after long work. Their handlers cannot be removed.
+/// Keeps listening for signals after long work has ended, so that they can still end the command. This is needed
+/// because signal handlers cannot be removed.
 #[derive(Default)]
 pub struct Signals {
     kept: RefCell<Vec<Signal>>,

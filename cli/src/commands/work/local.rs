@@ -18,7 +18,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The local side of one import or export.
 pub struct Local<'a> {
-    /// Completes "cannot …".
+    /// The operation's name in errors, after "cannot".
     pub what: String,
     pub output: &'a Output,
     pub scratch: Scratch,
@@ -70,7 +70,7 @@ impl<'a> Local<'a> {
 
     /// Waits for a future, unless the command is cancelled first.
     pub async fn or_cancelled<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Failure> {
-        // Ctrl-C also ends `qemu-img`, whose failure is then not the cause.
+        // Check for cancellation first: Ctrl-C also kills `qemu-img`, whose failure would hide the real cause.
         let exit = tokio::select! {
             biased;
             exit = self.interrupt.wait() => exit,
@@ -85,7 +85,7 @@ impl<'a> Local<'a> {
     }
 }
 
-/// Dropping it clears the progress line, and cancels the job at its next report.
+/// A guard for a running job. Dropping it clears the progress line, and cancels the job at its next report.
 struct Running(Arc<Mutex<Option<Meter>>>);
 
 impl Drop for Running {

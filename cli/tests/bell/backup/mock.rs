@@ -29,7 +29,7 @@ pub struct State {
     /// The replies of any long work. Unless `ends` is set, the stream then stays open.
     pub progress: Vec<Result<BackupProgress, Status>>,
     pub ends: bool,
-    /// What the task of that work ends with. Without it, there is no `AwaitTask`, as in release 0.2.
+    /// The final update of that work's task. If `None`, the mock lacks `AwaitTask`, like release 0.2.
     pub result: Option<TaskProgress>,
     /// It is too late to cancel the task.
     pub is_committed: bool,

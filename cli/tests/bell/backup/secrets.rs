@@ -42,7 +42,7 @@ fn a_text_key_is_the_same_however_it_was_saved_and_a_binary_one_is_unchanged() {
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!([key_of(text.as_bytes()), key_of(&utf16)], [KEY.as_bytes(); 2], "{text:?}");
     }
-    // The second one is valid UTF-16 by chance.
+    // The second key happens to be valid UTF-16.
     for binary in
         [&b"\x80\x81 binary\r\nkey bytes \n"[..], b"a\0b\0NNOOPPQQRRSS", &[0x90; 64 << 10]]
     {

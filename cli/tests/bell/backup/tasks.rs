@@ -40,7 +40,7 @@ fn ctrl_c_cancels_the_task_or_says_why_not() {
     state.lock().unwrap().progress = vec![Ok(begun())];
     state.lock().unwrap().result = Some(cancelled);
     expect(&interrupted(), 1, "cancelled");
-    // `CancelTask` and `WatchTask`.
+    // The two requests are `CancelTask` and `WatchTask`.
     assert_eq!(state.lock().unwrap().requests::<TaskRequest>().len(), 2);
     expect(&lab.bell("backup prune --timeout 2s"), 6, "timed out, which cancels it");
     expect(&lab.bell("task wait 7"), 1, "task 7 did not complete");
@@ -70,7 +70,7 @@ fn detached_work_is_picked_up_by_task_wait() {
 }
 
 #[test]
-fn commands_with_more_to_do_refuse_to_detach() {
+fn multi_step_commands_refuse_to_detach() {
     let (lab, _) = mock::serve();
     for line in [
         "vm disk add a image=debian",

@@ -17,15 +17,15 @@ use crate::support::Lab;
 
 #[derive(Default)]
 pub struct State {
-    /// By name, with their contents.
+    /// The volumes by name, with their contents.
     pub volumes: BTreeMap<String, (Volume, Vec<u8>)>,
-    /// The data in all uploads.
+    /// The total number of bytes uploaded.
     pub uploaded_bytes: usize,
     /// The storage is full when the volume of this name is uploaded.
     pub full_at: String,
     /// The leader changes once, when an upload has stored this much.
     pub interrupt_at: Option<usize>,
-    /// That upload, and its contents.
+    /// The interrupted upload, and its contents so far.
     interrupted: Option<(UploadStatus, Vec<u8>)>,
 }
 

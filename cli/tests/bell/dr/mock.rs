@@ -63,7 +63,7 @@ impl Mock {
         })
     }
 
-    /// On the wire, a stream of one message is also a unary reply.
+    /// Answers unary and streaming calls alike: on the wire, a stream of one message is also a unary reply.
     async fn answer<Q, R>(self, call: http::Request<Body>) -> http::Response<Body>
     where
         Q: Message + Default + Send + 'static,

@@ -1,4 +1,4 @@
-//! `--crashes`: runs scenario files and each kind of task with a crash at each step, and prints the steps and the failures.
+//! `--crashes`: runs scenario files and each kind of task with a crash at each step, and prints the results.
 
 use std::path::Path;
 

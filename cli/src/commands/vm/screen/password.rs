@@ -4,10 +4,10 @@ use bellwether_screen::rfb::Challenge;
 use des::Des;
 use des::cipher::{BlockCipherEncrypt, KeyInit};
 
-/// Without characters that look alike.
+/// The characters of a password, without those that look alike.
 const ALPHABET: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 
-/// The protocol allows no more than eight characters.
+/// A VNC password. The protocol allows at most eight characters.
 pub struct Password([u8; 8]);
 
 impl Password {

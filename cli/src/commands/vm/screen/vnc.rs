@@ -34,7 +34,7 @@ const PORTS: RangeInclusive<u16> = 5900..=5999;
 const WRONG_PASSWORDS_MAX: u32 = 10;
 /// The maximum number of connections that have not given the password yet. Further ones wait.
 const LOGINS_MAX: usize = 32;
-/// Viewers ask their users for the password in the middle of the handshake.
+/// The login timeout is long, because viewers prompt their users for the password in the middle of the handshake.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The controller's part of the handshake: its version, one security type, and the result.
 const HANDSHAKE_REPLY_BYTES: usize = 12 + 2 + 4;
@@ -161,7 +161,7 @@ async fn relay(
             let input = v1::VncInput { vm: String::new(), data: buffer[..length].to_vec() };
             let _replies_say_why = requests.send(input).await;
         }
-        // The controller passes the last keys on, and then ends the replies.
+        // Close the request stream. The controller then delivers the last keys, and ends the reply stream.
         drop(requests);
         std::future::pending().await
     };
