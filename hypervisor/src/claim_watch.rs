@@ -38,8 +38,8 @@ use crate::status_cache::StatusCache;
 /// The pause between two renewals: a third of the default lease.
 pub const PERIOD: Duration = Duration::from_secs(1);
 
-/// Assumed of an NFS server until the first lookup, which is kept out of a migration's downtime. Linux's server
-/// allows no shorter lease.
+/// The lease time assumed for an NFS server until its real one has been looked up. The lookup is deferred to keep it
+/// out of a migration's downtime. Linux's NFS server allows no shorter lease.
 const INITIAL_LEASE: Duration = Duration::from_secs(10);
 
 /// A claim that is renewed periodically. It is held until this is dropped or the process exits.
@@ -66,9 +66,9 @@ struct Shared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     AfterPeriod,
-    /// Immediately: the last one took so long that it no longer proves that the lock is held.
+    /// Immediately, because the last renewal took so long that it no longer proves that the lock is held.
     AtOnce,
-    /// The claim is lost permanently.
+    /// Never, because the claim is lost permanently.
     Never,
 }
 
@@ -219,18 +219,18 @@ impl Shared {
                 tracing::info!(lease_s = lease.as_secs(), "using the NFS server's current lease");
             }
             if self.has_guest()
-                && let ServerContact::For(left) = silence.check(|heard| self.hold_if_silent(heard))
+                && let ServerContact::For(left) = silence.check(|contact| self.hold_if_silent(contact))
             {
                 pause = left.min(PERIOD);
             }
         }
     }
 
-    fn hold_if_silent(&self, heard: ServerContact) {
-        // Check and hold under this lock. The owner releases the hold after ending the watch, so none may be set
-        // later.
+    fn hold_if_silent(&self, contact: ServerContact) {
+        // Check and set the hold under this lock. The owner releases the hold after ending the watch, so it must not be
+        // set after that.
         let is_over = lock(&self.is_over);
-        if heard == ServerContact::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
+        if contact == ServerContact::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
             let why =
                 "the shared storage is not responding, and its server may have revoked the locks";
             self.hold(format!("storage-silent: {why}"));
@@ -245,7 +245,7 @@ impl Shared {
         match (renewed, &self.silence) {
             (Ok(_), None) => self.release(),
             (Ok(written_ns), Some(silence)) => {
-                silence.record_write(written_ns, |heard| match heard {
+                silence.record_write(written_ns, |contact| match contact {
                     ServerContact::For(_) => self.release(),
                     ServerContact::TooLongAgo => next = Next::AtOnce,
                 })
@@ -282,8 +282,8 @@ impl Shared {
     }
 }
 
-/// The delay until the next renewal. A promise counts from the start of a write, so the period does too. A minimum
-/// delay lets other threads use the claim.
+/// The delay until the next renewal. The period counts from the start of the last write, as the pause promise does. A
+/// minimum delay lets other threads use the claim.
 fn rest_of(period: Duration, took: Duration) -> Duration {
     period.saturating_sub(took).max(period / 10)
 }
@@ -292,7 +292,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The reason of a guest that is paused for its claim. The agent reports the VM as failed if the loss is final.
+/// The status reason for a guest that is paused because its claim was lost. The agent reports the VM as failed if the
+/// loss is final.
 pub fn claim_lost(error: &impl std::fmt::Display, is_final: bool) -> String {
     let reason = if is_final { VmmReason::ClaimLostPermanently } else { VmmReason::ClaimLost };
     reason.with(error)

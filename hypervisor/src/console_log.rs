@@ -36,7 +36,8 @@ struct Copier {
 }
 
 impl Copier {
-    /// After a failure the output stays in the console's ring, and the next call tries again.
+    /// Copies new output to the log. After a failure the output stays in the console's ring buffer, and the next call
+    /// tries again.
     fn copy(&mut self, directory: &Path, epoch: u64) {
         let mut chunk = self.console.read(self.position, usize::MAX);
         if chunk.bytes.is_empty() {

@@ -18,7 +18,8 @@ pub const CODE_INTERNAL: u8 = 5;
 pub const CODE_PANIC: u8 = 6;
 pub const CODE_WATCHDOG: u8 = 7;
 
-/// Even if JSON escapes every byte of the reason, the record stays within the jailer's limit.
+/// The length limit for the reason in a jailed VMM. Even if JSON escapes every byte of it, the record stays within the
+/// jailer's size limit.
 const JAILED_REASON_BYTES_MAX: usize = 1 << 10;
 
 /// The contents of the exit file, in JSON.

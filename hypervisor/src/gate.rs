@@ -26,11 +26,11 @@ use crate::clock;
 pub enum Hold {
     /// The guest has shut down or reset, or cannot continue.
     Ended = 1 << 0,
-    /// Not started yet, or sealed.
+    /// The guest has not started yet, or the VM is sealed.
     NotStarted = 1 << 1,
     /// Restored memory cannot be read.
     IoError = 1 << 2,
-    /// The shared page shows a higher epoch: another runner may own the VM.
+    /// The lease page shows a higher epoch, so another runner may own the VM.
     Superseded = 1 << 3,
     /// The lease's deadline has passed.
     Lease = 1 << 4,
@@ -49,7 +49,7 @@ pub enum Hold {
     Point = 1 << 11,
     /// There is neither a lease nor a recent write to the claim, so the storage may have shut this runner out.
     Promise = 1 << 12,
-    /// The storage has shut this runner out of a disk. It is never released.
+    /// The storage has shut this runner out of a disk. This hold is never released.
     ShutOut = 1 << 13,
 }
 
@@ -70,7 +70,7 @@ enum Entrant {
 struct Inside {
     vcpus: u32,
     disks: u32,
-    /// How often the gate has opened.
+    /// The number of times that the gate has opened.
     opening: u64,
     /// CLOCK_BOOTTIME when the first vCPU entered after the gate opened.
     first_entry_ns: Option<u64>,
@@ -130,8 +130,8 @@ impl Gate {
         let _set_before = self.wake.set(wake);
     }
 
-    /// Closes the gate for `reason`, without waiting for anyone to leave. True if it was not held
-    /// for this reason before.
+    /// Closes the gate for `reason`, without waiting for any thread to leave. Returns true if this hold was not set
+    /// before.
     pub fn hold(&self, reason: Hold) -> bool {
         let before = {
             let _inside = self.lock();
@@ -186,7 +186,7 @@ impl Gate {
         self.is_open_but(None)
     }
 
-    /// Whether it has ever been open.
+    /// Whether the gate has ever been open.
     pub fn has_opened(&self) -> bool {
         self.lock().opening > 0
     }
@@ -282,7 +282,7 @@ impl Gate {
         inside.first_entry_ns.filter(|_| self.is_open())
     }
 
-    /// Waits until a vCPU runs; returns when that was, CLOCK_BOOTTIME.
+    /// Waits until a vCPU has entered the guest. Returns the CLOCK_BOOTTIME of that entry.
     pub fn wait_entered(&self, longest: Duration) -> Option<u64> {
         self.wait_until(longest, |inside| inside.first_entry_ns.is_some() || !self.is_open());
         self.lock().first_entry_ns

@@ -1,10 +1,10 @@
 //! The guest's physical address space.
 //!
 //! ```text
-//! 0            RAM: what a boot hands over (below 64 KiB)
+//! 0            RAM: the boot protocol's data (below 64 KiB)
 //! 0xa_0000     nothing (legacy video, option ROMs)
 //! 0xe_0000     RAM, reserved: ACPI tables and SMBIOS, or the firmware that writes its own
-//! 0x10_0000    RAM: the kernel and what it makes of the rest, at most up to 3 GiB
+//! 0x10_0000    RAM: the kernel and general-purpose memory, up to at most 3 GiB
 //! 0xc000_0000  PCI BARs, 64 KiB for each slot
 //! 0xfec0_0000  IOAPIC; 0xfee0_0000 local APIC
 //! 0xff00_0000  configuration spaces of the PCI bus
@@ -13,7 +13,7 @@
 //! 1 << 32      RAM beyond 3 GiB
 //! ```
 //!
-//! `pc-1` differs in these:
+//! `pc-1` differs in these ranges:
 //!
 //! ```text
 //! 0xa_0000     with a display: the VGA window, 128 KiB
@@ -136,7 +136,7 @@ pub const SCI_IRQ: u32 = 9;
 /// On `pc-1` the PM timer follows the control register, and the general events follow the timer.
 pub const PM_TIMER_PORT: u16 = 0x608;
 pub const PC_GENERAL_EVENT_PORT: u16 = 0x60c;
-/// The general event that takes the place of [`GENERATION_IRQ`].
+/// On `pc-1`, the GPE that announces a restore, instead of [`GENERATION_IRQ`].
 pub const RESTORE_EVENT: u8 = 2;
 /// Where OVMF maps the power management ports a second time.
 pub const OVMF_PM_PORT: u16 = 0xb000;
@@ -167,7 +167,7 @@ pub fn ram_bytes(regions: &[MemoryRegion]) -> u64 {
     regions.iter().filter(|region| is_ram(region.start)).map(|region| region.length).sum()
 }
 
-/// Where KVM's own pages are: below the firmware.
+/// The address of the pages that KVM uses itself. They lie below the firmware, whose size depends on the machine type.
 pub fn kvm_pages(memory: &GuestMemory) -> u64 {
     if memory.address_in_range(GuestAddress(FLASH)) { KVM_PAGES_OF_PC } else { KVM_PAGES }
 }

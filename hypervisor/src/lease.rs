@@ -39,7 +39,7 @@ pub struct LeaseGuard {
     page: Option<LeasePage>,
     /// The epoch of the locks, or 0 before they are acquired.
     epoch: AtomicU64,
-    /// The promised `pause_ms`, or 0.
+    /// The `pause_ms` of this runner's pause promise, or 0 if it has made none.
     pause_ms: AtomicU32,
     /// When the last successful write to the claim began.
     written_ns: AtomicU64,
@@ -102,7 +102,7 @@ impl LeaseGuard {
         self.wake();
     }
 
-    /// Enforces a promise from now on, or none if `pause_ms` is 0. It needs a page.
+    /// Enforces a pause promise from now on, or none if `pause_ms` is 0. A promise needs a lease page.
     pub fn set_promise(&self, pause_ms: u32, written_ns: u64) {
         self.note_claim_write(written_ns);
         self.pause_ms.store(pause_ms, Ordering::SeqCst);
@@ -114,7 +114,7 @@ impl LeaseGuard {
         self.written_ns.fetch_max(begun_ns, Ordering::SeqCst);
     }
 
-    /// The deadline that the page gives this epoch, or 0.
+    /// The deadline that the lease page gives this epoch, or 0.
     pub fn deadline_ns_of(&self, epoch: u64) -> u64 {
         promise::lease_deadline_ns(epoch, self.view())
     }
@@ -124,7 +124,8 @@ impl LeaseGuard {
         self.deadline_ns_of(self.epoch.load(Ordering::SeqCst))
     }
 
-    /// When the promise pauses the guest. Under the lease arbiter the lease always does that first.
+    /// The time at which the pause promise pauses the guest. `None` without a promise, and under the lease arbiter,
+    /// where the lease always pauses the guest first.
     fn promise_end_ns(&self) -> Option<u64> {
         let pause_ms = self.pause_ms.load(Ordering::SeqCst);
         (pause_ms != 0 && self.arbiter != Arbiter::Lease).then(|| {
@@ -148,7 +149,7 @@ impl LeaseGuard {
         }
     }
 
-    /// The deadline that the page shows, or 0.
+    /// The deadline that the lease page shows, or 0.
     pub fn deadline_ns(&self) -> u64 {
         self.view().map_or(0, |view| view.deadline_ns)
     }
@@ -211,7 +212,7 @@ impl LeaseGuard {
     }
 
     /// Tells the fencer that it need not kill this VMM, once no vCPU is in the guest and no disk request is
-    /// outstanding. Neither restarts until the page's flag has been cleared again.
+    /// outstanding. Neither vCPUs nor disk I/O restart until the page's flag has been cleared again.
     fn report_if_stopped(&self) {
         let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_held(Hold::Lease) && self.gate.is_still() {
@@ -227,11 +228,11 @@ impl LeaseGuard {
         let Some(page) = self.page.as_ref().filter(|_| self.arbiter == Arbiter::Lease) else {
             return true;
         };
-        let told = page.set_held(held);
-        if let Err(error) = &told {
+        let outcome = page.set_held(held);
+        if let Err(error) = &outcome {
             tracing::error!(%error, held, "cannot report the guest's state to the fencer; it may kill this VMM");
         }
-        told.is_ok()
+        outcome.is_ok()
     }
 
     fn wake(&self) {

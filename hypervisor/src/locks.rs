@@ -109,9 +109,9 @@ pub struct Locks {
     epoch: u64,
     /// The epoch of the runner that held the claim before.
     previous_epoch: Option<u64>,
-    /// The promise that was found in the claim.
+    /// The pause promise that the previous runner left in the claim.
     predecessor: Option<PausePromise>,
-    /// None without a claim.
+    /// How the storage can shut out a runner. `None` without a claim.
     fencing: Option<FencingMethod>,
     /// The lock and path of each disk. Declared before `claim`, so that it is dropped first. The next holder of the
     /// claim then finds the LUNs released, and has no reservation to preempt.

@@ -127,7 +127,7 @@ pub struct Machine {
     pub host_processor: Processor,
     /// The encryption key for state files, if any.
     pub state_key: Option<StateKey>,
-    /// The rate limit of the background load after an on-demand restore.
+    /// The rate limit for loading the remaining memory in the background after an on-demand restore.
     pub fill_bytes_per_s_max: Option<u64>,
 }
 
@@ -375,7 +375,7 @@ fn build_vcpus(
         vcpus.push(vm.create_vcpu(id)?);
     }
     for vcpu in &mut vcpus {
-        // A restore replaces this with what the guest saw when it booted.
+        // A restore replaces this CPUID with the one that the guest booted with.
         let mut cpuid = cpuid::for_boot(vm.guest_cpuid(vcpu.id, count)?, &shown);
         if spec.options.hardware.hyperv {
             hyperv::check()?;

@@ -87,7 +87,8 @@ impl Nvram {
         }
     }
 
-    /// Before the first start this fails with `WouldBlock` if the range is not yet restored from a backup.
+    /// Reads from an area. Before the guest's first start, this fails with `WouldBlock` if the range has not been
+    /// restored from a backup yet.
     pub fn read(&self, area: Area, offset: u64, data: &mut [u8]) -> io::Result<()> {
         let at = place(area, offset, data.len())?;
         let mut buffer = AlignedBuf::new(data.len());
@@ -96,7 +97,7 @@ impl Nvram {
         Ok(())
     }
 
-    /// The data is durable only after [`Self::flush`].
+    /// Writes to an area. The data is durable only after [`Self::flush`].
     pub fn write(&self, area: Area, offset: u64, data: &[u8]) -> io::Result<()> {
         let at = place(area, offset, data.len())?;
         let mut buffer = AlignedBuf::new(data.len());
@@ -193,7 +194,7 @@ fn absent() -> io::Error {
     io::Error::new(ErrorKind::NotFound, "the VM has no NVRAM disk any more; restart it")
 }
 
-/// The offset on the disk.
+/// Validates an access to an area, and returns its offset on the disk.
 fn place(area: Area, offset: u64, bytes: usize) -> io::Result<u64> {
     let is_aligned = (offset | bytes as u64).is_multiple_of(BLOCK_BYTES as u64);
     match is_aligned && offset.saturating_add(bytes as u64) <= AREA_BYTES {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bellwether_schedule::be_ordinary;
 
-/// Dropping this ends the thread without waiting for it.
+/// A handle to the job's thread. Dropping it ends the thread without waiting for it.
 pub struct Periodic {
     finish: Sender<()>,
     /// Disconnects when the thread ends.

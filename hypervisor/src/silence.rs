@@ -70,8 +70,8 @@ impl Silence {
         std::mem::replace(&mut state.lease, lease) != lease
     }
 
-    /// Records a successful write that began at `begun_ns`. `then` receives the result and runs under the lock, so
-    /// no other check can come in between.
+    /// Records a successful write that began at `begun_ns`. `then` receives the resulting contact state and runs under
+    /// the lock, so no other check can come in between.
     pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
         let mut state = self.lock();
         if begun_ns > state.heard_ns {
@@ -83,9 +83,9 @@ impl Silence {
     /// Like `record_write`, without recording a write.
     pub fn check(&self, then: impl FnOnce(ServerContact)) -> ServerContact {
         let state = self.lock();
-        let heard = state.judge();
-        then(heard);
-        heard
+        let contact = state.judge();
+        then(contact);
+        contact
     }
 
     /// Whether the last write is recent enough to start a guest: at least half of the tolerated silence must remain.
@@ -132,7 +132,7 @@ mod tests {
             assert_eq!(silence.check(|_| {}), ServerContact::TooLongAgo, "{seconds}");
         }
         silence
-            .record_write(written_ns + 1, |heard| assert!(matches!(heard, ServerContact::For(_))));
+            .record_write(written_ns + 1, |contact| assert!(matches!(contact, ServerContact::For(_))));
     }
 
     #[test]
@@ -141,11 +141,11 @@ mod tests {
         let silence = Silence::new(Duration::from_secs(3), 0);
         assert!(!silence.is_fresh());
         let long_ago = now.saturating_sub(Duration::from_secs(4).as_nanos() as u64);
-        silence.record_write(long_ago, |heard| assert_eq!(heard, ServerContact::TooLongAgo));
-        silence.record_write(now, |heard| assert!(matches!(heard, ServerContact::For(_))));
+        silence.record_write(long_ago, |contact| assert_eq!(contact, ServerContact::TooLongAgo));
+        silence.record_write(now, |contact| assert!(matches!(contact, ServerContact::For(_))));
         assert!(silence.is_fresh());
-        silence.record_write(long_ago, |heard| {
-            assert!(matches!(heard, ServerContact::For(_)), "went back in time")
+        silence.record_write(long_ago, |contact| {
+            assert!(matches!(contact, ServerContact::For(_)), "went back in time")
         });
     }
 }

@@ -48,9 +48,9 @@ pub struct View {
     pub sealed: Option<Sealed>,
     /// The handover record in the claim.
     pub handover: Option<Handover>,
-    /// The promise that was found in the claim.
+    /// The pause promise that the previous runner left in the claim.
     pub predecessor: Option<PausePromise>,
-    /// None until a claim is held.
+    /// How the storage can shut out a runner. `None` until a claim is held.
     pub fencing: Option<FencingMethod>,
     pub machine: Option<Arc<Machine>>,
     pub lease: Option<Arc<LeaseGuard>>,

@@ -19,7 +19,7 @@ use bellwether_memory::StopSignal;
 use crate::clock;
 use crate::gate::Kick;
 
-/// Short enough that the guest's network peers do not notice a pause.
+/// The length of one throttling cycle. It is short enough that the guest's network peers do not notice a pause.
 const THROTTLE_PERIOD: Duration = Duration::from_millis(20);
 
 #[derive(Default)]

@@ -1,5 +1,5 @@
-//! The `Capture` service. Each call is a task that ends with its stream, which also releases whatever it holds of the
-//! guest.
+//! The `Capture` service. Each call runs as a task that ends when its stream does. The task then releases any freeze,
+//! pause or point that it holds on the guest.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use super::{fill, point};
 use crate::lifecycle::Phase;
 use crate::machine::Machine;
 
-/// More than one batch of `FillDisks`.
+/// The capacity of a call's outgoing queue. It exceeds the size of one batch of `FillDisks`.
 const QUEUED_MAX: usize = 64;
 
-/// A cut can have a bitmap for each disk, of 2 MiB for each TiB.
+/// The size limit of a request. A `CutPoint` request can carry a bitmap for each disk, of 2 MiB per TiB of disk.
 pub(super) const REQUEST_BYTES_MAX: usize = 128 << 20;
 
 type Replies<T> = ReceiverStream<Result<T, Status>>;
 
-/// Both directions of a call.
+/// The request stream and the reply stream of one call.
 pub(super) struct Call<In, Out> {
     inputs: Streaming<In>,
     outputs: mpsc::Sender<Result<Out, Status>>,

@@ -19,7 +19,8 @@ const QUEUE: usize = 4;
 /// How long to wait for more output before sending. A guest writes to a serial port byte by byte, and each message
 /// costs CPU time that this guest or another could use.
 const OUTPUT_BATCH_DELAY: Duration = Duration::from_millis(2);
-/// A guest that writes one line slowly gets further waits, each twice as long, up to this many in all.
+/// The maximum number of waits for the rest of a line that the guest writes slowly. Each wait is twice as long as the
+/// previous one.
 const LINE_WAITS_MAX: u32 = 5;
 /// The interval and the maximum number of retries for input that the guest has not accepted.
 const INPUT_RETRY: Duration = Duration::from_millis(10);
@@ -34,7 +35,7 @@ pub fn attach(
     input: Streaming<ConsoleInput>,
 ) -> Outputs {
     let (to, output) = mpsc::channel(QUEUE);
-    // Both end with their stream.
+    // Each of the two tasks ends when its stream does.
     tokio::spawn(take_input(type_in, input));
     tokio::spawn(send_output(Arc::clone(console), to));
     ReceiverStream::new(output)

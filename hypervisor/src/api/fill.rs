@@ -12,7 +12,7 @@ use tonic::Status;
 use super::service::Service;
 use crate::units::DiskUnit;
 
-/// Between two attempts to store a batch while the guest is paused.
+/// The delay between two attempts to store a batch while the guest is paused.
 const PAUSED_INTERVAL: Duration = Duration::from_millis(20);
 
 type Call = super::capture::Call<FillBlock, FillRequest>;

@@ -36,7 +36,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Listener {
     listener: tokio::net::UnixListener,
     path: SocketFile,
-    /// Serves only `Capture`, so that a data mover cannot control the VM.
+    /// A second socket that serves only `Capture`, so that a data mover cannot control the VM.
     for_movers: Option<tokio::net::UnixListener>,
 }
 
@@ -49,7 +49,7 @@ impl Drop for SocketFile {
 }
 
 impl Listener {
-    /// Binds the socket of a point at `path`. Must be called inside a tokio runtime.
+    /// Binds the socket on which a backup point is served, at `path`. Must be called inside a tokio runtime.
     fn bind(path: &Path) -> Result<Self, SocketError> {
         let failed = |source| SocketError::Io { operation: "bind", path: path.into(), source };
         let socket = match bellwether_broker::is_jailed() {
@@ -88,7 +88,7 @@ impl Listener {
         let capture = CaptureServer::new(service.clone())
             .max_decoding_message_size(capture::REQUEST_BYTES_MAX);
         if let Some(listener) = self.for_movers {
-            // It ends with the process.
+            // This server is never stopped; it runs until the process exits.
             let incoming = UnixListenerStream::new(listener);
             tokio::spawn(
                 Server::builder().add_service(capture.clone()).serve_with_incoming(incoming),

@@ -20,19 +20,20 @@ use super::service::Service;
 use crate::machine::Machine;
 use crate::point::{Point, PointError, PointOptions, serve_nbd};
 
-/// How long a guest stays frozen while it waits for the cut, for example for the others of its group.
+/// The maximum time that a frozen guest waits for the request to cut the point. The caller may be waiting for the other
+/// VMs of a consistency group.
 const FROZEN_MAX: Duration = Duration::from_secs(20);
-/// How long the driver may be busy with another command.
+/// The timeout for cutting the point, which includes waiting for the driver to finish another command.
 const CUT_MAX: Duration = Duration::from_secs(10);
 const HOLD_MAX: Duration = Duration::from_secs(5);
-/// How long an earlier point may take to end.
+/// The timeout for waiting until an earlier point has ended.
 const TURN_MAX: Duration = Duration::from_secs(5);
 const CONSUMER_BYTES_MAX: usize = 64;
 const BLOCK_BYTES_MAX: u64 = 4 << 20;
 
 type Call = super::capture::Call<PointRequest, PointReply>;
 
-/// The guest, if it is frozen, or else the reason why it is not.
+/// The result of freezing the guest's file systems: the frozen guest, or the reason why it is not frozen.
 type Freeze<'a> = Result<Frozen<'a>, String>;
 
 impl From<PointError> for Status {

@@ -19,10 +19,11 @@ use crate::precopy::{Limits, Options, Phase, Progress, Watched};
 
 /// Number of messages queued for a slow reader.
 pub const QUEUE: usize = 4;
-/// The minimum interval between two messages of one phase, for readers that want pieces and for those that do not.
+/// The minimum interval between two messages of one phase: the first for readers that ask for the list of written
+/// memory pieces, the second for the others.
 const PIECES_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Pieces in one message: about 100 KiB.
+/// The maximum number of memory pieces in one message, which is then about 100 KiB.
 const PIECES_MAX: usize = 1024;
 
 /// Validates the request and fills in the defaults.
@@ -112,17 +113,17 @@ pub async fn send_progress(
     to: mpsc::Sender<Result<PreCopyProgress, Status>>,
 ) {
     let mut changes = watched.watch();
-    let mut told = 0;
+    let mut sent = 0;
     let pace = if with_pieces { PIECES_INTERVAL } else { PROGRESS_INTERVAL };
     loop {
         let progress = changes.borrow_and_update().clone();
         let end = if with_pieces { progress.pieces } else { 0 };
         loop {
-            let part = watched.pieces_from(told, (end - told).min(PIECES_MAX));
-            told += part.len();
+            let part = watched.pieces_from(sent, (end - sent).min(PIECES_MAX));
+            sent += part.len();
             // Report `ready` only with the last batch, so that a late reader first learns how much there is to read.
             let phase = match progress.phase {
-                Phase::Ready { .. } if told < end => Phase::Copying,
+                Phase::Ready { .. } if sent < end => Phase::Copying,
                 _ => progress.phase.clone(),
             };
             let mut message = to_progress(&Progress { phase, ..progress.clone() });
@@ -130,7 +131,7 @@ pub async fn send_progress(
             if to.send(Ok(message)).await.is_err() {
                 return;
             }
-            if told == end {
+            if sent == end {
                 break;
             }
         }
@@ -149,15 +150,15 @@ pub async fn send_progress(
 /// which affect the downtime. Returns false if no more updates will come.
 async fn next_update(
     changes: &mut watch::Receiver<Progress>,
-    told: &Progress,
+    reported: &Progress,
     pace: Duration,
 ) -> bool {
-    if told.phase == Phase::Copying {
-        let is_other_phase = |now: &Progress| now.phase != told.phase;
+    if reported.phase == Phase::Copying {
+        let is_other_phase = |now: &Progress| now.phase != reported.phase;
         // Both a timeout and a phase change end the wait.
         drop(tokio::time::timeout(pace, changes.wait_for(is_other_phase)).await);
     }
-    changes.wait_for(|now| now != told).await.is_ok()
+    changes.wait_for(|now| now != reported).await.is_ok()
 }
 
 /// Validates and converts the pieces that are announced to a destination.
@@ -210,23 +211,23 @@ mod tests {
 
     #[tokio::test]
     async fn progress_is_reported_in_the_middle_of_a_round() {
-        let (watched, (to, mut heard)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
+        let (watched, (to, mut messages)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
         let sending = send_progress(Arc::clone(&watched), false, to);
         tokio::join!(sending, async move {
-            assert_eq!(heard.recv().await.unwrap().unwrap().bytes_written, 0);
+            assert_eq!(messages.recv().await.unwrap().unwrap().bytes_written, 0);
             watched.add_piece(page());
-            assert_eq!(heard.recv().await.unwrap().unwrap().bytes_written, 4096);
+            assert_eq!(messages.recv().await.unwrap().unwrap().bytes_written, 4096);
         });
     }
 
     #[tokio::test]
     async fn late_reader_gets_all_pieces_before_ready() {
-        let (watched, (to, mut heard)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
+        let (watched, (to, mut messages)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
         (0..=PIECES_MAX).for_each(|_| watched.add_piece(page()));
         watched.update(|progress| progress.phase = Phase::Ready { converged: true });
         tokio::join!(send_progress(watched, true, to), async move {
             for expected in [("copying", PIECES_MAX), ("ready", 1)] {
-                let message = heard.recv().await.unwrap().unwrap();
+                let message = messages.recv().await.unwrap().unwrap();
                 assert_eq!((message.phase.as_str(), message.pieces.len()), expected);
             }
         });

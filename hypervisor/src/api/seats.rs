@@ -1,16 +1,16 @@
-//! Limits the points that exist at once to one for each consumer, and gives each a socket.
+//! Allows each consumer (a backup or a replication) one point at a time, and gives each point its own socket.
 
 use std::path::{Path, PathBuf};
 
 use tokio::sync::watch;
 
-/// As many consumers as a disk tracks.
+/// The maximum number of concurrent points. It equals the number of consumers for which a disk can track changes.
 const SEATS: usize = 4;
 
 #[derive(Default)]
 pub struct Seats(watch::Sender<[Option<String>; SEATS]>);
 
-/// The right to have a point, until it is dropped.
+/// A consumer's permit to have one point. Dropping it frees the seat.
 pub struct Seat<'a> {
     seats: &'a Seats,
     index: usize,
@@ -38,7 +38,7 @@ impl Seats {
 }
 
 impl Seat<'_> {
-    /// Its socket, beside that of the first seat and with a name of the same length.
+    /// The path of this seat's socket. It is next to `first`, the socket of seat 0, and its name has the same length.
     pub fn socket(&self, first: &Path) -> PathBuf {
         match self.index {
             0 => first.to_owned(),

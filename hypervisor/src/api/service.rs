@@ -31,13 +31,13 @@ use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmEr
 use crate::machine::{Machine, with_names};
 use crate::snapshot::LoadOptions;
 
-/// The maximum wait for locks. A longer one is assumed to be a mistake of units.
+/// The maximum wait for locks that a caller may request. A longer one is assumed to be in the wrong unit.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Clone)]
 pub struct Service {
     pub(super) handle: Handle,
-    /// Where the first point is served.
+    /// The NBD socket of the first point. The sockets of concurrent points are named after it.
     pub(super) nbd_socket: PathBuf,
     /// Held while a point has the guest frozen or paused.
     pub(super) point_turn: Arc<Mutex<()>>,
@@ -297,7 +297,7 @@ impl Vmm for Service {
         let options = pre_copy::to_options(request)?;
         let watched = self.handle.call(|driver| driver.pre_copy(options)).await?;
         let (to, output) = mpsc::channel(pre_copy::QUEUE);
-        // Ends with its stream.
+        // The task ends when its stream does.
         tokio::spawn(pre_copy::send_progress(watched, with_pieces, to));
         Ok(Response::new(ReceiverStream::new(output)))
     }

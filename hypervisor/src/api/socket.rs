@@ -53,7 +53,7 @@ fn check_free(path: &Path) -> Result<(), SocketError> {
     }
 }
 
-/// The sockets of a jailed VMM stay until the agent removes their directory.
+/// Removes the socket file, except in a jailed VMM, whose sockets stay until the agent removes their directory.
 pub fn remove(path: &Path) {
     if !bellwether_broker::is_jailed()
         && let Err(error) = fs::remove_file(path)

@@ -74,7 +74,7 @@ fn rsdp(rsdt: u32, xsdt: u64) -> Vec<u8> {
     let mut raw = Code::of(&Rsdp::new(OEM, xsdt)).0;
     let rsdt = rsdt.to_le_bytes();
     raw[RSDT_IN_RSDP..][..4].copy_from_slice(&rsdt);
-    // The first checksum is part of the second, so correcting it corrects both.
+    // The RSDP's extended checksum covers its ACPI 1.0 checksum (byte 8), so correcting that byte corrects both.
     raw[8] = raw[8].wrapping_add(checksum(&rsdt));
     raw
 }
@@ -106,13 +106,13 @@ fn port_register(bits: u8, access: u8, port: u64) -> [u8; 12] {
 
 /// The fixed hardware: a power button, sleep control, general events and the reset register.
 fn fadt(is_pc: bool, dsdt: u64, facs: u64) -> Vec<u8> {
-    /// WBINVD works, C1 works, no fixed sleep button, a reset register.
+    /// FADT flags: WBINVD and C1 work, there is no fixed sleep button, and there is a reset register.
     const FLAGS: u32 = 1 | 1 << 2 | 1 << 5 | 1 << 10;
-    /// No VGA, no CMOS clock, no 8042.
+    /// Boot architecture flags: there is no VGA, no CMOS clock and no 8042.
     const BOOT_ARCHITECTURE: u16 = 1 << 2 | 1 << 5;
-    /// Legacy devices and an 8042. VGA and the CMOS clock may be probed.
+    /// Boot architecture flags of `pc-1`: it has legacy devices and an 8042. VGA and the CMOS clock may be probed.
     const PC_BOOT_ARCHITECTURE: u16 = 1 | 1 << 1;
-    /// The RTC has no status bit among the fixed events.
+    /// The additional FADT flag of `pc-1` says that the RTC has no status bit among the fixed events.
     const PC_FLAGS: u32 = FLAGS | 1 << 6;
     const CENTURY_IN_CMOS: u8 = 0x32;
     let (flags, boot_architecture, general) = match is_pc {
@@ -172,7 +172,7 @@ fn madt(is_pc: bool, vcpus: u8) -> Vec<u8> {
     table(b"APIC", 4, &body)
 }
 
-/// Where the configuration spaces of bus 0 are in memory (PCI Firmware Specification 3.3, 4.1.2).
+/// The MCFG table, which gives the address of bus 0's configuration spaces (PCI Firmware Specification 3.3, 4.1.2).
 fn mcfg() -> Vec<u8> {
     const SEGMENT: [u8; 2] = [0; 2];
     const FIRST_AND_LAST_BUS: [u8; 2] = [0; 2];
@@ -186,7 +186,7 @@ fn waet() -> Vec<u8> {
     table(b"WAET", 1, &PM_TIMER_IS_GOOD.to_le_bytes())
 }
 
-/// Revision 1 has 32-bit integers, as ACPI 1.0 has.
+/// Builds the DSDT. `pc-1` uses revision 1, which has the 32-bit integers of ACPI 1.0.
 fn dsdt(platform: &Platform) -> Vec<u8> {
     table(b"DSDT", if platform.hardware.is_pc() { 1 } else { 2 }, &dsdt::code(platform))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 0x000  real-mode code, of which only the setup header from 0x1f1 on matters here
-//! N      the 64-bit kernel, N = (setup_sects + 1) * 512; its 64-bit entry is 0x200 behind
+//! N      the 64-bit kernel, N = (setup_sects + 1) * 512; its entry point is at N + 0x200
 //! ```
 
 use linux_loader::bootparam::setup_header;
@@ -53,7 +53,7 @@ impl Image {
             sectors => u64::from(sectors),
         };
         let body_at = (sectors + 1) * SECTOR;
-        // What follows, such as a signature, is not part of the kernel.
+        // Data after `syssize`, such as a signature, is not part of the kernel.
         let body_bytes = u64::from(header.syssize) * 16;
         if body_bytes <= ENTRY_64 {
             return refuse("its header declares no kernel image");

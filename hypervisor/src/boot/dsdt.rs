@@ -18,7 +18,7 @@ use crate::layout;
 /// The notification that the generation ID and the VMCLOCK page have changed.
 const CHANGED: u8 = 0x80;
 
-/// Code that is encoded already, so that it borrows nothing.
+/// AML code that is already encoded as bytes, so that it borrows nothing.
 pub(super) struct Code(pub Vec<u8>);
 
 impl Code {
@@ -57,7 +57,7 @@ fn ports(first: u16, count: u8) -> IO {
     IO::new(first, first, 1, count)
 }
 
-/// `IRQNoFlags`, which the library lacks.
+/// Encodes an `IRQNoFlags` descriptor, which the `acpi_tables` crate lacks.
 fn irq(number: u32) -> Code {
     let [low, high] = (1u16 << number).to_le_bytes();
     Code(vec![0x22, low, high])
@@ -102,7 +102,7 @@ fn serial_port() -> Code {
     device("COM1", &[&name("_HID", &EISAName::new("PNP0501")), &name("_UID", &1u8), &uses])
 }
 
-/// Linux uses the window of the MCFG only if it is a resource of the motherboard.
+/// The ECAM window as a resource. Linux uses the window in the MCFG table only if the motherboard device claims it.
 fn config_window() -> Memory32Fixed {
     Memory32Fixed::new(true, layout::PCI_CONFIG_START as u32, layout::PCI_CONFIG_BYTES as u32)
 }

@@ -16,7 +16,7 @@ use super::{BootError, acpi, bytes, e820, smbios, tpm};
 use crate::devices::fw_cfg::Items;
 use crate::{GuestMemory, layout};
 
-/// This much of the image's end is also copied to just below 1 MiB.
+/// The number of bytes at the end of the BIOS image that are also copied to just below 1 MiB.
 const ALIAS_BYTES: usize = 0x2_0000;
 /// The first byte of a far jump, with which every PC's firmware begins.
 const FAR_JUMP: u8 = 0xea;
@@ -32,7 +32,7 @@ pub struct Described {
     pub vm_id: VmId,
     pub vcpus: u8,
     pub hardware: Hardware,
-    /// Without it, OVMF follows the order in its variables.
+    /// The content of the `bootorder` file. If it is `None`, OVMF follows the boot order in its UEFI variables.
     pub boot_order: Option<Vec<u8>>,
     pub oem_strings: Vec<String>,
 }
@@ -125,7 +125,8 @@ struct Tables {
 }
 
 impl Tables {
-    /// SeaBIOS corrects a checksum. OVMF replaces it with a sum that includes the old one, which must be zero.
+    /// Zeroes the checksum fields for OVMF. SeaBIOS corrects an existing checksum, but OVMF replaces it with a sum that
+    /// includes the old value, which must therefore be zero.
     fn clear_checksums(&mut self) {
         for command in self.loader.chunks(COMMAND_BYTES).filter(|it| it[0] == ADD_CHECKSUM as u8) {
             let is_rsdp = command[4..60] == name(RSDP_FILE);
@@ -183,7 +184,7 @@ const ADD_CHECKSUM: u32 = 3;
 const ZONE_HIGH: u8 = 1;
 const ZONE_BIOS_AREA: u8 = 2;
 
-/// Commands of 128 bytes each (QEMU: hw/acpi/bios-linker-loader.c).
+/// The commands for the firmware's ACPI table loader, 128 bytes each (QEMU: hw/acpi/bios-linker-loader.c).
 #[derive(Default)]
 struct Loader(Vec<u8>);
 

@@ -12,7 +12,7 @@ const HEAD_BYTES: u64 = 0x206;
 pub enum Kernel {
     /// An ELF image with a PVH entry: vmlinux, or another PVH guest.
     Elf(elf::Image),
-    /// A bzImage, as distributions have it: vmlinuz.
+    /// A bzImage, the format in which distributions ship their kernels (vmlinuz).
     BzImage(Box<bzimage::Image>),
 }
 

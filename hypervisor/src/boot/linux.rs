@@ -42,7 +42,7 @@ pub fn write(
     Ok(layout::BOOT_PARAMS)
 }
 
-/// The last byte of the descriptor table.
+/// The offset of the GDT's last byte.
 pub const GDT_LIMIT: u16 = size_of::<[u64; GDT.len()]>() as u16 - 1;
 
 fn little_endian(words: &[u64]) -> Vec<u8> {
@@ -54,7 +54,7 @@ fn boot_params(image: &Image, initrd: Option<&Initrd>, rsdp: u64, map: &[e820::R
     hdr.type_of_loader = LOADER_UNKNOWN;
     hdr.cmd_line_ptr = layout::CMDLINE as u32;
     if let Some(initrd) = initrd {
-        // Both are below 4 GiB: an initrd lies in low memory.
+        // The address and the size fit into 32 bits, because an initrd lies below 4 GiB.
         (hdr.ramdisk_image, hdr.ramdisk_size) = (initrd.address as u32, initrd.bytes() as u32);
     }
     let mut params = bootparam::boot_params { hdr, acpi_rsdp_addr: rsdp, ..Default::default() };

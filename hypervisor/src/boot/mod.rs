@@ -35,7 +35,7 @@ use platform::Platform;
 pub use e820::ram;
 pub use linux::GDT_LIMIT;
 
-/// Why a machine cannot boot. Each names the file or the table.
+/// Why a machine cannot boot. Each error names the file or table concerned.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
     #[error("open {what} {path}: {source}; the VM's specification names this file")]
@@ -100,7 +100,7 @@ pub struct Boot<'a> {
     pub hardware: &'a Hardware,
 }
 
-/// Where the boot CPU starts, in which mode, and what it is handed.
+/// The address and mode in which the boot CPU starts, and the address of its boot information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// 32-bit protected mode without paging.
@@ -144,7 +144,7 @@ fn write_cmdline(memory: &GuestMemory, cmdline: &str) -> Result<(), BootError> {
         .map_err(|source| BootError::Memory { what: "the command line", source })
 }
 
-/// The end of the RAM below the hole, in which a kernel must fit.
+/// The end of low RAM (below the PCI hole), in which a kernel must fit.
 fn low_memory_end(memory: &GuestMemory) -> u64 {
     memory.iter().find(|region| region.start_addr().0 == 0).map_or(0, |region| region.len())
 }

@@ -24,7 +24,7 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// SeaBIOS tries the first disk only, so one that can boot goes before the others.
+    /// Lists the machine's disks and NICs. SeaBIOS tries only the first disk, so bootable disks are sorted first.
     pub fn of(plugs: &Plugs, firmware: Firmware) -> Result<Self, DiskError> {
         let (mut bootable, mut others) = (Vec::new(), Vec::new());
         for unit in plugs.disks() {
@@ -82,7 +82,7 @@ pub fn is_bootable(disk: &Disk, firmware: Firmware) -> Result<bool, DiskError> {
 
 /// Whether the MBR or the GPT has an EFI system partition (UEFI 2.10, 5.2 and 5.3).
 fn has_system_partition(disk: &Disk) -> Result<bool, DiskError> {
-    /// The usual 128 entries of 128 bytes.
+    /// The size of the usual GPT entry array: 128 entries of 128 bytes.
     const TABLE_SECTORS: u64 = 32;
     let sector = |number: u64| match number < disk.sectors() {
         true => disk.sector(number),

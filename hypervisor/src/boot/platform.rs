@@ -1,9 +1,9 @@
-//! What the ACPI and SMBIOS tables describe.
+//! The machine description from which the ACPI and SMBIOS tables are built.
 
 use bellwether_types::VmId;
 use bellwether_types::vm::Hardware;
 
-/// A machine, as far as its tables depend on it.
+/// The properties of a machine on which its tables depend.
 #[derive(Clone, Debug)]
 pub(super) struct Platform<'a> {
     pub vm_id: VmId,

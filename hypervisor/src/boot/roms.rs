@@ -7,7 +7,7 @@ use super::BootError;
 use super::source::Source;
 
 const SIGNATURE: [u8; 2] = [0x55, 0xaa];
-/// A ROM's header counts up to 255 sectors.
+/// The size limit of an option ROM, whose header can count at most 255 sectors.
 const ROM_BYTES_MAX: u64 = 128 << 10;
 
 /// The name and content of each ROM that a machine with these NICs needs. OVMF has drivers of its own.

@@ -42,7 +42,7 @@ pub(super) fn write(memory: &GuestMemory, platform: &Platform) -> Result<(), Boo
     Ok(())
 }
 
-/// The tables that firmware completes with a description of itself.
+/// Builds the tables for a firmware boot. The firmware adds the structure that describes itself.
 pub(super) fn for_firmware(platform: &Platform) -> Smbios {
     build(platform, None)
 }

@@ -12,8 +12,8 @@ pub(super) const REVISION: u8 = 4;
 pub(super) const LOG_ADDRESS: usize = 68;
 const LOG_BYTES: u32 = 64 << 10;
 
-/// The table after its header. SeaBIOS ignores a TPM whose table has no event log. OVMF keeps a log of its own, which
-/// Linux would ignore if the table had an empty one.
+/// The body of the TPM's ACPI table. SeaBIOS ignores a TPM whose table has no event log. OVMF keeps a log of its own,
+/// which Linux would ignore if the table had an empty one.
 pub(super) fn table_body(has_log: bool) -> Vec<u8> {
     const CLIENT_PLATFORM: [u8; 4] = [0; 4];
     const START_BY_CRB: u32 = 7;
@@ -27,8 +27,8 @@ pub(super) fn table_body(has_log: bool) -> Vec<u8> {
     body
 }
 
-/// If the table at this offset is the TPM's and has an event log, appends the log and enters its offset. The caller
-/// must have that relocated, and the checksum corrected.
+/// If the table at offset `table` is the TPM's and has an event log, appends the log and stores its offset in the
+/// table. The caller must have the firmware relocate that pointer and correct the table's checksum.
 pub(super) fn append_log(tables: &mut Vec<u8>, table: usize) -> bool {
     let has_log = tables[table..].starts_with(SIGNATURE)
         && bytes::u32_at(tables, table + 4) as usize > LOG_ADDRESS;

@@ -39,11 +39,11 @@ const STORE_HEADER: usize = 0x48;
 const FIRST_VARIABLE: usize = STORE_HEADER + 28;
 const VARIABLE_HEADER_BYTES: usize = 60;
 const START_ID: [u8; 2] = [0xaa, 0x55];
-/// Added, and added but about to be replaced.
+/// The states of a valid variable: "added", and "added but about to be replaced".
 const LIVE_STATES: [u8; 2] = [0x3f, 0x3e];
-/// The optional data of the entries that OVMF makes for the devices that it finds.
+/// The GUID that OVMF stores as optional data in the boot entries that it creates for detected devices.
 const AUTO_CREATED: [u8; 16] = uuid::uuid!("8108ac4e-9f11-4d59-850e-e21a522c59b2").to_bytes_le();
-/// The first node of a path to a program in the firmware, such as its shell.
+/// The type of the first node in the device path of a program that is built into the firmware, such as its shell.
 const FIRMWARE_VOLUME_NODE: [u8; 2] = [4, 7];
 
 /// Whether a variable store has a boot entry that OVMF has not made itself.
@@ -64,13 +64,14 @@ fn variables(store: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     all.filter(|(state, ..)| LIVE_STATES.contains(state)).map(|(_, name, data)| (name, data))
 }
 
-/// `Boot` and four hexadecimal digits, in UTF-16 with a final zero.
+/// Whether a variable's name is `Boot` and four hexadecimal digits, in zero-terminated UTF-16.
 fn is_boot_entry(name: &[u8]) -> bool {
     let is_digit = |unit: &[u8]| unit[0].is_ascii_hexdigit() && unit[1] == 0;
     name.len() == 18 && name.starts_with(b"B\0o\0o\0t\0") && name[8..16].chunks(2).all(is_digit)
 }
 
-/// A load option has 6 bytes of header, a description, a device path and optional data (UEFI 2.10, 3.1.3).
+/// Whether OVMF created this load option itself. A load option has 6 bytes of header, a description, a device path and
+/// optional data (UEFI 2.10, 3.1.3).
 fn is_made_by_ovmf(option: &[u8]) -> bool {
     let mut path = option.chunks(2).skip(3).skip_while(|unit| *unit != [0, 0]).skip(1);
     option.ends_with(&AUTO_CREATED) || path.next() == Some(&FIRMWARE_VOLUME_NODE)

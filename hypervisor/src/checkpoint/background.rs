@@ -53,13 +53,13 @@ impl<T: Send + Sync + 'static> BackgroundCopy<T> {
         let rate = rate_bytes_per_s.map(RateLimit::new);
         let pace = Pace { stop: StopSignal::default(), rate, bytes: AtomicU64::new(0) };
         let (pace, outcome) = (Arc::new(pace), Arc::<Outcome<T>>::default());
-        let (ours, told) = (Arc::clone(&pace), Arc::clone(&outcome));
+        let (ours, result_cell) = (Arc::clone(&pace), Arc::clone(&outcome));
         let run = move || {
             let outcome = work(&ours);
             if let Err(error) = &outcome {
                 tracing::warn!(%error, "checkpoint disk copy failed");
             }
-            let _told_once = told.set(outcome);
+            let _set_once = result_cell.set(outcome);
         };
         let thread = Some(thread::Builder::new().name("checkpoint".into()).spawn(run)?);
         Ok(Self { pace, outcome, thread, of_bytes })

@@ -56,7 +56,8 @@ impl RunningRevert {
                 let disk = unit.device.disk();
                 disk.tracker().forget(Doubt::Reverted);
                 revert_disk(disk, file, pace).map_err(about(disk.path()))?;
-                // The content is the checkpoint's again, but the modification time is not.
+                // The disk has the checkpoint's content again, but a new modification time. Mark this version as
+                // accepted.
                 if let Some(version) = DiskVersion::of(disk.file()).map_err(about(disk.path()))? {
                     version.accept_for(&known_as).map_err(about(&known_as))?;
                 }

@@ -57,7 +57,7 @@ impl Copies {
         Ok(this)
     }
 
-    /// Marks the checkpoint's instant. The guest must be paused, with no disk request in flight.
+    /// Fixes the instant whose disk content is copied. The guest must be paused, with no disk request in flight.
     pub fn begin(&self) {
         for (unit, old) in &self.disks {
             let disk = unit.device.disk();
@@ -92,7 +92,7 @@ impl Drop for Copies {
         let disks = self.disks.iter();
         let disks = disks.map(|(unit, _)| disk_path(&self.directory, unit.device.disk().index()));
         for path in disks.chain(self.state_file.take()) {
-            // The directory's owner removes anything that is left.
+            // Ignore errors, because the directory's owner removes any files that are left.
             let _removed = remove_file(path);
         }
         let _removed = remove_dir(&self.directory);

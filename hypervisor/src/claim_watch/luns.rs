@@ -28,7 +28,7 @@ use crate::status_cache::StatusCache;
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 /// During a disk error, which may have an unrelated cause, the paths are re-registered once per this many polls.
 const POLLS_PER_RETRY: u32 = 20;
-/// How long requests in flight are waited for.
+/// The timeout for draining the disk requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pseudo disk slot under which an unconfirmed reservation is reported. It sorts after all real disks.
 const FAULT_SLOT: usize = usize::MAX;
@@ -51,7 +51,8 @@ impl LunWatch {
             while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 watcher.poll();
             }
-            // Locks are dropped only while the guest is paused for another reason.
+            // The watch ends when the locks are dropped. The guest is then paused for another reason, so releasing our
+            // hold does not resume it.
             watcher.resume();
         })?;
         Ok(Some(Self(Some((sender, thread)))))
@@ -91,7 +92,7 @@ impl Luns for Reserved {
 struct Watcher<L> {
     faults: Arc<DiskFaults>,
     luns: L,
-    /// For how many polls a disk error has lasted.
+    /// The number of consecutive polls that have seen a disk error.
     error_polls: u32,
 }
 
@@ -131,7 +132,8 @@ impl<L: Luns> Watcher<L> {
     fn is_due(&mut self) -> bool {
         let has_error = self.gate().is_held(Hold::DiskError);
         self.error_polls = if has_error { self.error_polls.wrapping_add(1) } else { 0 };
-        // Without a guest, a checkpoint may be written back to the disks, which the gate does not stop.
+        // Register no paths before the guest has started: the disks may be being reverted to a checkpoint, and closing
+        // the gate does not stop those writes.
         let has_guest = !self.gate().is_held(Hold::NotStarted);
         has_guest
             && (self.gate().is_held(Hold::LunPaths)

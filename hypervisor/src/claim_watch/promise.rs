@@ -23,7 +23,8 @@ impl Promise {
         (pause_ms != 0).then_some(Self { pause_ms, guard })
     }
 
-    /// Runs `work`, which may write the claim.
+    /// Runs `work`, which may write the claim. Passes the lease deadline to the claim first, and reports the time of
+    /// the claim's last write to the lease guard afterwards.
     pub fn around<T>(&self, claim: &mut Claim, work: impl FnOnce(&mut Claim) -> T) -> T {
         claim.set_lease_deadline(self.guard.deadline_ns_of(claim.record().epoch.0));
         let outcome = work(claim);

@@ -88,7 +88,7 @@ pub fn explain(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message())
 }
 
-/// Ends a pause, starts what was restored paused, or claims a sealed VM back.
+/// Resumes a guest that is paused or was restored paused. A sealed VM is claimed back under a new epoch.
 async fn resume(mut client: VmmClient<Channel>) -> Result<()> {
     let status = client.status(StatusRequest {}).await.map_err(explain)?.into_inner();
     let sealed_epoch = status.sealed.and_then(|sealed| sealed.file).map(|file| file.epoch);

@@ -1,4 +1,4 @@
-//! Enters the jail, after taking everything from the host that the jailer cannot pass on later.
+//! Enters the jail, after opening the host resources that the jailer cannot provide later.
 
 use anyhow::{Context, Result};
 use bellwether_broker::Confinement;

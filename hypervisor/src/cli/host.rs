@@ -125,7 +125,7 @@ fn check_lun(path: &Path) -> Result<()> {
     DiskLock::check_lun(&File::open(path).with_context(disk)?).with_context(disk)
 }
 
-/// Runs a VMM until it ends: first `script`, then any API calls.
+/// Runs a VMM until it exits. It executes `script` first, and then serves any API calls.
 pub fn host<F, Fut>(
     socket: &Option<PathBuf>,
     exit_file: Option<PathBuf>,
@@ -192,18 +192,18 @@ where
     let vsock_path = vsock_listener.as_ref().map(|vsock_listener| vsock_listener.path.clone());
     let (driver, commands, handle) = Driver::new(vsock_listener);
     let (ended, mut end) = oneshot::channel();
-    let (told, hears) = oneshot::channel();
+    let (exit_sender, exit_receiver) = oneshot::channel();
     std::thread::Builder::new()
         .name("driver".into())
         .spawn(move || {
             let reason = driver.run(&commands);
-            let _server_gone = told.send(reason.clone());
+            let _server_gone = exit_sender.send(reason.clone());
             let _main_gone = ended.send(reason);
         })
         .context("start the driver's thread")?;
     let signals = tokio::spawn(forward_signals(handle.clone())?);
     let guest_services = tokio::spawn(guest_agent::serve(handle.clone()));
-    let server = tokio::spawn(serve_api(listener, handle.clone(), hears));
+    let server = tokio::spawn(serve_api(listener, handle.clone(), exit_receiver));
     let outcome = script(handle.clone()).await;
     if outcome.is_err() {
         handle.cancel.store(true, Ordering::SeqCst);

@@ -23,7 +23,7 @@ use clap::Parser;
 
 use args::{Command, SelftestArgs};
 
-/// Parses the arguments and does what they say.
+/// Parses the arguments and runs the subcommand.
 pub fn main() -> ExitCode {
     bellwether_manual::print_if_asked::<Args>();
     let args = Args::parse();
@@ -40,7 +40,7 @@ pub fn main() -> ExitCode {
     };
     outcome.unwrap_or_else(|error| {
         // Ignore a failed write, because the terminal may be gone.
-        let _told = writeln!(std::io::stderr(), "error: {}", Escaped(format_args!("{error:#}")));
+        let _written = writeln!(std::io::stderr(), "error: {}", Escaped(format_args!("{error:#}")));
         ExitCode::from(crate::exit::CODE_ERROR)
     })
 }
@@ -74,6 +74,6 @@ fn install_log(filter: &str) {
     use tracing_subscriber::EnvFilter;
     let filter = EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_env_filter(filter);
-    // Another subscriber is there only in tests.
+    // This fails only in tests, where another subscriber is already installed.
     let _installed_before = log.with_ansi(false).fmt_fields(EscapedFields).try_init();
 }

@@ -53,13 +53,14 @@ fn sealed(args: RestoreArgs, path: &Path) -> Result<ExitCode> {
     })
 }
 
-/// A machine as the header of a state file describes it.
+/// Builds the machine's configuration from the header of a state file.
 fn config_of(args: &RestoreArgs, header: &Header, path: &Path) -> Result<CreateConfig> {
     let ram = header.regions.iter().filter(|it| !(layout::HOLE_START..1 << 32).contains(&it.start));
     let memory_mib = ram.map(|region| region.length).sum::<u64>() >> 20;
     let mut spec = host::to_spec(&args.machine, None, memory_mib, String::new());
     if !spec.options.hardware.is_pc() {
-        // Without a disk, `virt-1` must name a kernel. That is in the restored memory already.
+        // A `virt-1` specification without a disk must name a kernel. Any path works, because the kernel is already in
+        // the restored memory.
         spec.kernel = Some(path.to_path_buf());
     }
     host::to_config(&args.machine, header.identity.vm_id, spec)
@@ -144,7 +145,7 @@ async fn prefetch_until_saved(
         load_pieces(handle, progress).await?;
         if saving.is_none() {
             // Ignore errors: a source that has exited ends its stream, and an older one does not wait for this.
-            let _unheard = source.clone().acknowledge(read).await;
+            let _ignored = source.clone().acknowledge(read).await;
         }
         if is_ready && saving.is_none() {
             let (mut source, save) = (source.clone(), save.clone());

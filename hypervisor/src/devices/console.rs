@@ -164,8 +164,8 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             (0..100).for_each(|_| console.push(b"x"));
         });
-        let told = std::fs::read_to_string(log.path()).unwrap();
-        assert_eq!(told.matches("cannot write the serial output file").count(), 1, "{told}");
+        let logged = std::fs::read_to_string(log.path()).unwrap();
+        assert_eq!(logged.matches("cannot write the serial output file").count(), 1, "{logged}");
         assert_eq!(console.read(0, 200).bytes.len(), 100);
     }
 

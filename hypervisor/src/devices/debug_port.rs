@@ -11,7 +11,7 @@ use crate::kvm::GuestEnd;
 const PRESENT_MAGIC: u8 = 0xe9;
 const LINE_BYTES_MAX: usize = 256;
 
-/// The unfinished line is no part of the VM's state.
+/// The debug port, with a buffer for the unfinished line. The buffer is not saved with the VM.
 #[derive(Default)]
 pub struct DebugPort(Mutex<Vec<u8>>);
 

@@ -15,7 +15,7 @@ pub struct GenerationId {
 }
 
 impl GenerationId {
-    /// `notify` interrupts the guest.
+    /// Creates a random ID. `notify` must interrupt the guest.
     pub fn new(notify: impl Fn() + Send + Sync + 'static) -> Self {
         Self { id: Mutex::new(Uuid::new_v4().to_bytes_le()), notify: Box::new(notify) }
     }

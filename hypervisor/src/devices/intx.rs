@@ -1,11 +1,12 @@
-//! The configuration space of a PCI function that interrupts through a pin, and that pin.
+//! The configuration space and interrupt pin of a PCI function that uses legacy (INTx) interrupts.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::line::Line;
 use super::pci::ConfigSpace;
 
-/// It has its own lock, so that the bus can decode an address while the device is busy.
+/// A PCI function with an interrupt pin. Its configuration space has its own lock, so that the bus can decode an
+/// address while the device is busy.
 pub struct IntxFunction {
     config: Mutex<ConfigSpace>,
     line: Line,

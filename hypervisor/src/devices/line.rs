@@ -6,7 +6,7 @@
 //! ```
 //!
 //! An IRQ is high while any line that reaches it is. Levels are not saved: each device sets its line again when it is
-//! restored, before the interrupt controllers are.
+//! restored, which happens before the interrupt controllers are restored.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ pub const fn pirq_of(slot: usize, pin: u8) -> usize {
     (slot + pin as usize + 2) % PIRQS
 }
 
-/// One device's interrupt output. Dropping it lowers it.
+/// One device's interrupt output. The line is lowered when this is dropped.
 pub struct Line {
     level: AtomicBool,
     wire: Option<(Arc<Interrupts>, usize)>,
@@ -133,7 +133,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Interrupts, and a function that returns the changes of level since its last call.
+    /// Returns interrupts for a test, and a function that lists the level changes since its last call.
     pub(crate) fn recorded() -> (Arc<Interrupts>, impl Fn() -> Vec<(u32, bool)>) {
         let (sender, changes) = mpsc::channel();
         let interrupts = Interrupts::new(move |irq, level| {

@@ -49,7 +49,7 @@ use pci::PciBus;
 pub trait PortDevice: Send + Sync {
     /// Reads one access of 1, 2 or 4 bytes at `offset` from the first port.
     fn read(&self, offset: u16, data: &mut [u8]);
-    /// Writes one access; some of them end the VM.
+    /// Handles one write. Returns the reason if the write ends the VM, as a reset or power-off does.
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd>;
 }
 
@@ -66,8 +66,8 @@ pub trait MemoryDevice: Send + Sync {
     fn write(&self, offset: u64, data: &[u8]);
 }
 
-/// Routes port and memory accesses. It is built once and then only read. A fixed range hides a BAR at the same
-/// place.
+/// Routes port and memory accesses. It is built once and then only read. A fixed range takes precedence over a BAR at
+/// the same address.
 pub struct Bus {
     ports: Vec<(Range<u16>, Arc<dyn PortDevice>)>,
     movable: Vec<Arc<dyn MovablePortDevice>>,
@@ -146,7 +146,7 @@ impl GuestBus for Bus {
     }
 }
 
-/// The little-endian number in an access of up to 8 bytes.
+/// Decodes the little-endian value of an access of up to 8 bytes.
 pub(crate) fn to_number(data: &[u8]) -> u64 {
     data.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }

@@ -25,10 +25,10 @@ impl PortDevice for PanicPort {
     }
 
     fn write(&self, _offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let said = to_number(data);
-        if said & u64::from(CRASH_LOADED) != 0 && self.warnings.may_warn() {
+        let events = to_number(data);
+        if events & u64::from(CRASH_LOADED) != 0 && self.warnings.may_warn() {
             tracing::warn!("guest kernel panic; its crash kernel is taking over");
         }
-        (said & u64::from(PANICKED) != 0).then_some(GuestEnd::Panic)
+        (events & u64::from(PANICKED) != 0).then_some(GuestEnd::Panic)
     }
 }

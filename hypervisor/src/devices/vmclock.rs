@@ -30,7 +30,7 @@ pub struct VmClock {
 }
 
 impl VmClock {
-    /// `page` is [`REGION`].
+    /// `page` must be the memory of [`REGION`].
     pub fn new(page: Arc<GuestRam>) -> Self {
         let clock = Self { page };
         clock.disrupt();

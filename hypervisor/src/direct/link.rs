@@ -18,9 +18,10 @@ const MESSAGE: u8 = 2;
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// How often a thread that waits for the socket checks whether it is to stop.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// rustls allocates each record. More than this at a time would make the heap grow and shrink with each write.
+/// The maximum size of one write to rustls, which allocates each TLS record. Larger writes would make the heap grow and
+/// shrink each time.
 const WRITE_BYTES: usize = 64 << 10;
-/// rustls reads only 4 KiB at a time.
+/// The size of the socket's read buffer. rustls by itself reads only 4 KiB at a time.
 const READ_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,7 +34,7 @@ pub(super) enum Message {
     Mark,
     /// The reply to `Hello` and `Mark`.
     Done,
-    /// The kind, version and payload of each section.
+    /// The final message, with the kind, version and payload of each state section.
     End {
         token: [u8; 32],
         sections: Vec<(String, u32, Vec<u8>)>,
@@ -47,7 +48,7 @@ pub(super) enum Frame {
     Message(Message),
 }
 
-/// When a blocked socket operation fails.
+/// The timeout after which a blocked socket operation fails.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timeout {
     Never,
@@ -137,7 +138,7 @@ impl Link {
         Ok(())
     }
 
-    /// Sends a message, and everything before it.
+    /// Sends a message, and flushes all data that was queued before it.
     pub(super) fn send(&mut self, message: &Message) -> io::Result<()> {
         let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
@@ -146,7 +147,7 @@ impl Link {
         self.flush()
     }
 
-    /// The next frame. The peer's `Failed` is an error.
+    /// Reads the next frame. A `Failed` message from the peer is returned as an error.
     pub(super) fn next(&mut self) -> io::Result<Frame> {
         let invalid =
             || io::Error::new(ErrorKind::InvalidData, "the peer has sent a malformed frame");

@@ -52,12 +52,12 @@ impl Incoming {
             batches: BatchReceiver::new(Arc::clone(ram))?,
             bytes: Arc::clone(&bytes),
         };
-        let ((told, result), signal) = (sync_channel(1), Arc::clone(&stop));
+        let ((result_sender, result), signal) = (sync_channel(1), Arc::clone(&stop));
         let work = move || {
             if let Some(mut link) = accept(listener, &config, &signal) {
                 let outcome = session.run(&mut link);
                 let reason = outcome.as_ref().err().map(ToString::to_string);
-                let _driver_gone = told.send(outcome.map_err(DirectError::from));
+                let _driver_gone = result_sender.send(outcome.map_err(DirectError::from));
                 if let Some(reason) = reason {
                     tracing::warn!(reason, "the incoming migration has failed");
                     let _the_source_may_be_gone = link.send(&Message::Failed(reason));
@@ -69,17 +69,18 @@ impl Incoming {
         Ok(Self { port, ticket, stop, bytes, result, thread: Some(thread) })
     }
 
-    /// Waits for the rest of a VM that its source has paused, for as long as memory keeps arriving.
+    /// Waits for the remaining state of a VM that its source has paused. The wait continues as long as memory keeps
+    /// arriving.
     pub fn finish(&self, is_cancelled: impl Fn() -> bool) -> Result<Received, DirectError> {
-        let (mut bytes, mut heard_at) = (self.bytes.load(Ordering::Relaxed), Instant::now());
-        while !is_cancelled() && heard_at.elapsed() < PAUSED_STALL_MAX {
+        let (mut bytes, mut progress_at) = (self.bytes.load(Ordering::Relaxed), Instant::now());
+        while !is_cancelled() && progress_at.elapsed() < PAUSED_STALL_MAX {
             match self.result.recv_timeout(POLL_INTERVAL) {
                 Ok(outcome) => return outcome,
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {}
             }
             if std::mem::replace(&mut bytes, self.bytes.load(Ordering::Relaxed)) < bytes {
-                heard_at = Instant::now();
+                progress_at = Instant::now();
             }
         }
         Err(DirectError::Receive(
@@ -118,7 +119,7 @@ fn accept(
         let timeout = Timeout::At(Instant::now() + HANDSHAKE_TIMEOUT);
         let mut link = Link::new(tls, stream, Arc::clone(stop), timeout)?;
         link.handshake()?;
-        // The leader decides when a silent source has failed.
+        // No timeout is needed here, because the leader decides when a silent source has failed.
         link.set_timeout(Timeout::Never);
         io::Result::Ok(link)
     };

@@ -16,7 +16,7 @@ use rustls::ClientConnection;
 use super::link::{Frame, Link, Message, Timeout};
 use super::{DirectError, Target};
 
-/// How long the destination may accept no data: while the guest runs, and while it is paused.
+/// How long the destination may stall before the transfer fails: while the guest runs, and while it is paused.
 const STALL_MAX: Duration = Duration::from_secs(15);
 pub(super) const PAUSED_STALL_MAX: Duration = Duration::from_secs(3);
 
@@ -57,7 +57,7 @@ impl Outgoing {
         self.batches.round(copier, set).map_err(|error| self.with_address(error))
     }
 
-    /// Returns when all that was sent is in the destination's memory.
+    /// Waits until all pages sent so far are in the destination's memory.
     pub fn flush(&mut self) -> Result<(), DirectError> {
         self.ask(&Message::Mark)
     }

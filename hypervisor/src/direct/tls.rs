@@ -95,7 +95,7 @@ fn identity(pkcs8: &[u8]) -> io::Result<Arc<CertifiedKey>> {
     Ok(Arc::new(CertifiedKey::new(vec![CertificateDer::from(public.to_vec())], key)))
 }
 
-/// Accepts the holder of one public key.
+/// A certificate verifier that accepts only the holder of one public key.
 #[derive(Debug)]
 struct Pinned(Vec<u8>);
 

@@ -34,7 +34,8 @@ impl Driver {
         }
     }
 
-    /// Call this once the locks are held, and whenever the epoch or the set of disks has changed.
+    /// Tells each disk's changed-block tracker who holds the claim. Call this once the locks are held, and whenever the
+    /// epoch or the set of disks has changed.
     pub(super) fn own_disks(&self) {
         let claim = self.claimant.as_ref().and_then(|it| it.claim_path.clone());
         let (Some(claim), Some(locks), Some(machine)) = (claim, &self.locks, &self.machine) else {

@@ -28,7 +28,7 @@ pub struct CheckpointOptions {
 /// The state of a checkpoint after the guest has resumed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taken {
-    /// Memory and devices.
+    /// The saved memory and device state.
     pub saved: Sealed,
     pub disks: Copied,
     /// The total size of the checkpoint's files, or 0 until they are complete.

@@ -1,6 +1,6 @@
 //! Moves a disk of a running guest to another file (ADR 0048).
 //!
-//! Until the driver has reported the copy as ready, any command may end it. From then on only the cluster knows which
+//! Until the driver has reported the copy as ready, any command may abort it. After that only the cluster knows which
 //! file is the disk. So its requests stay held, and the VM cannot be saved, until `switch` or `abort` arrives.
 //!
 //! The driver does no I/O on the target; see [`super::move_target`].
@@ -67,7 +67,7 @@ struct Moving {
 }
 
 impl Moves {
-    /// Whether a copy has been reported as ready, and no decision has arrived.
+    /// Whether a copy has been reported as ready, and the cluster has not yet sent `switch` or `abort`.
     pub fn is_undecided(&self) -> bool {
         self.current.as_ref().is_some_and(|it| it.mirror.stage() == Stage::Promised)
     }
@@ -183,7 +183,7 @@ impl Driver {
             locks.replace((to.to_owned(), lock));
         }
         replace_unit(&machine, &source, backend, spec).inspect_err(|_| self.is_spoiled = true)?;
-        // Tracking is bound to the path and the inode, so the next backup compares the disk.
+        // Changed-block tracking is bound to the path and the inode, so the next backup must compare the whole disk.
         old.tracker().forget(Doubt::Replaced);
         self.own_disks();
         machine.disk_faults.clear_fault(old.index());
@@ -201,7 +201,7 @@ impl Driver {
         if self.moves.to(to).is_none() {
             self.moves.remember(to, "the move was aborted");
         } else if let Some(target) = self.drop_move("the move was aborted") {
-            // The cluster deletes the file next, which needs its lock.
+            // Wait until the target is closed, because the cluster deletes the file next and needs its lock for that.
             target.close(TARGET_TIMEOUT);
         }
         Ok(())

@@ -140,7 +140,7 @@ impl VmmError {
             Self::EpochNotHigher { .. } | Self::Superseded => Kind::Aborted,
             Self::MemoryLost(_) => Kind::DataLoss,
             Self::Machine(error) => machine_kind(error),
-            // No other host could resume it either.
+            // Report data loss, because no other host could resume the VM either.
             Self::DiskFile(DiskFileError::Changed { change: DiskChange::Written, .. }) => {
                 Kind::DataLoss
             }

@@ -36,7 +36,7 @@ impl Driver {
         if let Some(why) = self.release_reason() {
             self.release_lapsed_locks(why);
         } else if self.unlocked.is_some() && !self.is_lapsed() {
-            // The reason is in the status cache, and the lease thread triggers a retry.
+            // Ignore a failure: its reason is in the status cache, and the lease thread triggers a retry.
             let _not_yet = self.take_back();
         }
     }

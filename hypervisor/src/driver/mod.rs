@@ -185,7 +185,7 @@ impl Driver {
         be_prompt();
         let ended = commands.iter().find_map(|command| self.serve(command));
         let reason = ended.unwrap_or_else(|| self.stop(VmmReason::Stopped.code()));
-        // After the locks are released, so that it adds nothing to the downtime of a migration.
+        // Finish the log after the locks are released, so that it adds nothing to the downtime of a migration.
         if let Some(log) = self.console_log.take() {
             log.finish(LAST_OUTPUT_TIMEOUT);
         }
@@ -221,7 +221,7 @@ impl Driver {
         self.forget_spent();
     }
 
-    /// Saves, and answers before sending the rest of a migration over the network.
+    /// Saves the VM. In a migration over the network, it replies before it sends the remaining state.
     pub(crate) fn save_and_reply(
         &mut self,
         directory: &Path,
@@ -233,7 +233,7 @@ impl Driver {
         self.send_unsent();
     }
 
-    /// Begins a checkpoint, and answers before turning dirty-page logging off.
+    /// Begins a checkpoint, and replies before turning off dirty logging.
     pub(crate) fn checkpoint_and_reply(
         &mut self,
         options: &CheckpointOptions,

@@ -4,8 +4,8 @@
 //! driver waits for it for a limited time.
 //!
 //! ```text
-//!   open, lock, copy --promised--> probe direct I/O --> take orders --HandOver--> the driver has the file
-//!          \--failed--> unlock, close <--the driver drops its handle--/
+//!   open, lock, copy --promised--> probe direct I/O --> run commands --HandOver--> the driver has the file
+//!          \--failed--> unlock, close <--the driver drops its handle---/
 //! ```
 
 use std::io;
@@ -39,7 +39,7 @@ enum LockCommand {
 }
 
 impl Target {
-    /// `fill` runs on the thread, and returns the locked file if it has become a complete copy.
+    /// Spawns the thread and runs `fill` on it. `fill` returns the locked file if the copy is complete.
     pub fn spawn(
         fill: impl FnOnce() -> Option<(Backend, DiskLock)> + Send + 'static,
     ) -> io::Result<Self> {
@@ -48,7 +48,7 @@ impl Target {
             let _open: Sender<()> = open;
             be_ordinary();
             let (backend, lock) = fill()?;
-            // The guest is paused during the handover.
+            // Raise the thread's priority, because the guest is paused during the handover.
             be_prompt();
             serve(backend, lock, &received)
         })?;
@@ -73,7 +73,8 @@ impl Target {
         self.order(LockCommand::Unlock);
     }
 
-    /// Call this only after [`Self::lock`] has succeeded: the thread is then idle.
+    /// Takes the file and its lock from the thread. Call this only after [`Self::lock`] has succeeded, when the thread
+    /// is idle.
     pub fn hand_over(self) -> Option<(Backend, DiskLock)> {
         self.order(LockCommand::HandOver);
         self.thread.join().ok().flatten()
@@ -102,7 +103,7 @@ pub(super) fn open(spec: &DiskSpec, caching: Caching) -> Result<(Disk, DiskLock)
 }
 
 fn acquire(disk: &Disk) -> Result<DiskLock, DiskLockError> {
-    // Only a device needs a reservation key.
+    // Pass no reservation key, because only a block device needs one.
     DiskLock::acquire(disk.file(), disk.path(), false, None)
 }
 

@@ -24,7 +24,7 @@ use crate::nonce::fresh_nonce;
 use crate::snapshot::LoadOptions;
 use crate::vcpus::EndSink;
 
-/// The first KVM_RUN follows the opening of the gate within microseconds.
+/// The timeout for the first KVM_RUN, which normally follows within microseconds after the gate opens.
 const FIRST_RUN_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -59,7 +59,7 @@ impl Driver {
     fn leave_word(&mut self) {
         let is_locked = self.lease.as_ref().is_some_and(|it| it.arbiter() == Arbiter::Storage);
         let is_left = self.status_cache.view().handover.is_some();
-        // State that was sent over the network is in no file.
+        // State that was sent over the network has no file, so there is no handover to record.
         let is_stored =
             self.status_cache.view().sealed.as_ref().is_some_and(|it| !it.file.is_direct());
         if self.phase == Phase::Sealed

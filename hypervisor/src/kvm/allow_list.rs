@@ -21,8 +21,8 @@ use bellwether_types::feature::{FEATURES, WORDS, Word};
 use bellwether_types::{Features, Processor};
 use kvm_bindings::kvm_cpuid_entry2;
 
-/// Names as in [`FEATURES`] and [`MORE_FEATURES`], grouped by what else they need. A group comes after
-/// the groups of its prerequisites.
+/// The allowed features, named as in [`FEATURES`] and [`MORE_FEATURES`], and grouped by the features that they require.
+/// A group comes after the groups of its prerequisites.
 #[rustfmt::skip]
 const ALLOWED: &[Group] = &[
     Group { needs: "", features: "
@@ -135,7 +135,8 @@ pub(super) fn leaves(entries: &mut Vec<kvm_cpuid_entry2>, cpu: &Processor) {
         match (entry.function, entry.index) {
             // The highest subleaf.
             (0x7, 0) => entry.eax = entry.eax.min(2),
-            // Hosts are not compared by their version of AVX10, and all have the first.
+            // Report AVX10 version 1, which all hosts with AVX10 support, because the cluster does not compare the
+            // version.
             (0x24, _) => entry.ebx |= 1,
             (0x8000_0008, _) => {
                 let linear_bits = if has_la57 { 57 } else { 48 };

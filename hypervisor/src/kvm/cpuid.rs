@@ -104,7 +104,7 @@ pub fn limit(entries: &mut Vec<kvm_cpuid_entry2>, shown: &Processor) {
 
 /// Limits the XSAVE area's components and size to the features that the guest sees (Intel SDM 1, 13.2).
 fn limit_xsave(entries: &mut Vec<kvm_cpuid_entry2>, user: u32, supervisor: u32) {
-    /// The legacy region and the header.
+    /// The minimum size of the XSAVE area: the legacy region and the header.
     const LEAST: u32 = 576;
     const LEAF: u32 = 0xd;
     let is_part = |entry: &kvm_cpuid_entry2, of: u32| {
@@ -142,7 +142,7 @@ fn filter(entry: &mut kvm_cpuid_entry2, id: u8, count: u8, tsc_deadline: bool) {
         // Hide the invariant TSC, because a guest would then prefer the TSC to kvm-clock. The TSC does not count a
         // migration's downtime (ADR 0011), and may run at another rate on the next host.
         (0x8000_0007, _) => entry.edx &= !POWER_EDX_INVARIANT_TSC,
-        // One thread a core, and as many cores as vCPUs.
+        // The guest has one core for each vCPU, and one thread per core.
         (0x8000_0008, _) => {
             entry.ecx =
                 (entry.ecx & !0xf0ff) | (u32::from(count) - 1) | (topology_shift(count) << 12);
@@ -184,7 +184,7 @@ fn filter_cache(entry: &mut kvm_cpuid_entry2, count: u8) {
         entry.eax |= others << 14;
     }
     if entry.function == INTEL_CACHES {
-        // The cores of the package.
+        // The number of cores in the package, minus one.
         entry.eax |= others.min(0x3f) << 26;
     }
 }

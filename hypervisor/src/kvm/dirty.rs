@@ -70,7 +70,8 @@ impl Vm {
             ..Default::default()
         };
         let set = self.fd.enable_cap(&cap).map_err(call("set the protection of the dirty log"));
-        // Without the capability the call may fail, and KVM protects on read.
+        // Without the capability the call may fail. That is harmless: KVM then write-protects pages when the log is
+        // read.
         if manual != 0 {
             set?;
             log.protection = Protection::Manual;

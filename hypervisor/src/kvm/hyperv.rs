@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{KvmError, Vcpu, call, msr};
 
-/// The last one came in Linux 5.0, together with the direct mode of the timers, which has no capability of its own.
+/// The required KVM capabilities. The last one was added in Linux 5.0, so it also implies the direct mode of the
+/// timers, which has no capability of its own.
 const REQUIRED: [(u32, &str); 6] = [
     (KVM_CAP_HYPERV, "KVM_CAP_HYPERV"),
     (KVM_CAP_HYPERV_VAPIC, "KVM_CAP_HYPERV_VAPIC"),
@@ -59,7 +60,7 @@ const SYNIC_CONTROL: u32 = 0x4000_0080;
 const EVENT_PAGE: u32 = 0x4000_0082;
 const MESSAGE_PAGE: u32 = 0x4000_0083;
 const FIRST_SINT: u32 = 0x4000_0090;
-/// Each timer has a configuration and then a count.
+/// The first MSR of the synthetic timers. Each timer has a configuration MSR followed by a count MSR.
 const FIRST_TIMER: u32 = 0x4000_00b0;
 
 const REFERENCE_TICK_NS: u64 = 100;
@@ -160,8 +161,9 @@ impl HypervV1 {
 }
 
 impl Vcpu {
-    /// With this version of the capability, KVM clears the message and event pages when the guest enables them, as
-    /// Hyper-V's overlay pages would be. It does not clear them in a restore.
+    /// Enables the synthetic interrupt controller (SynIC). With this version of the capability, KVM clears the message
+    /// and event pages when the guest enables them, as Hyper-V does with its overlay pages. KVM does not clear them in
+    /// a restore.
     pub fn enable_synic(&self) -> Result<(), KvmError> {
         let cap = kvm_enable_cap { cap: KVM_CAP_HYPERV_SYNIC, ..Default::default() };
         self.fd.enable_cap(&cap).map_err(call("enable Hyper-V's interrupt controller"))
@@ -180,7 +182,8 @@ impl Vcpu {
         Ok(HypervV1 { reference_time, ..state })
     }
 
-    /// Call it after [`Self::restore`]: the assist page and KVM's own EOI page share their state in the kernel.
+    /// Restores the Hyper-V MSRs. Call it after [`Self::restore`], because the assist page and KVM's own EOI page share
+    /// their state in the kernel.
     pub fn restore_hyperv(&self, state: &HypervV1) -> Result<(), KvmError> {
         let entry =
             |(index, data): (u32, &mut u64)| kvm_msr_entry { index, data: *data, reserved: 0 };
@@ -224,7 +227,7 @@ mod tests {
         assert!(is_shown(&cpuid) && !msr::is_shown(TSC_PAGE, &cpuid));
         assert_eq!(cpu_model::shown(&cpuid, 0).features.word(Word::KvmEax), 0);
 
-        // A released machine type never changes these.
+        // These leaves must never change for a released machine type.
         let leaves: Vec<_> =
             cpuid.iter().map(|it| [it.function, it.eax, it.ebx, it.ecx, it.edx]).collect();
         let expected = [

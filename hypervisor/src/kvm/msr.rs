@@ -39,7 +39,7 @@ pub fn shared_pages(msrs: &[kvm_msr_entry]) -> impl Iterator<Item = u64> {
     msrs.iter().filter(is_shared).map(|msr| msr.data & PAGE).filter(|address| *address != 0)
 }
 
-/// One ioctl handles at most 256.
+/// The maximum number of MSRs per ioctl.
 const CHUNK: usize = 256;
 
 impl Vm {

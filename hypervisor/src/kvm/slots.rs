@@ -24,7 +24,7 @@ use crate::layout;
 /// The memory that one word of a dirty log covers.
 const WORD_BYTES: u64 = 64 * PAGE_SIZE;
 
-// A writable slot starts with a word of its region's log, so that no bits need shifting.
+// A writable slot must start at a word boundary of its region's dirty log, so that no bits need shifting.
 const _: () = assert!(layout::VGA_WINDOW.end.is_multiple_of(WORD_BYTES));
 
 /// A part of one region of guest memory.
@@ -33,23 +33,23 @@ pub(super) struct Slot {
     pub(super) index: u32,
     pub(super) length: u64,
     region: usize,
-    /// Where it starts in its region.
+    /// The slot's offset within its region.
     offset: u64,
     host: usize,
-    /// Its address in `GuestMemory`.
+    /// The slot's address in `GuestMemory`, which stays the same when the guest moves the slot.
     nominal: u64,
-    /// Its current guest-physical address, or `None` while it is hidden.
+    /// The slot's current guest-physical address, or `None` while it is unmapped.
     address: Option<u64>,
     is_read_only: bool,
 }
 
 impl Slot {
-    /// Whether it needs a dirty log, because the guest can write to it.
+    /// Whether the slot needs a dirty log, because the guest can write to it.
     fn has_log(&self) -> bool {
         self.address.is_some() && !self.is_read_only
     }
 
-    /// Its words in the dirty log of its region.
+    /// The range of words that the slot covers in its region's dirty log.
     fn words(&self) -> Range<usize> {
         let (start, end) = (self.offset, self.offset + self.length);
         (start / WORD_BYTES) as usize..end.div_ceil(WORD_BYTES) as usize
@@ -84,8 +84,8 @@ impl Slots {
         self.read().slots.len() as u32
     }
 
-    /// Shows the slot with this nominal address at `address`, or hides it. It is also hidden if it would overlap
-    /// another slot.
+    /// Maps the slot whose `GuestMemory` address is `nominal` at the guest address `address`, or unmaps it for `None`.
+    /// It is also unmapped if it would overlap another slot.
     pub(super) fn place(&self, nominal: u64, address: Option<u64>) -> Result<(), KvmError> {
         let mut table = self.write();
         let Some(at) = table.slots.iter().position(|slot| slot.nominal == nominal) else {
@@ -106,7 +106,7 @@ impl Slots {
             self.set(&Slot { address: None, ..slot }, false)?;
             table.slots[at].address = None;
             if table.is_logged && slot.has_log() {
-                // KVM has dropped the slot's log with the slot.
+                // KVM discarded the slot's dirty log when the slot was deleted, so treat all its pages as dirty.
                 self.mark_dirty(&slot);
             }
         }

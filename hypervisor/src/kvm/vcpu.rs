@@ -11,7 +11,7 @@ use super::kick::RunPage;
 /// Handles a guest's port I/O and MMIO accesses.
 pub trait GuestBus: Send + Sync {
     fn port_read(&self, port: u16, data: &mut [u8]);
-    /// Some writes end the VM.
+    /// Returns the reason if the write ends the VM, as a reset or power-off does.
     fn port_write(&self, port: u16, data: &[u8]) -> Option<GuestEnd>;
     fn memory_read(&self, address: u64, data: &mut [u8]);
     fn memory_write(&self, address: u64, data: &[u8]);
@@ -23,9 +23,9 @@ pub enum GuestEnd {
     Shutdown,
     Reset,
     TripleFault,
-    /// Its kernel reported a panic.
+    /// The guest's kernel reported a panic.
     Panic,
-    /// Its watchdog expired.
+    /// The guest's watchdog expired.
     Watchdog,
     /// KVM cannot continue with this vCPU; the text names the suberror and the instruction.
     Internal(String),

@@ -85,7 +85,7 @@ impl VcpuStateV1 {
 /// Sets the vCPUs' TSCs, which were read at slightly different times, to the latest of their values.
 ///
 /// KVM treats values within one second of each other as the same counter, and uses that of the vCPU restored first.
-/// Aligning them ensures that no TSC goes backwards, in any order. One that the guest has offset by more is
+/// Aligning them ensures that no TSC goes backwards, in any order. A TSC that the guest has offset by more is
 /// unchanged.
 pub fn align_counters(states: &mut [VcpuStateV1]) {
     let latest = states.iter().filter_map(|state| state.msr(msr::MSR_IA32_TSC)).max().unwrap_or(0);
@@ -135,7 +135,8 @@ impl Vcpu {
             xcrs: fd.get_xcrs().map_err(self.named("read XCRS"))?,
             debug: fd.get_debug_regs().map_err(self.named("read DEBUGREGS"))?,
             tsc_khz: self.tsc_khz.or(host_khz),
-            // Before the LAPIC: a deadline timer that fires in between then shows there as a pending interrupt.
+            // Read the MSRs before the LAPIC, so that a deadline timer that fires in between shows as a pending
+            // interrupt.
             msrs: msr::read(fd, self.id, &shown.collect::<Vec<_>>())?,
             lapic: fd.get_lapic().map_err(self.named("read LAPIC"))?,
             events: fd.get_vcpu_events().map_err(self.named("read VCPU_EVENTS"))?,
@@ -171,7 +172,7 @@ impl Vcpu {
         let mut msrs: Vec<_> = shown.copied().collect();
         if state.may_have_lost_its_timer() {
             let deadline = msrs.iter_mut().find(|it| it.index == msr::MSR_IA32_TSC_DEADLINE);
-            // A deadline in the past: the timer fires at once, and the guest sets the next one.
+            // Set a deadline in the past, so that the timer fires at once and the guest programs the next one.
             deadline.into_iter().for_each(|deadline| deadline.data = 1);
         }
         msr::write(fd, self.id, &msrs)?;
@@ -197,15 +198,15 @@ impl Vcpu {
         Ok(valid.then_some(sregs.pdptrs))
     }
 
-    /// A host without KVM_SET_SREGS2 (before Linux 5.14) reads the page-directory pointers from the guest's memory,
-    /// as the CPU does whenever CR3 is loaded.
+    /// Restores the special registers. A host without KVM_SET_SREGS2 (before Linux 5.14) reads the page-directory
+    /// pointers from the guest's memory, as the CPU does whenever CR3 is loaded.
     fn write_sregs(&self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         let refused = self.refused(|| name_sregs(&state.sregs));
         let sregs = sregs_to_restore(state);
         let Some(pdptrs) = state.pdptrs.filter(|_| caps.sregs2) else {
             return self.fd.set_sregs(&sregs).map_err(|error| refused(error.into()));
         };
-        // A pending interrupt, which SREGS2 lacks, is in the events as well.
+        // SREGS2 has no field for a pending interrupt, but the vCPU events restore that too.
         let sregs = with_pdptrs(&sregs, pdptrs);
         ioctl::set_sregs2(&self.fd, &sregs).map_err(refused)
     }
@@ -266,8 +267,9 @@ impl Vcpu {
     }
 }
 
-/// AMD-V keeps no busy flag in the task register; KVM adds one when the register is read. An emulated AMD-V aborts
-/// if a 32-bit guest gets it back. Intel's VMX requires the flag, but a guest never changes its CPU vendor.
+/// The special registers, adjusted for this CPU vendor. AMD-V keeps no busy flag in the task register, but KVM adds one
+/// when the register is read. An emulated AMD-V aborts if that flag is restored for a 32-bit guest. Intel's VMX
+/// requires the flag, but a guest never changes its CPU vendor.
 fn sregs_to_restore(state: &VcpuStateV1) -> kvm_sregs {
     const TSS_BUSY: u8 = 2;
     const CR0_PAGING: u64 = 1 << 31;
@@ -292,7 +294,7 @@ fn name_xcrs(xcrs: &kvm_xcrs) -> String {
     named.collect::<Vec<_>>().join(", ")
 }
 
-/// MXCSR, and the components that are in the area (Intel SDM 1, 13.4).
+/// Describes an XSAVE area for an error message: MXCSR, and the components that it contains (Intel SDM 1, 13.4).
 fn name_xsave(words: &[u32]) -> String {
     let word = |index: usize| words.get(index).copied().unwrap_or(0);
     let components = u64::from(word(129)) << 32 | u64::from(word(128));

@@ -44,7 +44,8 @@ impl Vm {
         let own_pages = layout::kvm_pages(ram.memory());
         fd.set_identity_map_address(own_pages).map_err(call("set the identity map"))?;
         fd.set_tss_address(own_pages as usize + 0x1000).map_err(call("set the TSS address"))?;
-        // Memory first: once the VM has a device, a new slot waits for an SRCU grace period of several ticks.
+        // Map the memory first. Once the VM has a device, adding a slot waits for an SRCU grace period of several
+        // ticks.
         let slots = Arc::new(Slots::map(&fd, ram, 0)?);
         let _shared = shared.map(|shared| Slots::map(&fd, shared, slots.count())).transpose()?;
         fd.create_irq_chip().map_err(call("create the interrupt controllers"))?;
@@ -55,8 +56,8 @@ impl Vm {
         Ok(Self { kvm, fd, caps, irq, slots, _shared, is_logged: Arc::default() })
     }
 
-    /// Shows video RAM to the guest at `address`, or hides it. An address that is unaligned, or at which it would cover
-    /// memory or the chipset, hides it too.
+    /// Maps video RAM into the guest at `address`, or unmaps it for `None`. It is also unmapped if the address is
+    /// unaligned, or if it would cover memory or the chipset.
     pub fn map_video(&self, address: Option<u64>) -> Result<(), KvmError> {
         let fits = |start: &u64| {
             start.is_multiple_of(layout::VIDEO_RAM_BYTES)
@@ -65,8 +66,8 @@ impl Vm {
         self.slots.place(layout::VIDEO_RAM, address.filter(fits))
     }
 
-    /// Whether the guest reads the UEFI variables from memory. Otherwise its reads exit to the VMM, as its writes
-    /// always do.
+    /// Maps or unmaps the flash with the UEFI variables. While it is unmapped, the guest's reads exit to the VMM, as
+    /// its writes always do.
     pub fn map_variables(&self, is_mapped: bool) -> Result<(), KvmError> {
         self.slots.place(layout::FLASH, is_mapped.then_some(layout::FLASH))
     }
@@ -92,8 +93,9 @@ impl Vm {
     }
 }
 
-/// Reinjection keeps AMD's interrupt virtualization (AVIC) off for the whole VM. Guests keep time by kvm-clock or the
-/// TSC, not by counting ticks. The call can wait for two SRCU grace periods, so it gets a thread.
+/// Disables the reinjection of missed PIT ticks, which would keep AMD's interrupt virtualization (AVIC) off for the
+/// whole VM. Guests keep time by kvm-clock or the TSC, not by counting ticks. The ioctl can wait for two SRCU grace
+/// periods, so it runs on its own thread.
 fn disable_pit_reinjection(fd: Arc<VmFd>) {
     let warn = |error: std::io::Error| {
         tracing::warn!(%error, "PIT reinjection stays on, which slows interrupts on AMD hosts");

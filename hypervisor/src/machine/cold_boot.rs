@@ -73,7 +73,8 @@ impl Machine {
         };
         boot::uefi::load(self.ram.memory())?;
         let variables = flash.load().map_err(BootError::Variables)?;
-        // OVMF sorts its boot entries by a given order, and deletes those that match no device in it.
+        // If OVMF is given a boot order, it sorts its boot entries by it, and deletes those that match no listed
+        // device.
         let has_only_defaults = variables.is_some_and(|it| !boot::uefi::has_guest_entry(&it));
         Ok(has_only_defaults || !self.spec.options.hardware.boot_order.is_empty())
     }

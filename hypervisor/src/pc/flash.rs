@@ -8,7 +8,7 @@ use super::Board;
 use crate::devices::flash::Flash;
 use crate::nvram::Nvram;
 
-/// `None` unless the firmware is UEFI.
+/// Attaches the flash. Returns `None` unless the firmware is UEFI.
 pub(super) fn attach(board: &mut Board<'_>) -> Option<Arc<Flash>> {
     if board.spec.options.hardware.firmware != Firmware::Uefi {
         return None;

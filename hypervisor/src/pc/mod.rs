@@ -41,7 +41,7 @@ pub struct Board<'a> {
     pub gate: &'a Arc<Gate>,
     pub pci: &'a Arc<PciBus>,
     pub bus: &'a mut Bus,
-    /// The disks and NICs, already filled.
+    /// The disks and NICs, which are already attached.
     pub plugs: &'a Plugs,
     pub chipset: &'a Chipset,
     pub acpi_pm: &'a Arc<AcpiPm>,
@@ -102,7 +102,7 @@ impl Pc {
         self.added.saved.iter().map(|device| device.section()).collect()
     }
 
-    /// Takes and decodes the sections of its devices, without changing those yet.
+    /// Takes and decodes the sections of the `pc-1` devices, without changing the devices yet.
     pub fn take(&self, sections: &mut Sections) -> Result<Vec<Restore>, LoadError> {
         self.added.saved.iter().map(|device| Arc::clone(device).take(sections)).collect()
     }

@@ -7,10 +7,10 @@ use bellwether_statefile::{Section, Sections};
 use crate::devices::saved::{SavedDevice, SavedError, SavedForm, decode, encode, mismatch};
 use crate::snapshot::LoadError;
 
-/// Gives a device the state that was decoded for it.
+/// A closure that restores a device from its decoded state.
 pub type Restore = Box<dyn Fn() -> Result<(), SavedError>>;
 
-/// A device with one section, whatever its saved form.
+/// A device that is saved as one section. The trait hides the type of its saved form.
 pub(super) trait Sectioned: Send + Sync {
     fn section(&self) -> Result<Section, SavedError>;
     fn take(self: Arc<Self>, sections: &mut Sections) -> Result<Restore, LoadError>;

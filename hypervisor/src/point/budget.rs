@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PointError {
-    /// A new attempt may succeed.
+    /// The point was interrupted for this reason. A new attempt may succeed.
     #[error("the point was interrupted: {0}")]
     Aborted(&'static str),
     #[error(

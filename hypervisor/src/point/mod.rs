@@ -86,7 +86,8 @@ impl Drop for Pause {
 }
 
 impl Point {
-    /// Runs on the driver's thread, so that the machine's disks do not change meanwhile.
+    /// Pauses the guest and creates the point. It runs on the driver's thread, so that the set of disks cannot change
+    /// meanwhile.
     pub fn cut(
         machine: &Machine,
         vm: VmId,
@@ -123,7 +124,8 @@ impl Point {
         Ok((Self { options, disks, budget, gate, buffer }, pause))
     }
 
-    /// Makes the point's tokens valid across a crash, and returns the blocks to read of each disk.
+    /// Syncs the disks and their changed-block tracking, so that the point's tracking tokens survive a crash. Returns
+    /// the blocks to read from each disk.
     pub fn offer(&self) -> Result<Vec<Bitmap>, PointError> {
         let wanted = self.disks.iter().map(|it| it.narrow(&self.options)).collect();
         for disk in self.disks.iter().map(PointDisk::disk) {
@@ -157,7 +159,7 @@ impl Point {
         Ok(())
     }
 
-    /// Whether what has been read so far is valid.
+    /// Fails if the data that has been read from the point so far may be invalid.
     fn check(&self) -> Result<(), PointError> {
         if !self.gate.owns_disks() {
             self.budget.fail(PointError::Aborted("the VM may be running on another node"));
@@ -223,7 +225,8 @@ impl PointDisk {
             wanted.set(&(candidate.start.max(data.start)..end));
             offset = end.max(candidate.start + 1).next_multiple_of(options.block_bytes);
         }
-        // A block that is a hole by now may have been discarded since the cut.
+        // Include the blocks that have changed since the cut: one that is a hole now may have been discarded since
+        // then.
         for block in self.preserved.changed().blocks_from(0) {
             if changed.as_ref().is_none_or(|changed| changed.any(&block)) {
                 wanted.set(&block);

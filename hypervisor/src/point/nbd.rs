@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::{Point, PointDisk};
 
-/// One for each disk, and a few more.
+/// The connection limit: one for each disk, and a few spares.
 const CONNECTIONS_MAX: usize = 20;
 
 /// A weak reference, so that an open connection does not keep the point alive.

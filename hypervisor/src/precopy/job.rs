@@ -105,7 +105,8 @@ pub enum JobError {
     Used,
 }
 
-/// The share of its time that a pre-copy has waited for its destination. It is displayed only from 25% up.
+/// The percentage of its time that a pre-copy has spent waiting for its destination. Values below 25% are not
+/// displayed.
 #[derive(Debug)]
 pub struct HeldBack {
     percent: u64,
@@ -122,7 +123,7 @@ impl fmt::Display for HeldBack {
     }
 }
 
-/// A state file that lacks only the remaining dirty memory, and what is needed to write that.
+/// A pre-copy that lacks only the remaining dirty memory, with the resources that are needed to write that memory.
 pub struct UnsealedPreCopy {
     pub output: Output,
     /// The bytes of memory copied in all rounds so far.
@@ -131,7 +132,7 @@ pub struct UnsealedPreCopy {
     pub rest: PageSet,
     /// The number of the final round.
     pub round: u32,
-    /// A throttled guest stays throttled until it is paused.
+    /// Keeps a throttled guest throttled until it is paused.
     pub throttle_guard: Option<ThrottleGuard>,
     /// The guest gets its hinted free pages back when this is dropped, once it is paused.
     pub hinting: Option<Hinting>,
@@ -211,7 +212,7 @@ impl Job {
             (progress.epoch, progress.generation) = (identity.epoch.0, identity.generation);
             progress.memory_bytes = machine.ram.size();
         });
-        let (told, result) = sync_channel(1);
+        let (result_sender, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);
         let work = move || {
             // Greet first, because the destination allows only a short time for the TLS handshake.
@@ -221,14 +222,14 @@ impl Job {
                 tracing::warn!(%error, "pre-copy ended");
                 watchers.update(|progress| progress.phase = Phase::Ended(error.to_string()));
             }
-            let _driver_gone = told.send(outcome);
+            let _driver_gone = result_sender.send(outcome);
         };
         let thread = thread::Builder::new().name("pre-copy".into()).spawn(work);
         thread.map_err(JobError::Thread)?;
         Ok(Self { identity, options, watched, signals, result })
     }
 
-    /// Whether it has ended, or a save has taken over its file.
+    /// Whether the pre-copy has ended, or a save has taken over its file.
     pub fn is_over(&self) -> bool {
         self.watched.now().phase.is_last()
     }
@@ -577,15 +578,15 @@ impl<'a> FlowControl<'a> {
     /// Waits until at most `window` bytes are unread. Fails if the destination reads nothing for `timeout`. Returns
     /// early once a save has been requested.
     fn await_destination(&self, window: u64, timeout: Duration) -> Result<(), JobError> {
-        let mut heard_at = Instant::now();
+        let mut progress_at = Instant::now();
         loop {
             let (backlog, begun) = (self.watched.backlog(), Instant::now());
             if backlog <= window || self.signals.is_to_end()? {
                 return Ok(());
             }
             if self.watched.wait_backlog_below(backlog, WAIT_INTERVAL) {
-                heard_at = Instant::now();
-            } else if heard_at.elapsed() >= timeout {
+                progress_at = Instant::now();
+            } else if progress_at.elapsed() >= timeout {
                 return Err(JobError::NotRead);
             }
             let waited_us = begun.elapsed().as_micros() as u64;

@@ -8,7 +8,7 @@
 //!                                       |  converged, or asked to finish anyway
 //!                                     ready: short rounds keep dirty memory small
 //!   save: finish ------------------> stops after the current write
-//!      <---- Warm: file, log, rest --/
+//!      <---- UnsealedPreCopy --------/
 //!   abort or timeout: file removed, log off
 //! ```
 //!

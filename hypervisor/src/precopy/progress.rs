@@ -12,7 +12,8 @@ use tokio::sync::watch;
 pub enum Phase {
     #[default]
     Copying,
-    /// A save now would take the predicted downtime. `converged` says that this is within the budget.
+    /// The pre-copy is ready for the save, whose downtime has been estimated. `converged` is set if the estimate is
+    /// within the budget.
     Ready { converged: bool },
     /// A save has taken the file over.
     Saving,
@@ -69,7 +70,7 @@ struct Pieces {
     all: Vec<Piece>,
     /// Number of pieces that the destination has read. `None` until a destination first acknowledges.
     read: Option<usize>,
-    /// The guest memory in the pieces that have been read, and in the unread ones.
+    /// The bytes of guest memory in the pieces that the destination has read, and in those that it has not.
     read_bytes: u64,
     unread_bytes: u64,
     acknowledged_at: Option<std::time::Instant>,

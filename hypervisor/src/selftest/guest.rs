@@ -24,13 +24,13 @@ use crate::machine::{Machine, Parts, SerialOutput};
 use crate::snapshot::LoadOptions;
 use crate::vcpus::EndSink;
 
-/// Each wait takes milliseconds on a working host.
+/// The timeout for each step, which takes milliseconds on a working host.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait for two timer interrupts, because only the second is certain to begin after the wait does.
 const TICKS: usize = 2;
 
 pub fn check() -> Finding {
-    // Not on the shared storage: a killed process would leave the state file there.
+    // Use a local temporary directory, because a killed process would leave the state file on the shared storage.
     let builder = || tempfile::TempDir::with_prefix("bellwether-selftest-");
     let fallback = || tempfile::TempDir::with_prefix_in("bellwether-selftest-", "/dev/shm");
     let directory = match builder().or_else(|error| fallback().map_err(|_| error)) {

@@ -42,7 +42,7 @@ fn judge_kvm(cpu: Result<Processor, KvmError>, disabled_paging: Option<(&str, &s
              the CPU supports it"
         ));
     }
-    // Nothing on the host can add TSC scaling, and hosts of one kind do not need it.
+    // Missing TSC scaling is not a warning: no host setting can add it, and identical hosts do not need it.
     let tsc = match cpu.scales_tsc {
         true => "with TSC scaling",
         false => {

@@ -55,7 +55,7 @@ pub struct Check {
 /// All checks. The JSON form is described in docs/reference/formats.md.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// No check failed.
+    /// True if no check failed.
     pub ok: bool,
     pub checks: Vec<Check>,
 }

@@ -14,7 +14,7 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use super::Finding;
 use crate::devices::block::SECTOR_BYTES;
 
-/// A hard NFS mount blocks while its server is away, and the report must still be printed.
+/// The timeout for the check. A hard NFS mount blocks while its server is down, and the report must still be printed.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const BLOCK_BYTES: usize = 4096;
 

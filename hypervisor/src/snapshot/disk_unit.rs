@@ -1,4 +1,5 @@
-//! The sections of one disk. A virtio disk has those of any virtio device; a disk on another bus has only `disk.N`.
+//! The state file sections of one disk. A virtio disk has the same two as any virtio device; a disk on another bus has
+//! only `disk.N`.
 
 use bellwether_statefile::{Section, Sections};
 

@@ -16,7 +16,7 @@ use crate::devices::block::Disk;
 use crate::devices::saved::SavedForm;
 use crate::machine::Machine;
 
-/// Empty for a state file without the section. Block devices are not listed.
+/// The versions of the disk files, excluding block devices. It is empty for a state file without this section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskFilesV1 {
     files: Vec<DiskFileV1>,
@@ -76,7 +76,7 @@ pub(super) fn follow_moves(saved: &mut [DiskSpec], machine: &Machine, state_file
 }
 
 impl DiskFilesV1 {
-    /// The current versions. No disk request may be in flight.
+    /// Reads the current versions of the machine's disk files. No disk request may be in flight.
     pub fn of(machine: &Machine) -> Result<Self, ExamineError> {
         let mut files = Vec::new();
         for unit in machine.plugs.disks() {
@@ -99,8 +99,8 @@ impl DiskFilesV1 {
         if now == saved || now.is_accepted_for(state_file)? {
             return Ok(None);
         }
-        // Each host may have its own copy of a read-only image outside the shared storage.
-        // A migration over the network has only the directory of its state file.
+        // Do not compare a read-only image outside the shared storage, because each host may have its own copy. In a
+        // migration over the network the state file does not exist, so its directory identifies the storage.
         let storage =
             || fs::stat(state_file).or_else(|error| fs::stat(state_file.parent().ok_or(error)?));
         if disk.is_read_only() && disk.file().metadata()?.dev() != storage()?.device {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::devices::saved::SavedForm;
 
-/// The default is `virt-1`, whose state files do not have the section.
+/// The hardware of a saved VM. The default is `virt-1`, whose state files do not have this section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardwareV1 {
     pub machine: MachineType,

@@ -85,7 +85,7 @@ pub struct LoadOptions {
 
 /// The result of a load. All state is restored, except that memory may still be loading.
 pub struct Loaded {
-    /// None if all memory is in place.
+    /// The running memory restore, or `None` if all memory is already loaded.
     pub memory: Option<Arc<LazyRestore>>,
     pub platform: PlatformStateV1,
     /// The versions that the disk files must still have when the guest resumes.
@@ -110,7 +110,7 @@ struct State {
     watchdog: Option<WatchdogV1>,
     vsock: Option<UnitState<Vsock>>,
     vcpus: Vec<VcpuStateV1>,
-    /// One for each vCPU, or none.
+    /// The Hyper-V state of each vCPU. It is empty for a VM without the enlightenments.
     hyperv: Vec<HypervV1>,
     platform: PlatformStateV1,
 }
@@ -197,7 +197,8 @@ impl Machine {
         Ok((state, disk_files))
     }
 
-    /// Sets the vCPUs and the interrupt controllers, and returns what the start needs for the clock.
+    /// Restores the vCPUs and the interrupt controllers. Returns the platform state, from which the clock is set when
+    /// the guest starts.
     fn set_processors(&self, mut state: State) -> Result<PlatformStateV1, LoadError> {
         let (saved, caps) = (&state.vcpus, &self.vm.caps);
         self.vcpus.map_stopped(|vcpu| vcpu.restore(&saved[usize::from(vcpu.id)], caps))?;

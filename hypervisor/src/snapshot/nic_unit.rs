@@ -1,4 +1,4 @@
-//! The sections of one NIC. A virtio NIC has those of any virtio device; an e1000 has only `e1000.N`.
+//! The state file sections of one NIC. A virtio NIC has the same two as any virtio device; an e1000 has only `e1000.N`.
 
 use bellwether_statefile::{Section, Sections};
 

@@ -137,7 +137,7 @@ impl Machine {
             for section in self.sections()? {
                 writer.add_section(&section.kind, section.version, &section.bytes)?;
             }
-            // Last, because saving a vCPU or a device may write to guest memory.
+            // Collect the dirty pages last, because saving a vCPU or a device may write to guest memory.
             collect_dirty(&self.ram, &spent.log, &mut rest).map_err(PreCopyError::Log)?;
             let (threads, never) = (SaveOptions::default().threads, StopSignal::default());
             let copier = Copier { threads, ..Copier::of_still(&self.ram, &spent.buffers, &never) };

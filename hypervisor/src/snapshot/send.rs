@@ -1,5 +1,5 @@
-//! The last part of a migration over the network. The save is answered between its two steps, so that the leader's
-//! commit and the transfer overlap.
+//! The final phase of a migration over the network: pausing the guest, and then sending its remaining state. The reply
+//! to the save is sent between these two steps, so that the leader's commit overlaps with the transfer.
 
 use bellwether_memory::{Copier, PageSet, PreCopyError, StopSignal, collect_dirty};
 
@@ -45,7 +45,7 @@ impl Machine {
     ) -> Result<u64, SaveError> {
         outgoing.hurry();
         let sections = self.sections()?;
-        // After the sections, because saving a vCPU or a device may write to guest memory.
+        // Collect the dirty pages after the sections, because saving a vCPU or a device may write to guest memory.
         collect_dirty(&self.ram, &spent.log, rest).map_err(PreCopyError::Log)?;
         let never = StopSignal::default();
         let stats = outgoing.round(&Copier::of_still(&self.ram, &spent.buffers, &never), rest)?;

@@ -16,7 +16,7 @@ use crate::machine::{MachineError, host};
 /// One disk of a machine.
 pub struct DiskUnit {
     pub device: Arc<Block>,
-    /// The PCI slot that it has or reserves.
+    /// The disk's PCI slot, which is reserved even if the disk is not a virtio device.
     pub slot: usize,
     /// The same device with its transport, if its bus is virtio.
     pub virtio: Option<Unit<Block>>,

@@ -15,7 +15,7 @@ use crate::layout::SLOT_NICS;
 use crate::machine::{MachineError, host};
 
 pub struct NicUnit {
-    /// Its PCI slot.
+    /// The NIC's PCI slot.
     pub slot: usize,
     pub device: Nic,
 }
@@ -47,7 +47,7 @@ impl Nic {
         }
     }
 
-    /// Connects its tap and announces its address, because the guest runs from now on.
+    /// Connects the NIC's tap and announces its MAC address. Call it when the guest starts to run.
     pub fn connect(&self) {
         match self {
             Self::Virtio(unit) => unit.device.connect(),
@@ -55,7 +55,7 @@ impl Nic {
         }
     }
 
-    /// Whether a driver uses it.
+    /// Whether a guest driver uses the NIC.
     pub fn is_active(&self) -> bool {
         match self {
             Self::Virtio(unit) => unit.transport.is_active(),

@@ -37,7 +37,7 @@ impl Devices for Input {
     }
 }
 
-/// Dropping it releases the keys and buttons that the viewer holds.
+/// One viewer's keyboard and pointer state. Dropping it releases the keys and buttons that the viewer holds.
 pub struct Controls<'a> {
     devices: &'a dyn Devices,
     gate: &'a Gate,
@@ -45,7 +45,7 @@ pub struct Controls<'a> {
     held: BTreeSet<u32>,
     /// The last event of the pointer, and the size of the screen at that time.
     pointer: Option<(PointerEvent, (u32, u32))>,
-    /// The latest key press is waiting, or was dropped.
+    /// Set if the latest key press is still waiting for the guest, or was dropped.
     is_behind: bool,
     /// Why a key press was dropped.
     loss: Option<Status>,
@@ -64,16 +64,16 @@ impl<'a> Controls<'a> {
         }
     }
 
-    /// A release never waits and is never dropped, so that no key stays down.
+    /// Forwards a key event. A key release never waits and is never dropped, so that no key stays down.
     pub async fn key(&mut self, KeyEvent { code, down }: KeyEvent) {
         if !down {
             self.held.remove(&code);
             return self.devices.key(code, false);
         }
-        // A guest that did not take the previous key is not waited for again.
-        let patience = if self.is_behind { Duration::ZERO } else { self.wait_max };
+        // If the guest did not accept the previous key press, do not wait for it again.
+        let wait_max = if self.is_behind { Duration::ZERO } else { self.wait_max };
         self.is_behind = true;
-        match self.wait_for_guest(patience).await {
+        match self.wait_for_guest(wait_max).await {
             Err(loss) => self.loss = Some(loss),
             Ok(()) => {
                 self.is_behind = false;
@@ -85,10 +85,10 @@ impl<'a> Controls<'a> {
         }
     }
 
-    async fn wait_for_guest(&self, patience: Duration) -> Result<(), Status> {
-        let deadline = Instant::now() + patience;
+    async fn wait_for_guest(&self, wait_max: Duration) -> Result<(), Status> {
+        let deadline = Instant::now() + wait_max;
         loop {
-            // These pauses are short, and not the user's doing.
+            // A pause for a save or a backup point is short and not requested by the user, so wait for it to end.
             let resumes_soon = [Hold::Save, Hold::Point].iter().any(|it| self.gate.is_held(*it));
             let is_running = self.gate.is_open();
             if is_running && self.devices.has_room() {

@@ -42,7 +42,7 @@ struct Picture {
 pub struct Renderer(Arc<Mutex<Option<Picture>>>);
 
 impl Renderer {
-    /// A picture that is not older than this call.
+    /// Returns a picture of the screen whose rendering began no earlier than this call.
     async fn picture(&self, vga: &Arc<Vga>) -> Result<Arc<Framebuffer>, Status> {
         let asked = Instant::now();
         let mut latest = Arc::clone(&self.0).lock_owned().await;
@@ -53,7 +53,7 @@ impl Renderer {
             sleep_until(picture.begun + FRAME_INTERVAL).await;
         }
         let vga = Arc::clone(vga);
-        // The thread keeps the lock, so that only one can be waiting for video RAM during a restore.
+        // The rendering thread keeps the lock, so that at most one thread blocks on video RAM during a restore.
         let rendering = spawn_blocking(move || {
             let begun = Instant::now();
             let screen = Arc::new(vga.render().map_err(failed)?);
@@ -74,7 +74,8 @@ fn failed(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("render the screen: {error}"))
 }
 
-/// Answers requests until the viewer has ended its stream. An open request then gets one more try.
+/// Answers frame requests until the viewer has ended its stream. A request that is still unanswered then gets one more
+/// attempt.
 pub async fn send_frames(
     renderer: &Renderer,
     vga: Option<&Arc<Vga>>,

@@ -26,7 +26,7 @@ use crate::status_cache::StatusCache;
 use controls::Controls;
 use frames::{Renderer, Requests, send_frames, size};
 
-/// Each stream keeps its last picture, of up to 16 MiB.
+/// The maximum number of viewers. Each one's stream keeps its last picture, of up to 16 MiB.
 const STREAMS_MAX: usize = 8;
 
 pub type Frames = ReceiverStream<Result<ScreenFrame, Status>>;
@@ -44,7 +44,8 @@ impl Default for Screens {
     }
 }
 
-/// Before these phases, video RAM must not be touched. After them, the VM may be running elsewhere.
+/// Whether the screen can be shown in this phase. In earlier phases, video RAM must not be touched. In later ones, the
+/// VM may be running elsewhere.
 fn has_guest(phase: Phase) -> bool {
     matches!(phase, Phase::Loaded | Phase::Running)
 }
@@ -111,7 +112,7 @@ async fn receive(
 ) -> Result<(), Status> {
     while let Some(ScreenInput { input }) = from.message().await? {
         match (input, controls.as_deref_mut()) {
-            // A kind of input that a later version has added.
+            // Ignore unknown kinds of input, which a later version may send.
             (None, _) => {}
             (Some(Input::Frame(request)), _) => requests.send_modify(|it| it.add(request.full)),
             (Some(Input::Key(key)), Some(controls)) => controls.key(key).await,
@@ -124,7 +125,7 @@ async fn receive(
                 ));
             }
         }
-        // The screen is likely to change now.
+        // Wake the frame sender, because input is likely to change the screen.
         requests.send_modify(|_| {});
     }
     Ok(())

@@ -165,7 +165,7 @@ fn link(pirq: usize) -> Code {
     )
 }
 
-/// An extended interrupt descriptor with several numbers, which the library lacks (ACPI 6.5, 6.4.3.6).
+/// An extended interrupt descriptor with several numbers, which `acpi_tables` lacks (ACPI 6.5, 6.4.3.6).
 fn any_pci_irq() -> Code {
     const CONSUMED_LEVEL_HIGH_SHARED: u8 = 0b1001;
     let count = layout::PCI_IRQS.len() as u8;
@@ -175,7 +175,7 @@ fn any_pci_irq() -> Code {
     )
 }
 
-/// `Processor (Cnnn, id, 0, 0) {}`, which the library lacks. Old systems do not know the ACPI0007 device that
+/// `Processor (Cnnn, id, 0, 0) {}`, which `acpi_tables` lacks. Old systems do not know the ACPI0007 device that
 /// replaces it.
 fn processor(id: u8) -> Code {
     const LENGTH: u8 = 11;

@@ -5,7 +5,7 @@ use crate::boot::platform::Platform;
 
 const CHASSIS: u16 = 0x300;
 const MEMORY_ARRAY: u16 = 0x1000;
-/// Values of enumerations.
+/// Values that several SMBIOS enumerations share.
 const OTHER: u8 = 1;
 const UNKNOWN: u8 = 2;
 /// Handles that name no structure.
@@ -56,7 +56,7 @@ fn processor(vcpus: u8) -> Vec<u8> {
     const CAPABLE_OF_64_BITS: u8 = 1 << 2;
     let body = [
         &[1, CENTRAL_PROCESSOR, OTHER, 2][..],
-        // ID, version, voltage and three speeds.
+        // The CPU's ID, version, voltage and three speeds are left as zero.
         &[0; 16],
         &[POPULATED_AND_ENABLED, OTHER],
         &[NO_HANDLE; 3].concat(),
@@ -67,7 +67,7 @@ fn processor(vcpus: u8) -> Vec<u8> {
 
 fn memory_array(bytes: u64) -> Vec<u8> {
     const SYSTEM_MEMORY: u8 = 3;
-    /// Some versions of Windows Server ask for it.
+    /// Some versions of Windows Server require memory with error correction.
     const MULTI_BIT_ECC: u8 = 6;
     const SEE_EXTENDED: u64 = 0x8000_0000;
     let kib = (bytes >> 10).min(SEE_EXTENDED);
@@ -92,12 +92,12 @@ fn memory_device(bytes: u64) -> Vec<u8> {
     let body = [
         &MEMORY_ARRAY.to_le_bytes()[..],
         &NO_ERROR_INFORMATION,
-        // Its widths are unknown.
+        // The total width and the data width are unknown.
         &[0xff; 4],
         &(mib as u16).to_le_bytes(),
         &[DIMM, 0, 1, 0, RAM, DETAIL_OTHER, 0, 0, 0, 2, 0, 0, 0, 0],
         &(extended as u32).to_le_bytes(),
-        // Speed and voltages.
+        // The configured speed and the voltages are unknown.
         &[0; 8],
     ];
     structure(17, 0x1100, &body.concat(), &["DIMM 0", MAKER])

@@ -1,6 +1,6 @@
 //! The commands of a SATA disk (ATA8-ACS).
 //!
-//! Each may be executed again from its start, as after a migration, without a different result.
+//! The commands are idempotent, so an interrupted one can be restarted, for example after a migration.
 
 use super::command::{ABORTED, Action, Command, Failure, NOT_FOUND};
 use super::identify::{self, HEADS, MULTIPLE_MAX, MULTIWORD_DMA, TRACK_SECTORS, ULTRA_DMA};
@@ -48,7 +48,8 @@ const SET_FEATURES: u8 = 0xef;
 const ENABLE_WRITE_CACHE: u8 = 0x02;
 const SET_TRANSFER_MODE: u8 = 0x03;
 const DISABLE_WRITE_CACHE: u8 = 0x82;
-/// Read look-ahead off and on, and whether a reset reverts the settings. None has an effect.
+/// The SET FEATURES subcommands that are accepted but have no effect: read look-ahead off and on, and whether a reset
+/// reverts the settings.
 const IGNORED_FEATURES: [u8; 4] = [0x55, 0xaa, 0x66, 0xcc];
 
 const LOG_DIRECTORY: u64 = 0;
@@ -57,12 +58,12 @@ const DEVICE_LBA: u8 = 0x40;
 const DEVICE_FUA: u8 = 0x80;
 const REFUSED: Failure = Failure::Device(ABORTED);
 
-/// Whether it is an NCQ command.
+/// Whether this opcode is an NCQ command.
 pub fn is_queued(opcode: u8) -> bool {
     matches!(opcode, READ_QUEUED | WRITE_QUEUED)
 }
 
-/// Whether it sends data to the host by PIO, and so ends with a PIO setup FIS.
+/// Whether this command sends data to the host by PIO, and so ends with a PIO setup FIS.
 pub fn is_pio_in(opcode: u8) -> bool {
     matches!(
         opcode,
@@ -76,7 +77,7 @@ pub fn is_pio_in(opcode: u8) -> bool {
     )
 }
 
-/// The commands that a disk and the CD drive have in common.
+/// Executes the commands that a disk and the CD drive have in common.
 pub fn execute_common(command: &Command<'_>, dma_mode: &mut u8) -> Result<Action, Failure> {
     const ACTIVE: u8 = 0xff;
     let (feature, mode) = (command.features() as u8, command.count() as u8);
@@ -102,7 +103,7 @@ struct Extent {
 }
 
 impl Extent {
-    /// From a 28-bit LBA, or from cylinder, head and sector.
+    /// Decodes the extent from a 28-bit LBA, or from cylinder, head and sector.
     fn short(command: &Command<'_>) -> Self {
         let (low, high) = (command.lba() & 0xff_ffff, u64::from(command.device() & 0xf));
         let first = match (command.device() & DEVICE_LBA, (low & 0xff).checked_sub(1)) {
@@ -113,12 +114,12 @@ impl Extent {
         Self { first, count: u64::from((command.count() as u8).wrapping_sub(1)) + 1 }
     }
 
-    /// From a 48-bit LBA. A count of 0 means 65536.
+    /// Decodes the extent from a 48-bit LBA. A count of 0 means 65536.
     fn long(command: &Command<'_>, count: u16) -> Self {
         Self { first: command.lba(), count: u64::from(count.wrapping_sub(1)) + 1 }
     }
 
-    /// Its offset and length in bytes, if it lies on the disk.
+    /// The extent's offset and length in bytes, or an error if it exceeds the disk.
     fn on(self, disk: &Disk) -> Result<(u64, u64), Failure> {
         match self.first.saturating_add(self.count) <= disk.sectors() {
             true => Ok((self.first * SECTOR_BYTES, self.count * SECTOR_BYTES)),
@@ -151,8 +152,8 @@ impl AtaV1 {
             FLUSH_CACHE | FLUSH_CACHE_EXT => flush(),
             DATA_SET_MANAGEMENT => trim(command, disk),
             READ_LOG_EXT | READ_LOG_DMA_EXT => self.read_log(command),
-            // Linux identifies a disk again after every error, and drops it if its size has changed. So a new size
-            // shows only after the driver has stopped the disk, which it does when it releases it.
+            // Linux identifies a disk again after every error, and drops it if its size has changed. So a new size is
+            // reported only after the driver has stopped the disk, as it does when it detaches from the disk.
             IDENTIFY_DEVICE => {
                 let sectors = *self.identified_sectors.get_or_insert(disk.sectors());
                 Ok(Action::Reply(identify::disk(disk, sectors, self)))
@@ -181,7 +182,7 @@ impl AtaV1 {
         let mut page = [0; 512];
         match (command.lba(), command.count(), self.queue_error) {
             (LOG_DIRECTORY, 1, _) => {
-                // Its version, and the number of pages of each log.
+                // The log directory holds its version, and the number of pages of each log.
                 (page[0], page[2 * LOG_QUEUE_ERROR as usize]) = (1, 1);
                 return Ok(Action::Reply(page.to_vec()));
             }
@@ -219,7 +220,8 @@ fn write(
     Ok(Action::request(RequestKind::Write { offset }, data, is_durable))
 }
 
-/// One block of 64 ranges, each a 48-bit LBA and a 16-bit count. All are checked before any is discarded.
+/// Executes TRIM. Its data is one block of 64 ranges, each a 48-bit LBA and a 16-bit count. All ranges are checked
+/// before any is discarded.
 fn trim(command: &Command<'_>, disk: &Disk) -> Result<Action, Failure> {
     if (command.features(), command.count()) != (1, 1) || !disk.unmaps() {
         return Err(REFUSED);

@@ -8,7 +8,7 @@
 //!                                     another image is inserted
 //! ```
 //!
-//! Each arrival at `loaded` is reported twice: as a media event, and by failing one command with a unit attention.
+//! Each change to `loaded` is reported twice: as a media event, and by failing one command with a unit attention.
 
 use super::command::{ABORTED, Action, Command, Failure};
 use super::saved::DriveV1;
@@ -71,7 +71,7 @@ impl From<Sense> for Refusal {
 }
 
 impl DriveV1 {
-    /// A medium was inserted, or the tray was closed on one.
+    /// Records that a medium was inserted, or that the tray was closed with a medium in it.
     pub(super) fn load(&mut self) {
         (self.is_tray_open, self.has_attention, self.event) = (false, true, EVENT_NEW_MEDIUM);
     }
@@ -80,12 +80,12 @@ impl DriveV1 {
         (self.has_attention, self.event) = (false, EVENT_REMOVAL);
     }
 
-    /// A reset unlocks the tray. It does not move it, and does not hide a change of the medium.
+    /// Resets the drive, which unlocks the tray. The tray does not move, and a pending media change is still reported.
     pub(super) fn reset(&mut self) {
         (self.sense, self.is_tray_locked) = (NO_SENSE, false);
     }
 
-    /// The image could not be read. Returns the error register.
+    /// Records that the image could not be read. Returns the value for the error register.
     pub(super) fn fail_read(&mut self) -> u8 {
         self.fail(READ_ERROR)
     }
@@ -167,7 +167,8 @@ impl DriveV1 {
         }
     }
 
-    /// START STOP UNIT: bit 1 moves the tray, and bit 0 says inwards. The high bits select a power state instead.
+    /// Executes START STOP UNIT. Bit 1 moves the tray, and bit 0 selects closing. The high bits select a power state
+    /// instead.
     fn move_tray(&mut self, request: u8, has_image: bool) -> Result<(), Refusal> {
         match (request & 0xf3, self.is_tray_open) {
             (2, false) if self.is_tray_locked => return Err(REMOVAL_PREVENTED.into()),
@@ -184,7 +185,7 @@ impl DriveV1 {
         Ok(())
     }
 
-    /// Only polling is supported, and only the class of media events.
+    /// Answers GET EVENT STATUS NOTIFICATION. Only polling is supported, and only for media events.
     fn event_status(&mut self, packet: &[u8; 12], has_medium: bool) -> Option<Vec<u8>> {
         const MEDIA_CLASS: u8 = 4;
         const CLASSES: u8 = 1 << MEDIA_CLASS;
@@ -216,7 +217,7 @@ fn read(command: &Command<'_>, blocks: u32, count: u32) -> Result<Action, Refusa
     Ok(Action::request(RequestKind::Read { offset }, data, false))
 }
 
-/// The number in up to four bytes.
+/// Decodes a big-endian number of up to four bytes.
 pub fn big_endian(bytes: &[u8]) -> u32 {
     bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }

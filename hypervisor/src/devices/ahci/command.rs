@@ -21,7 +21,7 @@ const FIS_HOST_TO_DEVICE: u8 = 0x27;
 
 /// How a command is executed.
 pub enum Action {
-    /// It is already complete, with this value in the count register.
+    /// The command is already complete, with this value in the count register.
     Done(u8),
     /// These bytes are copied to the guest's buffer, as far as they fit.
     Reply(Vec<u8>),
@@ -38,9 +38,9 @@ impl Action {
 /// Why a command fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The device refuses it, with this in its error register.
+    /// The device rejects the command, with this value in its error register.
     Device(u8),
-    /// Its header, its table or a buffer is not in guest memory.
+    /// The command's header, table or one of its buffers is outside guest memory.
     Memory,
 }
 
@@ -55,7 +55,7 @@ pub struct Command<'a> {
     pub packet: [u8; 12],
 }
 
-/// Where the header of a slot is. A list is aligned to its size, so this cannot overflow.
+/// The address of a slot's command header. A command list is aligned to its size, so this cannot overflow.
 pub fn header_of(list: u64, slot: u8) -> u64 {
     list + u64::from(slot) * HEADER_BYTES
 }
@@ -103,7 +103,8 @@ impl<'a> Command<'a> {
         u16::from_le_bytes([self.fis[12], self.fis[13]])
     }
 
-    /// The first `bytes` of its buffer, or all of a shorter one. The addresses are checked when they are used.
+    /// The scatter list for the first `bytes` of the command's buffer, or for all of a shorter buffer. The addresses
+    /// are checked when they are used.
     fn pieces(&self, bytes: u64) -> Result<Vec<Piece>, Failure> {
         let (mut pieces, mut left) = (Vec::new(), bytes);
         for index in 0..u64::from(self.prd_count) {
@@ -120,14 +121,14 @@ impl<'a> Command<'a> {
         Ok(pieces)
     }
 
-    /// The buffer for a transfer of `bytes`; none if it is too short.
+    /// The scatter list for a transfer of `bytes`, or `None` if the command's buffer is too short.
     pub fn buffer(&self, bytes: u64) -> Result<Option<Vec<Piece>>, Failure> {
         let pieces = self.pieces(bytes)?;
         let room: u64 = pieces.iter().map(|piece| u64::from(piece.len)).sum();
         Ok((room == bytes).then_some(pieces))
     }
 
-    /// Copies bytes into its buffer, and returns how many fitted.
+    /// Copies `bytes` into the command's buffer, and returns how many fitted.
     pub fn scatter(&self, bytes: &[u8]) -> Result<u32, Failure> {
         let mut done = 0;
         for Piece { address, len } in self.pieces(bytes.len() as u64)? {
@@ -138,7 +139,7 @@ impl<'a> Command<'a> {
         Ok(done)
     }
 
-    /// Fills `bytes` from its buffer.
+    /// Fills `bytes` from the command's buffer.
     pub fn gather(&self, mut bytes: &mut [u8]) -> Result<(), Failure> {
         let pieces = self.buffer(bytes.len() as u64)?.ok_or(Failure::Device(ABORTED))?;
         for Piece { address, len } in pieces {

@@ -26,7 +26,7 @@ const DEVICE_BITS_FIS: u32 = 1 << 3;
 const HOST_BUS_ERROR: u32 = 1 << 29;
 const TASK_FILE_ERROR: u32 = 1 << 30;
 
-/// Where each kind of FIS is received, and its type.
+/// For each kind of FIS: its offset in the received FIS area, and its type code.
 const PIO_SETUP: (u64, u8) = (0x20, 0x5f);
 const REGISTER: (u64, u8) = (0x40, 0x34);
 const DEVICE_BITS: (u64, u8) = (0x58, 0xa1);
@@ -36,10 +36,11 @@ const FIS_TO_HOST: u8 = 0x20;
 const FAILED: u8 = READY | 1;
 const DATA_REQUEST: u8 = 0x08;
 const SOFT_RESET: u8 = 0x04;
-/// A port starts no command while its running ones have this many PRDs. That bounds the VMM's memory.
+/// A port starts no new command while its running commands have this many PRDs (scatter list entries) in total. That
+/// bounds the VMM's memory use.
 const PRDS_MAX: usize = 1 << 16;
 
-/// What is needed to report the end of a command.
+/// The state of a running command, which is needed to report its completion.
 #[derive(Clone, Copy, Default)]
 pub struct Running {
     is_queued: bool,
@@ -49,19 +50,19 @@ pub struct Running {
     count: u8,
     bytes: u32,
     prds: usize,
-    /// Its requests that have not ended.
+    /// The number of this command's disk requests that have not completed.
     requests: usize,
     is_read: bool,
     has_failed: bool,
 }
 
 impl Port {
-    /// Whether a command is running that is not queued.
+    /// Whether a non-NCQ command is running.
     pub fn is_busy(&self) -> bool {
         self.running.values().any(|running| !running.is_queued)
     }
 
-    /// Starts the commands that can start, in the order of their slots from the current one on.
+    /// Starts all commands that are ready, in slot order beginning at the current slot.
     pub fn run(&mut self, memory: &GuestMemory) {
         self.send_signature(memory);
         let first = self.registers.current_slot;
@@ -83,7 +84,7 @@ impl Port {
             && prds < PRDS_MAX
     }
 
-    /// False if the command has to wait.
+    /// Starts the command in `slot`. Returns false if it has to wait.
     fn start(&mut self, memory: &GuestMemory, slot: u8) -> bool {
         if !self.may_start() {
             return false;
@@ -130,7 +131,7 @@ impl Port {
         true
     }
 
-    /// Whether it is a well-formed NCQ command: its tag is its slot, and is marked in PxSACT.
+    /// Whether this is a well-formed NCQ command: its tag equals its slot, and is set in PxSACT.
     fn is_queued(&self, command: &Command<'_>, slot: u8) -> bool {
         matches!(self.device, DeviceV1::Disk(_))
             && command.is_register_fis()
@@ -150,7 +151,8 @@ impl Port {
         }
     }
 
-    /// A soft reset is two FISes: one sets SRST, the next clears it.
+    /// Handles a write to the device control register. A soft reset is two such FISes: one sets SRST, the next clears
+    /// it.
     fn control(&mut self, memory: &GuestMemory, slot: u8, control: u8) {
         self.retire(slot);
         if control & SOFT_RESET != 0 {
@@ -161,7 +163,7 @@ impl Port {
         }
     }
 
-    /// The device takes an NCQ command, without an interrupt.
+    /// Accepts an NCQ command into the device's queue, without an interrupt.
     fn accept(&mut self, memory: &GuestMemory, slot: u8) {
         self.registers.issued &= !(1 << slot);
         self.registers.queued |= 1 << slot;
@@ -181,7 +183,8 @@ impl Port {
         self.running.insert(slot, running);
     }
 
-    /// One request of a slot has ended. A halted port reports nothing more: its driver will repeat the command.
+    /// Handles the completion of one disk request of `slot`. A halted port reports nothing more, because its driver
+    /// will repeat the command.
     pub fn complete(&mut self, memory: &GuestMemory, slot: u8, is_ok: bool) {
         let Some(running) = self.running.get_mut(&slot) else { return };
         running.requests -= 1;
@@ -225,7 +228,7 @@ impl Port {
         self.send_registers(memory, running);
     }
 
-    /// The command stays in PxCI or PxSACT, which tells the driver that it is incomplete.
+    /// Fails a command. It stays set in PxCI or PxSACT, which tells the driver that it is incomplete.
     fn fail(&mut self, memory: &GuestMemory, slot: u8, running: Running, error: u8) {
         (self.registers.status, self.registers.error) = (FAILED, error);
         match &mut self.device {
@@ -269,7 +272,7 @@ impl Port {
         self.registers.interrupt_status |= DEVICE_BITS_FIS;
     }
 
-    /// A register FIS or a PIO setup FIS, after its type.
+    /// Builds a register FIS or a PIO setup FIS, without the leading type byte.
     fn task_file(&self, flags: u8, lba: u64, count: u8) -> [u8; 19] {
         let [a, b, c, d, e, f, ..] = lba.to_le_bytes();
         let (status, error) = (self.registers.status, self.registers.error);

@@ -51,7 +51,7 @@ impl Words {
         place.copy_from_slice(&number.to_le_bytes()[..2 * words.len()]);
     }
 
-    /// Strings are padded with spaces, and have the first character of a word in its high byte.
+    /// Stores an ATA string. It is padded with spaces, and each word has its first character in the high byte.
     fn text(&mut self, words: std::ops::Range<usize>, text: &[u8]) {
         for at in 0..2 * words.len() {
             let character = text.get(at).copied().filter(|character| *character != 0);
@@ -65,7 +65,7 @@ impl Words {
     }
 }
 
-/// Sets the last byte so that all add up to 0.
+/// Sets the last byte so that all bytes of the page sum to 0.
 pub fn with_checksum(mut page: [u8; 512]) -> Vec<u8> {
     page[511] = page[..511].iter().fold(0u8, |sum, byte| sum.wrapping_sub(*byte));
     page.to_vec()
@@ -75,7 +75,7 @@ pub fn disk(disk: &Disk, sectors: u64, settings: &AtaV1) -> Vec<u8> {
     let mut words = Words::new("Bellwether SATA disk", &disk.id(), settings.dma_mode);
     let cylinders = (sectors / (HEADS * TRACK_SECTORS)).clamp(1, CYLINDERS_MAX);
     let [c, h, s] = [cylinders, HEADS, TRACK_SECTORS].map(|it| it as u16);
-    // Not removable, and its geometry.
+    // The disk is not removable, and has this CHS geometry.
     words.set(0, &[0x0040, c, 0, h, 0, 0, s]);
     words.set(47, &[0x8000 | u16::from(MULTIPLE_MAX)]);
     words.set(53, &[0x0007, c, h, s]);
@@ -84,7 +84,8 @@ pub fn disk(disk: &Disk, sectors: u64, settings: &AtaV1) -> Vec<u8> {
     words.number(60..62, sectors.min(LBA28_SECTORS_MAX));
     // NCQ with 32 tags.
     words.set(75, &[31, 0x010e]);
-    // Power management and a write cache; LBA48 and both flushes; logs and FUA. Then the same as enabled.
+    // Supported features: power management, write cache, LBA48, both flush commands, logs and FUA. Words 85 to 87 list
+    // the enabled ones.
     let cache = if settings.is_cache_disabled { 0 } else { 0x0020 };
     words.set(82, &[0x0028, VALID | 0x3400, VALID | 0x0060]);
     words.set(85, &[0x0008 | cache, 0x3400, VALID | 0x0060]);

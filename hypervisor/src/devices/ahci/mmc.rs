@@ -15,7 +15,7 @@ const PROFILE_DVD: u8 = 0x10;
 /// ADR and control of a data track.
 const DATA_TRACK: u8 = 0x14;
 const LEAD_OUT: u8 = 0xaa;
-/// A tray that can be ejected and locked.
+/// The loading mechanism: a tray that can be ejected and locked.
 const MECHANISM: u8 = 0x29;
 
 type Packet = [u8; 12];
@@ -28,7 +28,7 @@ fn is_dvd(blocks: u32) -> bool {
     blocks > CD_BLOCKS_MAX
 }
 
-/// The parts, after their total length in two bytes.
+/// Concatenates `parts`, prefixed with their total length in two bytes.
 fn with_length(parts: &[&[u8]]) -> Vec<u8> {
     let data = parts.concat();
     [&(data.len() as u16).to_be_bytes()[..], &data].concat()
@@ -44,7 +44,7 @@ pub fn inquiry(packet: &Packet) -> Option<Vec<u8>> {
     let header = [DEVICE_TYPE, REMOVABLE, 5, 2, 31, 0, 0, 0];
     match (packet[1] & 1, packet[2]) {
         (0, 0) => Some([&header[..], b"Bellwthr", b"DVD-ROM         ", b"1.0 "].concat()),
-        // The list of vital product data pages has only itself.
+        // The only vital product data page is the list of supported pages.
         (1, 0) => Some(vec![DEVICE_TYPE, 0, 0, 1, 0]),
         _ => None,
     }
@@ -85,7 +85,7 @@ pub fn toc(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
 pub fn disc_information(packet: &Packet) -> Option<Vec<u8>> {
     const FINALISED: u8 = 0x0e;
     const UNRESTRICTED: u8 = 0x20;
-    // There is no place for another session.
+    // The disc has no space for another session.
     let parts: [&[u8]; 4] = [&[FINALISED, 1, 1, 1, 1, UNRESTRICTED], &[0; 8], &[0xff; 8], &[0; 10]];
     (packet[1] & 7 == 0).then(|| with_length(&parts))
 }
@@ -100,7 +100,7 @@ pub fn track_information(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
     exists.then(|| with_length(&[&[1, 1, 0, 4, 1, 0], &[0; 16], &blocks.to_be_bytes(), &[0; 8]]))
 }
 
-/// The physical format of a DVD, and that it has no copy protection.
+/// Answers READ DISC STRUCTURE: the physical format of a DVD, or that it has no copy protection.
 pub fn disc_structure(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
     const FIRST_SECTOR: u32 = 0x3_0000;
     let last = FIRST_SECTOR.saturating_add(blocks.saturating_sub(1)).min(0xff_ffff);
@@ -120,7 +120,7 @@ pub fn disc_structure(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
 pub fn mode_pages(packet: &Packet, is_tray_locked: bool) -> Option<Vec<u8>> {
     const ALL: u8 = 0x3f;
     let error_recovery = [0x01, 10, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0].to_vec();
-    // It reads DVDs and multi-session CDs at 48 times 176 kB/s, and writes nothing.
+    // The drive reads DVDs and multi-session CDs at 48x (48 times 176 kB/s), and cannot write.
     let (mechanism, speed) = (MECHANISM | u8::from(is_tray_locked) << 1, 8448u16.to_be_bytes());
     let capabilities =
         [&[0x2a, 20, 0x0b, 0, 0x40, 0, mechanism, 0][..], &speed, &[0; 4], &speed, &[0; 6]]
@@ -129,7 +129,7 @@ pub fn mode_pages(packet: &Packet, is_tray_locked: bool) -> Option<Vec<u8>> {
     let mut pages = vec![error_recovery, capabilities];
     pages.retain(|page| wanted == ALL || wanted == page[0]);
     match control {
-        // Nothing can be changed, or saved.
+        // No mode parameter can be changed or saved.
         1 => pages.iter_mut().for_each(|page| page[2..].fill(0)),
         3 => return None,
         _ => {}
@@ -137,7 +137,7 @@ pub fn mode_pages(packet: &Packet, is_tray_locked: bool) -> Option<Vec<u8>> {
     (!pages.is_empty()).then(|| with_length(&[&[0; 6], &pages.concat()]))
 }
 
-/// GET CONFIGURATION, for a medium of so many blocks or for none.
+/// Answers GET CONFIGURATION. `blocks` is the size of the medium, or `None` if there is none.
 pub fn configuration(packet: &Packet, blocks: Option<u32>) -> Option<Vec<u8>> {
     const CURRENT: u8 = 1;
     const ALWAYS: u8 = 3;

@@ -59,7 +59,8 @@ pub struct Ahci {
     memory: GuestMemory,
     gate: Arc<Gate>,
     line: Line,
-    /// Has its own lock, because every access to any PCI device looks at the BAR. It is taken after `state`.
+    /// The configuration space has its own lock, because every access to any PCI device reads the BAR. Lock it after
+    /// `state`.
     config: Mutex<ConfigSpace>,
     state: Mutex<State>,
 }
@@ -70,7 +71,8 @@ struct State {
 }
 
 impl Ahci {
-    /// A controller after power-on, with an empty CD drive. Disks come through [`DiskController`].
+    /// Creates a controller in its power-on state, with an empty CD drive. Disks are attached through
+    /// [`DiskController`].
     pub fn new(memory: GuestMemory, gate: Arc<Gate>, line: Line) -> Arc<Self> {
         let mut config = ConfigSpace::new(VENDOR, DEVICE, CLASS);
         config.set_revision(2);
@@ -109,7 +111,7 @@ impl Ahci {
         self.line.set(is_pending && !config.is_intx_disabled());
     }
 
-    /// Waits, without the lock, until abandoned requests touch neither guest memory nor their disks any more.
+    /// Waits, with the state unlocked, until the abandoned requests no longer access guest memory or their disks.
     fn drain<'a>(
         &'a self,
         state: MutexGuard<'a, State>,
@@ -277,7 +279,7 @@ impl PciDevice for Ahci {
         }
     }
 
-    /// Drivers write whole registers. Any other access is split at their boundaries.
+    /// Drivers write whole registers. Any other access is split at register boundaries.
     fn bar_write(&self, mut offset: u64, mut data: &[u8]) {
         while !data.is_empty() {
             let skipped = offset as usize % 4;

@@ -52,9 +52,9 @@ pub struct Port {
     pub number: u8,
     pub registers: RegistersV1,
     pub device: DeviceV1,
-    /// Absent only in an empty CD drive.
+    /// The port's disk. It is `None` only for an empty CD drive.
     pub disk: Option<Arc<Block>>,
-    /// The commands that the disk's worker has, by slot.
+    /// The commands that have been submitted to the disk's worker, by slot.
     pub running: BTreeMap<u8, Running>,
     /// How many threads wait for abandoned requests to end. No command starts meanwhile.
     pub draining: u32,

@@ -55,7 +55,7 @@ pub struct RegistersV1 {
     pub queued: u32,
     /// After an error the port does nothing until PxCMD.ST is cleared.
     pub is_halted: bool,
-    /// The device was reset while the port did not receive FISes.
+    /// Set if the signature FIS is still to be sent, because the device was reset while FIS reception was off.
     pub owes_signature: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The buffers between guest memory and a disk.
 //!
 //! They are reused, because each page of a new one costs a page fault. Large ones are slices of one arena in huge
-//! pages: a direct request has a segment for each stretch of physical memory, to be pinned and transferred.
+//! pages, because direct I/O must pin and transfer each physically contiguous range as a separate segment.
 #![allow(unsafe_code)]
 
 use std::ptr::NonNull;
@@ -12,7 +12,7 @@ use bellwether_statefile::AlignedBuf;
 /// The limit for the buffers of requests in flight. It is enough to keep the storage busy with the largest requests.
 const BYTES_MAX: usize = 4 << 20;
 const BYTES_MIN: usize = 4096;
-/// The arena is lent in units of this size, one for each bit of a word.
+/// The arena is allocated in units of this size, so that one `u64` has a bit for each unit.
 const UNIT_BYTES: usize = BYTES_MAX / u64::BITS as usize;
 
 /// A page-aligned buffer, as direct I/O requires.
@@ -21,7 +21,7 @@ pub enum Buffer {
     Slice(Slice),
 }
 
-/// Adjacent units of an arena. No other slice has any of them.
+/// A run of adjacent units of an arena. Slices never overlap.
 pub struct Slice {
     arena: Arc<Arena>,
     units: u64,
@@ -103,7 +103,7 @@ impl Buffers {
         })
     }
 
-    /// Takes the lowest free units of this size, so that a light load touches only one huge page.
+    /// Allocates `size` bytes from the lowest free units of the arena, so that a light load touches only one huge page.
     fn slice(&mut self, size: usize) -> Option<Slice> {
         let count = Some(size / UNIT_BYTES).filter(|count| (1..64).contains(count))?;
         let mut places = (0..64).step_by(count).map(|first| ((1u64 << count) - 1) << first);

@@ -1,6 +1,6 @@
 //! Copies a disk to another file while the guest writes it. [`super::mirror`] has the stages.
 //!
-//! The first pass copies all data, and each later one what was written since. When a pass does not halve the rest,
+//! The first pass copies all data, and each later one what was written since. If a pass does not halve the remainder,
 //! the bandwidth limit is lifted, and after that the guest's writes are throttled.
 
 use std::io;
@@ -20,9 +20,9 @@ use super::submit::allocate;
 use super::{Disk, data_from, is_zero};
 
 const CHUNK_BYTES: u64 = 1 << 20;
-/// With at most this much left, requests are held and the rest is copied.
+/// Once at most this much is left to copy, the guest's requests are held and the remainder is copied.
 const FINAL_BYTES: u64 = 4 << 20;
-/// The target is synced after this much, so that no single sync looks like a stall.
+/// The target is synced each time this much has been copied, so that no single sync looks like a stall.
 const SYNC_BYTES: u64 = 32 << 20;
 const HOLDS_MAX: u32 = 5;
 const THROTTLED_PASSES_MAX: u32 = 100;
@@ -36,7 +36,8 @@ pub struct Copier<'a> {
     target: &'a Disk,
     mirror: &'a Mirror,
     limit: Option<RateLimit>,
-    /// Never set: a wait lasts a second at most, and the stage is checked after it.
+    /// Used only for sleeping, and never set: a wait lasts at most a second, and the mirror's stage is checked after
+    /// it.
     timer: StopSignal,
     room: SpaceReserve,
     buffer: AlignedBuf,
@@ -44,7 +45,7 @@ pub struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    /// The source must report its writes to `mirror` already. A rate of 0 is no limit.
+    /// `source` must already be reporting its writes to `mirror`. A rate of 0 means no limit.
     pub fn new(source: &'a Disk, target: &'a Disk, mirror: &'a Mirror, bytes_per_s: u64) -> Self {
         Self {
             source,
@@ -109,7 +110,7 @@ impl<'a> Copier<'a> {
         ))
     }
 
-    /// Holds the requests and copies the rest. Returns false if the hold has expired.
+    /// Holds the guest's requests and copies the remaining dirty blocks. Returns false if the hold has expired.
     fn finish(&mut self, drain: &dyn Fn()) -> io::Result<bool> {
         self.limit = None;
         self.mirror.pass(&Stage::Copying, Stage::Holding);

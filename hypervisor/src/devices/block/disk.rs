@@ -119,7 +119,7 @@ pub struct Disk {
     has_lost: AtomicBool,
     /// The checkpoint copy that receives old data before it is overwritten, while one is in progress.
     old: RwLock<Option<Arc<OldContent>>>,
-    /// The points of backups and replicas, which also receive old data before it is overwritten.
+    /// The active points of backups and replications, which also receive old data before it is overwritten.
     preserved: RwLock<Vec<Weak<Preserved>>>,
     /// Set while the disk is being moved.
     mirror: RwLock<Option<Arc<Mirror>>>,
@@ -338,13 +338,13 @@ impl Disk {
             || is_first_part() && self.set_length(sectors * SECTOR_BYTES).is_ok()
     }
 
-    /// Whether it is a block device, whose length the VMM cannot change.
+    /// Whether the disk is a block device, whose length the VMM cannot change.
     pub fn is_device(&self) -> bool {
         self.file.metadata().is_ok_and(|it| it.file_type().is_block_device())
     }
 
-    /// Sets the disk's length. It can also shrink the disk, so it is for callers that supply the whole contents. Of
-    /// a block device, only the first `bytes` are used.
+    /// Sets the disk's length. This can shrink the disk, so it is only for callers that rewrite the whole content. A
+    /// block device keeps its size, and only its first `bytes` are used.
     pub fn set_length(&self, bytes: u64) -> Result<(), DiskError> {
         let path = || self.path.clone();
         let failed = |source| DiskError::Open { path: path(), access: "growing", source };
@@ -395,7 +395,7 @@ impl Disk {
 
     /// Preserves the old data of `range` for checkpoints and points. Call it before every change to the disk.
     pub fn is_to_change(&self, range: &Range<u64>) {
-        // Only a discard is larger than this, and it has no data.
+        // Count at most 4 MiB per request. Only a discard is larger, and it writes no data.
         self.written_bytes.fetch_add((range.end - range.start).min(4 << 20), Ordering::Relaxed);
         let points = self.preserved.read().unwrap_or_else(PoisonError::into_inner);
         for preserved in points.iter().filter_map(Weak::upgrade) {

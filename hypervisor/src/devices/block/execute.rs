@@ -44,7 +44,7 @@ pub struct Job {
     /// The request's byte range on the disk, and how many of those bytes are done.
     range: Range<u64>,
     done: u64,
-    /// Whether its change must be synced before it completes.
+    /// Whether the request's change must be synced before the request completes.
     is_durable: bool,
     step: Step,
 }
@@ -57,7 +57,7 @@ enum Step {
     Answer(u8),
 }
 
-/// What a request needs next.
+/// The next step that a request needs.
 pub enum Next {
     Submit(Io),
     /// A sync of all completed writes.
@@ -259,7 +259,7 @@ impl<'a> Executor<'a> {
 }
 
 impl Job {
-    /// A job for tests of the layers below, which only carry it.
+    /// A dummy job for tests of the I/O backends, which never look inside it.
     #[cfg(test)]
     pub(super) fn placeholder() -> Self {
         let kind = RequestKind::Write { offset: 0 };

@@ -18,7 +18,7 @@ use bellwether_tracking::restoring::{self, BLOCK_BYTES, Map};
 use super::Disk;
 use crate::gate::{Gate, Hold};
 
-/// The blocks that are fetched and flushed together.
+/// The number of blocks that are fetched and flushed together.
 const BATCH_BLOCKS: usize = 32;
 /// While the guest keeps waiting for blocks, batches are small, so that it does not wait behind a large one.
 const URGENT_BATCH_BLOCKS: usize = 4;
@@ -65,7 +65,7 @@ impl Filling {
         self.state().is_some()
     }
 
-    /// Whether the disk has all of this range. If it does not, the range is fetched next.
+    /// Whether all of this range has been restored. If not, the range is scheduled to be fetched next.
     pub fn has_or_awaits(&self, range: &Range<u64>) -> bool {
         let mut state = self.state();
         let Some(state) = state.as_mut().filter(|it| it.map.missing.any(range)) else {
@@ -101,8 +101,8 @@ impl Filling {
         blocks.map(|block| block.start..block.end.min(map.disk_bytes)).collect()
     }
 
-    /// Writes blocks, given by their offsets; an empty one is all zero. Removes the map after the last. Returns false
-    /// if the gate is closed, and the call must then be repeated.
+    /// Writes fetched blocks, given as (offset, data); empty data means a block of zeros. Removes the map once no block
+    /// is missing. Returns false if the gate is closed, and the call must then be repeated.
     pub fn store(&self, disk: &Disk, gate: &Gate, blocks: &[(u64, Vec<u8>)]) -> io::Result<bool> {
         let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(_pass) = gate.try_enter(IGNORED_HOLD) else { return Ok(false) };
@@ -136,7 +136,7 @@ impl Filling {
             state.map.missing.is_empty()
         });
         if is_complete {
-            // NFS only renames a file that is removed while it is open.
+            // Close the map's file first. NFS would only rename a file that is removed while it is open.
             *own = None;
             restoring::remove(path)?;
             *self.state() = None;

@@ -45,7 +45,7 @@ impl Inbox {
     }
 }
 
-/// These do nothing on a virtio disk.
+/// The interface for emulated controllers. These methods do nothing on a virtio disk.
 impl Block {
     /// Sets the controller that is notified of completed requests.
     pub fn set_client(&self, client: Weak<dyn Client>) {
@@ -62,8 +62,8 @@ impl Block {
         }
     }
 
-    /// Drops the requests that wait, and waits for those in flight. Those still complete, so the caller must not
-    /// hold a lock that its [`Client::complete`] takes.
+    /// Drops the queued requests, and waits for those in flight. The latter still complete, so the caller must not hold
+    /// a lock that its [`Client::complete`] takes.
     pub fn cancel(&self) {
         let Source::Inbox(inbox) = &self.shared.source else { return };
         lock(&inbox.requests).clear();

@@ -1,4 +1,4 @@
-//! What a disk's worker shares with the thread that copies the disk to another file (ADR 0048).
+//! The state that a disk's worker shares with the thread that copies the disk to another file (ADR 0048).
 //!
 //! ```text
 //!   Copying --little is left--> Holding --copied, synced--> Synced --the driver reports it--> Promised
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The worker never touches the target: it only marks what it has written. So the target can delay the guest's
-//! requests for a bounded time, but never fail one. Only `Promised` holds them for as long as it takes.
+//! requests for a bounded time, but never fail one. Only `Promised` holds them without a time limit.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
 
-/// The longest that requests are held for a copy that has not been reported as complete.
+/// The maximum time for which guest requests are held before the copy has been reported as complete.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 /// Writes are not throttled for a copy that has made no progress for this long.
 const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
@@ -42,7 +42,8 @@ struct State {
     dirty_bytes: u64,
     /// The bytes that the first pass has not reached yet.
     unread_bytes: u64,
-    /// Writes wait while this much is dirty. It falls by half of what is copied, so the copy converges.
+    /// Guest writes wait while this many bytes are dirty. The limit falls by half of each amount copied, so the copy
+    /// converges.
     ceiling_bytes: Option<u64>,
     held_at: Instant,
     advanced_at: Instant,
@@ -104,12 +105,12 @@ impl Mirror {
         state.dirty_bytes + state.unread_bytes
     }
 
-    /// Makes the hold permanent if the copy is complete, and returns whether it is.
+    /// If the copy is complete, removes the time limit from the hold on guest requests. Returns whether it is complete.
     pub fn promise(&self) -> bool {
         self.pass(&Stage::Synced, Stage::Promised)
     }
 
-    /// Ends the copy, and releases the requests.
+    /// Marks the copy as failed, and releases the held guest requests.
     pub fn fail(&self, why: String) {
         let mut state = self.state();
         if !matches!(state.stage, Stage::Failed(_)) {
@@ -176,7 +177,7 @@ impl Mirror {
         state.advanced_at = Instant::now();
     }
 
-    /// Locks the state, and first ends an expired hold, so that such a hold can never be promised.
+    /// Locks the state. An expired hold is ended first, so that it can never advance to `Promised`.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(state.stage, Stage::Holding | Stage::Synced)

@@ -1,4 +1,4 @@
-//! A disk and its worker, and the virtio block device (virtio 1.2, 5.2) on them. A disk on another bus gets its
+//! A disk, its worker, and the virtio block device (virtio 1.2, 5.2) on top. A disk on another bus gets its
 //! requests from an inbox instead of virtqueues (`inbox.rs`); everything after that is the same.
 //!
 //! Each disk has one worker thread. It takes requests from the queues, keeps several in flight, and adds each to
@@ -104,7 +104,7 @@ enum Source {
     Inbox(Inbox),
 }
 
-/// A driver's queues and what it negotiated. A disk with an inbox is always active, and has no queues.
+/// The queues and negotiated features of an active driver. A disk with an inbox is always active, and has no queues.
 #[derive(Default)]
 struct Active {
     queues: Vec<Option<Queue>>,
@@ -114,7 +114,7 @@ struct Active {
     again: VecDeque<(Origin, Request)>,
     /// Whether the driver negotiated flushes. If not, each write is made durable before it is acknowledged.
     has_flush: bool,
-    /// The driver broke the queue; it must reset the device.
+    /// Set if the driver has corrupted a queue, and must reset the device.
     is_broken: bool,
 }
 
@@ -169,7 +169,7 @@ impl Backend {
 /// The state that the worker and the device share.
 struct Shared {
     disk: Disk,
-    /// No other runner can have resized the disk since it was opened.
+    /// Set if the disk's size is known to be current, because no other runner can have resized it since it was opened.
     is_measured: bool,
     on_error: DiskErrorPolicy,
     limits: Mutex<Limits>,
@@ -279,7 +279,7 @@ impl Block {
         Ok(())
     }
 
-    /// The saved state that a disk has on every bus.
+    /// The part of a disk's saved state that is the same on every bus.
     pub fn save_disk(&self) -> DiskV1 {
         DiskV1 { sectors: self.disk().sectors(), read_only: self.disk().is_read_only() }
     }

@@ -1,7 +1,7 @@
 //! Copies a disk's content as of one instant into a file while the guest keeps writing (copy before write).
 //!
 //! ```text
-//! the guest is to change a block --> copied already? -- yes ---------------> it is changed
+//! the guest issues a block write --> copied already? -- yes ---------------> it is changed
 //!                                         \-- no --> it is copied first ----^
 //! meanwhile all blocks with data are copied, one after the other
 //! ```

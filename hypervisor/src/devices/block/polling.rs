@@ -1,7 +1,7 @@
 //! Adaptive polling: a disk's worker spins for a moment before it sleeps.
 //!
 //! Waking a thread takes longer than a fast request does, and a driver that is being polled needs no VM exit to
-//! announce one. Spinning in vain costs CPU time, so each miss doubles the number of waits that go without it.
+//! announce a request. Spinning in vain costs CPU time, so each miss doubles the number of waits that skip the spin.
 
 use std::hint::spin_loop;
 
@@ -9,7 +9,7 @@ use crate::clock;
 
 /// The longest spin. It covers a request to a local NVMe disk, and a guest's answer to an interrupt.
 const SPIN_NS: u64 = 50_000;
-/// After many misses, one wait in 2 to this power still polls.
+/// The maximum backoff exponent. Even after many misses, one in `2^BACKOFF_MAX` waits still polls.
 const BACKOFF_MAX: u32 = 8;
 
 /// The recent success of polling for one kind of event.
@@ -21,7 +21,8 @@ pub struct Polling {
 }
 
 impl Polling {
-    /// Spins until `is_ready`, for a limited time or not at all. If it returns false, the caller sleeps.
+    /// Spins for a limited time until `is_ready`, unless polling is backed off. On false, the caller must sleep
+    /// instead.
     pub fn spin(&mut self, is_ready: impl FnMut() -> bool) -> bool {
         self.spin_by(clock::boottime_ns, is_ready)
     }
@@ -51,7 +52,8 @@ mod tests {
 
     use super::*;
 
-    /// Waits for events that each take so long. Returns how many were caught, and the time spent spinning.
+    /// Simulates waits for events that each take `each_us`. Returns how many the spin caught, and the time spent
+    /// spinning.
     fn wait(polling: &mut Polling, events: usize, each_us: u64) -> (usize, u64) {
         let now_us = Cell::new(0);
         let is_caught = |_: &usize| {

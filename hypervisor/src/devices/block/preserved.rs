@@ -24,9 +24,9 @@ const PAGE_BYTES: u64 = 4096;
 const BITS_MAX: u64 = 1 << 24;
 
 pub struct Preserved {
-    /// The disk's size at that instant.
+    /// The disk's size at the preserved instant.
     bytes: u64,
-    /// Holds each copy at the same offset as in the disk.
+    /// The scratch file. It holds each copied block at the same offset as the disk does.
     scratch: File,
     room: SpaceReserve,
     budget: Arc<Budget>,
@@ -36,7 +36,7 @@ pub struct Preserved {
 struct Blocks {
     /// The blocks that the reader still needs. `None` means all of them.
     needed: Option<Bitmap>,
-    /// Written since the instant.
+    /// The blocks that the guest has written since the preserved instant.
     changed: Bitmap,
     /// The changed blocks whose old contents are in the scratch file.
     copied: Bitmap,
@@ -98,7 +98,7 @@ impl Preserved {
         Ok(())
     }
 
-    /// The blocks that have been written since the instant.
+    /// The blocks that the guest has written since the preserved instant.
     pub fn changed(&self) -> Bitmap {
         self.blocks().changed.clone()
     }
@@ -109,10 +109,11 @@ impl Preserved {
         self.blocks().needed = Some(needed);
     }
 
-    /// Reads whole blocks as they were. `into` is aligned for direct I/O.
+    /// Reads whole blocks as they were at the preserved instant. `into` must be aligned for direct I/O.
     pub fn read(&self, disk: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
         disk.read_exact_at(into, offset)?;
-        // A block is marked before its write begins, so this sees every write that the read may have seen.
+        // Check for changes after the read. A block is marked before its write begins, so every write that the read may
+        // have seen is marked by now.
         let changed: Vec<_> = {
             let blocks = self.blocks();
             let in_range = self.blocks_in(&(offset..offset + into.len() as u64));

@@ -51,14 +51,14 @@ pub enum RequestKind {
     },
     Flush,
     GetId,
-    /// A type that this device does not know.
+    /// A request type that this device does not support.
     Unsupported,
     /// An invalid request that can still be completed with an error status.
     Invalid(&'static str),
 }
 
 impl RequestKind {
-    /// Whether it changes the disk.
+    /// Whether the request changes the disk.
     pub fn is_change(self) -> bool {
         matches!(self, Self::Write { .. } | Self::Discard { .. } | Self::WriteZeroes { .. })
     }
@@ -69,7 +69,7 @@ impl RequestKind {
 pub struct Request {
     pub kind: RequestKind,
     pub data: Vec<Piece>,
-    /// Its change is made durable before it completes, as with ATA's FUA.
+    /// Whether the change must be durable before the request completes, as with ATA's FUA.
     pub is_durable: bool,
 }
 
@@ -218,7 +218,7 @@ fn take_front<const N: usize>(pieces: &mut Vec<Piece>, memory: &GuestMemory) -> 
     Some(bytes)
 }
 
-/// The address of the last writable byte, taken out of the pieces.
+/// Removes the last writable byte, the status byte, from `pieces` and returns its address.
 fn take_last_byte(pieces: &mut Vec<Piece>) -> Option<GuestAddress> {
     while pieces.last().is_some_and(|piece| piece.len == 0) {
         pieces.pop();

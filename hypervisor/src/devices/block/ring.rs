@@ -113,8 +113,8 @@ impl Ring {
         }
     }
 
-    /// Storage that needs larger requests than a sector may only say so when one is written. The
-    /// page cache takes any request, and the kernel keeps it coherent with direct ones in flight.
+    /// Falls back to buffered I/O. Storage that needs requests larger than a sector may reveal that only at the first
+    /// write. The page cache accepts any request, and the kernel keeps it coherent with direct requests in flight.
     fn stop_direct_io(&mut self) {
         if !std::mem::replace(&mut self.is_direct, false) {
             return;

@@ -13,9 +13,10 @@ use io_uring::{IoUring, opcode};
 
 use super::submit::REQUESTS_MAX;
 
-/// Each request waits for one submission at most, and one sync serves several.
+/// The number of entries in a ring: one for each request in flight, plus one for a sync, which serves several.
 pub const SLOTS: usize = REQUESTS_MAX + 1;
-/// The worker of a removed disk may still have its ring when the next disk is added.
+/// The size of the pool. It has spares, because a removed disk's worker may still hold its ring when another disk is
+/// added.
 const POOL_RINGS: usize = DISKS_MAX + 2;
 const OPERATIONS: [u8; 4] =
     [opcode::Read::CODE, opcode::Write::CODE, opcode::Fallocate::CODE, opcode::Fsync::CODE];
@@ -50,19 +51,19 @@ pub fn take() -> io::Result<IoUring> {
     }
 }
 
-/// The ring must have no request in flight.
+/// In a jailed VMM, keeps the ring for reuse. The ring must have no request in flight.
 pub fn return_to_pool(ring: IoUring) {
     if is_jailed() {
         pool().push(ring);
     }
 }
 
-/// A kernel that can restrict a ring (Linux 5.10) has all of the operations.
+/// Creates a restricted ring. Any kernel that can restrict a ring (Linux 5.10) supports all the operations we use.
 fn create() -> io::Result<IoUring> {
     let ring: IoUring =
         IoUring::builder().setup_r_disabled().build(SLOTS.next_power_of_two() as u32)?;
     let mut allowed = Vec::from(OPERATIONS.map(Restriction::sqe_op));
-    // Recent kernels restrict registrations only if one is listed.
+    // Recent kernels restrict `io_uring_register` operations only if at least one is listed.
     allowed.push(Restriction::register_op(IORING_REGISTER_ENABLE_RINGS));
     ring.submitter().register_restrictions(&mut allowed)?;
     ring.submitter().register_enable_rings()?;

@@ -15,7 +15,7 @@ pub struct BlockV2 {
     pub queues: Vec<Option<QueueV1>>,
 }
 
-/// A disk that is not a virtio device. Its incomplete requests are part of its controller's state.
+/// The state of a disk that is not a virtio device. Its incomplete requests are part of its controller's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskV1 {
     pub sectors: u64,

@@ -163,7 +163,7 @@ impl<'a> Worker<'a> {
 
     /// Serves requests until none is left, the gate closes or the limits are reached.
     fn serve(&mut self) -> Pass {
-        // The pass is dropped last, so a thread that waits for it finds the used ring complete and the interrupt sent.
+        // `_pass` is dropped last, so a thread waiting at the gate finds the used ring complete and the interrupt sent.
         let Some(_pass) = self.shared.faults.gate().try_enter(self.despite) else {
             return Pass::Closed;
         };
@@ -256,8 +256,8 @@ impl<'a> Worker<'a> {
         None
     }
 
-    /// How long a request waits, because the disk is being moved, its blocks are not restored yet, or its change
-    /// cannot be tracked.
+    /// The delay before a request may run, if any. A request waits while the disk is being moved, while its blocks are
+    /// not restored yet, or while its change cannot be tracked.
     fn delay_of(&self, request: &Request) -> Option<Duration> {
         let (disk, range) = (&self.shared.disk, request.range());
         let is_held = disk.mirror().is_some_and(|it| it.delays(request.kind.is_change()));
@@ -382,8 +382,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Queues a request to be restarted from the beginning. During retries it stays first, so that the reported
-    /// fault still describes it.
+    /// Queues a request to be restarted from the beginning. During retries it stays first in the queue, so that the
+    /// reported fault still describes this request.
     fn put_aside(&mut self, active: &mut Active, job: Job) {
         self.under_way -= 1;
         let request = (job.origin, job.request);

@@ -2,7 +2,7 @@
 //! cannot probe.
 //!
 //! ```text
-//! 0x70  index; bit 7 is another chip's     0x00..0x0a  the time, UTC      0x34, 0x5b  sizes of memory
+//! 0x70  index; bit 7 masks the NMI         0x00..0x0a  the time, UTC      0x34, 0x5b  sizes of memory
 //! 0x71  the register that it selects       0x0a..0x0e  control            0x5f        CPUs
 //! ```
 //!
@@ -25,7 +25,7 @@ const CONTROL_B: u8 = 0x0b;
 const CONTROL_C: u8 = 0x0c;
 const CONTROL_D: u8 = 0x0d;
 const CENTURY: u8 = 0x32;
-/// Memory from 16 MiB to the hole, and from 4 GiB on, in steps of 64 KiB.
+/// The registers for the size of memory from 16 MiB to the PCI hole, and above 4 GiB, in units of 64 KiB.
 const MEMORY_LOW: usize = 0x34;
 const MEMORY_HIGH: usize = 0x5b;
 const PROCESSORS: usize = 0x5f;
@@ -127,7 +127,7 @@ pub(super) struct Time {
 }
 
 impl Time {
-    /// The Gregorian date of a number of seconds since 1970, counted in years that begin in March.
+    /// Converts seconds since 1970 to a Gregorian date. The calculation uses years that begin in March.
     pub(super) fn of(seconds: u64) -> Self {
         const DAYS_TO_1970: u64 = 719_468;
         const DAYS_400_YEARS: u64 = 146_097;

@@ -16,9 +16,9 @@ use crate::devices::virtio::read_image;
 const IO_ADDRESS: u16 = 0;
 const IO_DATA: u16 = 4;
 
-/// The link is forced up at 1000 Mbit/s, and two software-defined pins are high.
+/// The reset value of CTRL: the link is forced up at 1000 Mbit/s, and two software-defined pins are high.
 const CTRL_DEFAULT: u32 = 0x0014_0240;
-/// Full duplex at 1000 Mbit/s, both as set and as detected.
+/// The STATUS bits for full duplex at 1000 Mbit/s, as both the configured and the detected speed.
 const STATUS_GIGABIT: u32 = 0x0281;
 const STATUS_LINK_UP: u32 = 1 << 1;
 const PACKET_BUFFER_KIB: u32 = 64;
@@ -49,7 +49,7 @@ impl Chip {
         }
     }
 
-    /// Checks a saved state for a NIC with this address.
+    /// Validates a saved state for a NIC with the address `mac`.
     pub fn check(&self, mac: Mac) -> Result<(), String> {
         if self.mac != mac {
             return Err(format!("the VM was saved with MAC address {}, not {mac}", self.mac));
@@ -71,7 +71,7 @@ impl Chip {
         }
     }
 
-    /// Only whole registers can be written.
+    /// Handles a write to the memory BAR. Only whole registers can be written.
     pub fn write_memory(&mut self, offset: u64, data: &[u8]) {
         for (at, part) in (offset..).step_by(4).zip(data.chunks_exact(4)) {
             if at & 3 == 0 {
@@ -123,8 +123,8 @@ impl Chip {
             _ if writable(offset) != 0 => self.set(offset, value & writable(offset)),
             _ => {}
         }
-        // Negotiation takes seconds on real hardware, so drivers expect its interrupt after their setup, which
-        // clears all causes.
+        // Report the end of auto-negotiation only once its interrupt is unmasked. It takes seconds on real hardware, so
+        // drivers expect the interrupt after their setup, which clears all interrupt causes.
         if self.has(IMS, ICR_LSC) && take(&mut self.phy.has_negotiated) && self.has_link {
             self.raise(ICR_LSC);
         }
@@ -137,7 +137,7 @@ impl Chip {
         if value & CTRL_RST == 0 {
             return self.set(CTRL, value);
         }
-        // The PHY is another chip, and a new packet buffer allocation takes effect only through a reset.
+        // A reset keeps the PHY, which is a separate chip, and PBA, whose new value takes effect only through a reset.
         let (phy, allocation) = (take(&mut self.phy), self.get(PBA));
         *self = Self { phy, io_address: self.io_address, ..Self::new(self.mac, self.has_link) };
         self.set(PBA, allocation);
@@ -181,7 +181,7 @@ impl Chip {
         self.registers.get(&offset).copied().unwrap_or(0)
     }
 
-    /// A register and the next one, which holds the high half.
+    /// Reads a 64-bit value from a register and the next one, which holds the high half.
     pub(super) fn get_pair(&self, offset: u32) -> u64 {
         u64::from(self.get(offset + 4)) << 32 | u64::from(self.get(offset))
     }

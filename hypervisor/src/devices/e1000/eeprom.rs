@@ -7,7 +7,7 @@ use super::saved::EepromV1;
 use super::{DEVICE_82540EM, SUBSYSTEM_PRO_1000_MT, VENDOR_INTEL};
 
 const WORDS: usize = 64;
-/// The last word makes this the sum of all words.
+/// The required sum of all words. The last word is the checksum that makes them add up to it.
 const SUM: u16 = 0xbaba;
 
 const CLOCK: u8 = 1 << 0;
@@ -19,7 +19,7 @@ const REQUEST: u8 = 1 << 6;
 const GRANT: u32 = 1 << 7;
 const PRESENT: u32 = 1 << 8;
 
-/// A start bit, two bits of opcode, and six of address.
+/// The length of a command: a start bit, two bits of opcode, and six of address.
 const COMMAND_BITS: u16 = 9;
 const START_AND_READ: u16 = 0b110;
 
@@ -44,7 +44,7 @@ fn contents(Mac(mac): Mac) -> [u16; WORDS] {
     words
 }
 
-/// The value of EERD after this was written to it.
+/// The value that EERD has after the driver has written `request` to it.
 pub fn read_word(mac: Mac, request: u32) -> u32 {
     let address = request & EERD_ADDRESS;
     if request & EERD_START == 0 {
@@ -74,7 +74,8 @@ impl EepromV1 {
         u32::from(self.pins) | data | grant | PRESENT
     }
 
-    /// A read gives a zero and then the words from its address on. Otherwise the pin is high, which means ready.
+    /// The level of the data output pin. A read command outputs a zero bit, and then the words from its address on. At
+    /// other times the pin is high, which means ready.
     fn output(&self, mac: Mac) -> bool {
         if self.clocks < COMMAND_BITS || self.command >> 6 != START_AND_READ {
             return true;

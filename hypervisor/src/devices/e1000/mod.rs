@@ -66,17 +66,17 @@ struct Shared {
 
 struct State {
     chip: Chip,
-    /// The worker holds a frame for which the driver has no buffers.
+    /// Set while the worker holds a received frame for which the driver has no buffers.
     is_starved: bool,
     /// The interrupt throttle allows the next interrupt from this time on.
     quiet_until_ns: u64,
-    /// The worker raises an interrupt at that time.
+    /// Set if the throttle has deferred an interrupt, which the worker raises at `quiet_until_ns`.
     is_throttled: bool,
     is_retired: bool,
 }
 
 impl E1000 {
-    /// INTA.
+    /// The NIC's interrupt pin, INTA.
     pub const PIN: u8 = 1;
 
     /// A NIC after power-on. Its tap is not connected yet.
@@ -124,7 +124,7 @@ impl E1000 {
         self.shared.ring();
     }
 
-    /// Whether a driver lets it access guest memory.
+    /// Whether a driver has enabled the NIC and lets it access guest memory.
     pub fn is_active(&self) -> bool {
         let state = self.shared.lock();
         self.shared.is_bus_master(&state) && state.chip.is_enabled()
@@ -169,7 +169,7 @@ impl Shared {
         !state.is_retired && self.function.config().is_bus_master()
     }
 
-    /// Sets the pin, but raises it no more often than the driver's interrupt throttle allows.
+    /// Updates the interrupt pin, but raises it no more often than the driver's interrupt throttle allows.
     fn update_interrupt(&self, state: &mut State) {
         let is_wanted = state.chip.is_interrupting() && !state.is_retired;
         if is_wanted && !self.function.is_pending() {
@@ -209,7 +209,7 @@ impl PciDevice for E1000 {
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        // Under the chip's lock, so that no DMA follows the end of bus mastering.
+        // Write under the chip's lock, so that no DMA happens after the guest has disabled bus mastering.
         self.write(|_| self.shared.function.write_config(register, data));
     }
 

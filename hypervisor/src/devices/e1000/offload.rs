@@ -2,14 +2,14 @@
 
 use super::saved::{ChecksumV1, ContextV1};
 
-/// Enough for 64 KiB in the smallest segments that Linux sends.
+/// The maximum number of segments per packet: enough for 64 KiB in the smallest segments that Linux sends.
 const SEGMENTS_MAX: usize = 2048;
 const IPV6_HEADER_BYTES: usize = 40;
 const TCP_FLAGS_AT: usize = 13;
 const TCP_FIN_AND_PUSH: u8 = 0x09;
 
-/// Sums the range including the field, where the driver has put the sum of the pseudo-header. Does nothing if the
-/// offsets are outside the frame.
+/// Computes and stores a checksum. The sum includes the checksum field, in which the driver has put the sum of the
+/// pseudo-header. Does nothing if the offsets are outside the frame.
 pub fn insert_checksum(frame: &mut [u8], ChecksumV1 { start, field, last }: ChecksumV1) {
     let end = if last == 0 { frame.len() } else { frame.len().min(usize::from(last) + 1) };
     let Some(summed) = frame.get(start.into()..end) else { return };

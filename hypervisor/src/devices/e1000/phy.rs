@@ -50,11 +50,11 @@ impl PhyV1 {
     fn read(&self, register: usize, has_link: bool) -> u16 {
         let if_linked = |bits: u16| if has_link { bits } else { 0 };
         match register {
-            // All speeds, and negotiation; with a link, negotiation is complete.
+            // The PHY supports all speeds and auto-negotiation. With a link, negotiation is complete.
             STATUS => 0x7949 | if_linked(0x0024),
             ID_HIGH => 0x0141,
             ID_LOW => 0x0c20,
-            // The partner has all speeds and no flow control.
+            // The link partner supports all speeds, but no flow control.
             PARTNER_ABILITY => if_linked(0x41e1),
             EXPANSION => if_linked(0x0001),
             GIGABIT_STATUS => if_linked(0x3c00),

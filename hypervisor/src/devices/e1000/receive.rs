@@ -12,7 +12,7 @@ use crate::devices::to_number;
 
 pub const ADDRESSES_BYTES: usize = 12;
 const VLAN_BYTES: usize = 4;
-/// With the CRC.
+/// The maximum length of a frame on the wire, including its CRC.
 const WIRE_BYTES_MAX: usize = 1522;
 pub const LONG_WIRE_BYTES_MAX: usize = 16_384;
 
@@ -26,7 +26,7 @@ pub enum Reception {
     Delivered,
     /// The receiver is off, or a filter rejects the frame.
     Dropped,
-    /// Nothing has changed, so the frame can be offered again.
+    /// The driver has provided too few buffers. No state has changed, so the frame can be offered again.
     NoBuffers,
 }
 
@@ -95,7 +95,7 @@ impl Chip {
         scale * (2048 >> size)
     }
 
-    /// A field of two bits in RCTL.
+    /// Reads a two-bit field of RCTL.
     fn receive_field(&self, shift: u32) -> u32 {
         self.get(RCTL) >> shift & 3
     }

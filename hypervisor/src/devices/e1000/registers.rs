@@ -65,7 +65,7 @@ pub const TCTL_PSP: u32 = 1 << 3;
 
 pub const RAH_AV: u32 = 1 << 31;
 
-/// The bits that a write stores in a register without side effects.
+/// The mask of writable bits, for registers whose writes have no side effects.
 pub fn writable(offset: u32) -> u32 {
     match offset {
         RDBAL | TDBAL => !0xf,

@@ -6,7 +6,7 @@ use super::saved::Chip;
 use crate::GuestMemory;
 
 const DESCRIPTOR_BYTES: u32 = 16;
-/// The registers of a ring, from its base address register on.
+/// The offsets of a ring's registers, relative to its base address register.
 const LENGTH: u32 = 0x08;
 const HEAD: u32 = 0x10;
 const TAIL: u32 = 0x18;
@@ -22,25 +22,27 @@ pub struct Fault {
 /// A copy of a descriptor.
 pub struct Descriptor {
     address: u64,
-    /// Its two halves. The first is usually the address of a buffer.
+    /// The descriptor's two 64-bit halves. The first is usually the address of a buffer.
     pub words: [u64; 2],
 }
 
 impl Descriptor {
-    /// Writes bytes of the second half back. One store publishes them, after all earlier DMA.
+    /// Writes `bytes` back into the descriptor's second half, with a single store that is ordered after all earlier
+    /// DMA.
     pub fn write_back(&self, memory: &GuestMemory, at: u64, bytes: &[u8]) -> Result<(), Fault> {
         std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
         write(memory, self.address + 8 + at, bytes)
     }
 }
 
-/// A ring is named by the offset of its base address register.
+/// The `ring` parameter of these methods is the offset of the ring's base address register.
 impl Chip {
     pub(super) fn ring_size(&self, ring: u32) -> u32 {
         self.get(ring + LENGTH) / DESCRIPTOR_BYTES
     }
 
-    /// How many descriptors the chip owns. None while an index is outside the ring, as it may be during setup.
+    /// The number of descriptors that the chip owns. It is 0 while the head or tail is outside the ring, as they may be
+    /// during setup.
     pub(super) fn owned(&self, ring: u32) -> u32 {
         let (size, head, tail) =
             (self.ring_size(ring), self.get(ring + HEAD), self.get(ring + TAIL));

@@ -19,7 +19,7 @@ pub type Chip = ChipV1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChipV1 {
-    /// The address in the EEPROM.
+    /// The MAC address in the EEPROM.
     pub(super) mac: Mac,
     /// The link state that the guest sees.
     pub(super) has_link: bool,
@@ -33,7 +33,7 @@ pub struct ChipV1 {
     pub(super) contexts: [ContextV1; 2],
     /// The packet whose last descriptor has not been read yet.
     pub(super) packet: Option<PacketV1>,
-    /// It does no DMA until it is reset.
+    /// Set after a DMA fault. The chip then does no DMA until it is reset.
     pub(super) is_broken: bool,
 }
 
@@ -41,9 +41,9 @@ pub struct ChipV1 {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EepromV1 {
     pub pins: u8,
-    /// The start bit, opcode and address, as far as they were shifted in.
+    /// The bits of the command (start bit, opcode and address) that have been shifted in so far.
     pub command: u16,
-    /// Rising clock edges since the start bit, including its own.
+    /// The number of rising clock edges since the start bit, including the start bit's own.
     pub clocks: u16,
 }
 

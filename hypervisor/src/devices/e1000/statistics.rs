@@ -12,13 +12,13 @@ pub const SEGMENTATION_FAILED: u32 = 0x40fc;
 
 /// The counters of one direction.
 pub struct Counters {
-    /// Good and total.
+    /// The offsets of the counters for good frames and for all frames.
     frames: [u32; 2],
-    /// Good and total, each of 64 bits.
+    /// The offsets of the 64-bit counters for good bytes and for all bytes.
     octets: [u32; 2],
     broadcasts: u32,
     multicasts: u32,
-    /// The first of six counters by size.
+    /// The offset of the first of six counters that count frames by size class.
     sizes: u32,
 }
 
@@ -38,7 +38,7 @@ pub const SENT: Counters = Counters {
     sizes: 0x40d8,
 };
 
-/// The smallest frames of the second to the sixth counter by size.
+/// The minimum frame length of each size class after the first.
 const SIZE_CLASSES: [usize; 5] = [65, 128, 256, 512, 1024];
 
 impl Chip {
@@ -62,7 +62,7 @@ impl Chip {
         }
     }
 
-    /// A counter of 64 bits is cleared when its high half is read.
+    /// Reads and clears a counter. A 64-bit counter is cleared when its high half is read.
     pub(super) fn take_counter(&mut self, offset: u32) -> u32 {
         let is_low = |at: u32| RECEIVED.octets.contains(&at) || SENT.octets.contains(&at);
         let value = self.get(offset);

@@ -9,13 +9,13 @@ use super::statistics::{self, CRC_BYTES};
 use crate::GuestMemory;
 use crate::devices::net::FRAME_BYTES_MIN;
 
-/// Twice what drivers hand over for segmentation.
+/// The maximum size of a packet: twice the largest that drivers submit for segmentation.
 pub const PACKET_BYTES_MAX: usize = 128 << 10;
 
 const END_OF_PACKET: u8 = 1 << 0;
-/// In a legacy descriptor.
+/// A command bit of legacy descriptors.
 const INSERT_CHECKSUM: u8 = 1 << 2;
-/// In the other descriptors.
+/// The meaning of the same bit in context and data descriptors.
 const SEGMENT: u8 = 1 << 2;
 const REPORT_STATUS: u8 = 3 << 3;
 const EXTENDED: u8 = 1 << 5;
@@ -105,7 +105,8 @@ impl Chip {
         Ok(packet)
     }
 
-    /// A packet that is empty, too long or inconsistent with its context yields no frames.
+    /// Turns a complete packet into frames. A packet that is empty, too long or inconsistent with its context yields
+    /// none.
     fn finish(&mut self, packet: PacketV1) -> Vec<Vec<u8>> {
         let context = self.contexts[usize::from(packet.wants_segments)];
         let mut frames = if packet.is_too_long || packet.bytes.is_empty() {

@@ -25,7 +25,7 @@ pub struct Worker {
     memory: GuestMemory,
     limits: Limits,
     packet: Box<[u8]>,
-    /// The length of what `packet` holds, while it waits for the driver's buffers.
+    /// The length of the received frame in `packet`, while that frame waits for the driver's buffers.
     held_bytes: Option<usize>,
     is_tap_gone: bool,
     warnings: Warnings,
@@ -88,7 +88,7 @@ impl Worker {
         polled.map(drop).or_else(|error| if error == Errno::INTR { Ok(()) } else { Err(error) })
     }
 
-    /// Moves a burst in each direction, and returns whether there may be more.
+    /// Forwards a batch of frames in each direction, and returns whether there may be more.
     fn serve(&mut self) -> bool {
         self.limits.begin();
         self.shared.uplink.announce_if_forwarding();

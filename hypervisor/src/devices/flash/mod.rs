@@ -48,7 +48,7 @@ const STATUS_READY: u8 = 0x80;
 pub struct Flash {
     vm: Arc<Vm>,
     memory: GuestMemory,
-    /// Without it, the variables last until the VM stops.
+    /// The NVRAM disk. Without one, the variables are lost when the VM stops.
     nvram: Option<Nvram>,
     state: Mutex<FlashV1>,
     warnings: Warnings,
@@ -61,8 +61,8 @@ impl Flash {
         Self { vm, memory, nvram, state: Mutex::default(), warnings: Warnings::default() }
     }
 
-    /// Before a cold boot: replaces the template in guest memory with the variables on the disk, if that has any.
-    /// Returns the content, unless the disk cannot be read before the gate opens.
+    /// Prepares a cold boot: replaces the template in guest memory with the variables from the NVRAM disk, if it has
+    /// any. Returns the variable store, or `None` if the disk cannot be read until the gate opens.
     pub fn load(&self) -> io::Result<Option<Vec<u8>>> {
         let mut state = self.lock();
         *state = FlashV1::default();
@@ -86,7 +86,7 @@ impl Flash {
         let Some(nvram) = &self.nvram else { return };
         match self.update_disk(state, nvram) {
             Ok(()) => {}
-            // The guest has been stopped, and `wake` is called before it continues.
+            // The guest has been paused, and `wake` retries the write before the guest resumes.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) if error.kind() == ErrorKind::NotFound => self.warn(&error),
             Err(error) => nvram.pause(error.to_string()),
@@ -159,7 +159,8 @@ impl Flash {
 
     fn set_mode(&self, state: &mut FlashV1, mode: Mode) -> Result<(), KvmError> {
         let was = std::mem::replace(&mut state.mode, mode);
-        // Changing a slot is slow, so a read during a program or an erase returns the content and not the status.
+        // Remapping a KVM memory slot is slow, so only status mode unmaps the flash. A read during a program or an
+        // erase therefore returns the content instead of the status.
         match (was == Mode::Status) == (mode == Mode::Status) {
             true => Ok(()),
             false => self.vm.map_variables(mode != Mode::Status),

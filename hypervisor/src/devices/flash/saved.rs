@@ -21,12 +21,12 @@ pub enum Mode {
 /// The known state of the NVRAM disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stored {
-    /// It has not been read yet, and the flash holds the template.
+    /// The disk has not been read yet, and the flash holds the template.
     #[default]
     Unread,
-    /// It has no variable store yet.
+    /// The disk has no variable store yet.
     Blank,
-    /// It has the flash's content, except for the pending blocks.
+    /// The disk matches the flash, except for the pending blocks.
     Formatted,
 }
 

@@ -44,7 +44,7 @@ pub fn read(nvram: &Nvram) -> io::Result<Option<Vec<u8>>> {
     Err(io::Error::new(ErrorKind::InvalidData, message))
 }
 
-/// Fills a blank area. The header comes last, so the area is still blank after a crash.
+/// Fills a blank area. The header is written last, so the area still counts as blank after a crash midway.
 pub fn format(nvram: &Nvram, content: &[u8]) -> io::Result<()> {
     write_durably(nvram, CONTENT_AT, content)?;
     write_durably(nvram, 0, &header())

@@ -13,7 +13,7 @@ const FEATURES_ALL: u32 = 0b11;
 
 pub struct Items {
     items: BTreeMap<u16, Vec<u8>>,
-    /// Size, number and name of each file, as firmware reads them.
+    /// The file directory: the size, selector and name of each file, in the format that firmware reads.
     directory: Vec<u8>,
     next: u16,
 }

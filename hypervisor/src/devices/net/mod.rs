@@ -42,7 +42,7 @@ use announce::Announce;
 use pairs::Ends;
 use vectored::{Body, HEAD_BYTES, LONG_BYTES};
 
-/// A packet without segmentation offload at the usual MTU, with its header and a VLAN tag.
+/// The maximum size of a packet without segmentation offload at the usual MTU, with its header and a VLAN tag.
 const SHORT_BYTES: usize = HEADER_BYTES + 1518;
 
 /// The queue indices within the first pair's engine. `CONTROL` is the control queue if the NIC has only one pair,
@@ -79,7 +79,7 @@ pub(super) const BURST: usize = 64;
 
 /// One NIC.
 pub struct Net {
-    /// One for each pair.
+    /// One engine for each queue pair.
     engines: Engines,
     doorbells: Vec<EventFd>,
     /// Number of queues offered to the driver.
@@ -226,7 +226,7 @@ struct Cable {
     packet: Box<[u8]>,
     /// Set while the driver has provided no receive buffer.
     is_starved: bool,
-    /// The last packet for the guest was long, so the next is received without a copy.
+    /// Set if the last packet for the guest was long. The next one is then received directly into guest memory.
     expects_long: bool,
     limits: Limits,
     announce: Arc<Announce>,
@@ -261,12 +261,12 @@ impl Cable {
         &self.ends.uplink.taps[self.pair]
     }
 
-    /// The first pair's thread watches the bridge port.
+    /// Whether this pair's thread polls the bridge port. Only the first pair's does.
     fn watches_port(&self) -> bool {
         self.pair == 0
     }
 
-    /// Repeats the announcements that the bridge dropped while STP held the port.
+    /// Repeats the announcements that the bridge dropped while STP blocked the port.
     fn announce_if_forwarding(&self) {
         if self.watches_port() && self.ends.uplink.announce_if_forwarding() {
             self.announce.set_due();
@@ -363,7 +363,8 @@ impl Cable {
             if !self.is_in_use() || self.has_reached_limit(RECEIVE) {
                 return Ok(count);
             }
-            // A buffer has a descriptor for each page of the longest packet. Most packets need only the first.
+            // A receive buffer has a descriptor for each page of the longest possible packet. Most packets fit into the
+            // first, so read the other descriptors only if a long packet is expected.
             let expected = if self.expects_long { usize::MAX } else { SHORT_BYTES };
             let next = queues.pop_for(RECEIVE, expected)?;
             self.is_starved = next.is_none();
@@ -398,7 +399,7 @@ impl Cable {
                 chain = queues.pop(RECEIVE)?.ok_or(Broken::Available)?;
             }
             self.expects_long = len >= LONG_BYTES;
-            // The number of buffers: without mergeable buffers it is one.
+            // Set the header's `num_buffers`, which is always 1 without mergeable buffers.
             self.packet[10..HEADER_BYTES].copy_from_slice(&1u16.to_le_bytes());
             let own = if body_len.is_some() { len.min(HEAD_BYTES) } else { len };
             let copied = chain.scatter(queues.memory, &self.packet[..own])?;
@@ -456,7 +457,7 @@ impl VirtioDevice for Net {
         }
     }
 
-    /// mac (6), status (2), max_virtqueue_pairs (2); the rest is not offered.
+    /// The configuration space: mac (6 bytes), status (2) and max_virtqueue_pairs (2). Later fields are not offered.
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let bit = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
         let status = bit(self.ends.uplink.has_link(), STATUS_LINK_UP)

@@ -9,7 +9,7 @@ use crate::devices::virtio::engine::EngineV1;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetV3 {
     pub mac: Mac,
-    /// The queues of all pairs, and the one for control.
+    /// The state of the queues of all pairs, and of the control queue.
     pub engine: EngineV1,
     /// How many pairs the driver uses.
     pub pairs: u16,

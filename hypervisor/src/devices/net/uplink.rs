@@ -27,7 +27,7 @@ pub struct Uplink {
     has_link: AtomicBool,
     /// Held from the check of the gate until the tap's state matches it, because the guest may resume in between.
     connecting: Mutex<()>,
-    /// The bridge dropped the last announcement, so it is repeated once the port forwards.
+    /// Set if the bridge dropped the last announcement, which is then repeated once the port forwards.
     awaits_port: AtomicBool,
     gate: Arc<Gate>,
 }
@@ -50,7 +50,7 @@ impl Uplink {
         self.has_link.load(Ordering::SeqCst)
     }
 
-    /// Returns whether the state has changed, in which case the NIC must [`Self::connect`].
+    /// Sets the link state. Returns true if it has changed, in which case the NIC must call [`Self::connect`].
     pub fn set_link(&self, state: LinkState) -> bool {
         let up = state == LinkState::Up;
         self.has_link.swap(up, Ordering::SeqCst) != up
@@ -136,7 +136,7 @@ impl Uplink {
 /// address, so that bridges and switches learn where the guest is now.
 fn announcement(mac: Mac) -> Vec<u8> {
     const RARP: [u8; 2] = [0x80, 0x35];
-    /// Ethernet, IPv4, their lengths, a reverse request.
+    /// The RARP header: Ethernet, IPv4, the lengths of their addresses, and the opcode "reverse request".
     const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 3];
     let mut packet = [&[0; HEADER_BYTES][..], &[0xff; 6], &mac.0, &RARP, &REQUEST].concat();
     for _sender_then_target in 0..2 {

@@ -14,7 +14,7 @@ use vm_memory::{Address, GuestMemoryBackend};
 use crate::GuestMemory;
 use crate::devices::virtio::Piece;
 
-/// Shorter packets are cheaper to copy.
+/// The minimum length of a packet that uses vectored I/O. Shorter packets are cheaper to copy.
 pub const LONG_BYTES: usize = 8192;
 /// The part of a packet that is copied: the virtio header and the Ethernet header fit into it.
 pub const HEAD_BYTES: usize = 64;
@@ -30,7 +30,7 @@ pub struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// None if the buffer is short, or if a piece is not within one region of guest memory.
+    /// Returns `None` if the buffer is short, or if one of its pieces is not within a single region of guest memory.
     pub fn of(pieces: &'a [Piece], memory: &'a GuestMemory) -> Option<Self> {
         let len = pieces.iter().map(|piece| piece.len as usize).sum();
         if len < LONG_BYTES {
@@ -59,8 +59,8 @@ impl<'a> Body<'a> {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Receives a packet, if there is one, and returns its length. Its head goes to the start of `own`, and so does
-    /// whatever exceeds the body.
+    /// Receives a packet, if there is one, and returns its length. The packet's head goes to the start of `own`,
+    /// followed by any bytes that do not fit into the body.
     pub fn receive(mut self, tap: &Tap, own: &mut [u8]) -> io::Result<Option<usize>> {
         let (head, excess) = own.split_at_mut(HEAD_BYTES);
         self.vectors[0] = vector(head);
@@ -73,7 +73,7 @@ impl<'a> Body<'a> {
         if outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             return Ok(None);
         }
-        // A call that failed may have written any part.
+        // A failed call may have written to any part of the buffer.
         self.mark_dirty(*outcome.as_ref().unwrap_or(&self.len));
         outcome.map(Some)
     }

@@ -5,7 +5,7 @@ use super::config::{INTERRUPT_LINE, INTERRUPT_PIN};
 use super::{PciBus, PciDevice};
 use crate::devices::line::{PIRQS, pirq_of};
 
-/// Above the BARs that virtio devices are created with.
+/// The first address for memory BARs. It is above the BARs that virtio devices are created with.
 const MEMORY_START: u32 = 0xe000_0000;
 const PORTS_START: u32 = 0xc000;
 const BARS: u8 = 6;
@@ -61,7 +61,7 @@ mod tests {
     use crate::devices::PortDevice;
     use crate::layout::PCI_CONFIG_START;
 
-    /// Its ports read as their offsets.
+    /// A device whose I/O ports each read as their own offset.
     struct TestDevice(Mutex<ConfigSpace>);
 
     impl PciDevice for TestDevice {

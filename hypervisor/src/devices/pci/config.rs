@@ -138,7 +138,7 @@ impl ConfigSpace {
         self.writable[usize::from(at)..][..mask.len()].copy_from_slice(mask);
     }
 
-    /// Sets registers, writable or not.
+    /// Sets registers, ignoring the guest's write mask.
     pub fn set(&mut self, at: u8, bytes: &[u8]) {
         self.bytes[usize::from(at)..][..bytes.len()].copy_from_slice(bytes);
     }
@@ -149,7 +149,7 @@ impl ConfigSpace {
         }
     }
 
-    /// A guest's write: only writable bits change.
+    /// Handles a write by the guest, which changes only the writable bits.
     pub fn write(&mut self, at: u8, data: &[u8]) {
         for (index, byte) in (usize::from(at)..SIZE).zip(data) {
             let mask = self.writable[index];

@@ -14,7 +14,7 @@ const DEVICE_440FX: u16 = 0x1237;
 const VENDOR_RED_HAT: u16 = 0x1af4;
 const SUBSYSTEM_VIRTUAL: u16 = 0x1100;
 const CLASS_HOST_BRIDGE: u32 = 0x06_0000;
-/// PAM0 to PAM6: what is behind 0xc0000 to 0xfffff.
+/// The registers PAM0 to PAM6, which control the shadow RAM from 0xc0000 to 0xfffff.
 const SHADOW_CONTROL: u8 = 0x59;
 const SHADOW_REGISTERS: usize = 7;
 

@@ -28,7 +28,7 @@ use super::line::{Interrupts, Line};
 use super::{PortDevice, power, to_number};
 use crate::kvm::GuestEnd;
 
-/// Slot 0 is the host bridge.
+/// The number of slots on the bus. Slot 0 is the host bridge.
 pub const SLOTS: usize = 32;
 
 /// A function on bus 0.
@@ -69,7 +69,7 @@ impl PciBus {
         Self { functions: RwLock::new(functions), interrupts: None, bridge }
     }
 
-    /// Connects the interrupt pins of its slots.
+    /// Connects the interrupt pins of the bus's slots to `interrupts`.
     pub fn wired_to(self, interrupts: Arc<Interrupts>) -> Self {
         Self { interrupts: Some(interrupts), ..self }
     }

@@ -72,7 +72,7 @@ mod tests {
     use crate::devices::PortDevice;
 
     const BRIDGE: u64 = PCI_CONFIG_START;
-    /// The shadow registers of the host bridge, which can be written in part.
+    /// The address of the host bridge's shadow RAM registers, of which only some bytes are writable.
     const SHADOW: u64 = BRIDGE + 0x58;
 
     fn read<const N: usize>(bus: &PciBus, address: u64) -> [u8; N] {

@@ -11,7 +11,8 @@ use crate::devices::saved::SavedDevice;
 pub const PIRQ_ROUTES: u8 = 0x60;
 pub const PIRQ_DISABLED: u8 = 0x80;
 const COMMAND: u8 = 0x04;
-/// I/O, memory and bus mastering. Unless it can enable I/O, OVMF finds neither the serial port nor the keyboard.
+/// The writable command bits: I/O, memory and bus mastering. If OVMF cannot enable I/O, it finds neither the serial
+/// port nor the keyboard.
 const COMMAND_WRITABLE: u8 = 0x07;
 const HEADER_TYPE: u8 = 0x0e;
 const MULTI_FUNCTION: u8 = 0x80;

@@ -33,7 +33,7 @@ const SMBUS_CONFIG: u8 = 0xd2;
 const PORT_COUNT: u16 = 16;
 const TIMER: u16 = layout::PM_TIMER_PORT - layout::PM1_EVENT_PORT;
 const EVENTS: u16 = layout::PC_GENERAL_EVENT_PORT - layout::PM1_EVENT_PORT;
-/// Where [`AcpiPm`] has the general-purpose events.
+/// The offset of the general-purpose event registers within [`AcpiPm`].
 const ACPI_PM_EVENTS: u16 = layout::GENERAL_EVENT_PORT - layout::PM1_EVENT_PORT;
 
 const TIMER_HZ: u128 = 3_579_545;
@@ -58,7 +58,7 @@ struct State {
     smbus_status: u8,
 }
 
-/// Like the TSC, it runs during a pause, and continues from its saved value after a restore.
+/// The PM timer. Like the TSC, it runs during a pause, and continues from its saved value after a restore.
 struct Timer {
     start_ticks: u64,
     /// CLOCK_BOOTTIME at `start_ticks`.
@@ -85,14 +85,14 @@ fn next_overflow(ticks: u64) -> u64 {
 }
 
 impl PowerManagement {
-    /// The ports at which it always answers.
+    /// The ports at which the device always responds, wherever firmware maps it in addition.
     pub const PORTS: Range<u16> = layout::PM1_EVENT_PORT..layout::PM1_EVENT_PORT + PORT_COUNT;
 
     pub fn new(acpi_pm: Arc<AcpiPm>) -> Self {
         /// SeaBIOS takes this bit to mean that SMM is set up, and then does not use SMM.
         const SMI_FROM_APM_PORT: u32 = 1 << 25;
         const SMBUS_ENABLED_ON_IRQ_9: u8 = 0x09;
-        // Linux takes the timer of revisions before 3 to be faulty.
+        // Use revision 3, because Linux assumes that the timer of earlier revisions is faulty.
         let mut config = super::function(0x7113, 0x06_8000, 3);
         config.set(PM_BASE, &[1]);
         config.allow(PM_BASE, &PM_BASE_MASK.to_le_bytes());
@@ -121,7 +121,7 @@ impl PowerManagement {
     }
 }
 
-/// The offset in [`AcpiPm`] of the byte at this offset, unless that is the timer's or beyond the registers.
+/// Translates a port offset to the corresponding offset in [`AcpiPm`]. `None` for the timer, and beyond the registers.
 fn in_acpi_pm(offset: u16) -> Option<u16> {
     match offset {
         ..TIMER => Some(offset),
@@ -174,7 +174,7 @@ impl Timed for PowerManagement {
     }
 }
 
-/// Its I/O ports are those of the SMBus. Without them, Linux logs an error at every boot.
+/// The function's I/O ports are the SMBus registers. Without them, Linux logs an error at every boot.
 impl PciDevice for PowerManagement {
     fn config_read(&self, register: u8, data: &mut [u8]) {
         self.lock().config.read(register, data);

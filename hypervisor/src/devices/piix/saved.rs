@@ -15,7 +15,8 @@ impl SavedForm for IsaBridgeV1 {
     const VERSION: u32 = 1;
 }
 
-/// The event and control registers are in the sections `acpi-pm` and `devices`, as on `virt-1`.
+/// The state of the power management function. Its event and control registers are saved in the sections `acpi-pm` and
+/// `devices` instead, as on `virt-1`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PowerManagementV1 {
     pub config: Vec<u8>,

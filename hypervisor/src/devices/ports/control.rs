@@ -11,12 +11,12 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A console for the guest's kernel: hvc0 of Linux.
+/// The number of the port that is the guest kernel's console (hvc0 in Linux).
 pub const CONSOLE_PORT: usize = 0;
-/// Where the guest's agent listens.
+/// The number of the port on which the guest agent listens.
 pub const AGENT_PORT: usize = 1;
 pub const PORTS: usize = 2;
-/// The port name under which guest agents look for it.
+/// The name by which the guest agent finds its port.
 const AGENT_NAME: &[u8] = b"org.qemu.guest_agent.0";
 /// The size of a control message: port, event and value.
 pub const MESSAGE_BYTES: usize = 8;
@@ -35,7 +35,7 @@ pub struct ControlV1 {
     /// The message that gives the port's name, or marks it as a console.
     pub owes_name: bool,
     pub owes_open: bool,
-    /// A process in the guest has it open.
+    /// Whether a process in the guest has the port open.
     pub is_open: bool,
 }
 

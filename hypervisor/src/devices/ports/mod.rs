@@ -34,7 +34,7 @@ use control::{AGENT_PORT, CONSOLE_PORT, Controls, MESSAGE_BYTES, PORTS};
 
 const CONTROL_TO_DRIVER: usize = 2;
 const CONTROL_TO_DEVICE: usize = 3;
-/// The queues of each port: to the guest, and from it.
+/// The two queues of each port: one to the guest, and one from the guest.
 const QUEUES: [[usize; 2]; PORTS] = [[0, 1], [4, 5]];
 const QUEUE_SIZES: [u16; 6] = [64; 6];
 const DEVICE_TYPE: u16 = 3;
@@ -48,7 +48,7 @@ const BURST: usize = 64;
 
 /// The host's end of a port.
 pub(crate) trait End {
-    /// How many more bytes it can accept from the guest.
+    /// The number of bytes that this end can still accept from the guest.
     fn room(&self) -> usize;
     /// Accepts bytes from the guest. The device has checked `room` first.
     fn receive(&self, bytes: &[u8]);
@@ -140,10 +140,10 @@ impl Backend for Carrier {
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         // Reset the eventfd first, so that any later signal wakes the thread again.
         let _woken = self.work.read();
-        let heard = self.process_control(queues)?;
+        let processed = self.process_control(queues)?;
         self.say(queues)?;
         let ends: [&dyn End; PORTS] = [&*self.terminal, &*self.agent];
-        let mut has_more = heard == BURST;
+        let mut has_more = processed == BURST;
         for (end, [to_guest, from_guest]) in ends.into_iter().zip(QUEUES) {
             has_more |= receive(queues, from_guest, end, &mut self.buffer)? == BURST;
             has_more |= send(queues, to_guest, end)? == BURST;
@@ -227,7 +227,7 @@ impl VirtioDevice for Ports {
         &QUEUE_SIZES
     }
 
-    /// cols (2), rows (2), which are not offered, and the number of ports (4).
+    /// The configuration space: cols and rows (2 bytes each), which are not offered, and the number of ports (4).
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let image = [[0; 4], (PORTS as u32).to_le_bytes()].concat();
         read_image(&image, offset, data);

@@ -1,7 +1,7 @@
 //! The commands and the output buffer of the i8042.
 //!
-//! A device's byte stays in its queue until the guest reads it; the output buffer only names the device. A reply to a
-//! command can therefore overtake a scan code without destroying it.
+//! A device's byte stays in its queue until the guest reads it; the output buffer only records which device has it. A
+//! reply to a command can therefore overtake a scan code without destroying it.
 
 use super::saved::{Channel, Ps2V1};
 use super::scan_codes::{BREAK_PREFIX, BREAK_SET_1, translate};
@@ -9,7 +9,7 @@ use crate::kvm::GuestEnd;
 
 const CONFIG_KEYBOARD_INTERRUPT: u8 = 1 << 0;
 const CONFIG_MOUSE_INTERRUPT: u8 = 1 << 1;
-/// The status register shows it at the same position.
+/// The system flag, which the status register also shows, at the same bit.
 const CONFIG_SYSTEM: u8 = 1 << 2;
 const CONFIG_KEYBOARD_DISABLED: u8 = 1 << 4;
 const CONFIG_MOUSE_DISABLED: u8 = 1 << 5;
@@ -45,13 +45,13 @@ const PULSE: u8 = 0xf0;
 const SELF_TEST_PASSED: u8 = 0x55;
 const NO_PASSWORD: u8 = 0xf1;
 const INPUT_PORT_UNLOCKED: u8 = 0x80;
-/// The CPU runs, A20 is on, and the lines to both devices are idle.
+/// The value of the output port: the CPU runs, A20 is on, and the lines to both devices are idle.
 const OUTPUT_PORT: u8 = 0xcf;
 /// The CPU is reset while this line is low.
 const OUTPUT_RUN: u8 = 1;
 
 impl Default for Ps2V1 {
-    /// As firmware leaves it, for a kernel that boots directly.
+    /// The state in which firmware leaves the controller, as a directly booted kernel expects.
     fn default() -> Self {
         let mut ram = [0; 32];
         ram[0] = CONFIG_KEYBOARD_INTERRUPT | CONFIG_SYSTEM | CONFIG_TRANSLATE;
@@ -94,7 +94,8 @@ impl Ps2V1 {
             (Channel::Mouse, !self.mouse.output.is_empty(), CONFIG_MOUSE_DISABLED),
         ];
         let mut offers = offers.into_iter().filter(|(_, has_output, _)| *has_output);
-        // Old interrupt handlers disable the port before they read its byte.
+        // Keep a byte that is already in the output buffer even if its port is now disabled, because old interrupt
+        // handlers disable the port before they read.
         let kept = offers.clone().find(|(channel, ..)| self.sender == Some(*channel));
         let next = kept.or_else(|| offers.find(|(.., disabled)| !self.has(*disabled)));
         self.sender = next.map(|(channel, ..)| channel);
@@ -142,7 +143,7 @@ impl Ps2V1 {
         None
     }
 
-    /// A byte that is sent to a device also enables its port.
+    /// Handles a write to the data port. Sending a byte to a device also enables that device's port.
     pub(super) fn write_data(&mut self, byte: u8) -> Option<GuestEnd> {
         self.was_command = false;
         match self.command.take() {

@@ -4,7 +4,7 @@ use super::saved::KeyboardV1;
 use super::scan_codes::{BREAK_SET_1, EXTENDED, EXTENDED_PAUSE, to_set_2};
 
 pub const ACK: u8 = 0xfa;
-/// As a reply, it refuses a command.
+/// The command to repeat the last byte. As a reply from the device, it rejects a command.
 pub const RESEND: u8 = 0xfe;
 pub const SELF_TEST_PASSED: u8 = 0xaa;
 
@@ -23,7 +23,7 @@ const RESET: u8 = 0xff;
 
 const REPLY_BYTES_MAX: usize = 3;
 const QUEUE_BYTES_MAX: usize = 512;
-/// The rest of the queue is left for releasing the keys that are down.
+/// At this length the queue counts as full. The remaining space is reserved for releasing the keys that are down.
 const QUEUE_BYTES_NEARLY_FULL: usize = 128;
 
 const CONTROL_KEYS: [u32; 2] = [0x1d, 0xe01d];
@@ -34,7 +34,7 @@ const PAUSE: u32 = 0xe046;
 const SYSRQ: u8 = 0x54;
 
 impl KeyboardV1 {
-    /// Scan codes wait while a command is incomplete.
+    /// Whether there is a byte for the guest. Scan codes are held back while a command waits for its parameter.
     pub fn has_output(&self) -> bool {
         !self.replies.is_empty() || self.command.is_none() && !self.scan_codes.is_empty()
     }
@@ -138,7 +138,8 @@ impl KeyboardV1 {
     }
 }
 
-/// No key has the codes 0x60 and 0x61, whose releases would be the two prefixes.
+/// Whether `code` is a valid key. The codes 0x60 and 0x61 are not, because their release codes would equal the prefixes
+/// 0xe0 and 0xe1.
 fn is_key(code: u32) -> bool {
     matches!(code >> 8, 0 | 0xe0) && matches!(code & 0xff, 0x01..=0x5f | 0x62..=0x7f)
 }

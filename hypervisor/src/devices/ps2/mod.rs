@@ -24,7 +24,7 @@ use crate::kvm::GuestEnd;
 use saved::Channel;
 
 const DATA: u16 = 0;
-/// The status when read, and a command when written.
+/// The offset of the port that returns the status when read, and takes a command when written.
 const CONTROL: u16 = 4;
 
 pub struct Ps2 {

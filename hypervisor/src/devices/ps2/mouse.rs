@@ -55,7 +55,7 @@ impl MouseV1 {
         byte
     }
 
-    /// Each byte from the driver discards the packets that it has not read.
+    /// Handles a byte from the driver. Each byte discards the packets that the driver has not read.
     pub fn write(&mut self, byte: u8) {
         let reply = match self.command.take() {
             _ if self.is_wrapping && !matches!(byte, LEAVE_WRAP_MODE | RESET) => vec![byte],
@@ -96,7 +96,7 @@ impl MouseV1 {
         vec![ACK]
     }
 
-    /// It orders the buttons differently from a packet.
+    /// The status byte. Its button bits are in a different order than those of a motion packet.
     fn status(&self) -> u8 {
         let [left, right, middle] = [1, 2, 4].map(|button| self.buttons & button != 0);
         let bits = [right, middle, left, false, self.is_scaled, self.is_enabled, self.is_remote];
@@ -115,7 +115,8 @@ impl MouseV1 {
         self.stream();
     }
 
-    /// Motion that finds no room in the queue accumulates, so a slow guest loses none.
+    /// Queues packets for the pending motion. Motion that does not fit into the queue accumulates, so a slow guest
+    /// loses none.
     fn stream(&mut self) {
         let streams =
             self.is_enabled && !self.is_remote && !self.is_wrapping && self.command.is_none();

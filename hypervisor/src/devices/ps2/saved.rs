@@ -25,7 +25,7 @@ pub struct Ps2V1 {
     pub(super) reply: Option<(Channel, u8)>,
     /// The device whose next byte is in the output buffer.
     pub(super) sender: Option<Channel>,
-    /// What an empty output buffer reads as.
+    /// The last byte read, which a read of the empty output buffer returns again.
     pub(super) last_read: u8,
     pub(super) keyboard: KeyboardV1,
     pub(super) mouse: MouseV1,
@@ -36,7 +36,7 @@ pub struct KeyboardV1 {
     /// The command that waits for its parameter.
     pub command: Option<u8>,
     pub is_disabled: bool,
-    /// Otherwise it uses scan code set 2.
+    /// Whether the keyboard uses scan code set 1 instead of set 2.
     pub uses_set_1: bool,
     pub leds: u8,
     pub last_sent: u8,
@@ -44,7 +44,7 @@ pub struct KeyboardV1 {
     pub scan_codes: VecDeque<u8>,
     /// The keys that are down.
     pub pressed: BTreeSet<u32>,
-    /// Print Screen was pressed together with Alt, which makes it another key.
+    /// Set if Print Screen was pressed together with Alt, which turns it into SysRq.
     pub is_sysrq: bool,
 }
 
@@ -53,9 +53,9 @@ pub struct MouseV1 {
     /// The command that waits for its parameter.
     pub command: Option<u8>,
     pub is_enabled: bool,
-    /// It sends packets only on request.
+    /// Remote mode: the mouse sends packets only on request.
     pub is_remote: bool,
-    /// It echoes what it receives.
+    /// Wrap mode: the mouse echoes the bytes that it receives.
     pub is_wrapping: bool,
     pub is_scaled: bool,
     pub has_wheel: bool,
@@ -64,7 +64,7 @@ pub struct MouseV1 {
     pub rates: [u8; 3],
     pub buttons: u8,
     pub sent_buttons: u8,
-    /// Motion that is in no packet yet: right, up, and the wheel down.
+    /// The motion that has not been put into a packet yet. The positive directions are right, up, and wheel down.
     pub motion: [i16; 3],
     pub output: VecDeque<u8>,
 }

@@ -8,7 +8,7 @@ pub const EXTENDED: u8 = 0xe0;
 /// Only the Pause key uses this prefix.
 pub const EXTENDED_PAUSE: u8 = 0xe1;
 
-/// Indexed by the code in set 2. Higher codes are not changed.
+/// The set 1 code for each set 2 code. Codes beyond the table are not translated.
 #[rustfmt::skip]
 const SET_1: [u8; 0x85] = [
     0xff, 0x43, 0x41, 0x3f, 0x3d, 0x3b, 0x3c, 0x58, 0x64, 0x44, 0x42, 0x40, 0x3e, 0x0f, 0x29, 0x59,

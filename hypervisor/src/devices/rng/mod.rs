@@ -107,7 +107,7 @@ impl VirtioDevice for Rng {
         &QUEUE_SIZES
     }
 
-    /// It has no configuration.
+    /// The device has no configuration space.
     fn read_config(&self, _offset: u64, data: &mut [u8]) {
         data.fill(0);
     }

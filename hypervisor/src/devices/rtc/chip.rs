@@ -33,7 +33,7 @@ const HOURS_24: u8 = 0x02;
 
 const AFTERNOON: u8 = 0x80;
 const ALARM_ANY: u8 = 0xc0;
-/// How long before each update the flag for it is set.
+/// How long before each update of the time the update-in-progress flag is set.
 const UPDATE_NS: u64 = 500_000;
 
 impl DateV1 {
@@ -54,7 +54,7 @@ impl DateV1 {
     fn seconds(self) -> u64 {
         const DAYS_TO_1970: u64 = 719_468;
         let year = u64::from(self.century) * 100 + u64::from(self.year);
-        // In years that begin in March, so that a leap day comes last.
+        // Count in years that begin in March, so that a leap day comes last.
         let months = (year * 12 + u64::from(self.month)).saturating_sub(3);
         let (year, month) = (months / 12, months % 12);
         let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5;
@@ -93,7 +93,7 @@ impl RtcV1 {
         }
     }
 
-    /// Whether the selected register is the clock's, and not memory.
+    /// Whether the selected register belongs to the clock rather than to the plain CMOS memory.
     pub(super) fn is_clock_selected(&self) -> bool {
         self.index <= BATTERY || self.index == CENTURY
     }
@@ -102,8 +102,8 @@ impl RtcV1 {
         self.flags & self.control & (PERIODIC | ALARM | UPDATE) != 0
     }
 
-    /// Moves the date and sets the flags for the time that has passed. The date also follows a host clock that is
-    /// set back.
+    /// Advances the date to `now_ns`, and sets the interrupt flags for the elapsed time. If the host's clock is set
+    /// back, the date goes back too.
     pub(super) fn advance(&mut self, now_ns: u64) {
         if self.period_ns().is_some_and(|period| now_ns / period != self.seen_ns / period) {
             self.flags |= PERIODIC;
@@ -196,7 +196,7 @@ impl RtcV1 {
     fn period_ns(&self) -> Option<u64> {
         let rate = match self.rate & 0xf {
             0 => return None,
-            // At 32,768 Hz these two repeat slower rates.
+            // With a time base of 32,768 Hz, rates 1 and 2 are the same as rates 8 and 9.
             rate @ (1 | 2) => rate + 7,
             rate => rate,
         };

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::devices::saved::SavedForm;
 
-/// A date and a time as the guest has set them, which need not be valid. The hours count to 23.
+/// A date and a time as the guest has set them, which need not be valid. The hour is in 24-hour format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DateV1 {
     pub century: u8,

@@ -7,7 +7,7 @@ use vm_superio::serial::SerialState;
 
 use crate::devices::saved::{SavedError, SavedForm};
 
-/// The registers in the order of the chip's addresses, and the input.
+/// The UART's registers in address order, and the input that the guest has not read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SerialV1 {
     pub divisor_low: u8,
@@ -19,9 +19,9 @@ pub struct SerialV1 {
     pub line_status: u8,
     pub modem_status: u8,
     pub scratch: u8,
-    /// In the chip's FIFO.
+    /// The input in the UART's receive FIFO.
     pub received: Vec<u8>,
-    /// Not yet in the FIFO.
+    /// The input that has not entered the FIFO yet.
     pub waiting: Vec<u8>,
 }
 

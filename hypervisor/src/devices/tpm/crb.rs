@@ -10,11 +10,11 @@ use super::saved::CrbV1;
 
 /// The guest-physical addresses of the registers and the buffer.
 pub const MEMORY: Range<u64> = 0xfed4_0000..0xfed4_1000;
-/// The address that the ACPI table gives.
+/// The address of the control area, which the ACPI table reports to the guest.
 pub const CONTROL_AREA: u64 = MEMORY.start + REQUEST;
 /// The longest command or response.
 pub const BUFFER_BYTES: usize = (MEMORY.end - MEMORY.start - BUFFER) as usize;
-/// A tag, a size, and a command or response code.
+/// The size of a command or response header: a tag, a size, and a command or response code.
 pub const HEADER_BYTES: usize = 10;
 
 pub const LOCALITY_STATE: u64 = 0x00;
@@ -34,7 +34,7 @@ pub const BUFFER: u64 = 0x80;
 
 /// The registers are valid, and no dynamic root of trust has been established.
 const VALID_AND_NOT_ESTABLISHED: u32 = 1 << 7 | 1;
-/// CRB is active, has version 1, takes transfers of 64 bytes, is supported, and is selected.
+/// The interface ID: CRB is active, has version 1, supports 64-byte transfers, is supported, and is selected.
 const ONLY_CRB: u32 = 1 | 1 << 4 | 3 << 11 | 1 << 14 | 1 << 17;
 /// Device 1 of IBM, the vendor that swtpm reports.
 const IBM_DEVICE: u32 = 0x0001_1014;
@@ -45,7 +45,7 @@ pub const TPM_RC_BAD_TAG: u32 = 0x01e;
 pub const TPM_RC_FAILURE: u32 = 0x101;
 pub const TPM_RC_COMMAND_SIZE: u32 = 0x142;
 
-/// The size that a command or response gives itself, if that fits the buffer.
+/// The size field of a command or response header, if a message of that size fits the buffer.
 pub fn size_in(header: &[u8]) -> Option<usize> {
     let size = u32::from_be_bytes(header.get(2..6)?.try_into().ok()?) as usize;
     (HEADER_BYTES..=BUFFER_BYTES).contains(&size).then_some(size)
@@ -109,7 +109,8 @@ impl Crb {
         }
     }
 
-    /// A command may start in any locality or idle state, because SeaBIOS does not send `cmdReady`.
+    /// Handles a register write. A command may start in any locality or idle state, because SeaBIOS does not send
+    /// `cmdReady`.
     pub fn write(&mut self, offset: u64, data: &[u8]) {
         let state = &mut self.0;
         let Some(bits) = data.first().map(|byte| byte & 0b11) else { return };
@@ -136,7 +137,8 @@ impl Crb {
         self.check_command().ok().filter(|_| self.0.is_started)
     }
 
-    /// swtpm would wait for the rest of a short command, and takes another tag as a prefix that selects a locality.
+    /// Validates the command's size and tag. swtpm would wait for the rest of a truncated command, and would treat an
+    /// unknown tag as a prefix that selects a locality.
     fn check_command(&self) -> Result<&[u8], u32> {
         let buffer = &self.0.buffer;
         match u16::from_be_bytes([buffer[0], buffer[1]]) {

@@ -169,7 +169,7 @@ impl Shared {
         Ok((response, blobs))
     }
 
-    /// Repeats an access to the disk until the gate stays open for all of it.
+    /// Runs a disk access, and retries it until it completes without the gate closing.
     fn through_gate<T>(
         &self,
         mut access: impl FnMut() -> Result<T, StoreError>,
@@ -182,14 +182,14 @@ impl Shared {
         }
     }
 
-    /// False if the device was dropped.
+    /// Waits until the guest starts a command. Returns false if the device was dropped.
     fn wait_for_command(&self) -> bool {
         let is_idle = |state: &mut State| !state.is_dropped && state.crb.command().is_none();
         let state = self.changed.wait_while(lock(&self.state), is_idle);
         !state.unwrap_or_else(PoisonError::into_inner).is_dropped
     }
 
-    /// False if the device was dropped.
+    /// Waits until the gate is open. Returns false if the device was dropped.
     fn wait_for_gate(&self) -> bool {
         while !lock(&self.state).is_dropped {
             if self.gate.wait_open_within(GATE_POLL_INTERVAL) {
@@ -225,7 +225,7 @@ impl SavedDevice for Tpm {
         let crb = Crb::restored(&saved.crb)?;
         let backend = lock(&self.0.backend);
         if let Some(BlobsV1 { permanent, volatile }) = &saved.blobs {
-            // swtpm would take an empty state for that of a new TPM.
+            // Reject an empty state, for which swtpm would create a new TPM.
             if [permanent, volatile].iter().any(|it| !(1..=STATE_BYTES_MAX).contains(&it.len())) {
                 return Err("the TPM's state has an invalid size".into());
             }

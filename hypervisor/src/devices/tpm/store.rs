@@ -12,11 +12,11 @@ use crate::nvram::{AREA_BYTES, Area, BLOCK_BYTES, Nvram};
 
 const MAGIC: [u8; 8] = *b"BWTPM2.0";
 const VERSION: u32 = 1;
-/// The magic, the checksum, the version, the state's length and the sequence number.
+/// The size of a copy's header: the magic, the checksum, the version, the state's length and the sequence number.
 const HEADER_BYTES: usize = 32;
 /// The checksum covers everything from here to the end of the state.
 const CHECKED_FROM: usize = 16;
-/// The distance between the copies.
+/// The space for each of the two copies, which is also the offset of the second.
 pub const COPY_BYTES: u64 = AREA_BYTES / 2;
 pub const STATE_BYTES_MAX: usize = COPY_BYTES as usize - HEADER_BYTES;
 
@@ -72,7 +72,7 @@ impl StoreError {
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Blank,
-    /// `may_be_first` if the very first write could have left this.
+    /// A corrupt copy. `may_be_first` is set if it could result from an interruption of the very first write.
     Invalid {
         may_be_first: bool,
     },
@@ -93,7 +93,7 @@ impl Found {
 
 pub struct Store {
     medium: Box<dyn Medium>,
-    /// What both copies are known to hold.
+    /// The state that both copies are known to hold, if any.
     stored: Option<Vec<u8>>,
 }
 

@@ -29,7 +29,7 @@ const STATE_DECRYPTED: u32 = 1;
 
 /// The longest that one exchange may take. Generating an RSA key on a busy host takes many seconds.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
-/// The limit for the control channel, on which nothing takes long.
+/// The timeout for the control channel, whose requests are all fast.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ pub struct Swtpm {
 }
 
 impl Swtpm {
-    /// Gives swtpm its data channel. It exits when that is closed.
+    /// Creates the data channel and passes it to swtpm, which exits when that channel is closed.
     pub fn connect(control: UnixStream, timeout: Duration) -> Result<Self, SwtpmError> {
         let (data, theirs) = UnixStream::pair()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -99,7 +99,7 @@ impl Swtpm {
         if size as usize != BUFFER_BYTES {
             return Err(SwtpmError::Malformed("another buffer size than was asked for"));
         }
-        // An error must end this: swtpm would start as a new TPM.
+        // Stop at any error here, because swtpm would otherwise start as a new, empty TPM.
         for (kind, blob) in [(PERMANENT, permanent), (VOLATILE, volatile)] {
             if let Some(blob) = blob {
                 self.call("load the TPM's state", &[SET_STATE, 0, kind, blob.len() as u32], blob)?;
@@ -166,7 +166,8 @@ impl<'a> Exchange<'a> {
         Self { socket, deadline: Instant::now() + timeout }
     }
 
-    /// Never zero, so that a reply which came while this process was stopped is still read.
+    /// The time until the deadline. It is never zero, so that a reply that arrived while this process was stopped is
+    /// still read.
     fn left(&self) -> Option<Duration> {
         Some(self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(1)))
     }

@@ -20,7 +20,7 @@ const READ_PCR_16: &str = "8001 0000017e 00000001 000b 03 000001";
 const START_SESSION: &str = "8001 00000176 40000007 40000007 0010 0102030405060708090a0b0c0d0e0f10 \
                              0000 01 0010 000b";
 const READ_SESSION_DIGEST: &str = "8001 00000189 03000000";
-/// After the handles comes an empty password.
+/// A `TPM2_PCR_Extend` command for PCR 16. Its handles are followed by an empty password.
 const EXTEND_PCR_16: &str = "8002 00000182 00000010 00000009 40000009 0000 00 0000 00000001 000b \
                              1111111111111111111111111111111111111111111111111111111111111111";
 const DEFINE_INDEX: &str = "8002 0000012a 40000001 00000009 40000009 0000 00 0000 \
@@ -36,7 +36,7 @@ fn bytes(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }
 
-/// Inserts the size after the tag.
+/// Builds a command from hexadecimal text, inserting its size after the tag.
 fn command(hex: &str) -> Vec<u8> {
     let mut command = bytes(hex);
     let size = command.len() as u32 + 4;
@@ -56,7 +56,7 @@ struct FakeDisk {
     cached: Vec<u8>,
     durable: Vec<u8>,
     writes: usize,
-    /// The write that is torn after one sector, and the error of all accesses from then on.
+    /// The number of the write that is torn after one sector, and the error that all accesses return from then on.
     fails_at: Option<(usize, ErrorKind)>,
 }
 
@@ -122,7 +122,7 @@ struct Driver {
 }
 
 impl Driver {
-    /// With the gate closed, and no state yet.
+    /// Creates a TPM whose gate is closed, and which has no state yet.
     fn new(swtpm: Swtpm, disk: &Disk) -> Self {
         let gate = Arc::new(Gate::new());
         Self { tpm: Tpm::new(swtpm, disk.clone(), Arc::clone(&gate)).unwrap(), gate }
@@ -148,7 +148,7 @@ impl Driver {
         driver
     }
 
-    /// With a running swtpm that is only two sockets: its control and data channels.
+    /// Creates a running TPM with a fake swtpm. Also returns swtpm's ends of the control and data channels.
     fn faked(timeout: Duration) -> (Self, [UnixStream; 2]) {
         let [(control, theirs), (data, their_data)] = [(); 2].map(|()| UnixStream::pair().unwrap());
         let driver = Self::new(Swtpm::on(control, data, timeout), &Disk::blank());

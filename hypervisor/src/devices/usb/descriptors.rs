@@ -24,9 +24,10 @@ const DEVICE: [u8; 18] = [
     1,                      // configurations
 ];
 
-/// One interface; powered by the bus with 100 mA, and no remote wakeup.
+/// The configuration descriptor: one interface, bus-powered at 100 mA, and no remote wakeup.
 const CONFIGURATION: [u8; 9] = [9, TYPE_CONFIGURATION, 34, 0, 1, 1, 0, 0x80, 50];
-/// HID without the boot protocol, which has no absolute positions. Firmware therefore ignores the tablet.
+/// A HID interface without the boot protocol, because that has no absolute positions. Firmware therefore ignores the
+/// tablet.
 const INTERFACE: [u8; 9] = [9, TYPE_INTERFACE, 0, 0, 1, 3, 0, 0, 0];
 const HID: [u8; 9] = [9, TYPE_HID, 0x11, 0x01, 0, 1, TYPE_REPORT, REPORT.len() as u8, 0];
 /// Interrupt transfers of up to 8 bytes, every 4 ms.

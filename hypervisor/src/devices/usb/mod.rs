@@ -38,11 +38,12 @@ const CLASS_UHCI: u32 = 0x0c_0300;
 const IO_BAR: u8 = 4;
 const IO_BYTES: u16 = 0x20;
 const CONFIG_USB_RELEASE: u8 = 0x60;
-/// Its bits route events to SMM, which this machine lacks. They are stored and have no effect.
+/// The legacy support register. Its bits route events to SMM, which this machine lacks, so they are only stored.
 const CONFIG_LEGACY_SUPPORT: u8 = 0xc0;
 
 const FRAME_NS: u64 = 1_000_000;
-/// Older frames are skipped. Drivers put an interrupt endpoint into at least one of this many.
+/// The maximum number of frames per batch; any further ones are skipped. Drivers schedule an interrupt endpoint at
+/// least once in this many frames.
 const BATCH_FRAMES_MAX: u64 = 128;
 const BUSY_FRAMES: u32 = 128;
 const IDLE_PERIOD: Duration = Duration::from_millis(50);
@@ -65,7 +66,7 @@ struct State {
 }
 
 impl Uhci {
-    /// INTD.
+    /// The controller's interrupt pin, INTD.
     pub const PIN: u8 = 4;
 
     /// The controller after power-on. Frames run by themselves once its [`Ticker`] is started.
@@ -191,7 +192,7 @@ impl PciDevice for Uhci {
         if !was_running {
             state.frame_start_ns = None;
         }
-        // Acknowledging an interrupt announces no new transfer.
+        // A write to the status register only acknowledges an interrupt, so it does not indicate a new transfer.
         if offset != registers::STATUS {
             self.hurry(&mut state);
         }

@@ -37,7 +37,7 @@ const PORT_CONNECTED: u16 = 1 << 0;
 const PORT_CONNECT_CHANGED: u16 = 1 << 1;
 const PORT_ENABLED: u16 = 1 << 2;
 const PORT_RESUME: u16 = 1 << 6;
-/// Drivers count the ports by this bit.
+/// This bit is set in every port that exists, so drivers use it to count the ports.
 const PORT_PRESENT: u16 = 1 << 7;
 const PORT_RESET: u16 = 1 << 9;
 const PORT_SUSPENDED: u16 = 1 << 12;
@@ -65,7 +65,7 @@ impl ControllerV1 {
         self.command & COMMAND_RUN != 0
     }
 
-    /// Fatal errors cannot be masked.
+    /// Whether an interrupt is pending. Fatal errors cannot be masked.
     pub fn is_interrupting(&self) -> bool {
         self.events & self.enabled_interrupts != 0 || self.errors != 0
     }

@@ -1,4 +1,4 @@
-//! The saved state of the USB controller and the tablet. A save falls between two frames.
+//! The saved state of the USB controller and the tablet. A save always happens between two frames.
 
 use std::collections::VecDeque;
 
@@ -34,10 +34,10 @@ pub struct TabletV1 {
     /// Whether the interrupt endpoint stalls.
     pub is_halted: bool,
     pub control: ControlV1,
-    /// The last report is repeated after this many times 4 ms; 0 means never.
+    /// The interval at which the last report is repeated, in units of 4 ms; 0 means never.
     pub idle_rate: u8,
     pub frames_since_report: u16,
-    /// For how many more frames it counts as polled.
+    /// The number of frames until the tablet no longer counts as polled by a driver.
     pub polled_frames_left: u16,
     pub last_report: Report,
     pub reports: VecDeque<Report>,
@@ -51,7 +51,7 @@ pub enum ControlV1 {
     Stalled,
     /// The part of the reply that the host has not read.
     Replying(Vec<u8>),
-    /// A request without data is done. The tablet has this address after the status stage.
+    /// A request without data has been executed, and awaits its status stage. The tablet then has this address.
     Confirming { address: u8 },
 }
 
@@ -62,7 +62,7 @@ pub struct Report {
     pub buttons: u8,
     pub x: u16,
     pub y: u16,
-    /// Steps up since the last report.
+    /// The number of steps that the wheel has turned up since the last report.
     pub wheel: i8,
 }
 

@@ -27,7 +27,7 @@ const LINK_END: u32 = 1 << 0;
 const LINK_QUEUE: u32 = 1 << 1;
 const LINK_DEPTH_FIRST: u32 = 1 << 2;
 
-/// Lengths are stored less one, in this many bits.
+/// The mask of a length field, which stores the length minus one.
 const LENGTH_MASK: u32 = 0x7ff;
 const TD_TIMEOUT: u32 = 1 << 18;
 const TD_NAK: u32 = 1 << 19;
@@ -90,7 +90,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Returns the link at which the walk continues.
+    /// Executes the transfers under a queue head. Returns the link at which the walk continues.
     fn serve_queue(&mut self, head: u64) -> Result<u32, Fault> {
         let mut element = self.read(head + 4)?;
         if element & (LINK_END | LINK_QUEUE) == LINK_QUEUE {
@@ -109,11 +109,11 @@ impl Walk<'_> {
 
     /// Executes a transfer descriptor. Returns its link if its queue advances.
     fn execute(&mut self, td: u64, is_queued: bool) -> Result<Option<u32>, Fault> {
-        // First, because the driver completes the other words before it sets the active bit.
+        // Read the status word first, because the driver fills in the other words before it sets the active bit.
         let before = self.read(td + 4)?;
         let on_completion = if before & TD_INTERRUPT != 0 { EVENT_COMPLETE } else { 0 };
         if before & TD_ACTIVE == 0 {
-            // Linux requests an interrupt at the end of the frame this way.
+            // Linux uses an inactive descriptor with the interrupt bit to request an interrupt at the end of the frame.
             self.controller.events |= on_completion;
             return Ok(None);
         }
@@ -132,7 +132,7 @@ impl Walk<'_> {
             Err(Refusal::Stall) => (retired | TD_STALLED, EVENT_ERROR),
             Err(Refusal::Babble) => (retired | TD_BABBLE | TD_STALLED, EVENT_ERROR),
         };
-        // Polling an idle tablet dirties no page.
+        // Write the status only if it has changed, so that polling an idle tablet dirties no page.
         if status != before {
             self.write(td + 4, status)?;
         }

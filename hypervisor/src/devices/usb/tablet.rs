@@ -11,7 +11,7 @@ pub const POSITION_MAX: u16 = 0x7fff;
 const REPORTS_MAX: usize = 64;
 const REPORT_BYTES: usize = 6;
 const REPLY_BYTES_MAX: usize = 255;
-/// Twice the longest interval at which drivers poll.
+/// For how many frames after a poll the tablet counts as polled: twice the longest interval that drivers use.
 const POLLED_FRAMES: u16 = 256;
 
 /// Request types: direction, standard or class, and recipient.
@@ -63,7 +63,7 @@ impl TabletV1 {
         }
     }
 
-    /// A report replaces the one before it if that only moved the pointer, or if the queue is full.
+    /// Queues a report. It replaces the last queued one if that only moved the pointer, or if the queue is full.
     pub fn queue(&mut self, report: Report) {
         let mut earlier = self.reports.iter().rev().chain(Some(&self.last_report));
         let is_motion = earlier.next().zip(earlier.next()).is_some_and(|(last, before)| {

@@ -21,10 +21,10 @@ const ACTIVE: u32 = 1 << 23;
 const STALLED: u32 = 1 << 22;
 const NAK: u32 = 1 << 19;
 const TIMEOUT: u32 = 1 << 18;
-/// Active, with an interrupt, three attempts and short packet detection.
+/// The status of a new transfer descriptor: active, with an interrupt, three attempts and short packet detection.
 const NEW: u32 = ACTIVE | 1 << 24 | 3 << 27 | 1 << 29;
 
-/// Every frame has one queue, which links to itself as for bandwidth reclamation.
+/// A fake driver. Every frame of its schedule has one queue, which links to itself as for bandwidth reclamation.
 struct Driver {
     uhci: Arc<Uhci>,
     ram: GuestRam,

@@ -19,7 +19,7 @@ const FIRST_ID: u16 = 0xb0c0;
 const LAST_ID: u16 = 0xb0c5;
 
 const ENABLED: u16 = 1;
-/// Width, height and depth read as their limits.
+/// While this flag is set, the width, height and depth registers read as their maximum values.
 const SHOWS_LIMITS: u16 = 1 << 1;
 const WIDE_DAC: u16 = 1 << 5;
 const KEEPS_MEMORY: u16 = 1 << 7;
@@ -29,7 +29,8 @@ const RAM_BYTES: u32 = VIDEO_RAM_BYTES as u32;
 const WIDTH_MAX: u16 = 4096;
 const HEIGHT_MAX: u16 = 2304;
 const DEPTH_MAX: u16 = 32;
-/// As many as fit at 32 bits. Other depths get no more, so that a picture is never larger than video RAM.
+/// The maximum number of pixels: as many as fit into video RAM at 32 bits each. The limit is the same at other depths,
+/// so that a rendered picture is never larger than video RAM.
 const PIXELS_MAX: u32 = RAM_BYTES / 4;
 
 impl DispiV1 {
@@ -94,7 +95,7 @@ impl DispiV1 {
         }
     }
 
-    /// Returns how many bytes at the start of video RAM must be cleared.
+    /// Writes a register. Returns how many bytes at the start of video RAM must be cleared.
     pub(super) fn write(&mut self, index: u16, value: u16) -> u32 {
         let switches_on = index == FLAGS && value & ENABLED != 0 && !self.is_enabled();
         match index {
@@ -119,7 +120,7 @@ impl DispiV1 {
         }
     }
 
-    /// The nearest mode whose picture lies within video RAM.
+    /// Adjusts the registers to the nearest mode whose picture lies within video RAM.
     fn fitted(mut self) -> Self {
         if !self.is_enabled() {
             return self;

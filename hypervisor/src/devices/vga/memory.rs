@@ -15,7 +15,7 @@ use crate::layout::{VIDEO_RAM, VIDEO_RAM_BYTES};
 
 pub type Cell = [u8; 4];
 
-/// The cells that the original VGA has.
+/// The number of cells in the 256 KiB of an original VGA.
 pub const LEGACY_CELLS: usize = 1 << 16;
 
 /// Video RAM is guest memory, so writes are in the dirty log, and an access may wait for a restore.
@@ -26,7 +26,7 @@ impl VideoRam {
         (offset + length as u64 <= VIDEO_RAM_BYTES).then(|| GuestAddress(VIDEO_RAM + offset))
     }
 
-    /// Beyond the end there are zeros.
+    /// Reads video RAM. A read beyond its end returns zeros.
     pub fn read(&self, offset: u64, bytes: &mut [u8]) {
         let address = Self::address(offset, bytes.len());
         if address.is_none_or(|address| self.0.read_slice(bytes, address).is_err()) {
@@ -53,15 +53,15 @@ impl VideoRam {
     }
 }
 
-/// What an address of the window selects.
+/// The part of video RAM that an address in the window selects.
 enum Target {
-    /// A byte of video RAM, without the graphics controller.
+    /// A byte of video RAM that is accessed directly, bypassing the graphics controller.
     Byte(u64),
     /// A cell, the plane that a read returns, and a mask of the planes that a write can change.
     Cell { index: u64, read: usize, written: u8 },
 }
 
-/// The window in the present mode.
+/// The legacy VGA window, which decodes accesses according to the current mode.
 pub struct Window<'a> {
     pub registers: &'a mut RegistersV1,
     pub dispi: &'a DispiV1,

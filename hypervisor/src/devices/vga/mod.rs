@@ -51,7 +51,7 @@ const FIRST_MAPPED_PORT: u16 = 0x3c0;
 const MAPPED_DISPI: Range<u64> = 0x500..0x516;
 const EXTENSION: Range<u64> = 0x600..0x608;
 const BYTE_ORDER: u64 = 0x604;
-/// Each byte of the byte order register.
+/// The values of the byte order register, repeated in each of its bytes.
 const BIG_ENDIAN: u8 = 0xbe;
 const LITTLE_ENDIAN: u8 = 0x1e;
 
@@ -62,7 +62,8 @@ const BLANK_SIZE: (u32, u32) = (720, 400);
 pub type MapVideo = Box<dyn Fn(Option<u64>) -> Result<(), KvmError> + Send + Sync>;
 
 pub struct Vga {
-    /// Locked separately, because every access to any BAR reads it, and `state` can wait for video RAM.
+    /// The configuration space has its own lock, because every access to any BAR reads it, and a holder of `state` can
+    /// block on video RAM.
     config: Mutex<ConfigSpace>,
     state: Mutex<State>,
     ram: VideoRam,
@@ -107,8 +108,8 @@ impl Vga {
         self.state().size().unwrap_or(BLANK_SIZE)
     }
 
-    /// What the screen shows now. This reads video RAM, so it must not be called before a saved VM is loaded,
-    /// and it blocks while a restore has yet to load that memory.
+    /// Renders the current screen. This reads video RAM, so it must not be called before a saved VM is loaded, and it
+    /// blocks while a restore has yet to load that memory.
     pub fn render(&self) -> Result<Framebuffer, FrameError> {
         let state = self.state().clone();
         let (size, State { registers, dispi }) = (state.size(), state);
@@ -125,7 +126,7 @@ impl Vga {
         Ok(screen)
     }
 
-    /// Changes the configuration space, and lets video RAM follow its BAR.
+    /// Changes the configuration space, and remaps video RAM to match its BAR.
     fn configure(&self, change: impl FnOnce(&mut ConfigSpace)) {
         let mut config = self.config();
         let before = config.memory_bar(FRAMEBUFFER_BAR);
@@ -139,7 +140,7 @@ impl Vga {
         }
     }
 
-    /// A wide access is one access to each of consecutive ports.
+    /// Reads consecutive ports from `first` on. A wide access is split into one access per byte.
     fn read_ports(&self, first: u16, data: &mut [u8]) {
         let mut state = self.state();
         (first..).zip(data).for_each(|(port, byte)| *byte = state.registers.read(port));
@@ -174,7 +175,7 @@ fn new_config() -> ConfigSpace {
     config.set_subsystem(0x1af4, 0x1100);
     config.add_memory_bar(FRAMEBUFFER_BAR, VIDEO_RAM_BYTES as u32, true);
     config.add_memory_bar(REGISTERS_BAR, REGISTERS_BYTES, false);
-    // Firmware takes an adapter for the primary one only if it can enable I/O in the command register.
+    // Firmware treats an adapter as the primary one only if it can enable I/O in the command register.
     config.allow(0x04, &[0b111]);
     config
 }
@@ -227,7 +228,7 @@ impl PciDevice for Vga {
     }
 }
 
-/// The ports [`Vga::PORTS`].
+/// Serves the ports [`Vga::PORTS`].
 impl PortDevice for Vga {
     fn read(&self, offset: u16, data: &mut [u8]) {
         self.read_ports(Self::PORTS.start + offset, data);
@@ -260,7 +261,7 @@ impl PortDevice for DispiPorts {
     }
 }
 
-/// The addresses [`Vga::WINDOW`].
+/// Serves the addresses in [`Vga::WINDOW`].
 impl MemoryDevice for Vga {
     fn read(&self, offset: u64, data: &mut [u8]) {
         let mut state = self.state();

@@ -5,7 +5,7 @@ use std::array::from_fn;
 use super::memory::Cell;
 use super::saved::{DispiV1, RegistersV1};
 
-/// Blue, green, red, zero.
+/// A pixel's bytes: blue, green, red and zero.
 pub type Pixel = [u8; 4];
 
 pub struct Palette {
@@ -27,7 +27,7 @@ impl Palette {
         Self { of_256, of_16 }
     }
 
-    /// The eight pixels of a cell in a 16-colour mode. Each plane has one bit of each.
+    /// Decodes the eight pixels of a cell in a 16-colour mode. Each plane holds one bit of each pixel.
     pub fn planar(&self, cell: Cell) -> [Pixel; 8] {
         from_fn(|x| {
             let color = cell.iter().rev().fold(0, |color, plane| color << 1 | plane >> (7 - x) & 1);

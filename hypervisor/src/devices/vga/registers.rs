@@ -23,9 +23,9 @@ pub const CRTC_PRESET_ROW: usize = 0x08;
 pub const CRTC_MAX_SCAN: usize = 0x09;
 pub const CRTC_CURSOR_TOP: usize = 0x0a;
 pub const CRTC_CURSOR_BOTTOM: usize = 0x0b;
-/// Two registers, the high byte first.
+/// The start address of the picture, in two registers with the high byte first.
 pub const CRTC_START: usize = 0x0c;
-/// Two registers, the high byte first.
+/// The cursor's position, in two registers with the high byte first.
 pub const CRTC_CURSOR: usize = 0x0e;
 const CRTC_RETRACE_END: usize = 0x11;
 pub const CRTC_LAST_LINE: usize = 0x12;
@@ -39,12 +39,12 @@ const ATTRIBUTE_PLANE_MASK: usize = 0x12;
 pub const ATTRIBUTE_PANNING: usize = 0x13;
 const ATTRIBUTE_COLOR_SELECT: usize = 0x14;
 
-/// The bits that each register has.
+/// The mask of the implemented bits of each register.
 const SEQUENCER_BITS: [u8; 5] = [0x03, 0x3d, 0x0f, 0x3f, 0x0e];
 const GRAPHICS_BITS: [u8; 9] = [0x0f, 0x0f, 0x0f, 0x1f, 0x03, 0x7b, 0x0f, 0x0f, 0xff];
 
 const COLORS: usize = 256;
-/// In the input status: vertical retrace, and display disabled.
+/// The input status bits for vertical retrace and display disabled.
 const RETRACE: u8 = 0x09;
 
 pub fn bit(register: u8, index: u8) -> bool {
@@ -62,7 +62,7 @@ fn set(registers: &mut [u8], index: u8, value: u8) {
 }
 
 impl RegistersV1 {
-    /// Where the CRTC answers: at the ports of a colour adapter or of a monochrome one.
+    /// The CRTC's index port, which depends on whether colour or monochrome addressing is selected.
     fn crtc_port(&self) -> u16 {
         if bit(self.misc, 0) { 0x3d4 } else { 0x3b4 }
     }
@@ -79,10 +79,10 @@ impl RegistersV1 {
             0x3cc => self.misc,
             0x3ce => self.graphics_index,
             0x3cf => get(&self.graphics, self.graphics_index),
-            // At both ports, because some drivers use the colour one without selecting it.
+            // The input status responds at both ports, because some drivers use the colour port without selecting it.
             0x3ba | 0x3da => {
                 self.attribute_takes_data = false;
-                // It alternates, so that a wait for either state ends.
+                // The retrace bit toggles on each read, so that a guest that waits for either state continues.
                 let was_in_retrace = self.is_in_retrace;
                 self.is_in_retrace = !was_in_retrace;
                 if was_in_retrace { RETRACE } else { 0 }
@@ -123,7 +123,8 @@ impl RegistersV1 {
         self.attribute_takes_data ^= true;
     }
 
-    /// The first eight registers can be write-protected, except for one bit of the line compare value.
+    /// Writes the selected CRTC register. The first eight can be write-protected, except for one bit of the line
+    /// compare value.
     fn write_crtc(&mut self, value: u8) {
         let index = self.crtc_index;
         let writable = match (bit(self.crtc[CRTC_RETRACE_END], 7), usize::from(index)) {
@@ -198,7 +199,7 @@ impl DacV1 {
         }
     }
 
-    /// Goes to the next component; true after blue.
+    /// Advances to the next colour component. Returns true after blue, the last one.
     fn advance(&mut self) -> bool {
         self.component = (self.component + 1) % 3;
         self.component == 0

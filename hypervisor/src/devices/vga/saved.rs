@@ -21,7 +21,7 @@ impl SavedForm for VgaV1 {
 pub struct RegistersV1 {
     pub misc: u8,
     pub feature: u8,
-    /// What the next read of the input status reports.
+    /// The retrace state that the next read of the input status reports.
     pub is_in_retrace: bool,
     pub sequencer_index: u8,
     pub sequencer: [u8; 5],
@@ -29,7 +29,7 @@ pub struct RegistersV1 {
     pub graphics: [u8; 9],
     pub crtc_index: u8,
     pub crtc: [u8; 25],
-    /// Includes the bit that turns the picture on.
+    /// The attribute controller's index register, including the bit that turns the picture on.
     pub attribute_index: u8,
     /// The flip-flop of port 0x3c0.
     pub attribute_takes_data: bool,
@@ -65,7 +65,7 @@ pub struct DispiV1 {
     pub height: u16,
     pub depth: u16,
     pub flags: u16,
-    /// Which 64 KiB the window shows.
+    /// The 64 KiB bank of video RAM that the legacy window shows.
     pub bank: u16,
     pub virtual_width: u16,
     pub x_offset: u16,

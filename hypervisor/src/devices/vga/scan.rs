@@ -16,16 +16,16 @@ use super::saved::RegistersV1;
 const SIZE_MIN: (u32, u32) = (160, 100);
 const GLYPH_CELLS: usize = 32;
 
-/// Where a scan line comes from.
+/// The position in video RAM from which a scan line is rendered.
 struct Line {
     first_cell: usize,
     /// The line's number within its row of characters.
     row_scan: usize,
-    /// How many dots at its left end are not shown.
+    /// The number of dots that are cut off at the line's left end.
     panning: usize,
 }
 
-/// The registers as a description of the picture.
+/// A view that interprets the VGA registers as a video mode.
 pub struct Mode<'a>(pub &'a RegistersV1);
 
 impl Mode<'_> {
@@ -48,7 +48,7 @@ impl Mode<'_> {
         for (y, row) in screen.chunks_exact_mut(width).enumerate() {
             let line = self.line(y);
             dots.clear();
-            // One more, which panning moves into view.
+            // Render one extra cell, which panning can move into view.
             for address in line.first_cell..=line.first_cell + self.columns() {
                 let index = self.cell_index(address, line.row_scan);
                 if self.is_text() {
@@ -76,7 +76,7 @@ impl Mode<'_> {
         if self.is_text() && !bit(self.0.sequencer[SEQUENCER_CLOCKING], 0) { 9 } else { 8 }
     }
 
-    /// At half the dot clock, a dot is twice as wide.
+    /// The width of a dot in pixels. At half the dot clock, a dot is twice as wide.
     fn dot_pixels(&self) -> usize {
         1 + usize::from(bit(self.0.sequencer[SEQUENCER_CLOCKING], 3))
     }

@@ -191,7 +191,8 @@ fn the_four_write_modes_combine_data_with_the_latches() {
     let latched = [0x0f, 0x33, 0x55, 0xff];
     driver.draw(0, &latched);
     driver.peek(0xa_0000);
-    // Set/reset, its enable, rotation and function, write mode, bit mask; the byte; the result.
+    // Each case has the registers (set/reset, its enable, rotation and function, write mode, bit mask), the byte that
+    // is written, and the resulting cell.
     for (registers, byte, cell) in [
         ([0b0001, 0b0011, 0x01, 0, 0xff], 0x03, [0xff, 0x00, 0x81, 0x81]),
         ([0, 0, 0x08, 0, 0xff], 0x11, [0x01, 0x11, 0x11, 0x11]),

@@ -17,7 +17,7 @@ pub const STATUS_FEATURES_OK: u8 = 8;
 pub const STATUS_NEEDS_RESET: u8 = 64;
 const STATUS_WRITABLE: u8 = 0x8f;
 
-/// What a write asks the transport to do.
+/// The action that the transport must take after a register write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     None,
@@ -66,7 +66,7 @@ impl Common {
         common
     }
 
-    /// The state after power-on.
+    /// Returns the registers to their power-on state.
     pub fn reset(&mut self) {
         let queue = |&size: &u16| QueueConfigV1 { size, vector: NO_VECTOR, ..Default::default() };
         self.device_feature_select = 0;
@@ -82,7 +82,7 @@ impl Common {
         self.status & STATUS_DRIVER_OK != 0
     }
 
-    /// The registers as bytes; `needs_reset` is the device's own part of the status.
+    /// The registers as bytes. `needs_reset` is the status bit that the device sets, rather than the driver.
     pub fn image(&self, needs_reset: bool) -> [u8; COMMON_BYTES as usize] {
         let mut image = [0; COMMON_BYTES as usize];
         let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);

@@ -243,7 +243,8 @@ impl Engine {
         }
     }
 
-    /// The thread holds the lock for a whole pass, so no request is outstanding when this returns.
+    /// Deactivates the queues. The thread holds their lock for a whole pass, so no request is outstanding when this
+    /// returns.
     pub fn reset(&self) {
         *self.active() = None;
     }
@@ -334,7 +335,7 @@ impl Engine {
 
     /// Enters the gate and serves the queues.
     fn pass<B: Backend>(&self, backend: &mut B) -> Pass {
-        // The pass is dropped last, so a thread that waits for it finds the interrupts sent.
+        // `_pass` is dropped last, so a thread that waits at the gate finds the interrupts sent.
         let Some(_pass) = self.gate.try_enter(None) else { return Pass::Closed };
         let mut active = self.active();
         let Some(active) = active.as_mut().filter(|active| self.serves(active)) else {

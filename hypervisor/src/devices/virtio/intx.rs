@@ -32,13 +32,13 @@ impl Intx {
         Self { line, memory, state: Mutex::default() }
     }
 
-    /// Follows the configuration space: whether MSI-X is enabled, and whether the pin is disabled.
+    /// Records two settings from the configuration space: whether MSI-X is enabled, and whether the pin is disabled.
     pub fn configure(&self, has_msix: bool, is_disabled: bool) {
         let mut state = self.lock();
         (state.has_msix, state.is_disabled) = (has_msix, is_disabled);
     }
 
-    /// Follows the device status.
+    /// Records the driver's rings after a change of the device status. Without an active driver, there are none.
     pub fn set_driver(&self, common: &Common) {
         let queues = common.queues.iter().filter(|_| common.is_active());
         self.lock().rings = queues.map(|queue| queue.driver).collect();

@@ -74,7 +74,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// INTA.
+    /// The interrupt pin of virtio devices, INTA.
     pub const PIN: u8 = 1;
     const ISR_QUEUE: u8 = 1;
     const ISR_CONFIG: u8 = 2;

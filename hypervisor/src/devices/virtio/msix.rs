@@ -24,7 +24,7 @@ struct Table {
     pending: u64,
 }
 
-/// The MSI-X side of one function, at most 64 vectors.
+/// The MSI-X state of one PCI function, with at most 64 vectors.
 pub struct Msix {
     table: Mutex<Table>,
     router: Arc<IrqRouter>,
@@ -56,7 +56,7 @@ impl Msix {
         if table.is_live(index) { table.inject(index) } else { table.pending |= 1 << index }
     }
 
-    /// The message control register.
+    /// Handles a write to the message control register.
     pub fn set_control(&self, control: u16) {
         let mut table = self.lock();
         if table.control != control {
@@ -73,7 +73,8 @@ impl Msix {
         read_image(&image, offset % ENTRY_BYTES, data);
     }
 
-    /// Dwords and quadwords, as the specification allows; anything else is ignored.
+    /// Handles a write to the vector table. As the specification allows, only aligned dwords and quadwords are
+    /// accepted.
     pub fn write_table(&self, offset: u64, data: &[u8]) {
         if !matches!(data.len(), 4 | 8) || !offset.is_multiple_of(data.len() as u64) {
             return;

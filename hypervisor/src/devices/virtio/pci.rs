@@ -101,9 +101,9 @@ impl VirtioPci {
         self.sync_doorbells(&mut config)
     }
 
-    /// Prepares for restoring `state`. If that has the BAR elsewhere, the device is unmapped first: two devices may
-    /// have swapped addresses, and an address can have only one doorbell. If an older build offered the driver
-    /// fewer queues, the device is reduced to that number.
+    /// Prepares for restoring `state`. If its BAR is at another address, the device is unmapped first: two devices may
+    /// have swapped addresses, and an address can have only one doorbell. If an older build offered the driver fewer
+    /// queues, the device is reduced to that number.
     pub fn make_way(&self, state: &VirtioPciV1) -> Result<(), KvmError> {
         let queues = state.queues.len();
         if queues < self.device.queue_sizes().len() {
@@ -283,7 +283,7 @@ impl VirtioPci {
         }
     }
 
-    /// The device no longer accesses guest memory when this returns.
+    /// Resets the device. It no longer accesses guest memory when this returns.
     fn reset(&self, common: &mut Common) {
         self.device.reset();
         self.link.reset();
@@ -323,7 +323,7 @@ impl PciDevice for VirtioPci {
             let at = config.window_at + WINDOW_DATA;
             config.space.set(at, &window);
         }
-        // Only for this read: the bit follows from the ISR status, and is not saved.
+        // Set the interrupt status bit only for this read, because it is derived from the ISR status and is not saved.
         config.space.set_interrupt_status(self.link.update_pin(|_| ()));
         config.space.read(register, data);
         config.space.set_interrupt_status(false);
@@ -389,7 +389,7 @@ impl PciDevice for VirtioPci {
     }
 }
 
-/// Where offset, length and data are in the configuration access capability.
+/// The positions of the offset, length and data fields in the configuration access capability.
 const WINDOW_OFFSET: u8 = 8;
 const WINDOW_LENGTH: u8 = 12;
 const WINDOW_DATA: u8 = 16;
@@ -435,7 +435,7 @@ impl Config {
     }
 }
 
-/// A vendor capability without id and link: length, type, BAR 0, offset, length.
+/// Builds the body of a vendor capability, without its ID and next pointer: length, type, BAR 0, offset, length.
 fn region(kind: u8, offset: u64, length: u32) -> Vec<u8> {
     let mut body = vec![16, kind, 0, 0, 0, 0];
     body.extend((offset as u32).to_le_bytes());
@@ -443,7 +443,7 @@ fn region(kind: u8, offset: u64, length: u32) -> Vec<u8> {
     body
 }
 
-/// Access to the BAR through the configuration space, for firmware (virtio 1.2, 4.1.4.9).
+/// Adds the capability with which firmware accesses the BAR through the configuration space (virtio 1.2, 4.1.4.9).
 fn add_window(space: &mut ConfigSpace) -> u8 {
     let mut window = region(5, 0, 0);
     window[0] = 20;

@@ -20,7 +20,7 @@ use super::packet::{Header, NO_RECEIVE, NO_SEND, NOTHING_MORE, op};
 /// The control packets that are still to be sent to the guest.
 #[derive(Default)]
 struct PendingControl {
-    /// `REQUEST` or `RESPONSE`.
+    /// The pending handshake packet: `REQUEST` or `RESPONSE`.
     greeting: Option<u16>,
     credit_update: bool,
     shutdown: bool,
@@ -112,10 +112,10 @@ impl Connection {
     }
 
     fn end_guest(&mut self, flags: u32) {
-        let news = flags & NOTHING_MORE & !self.guest_ended;
-        self.guest_ended |= news;
-        if news & NO_RECEIVE != 0 {
-            // The client's next write fails.
+        let new_flags = flags & NOTHING_MORE & !self.guest_ended;
+        self.guest_ended |= new_flags;
+        if new_flags & NO_RECEIVE != 0 {
+            // This makes the client's next write fail.
             let _gone_already = self.socket.shutdown(Shutdown::Read);
         }
     }
@@ -218,17 +218,17 @@ mod tests {
         ours.set_nonblocking(true).unwrap();
         let request = Header { op: op::REQUEST, room: 100, ..Header::of_guest() };
         let mut connection = Connection::accepted(ours, &request);
-        assert_eq!(told(&mut connection).0, op::RESPONSE);
+        assert_eq!(next_packet(&mut connection).0, op::RESPONSE);
         (client, connection)
     }
 
-    fn told(connection: &mut Connection) -> (u16, u32, Vec<u8>) {
+    fn next_packet(connection: &mut Connection) -> (u16, u32, Vec<u8>) {
         let mut data = [0; 1000];
         let header = connection.next(&mut data, 0).unwrap();
         (header.op, header.flags, data[..header.len as usize].to_vec())
     }
 
-    fn say(connection: &mut Connection, op: u16, flags: u32, data: &[u8]) -> bool {
+    fn guest_sends(connection: &mut Connection, op: u16, flags: u32, data: &[u8]) -> bool {
         connection.process_packet(&Header { op, flags, room: 100, ..Header::of_guest() }, data, 0)
     }
 
@@ -237,10 +237,10 @@ mod tests {
         let (mut client, mut connection) = connected();
         client.write_all(b"last words").unwrap();
         client.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(told(&mut connection), (op::DATA, 0, b"last words".to_vec()));
-        assert_eq!(told(&mut connection), (op::SHUTDOWN, NO_SEND, vec![]));
-        assert!(say(&mut connection, op::DATA, 0, b"answer"));
-        assert!(say(&mut connection, op::SHUTDOWN, NOTHING_MORE, &[]));
+        assert_eq!(next_packet(&mut connection), (op::DATA, 0, b"last words".to_vec()));
+        assert_eq!(next_packet(&mut connection), (op::SHUTDOWN, NO_SEND, vec![]));
+        assert!(guest_sends(&mut connection, op::DATA, 0, b"answer"));
+        assert!(guest_sends(&mut connection, op::SHUTDOWN, NOTHING_MORE, &[]));
         assert!(connection.is_over());
         let mut answer = String::new();
         client.read_to_string(&mut answer).unwrap();
@@ -251,12 +251,12 @@ mod tests {
     fn guest_credit_limits_the_data_and_is_requested_once() {
         let (mut client, mut connection) = connected();
         client.write_all(&[7; 150]).unwrap();
-        assert_eq!(told(&mut connection), (op::DATA, 0, vec![7; 100]));
-        assert_eq!(told(&mut connection).0, op::CREDIT_REQUEST);
+        assert_eq!(next_packet(&mut connection), (op::DATA, 0, vec![7; 100]));
+        assert_eq!(next_packet(&mut connection).0, op::CREDIT_REQUEST);
         assert_eq!(connection.next(&mut [0; 1000], 0), None);
-        let news = Header { op: op::CREDIT_UPDATE, room: 100, passed: 100, ..Header::of_guest() };
-        assert!(connection.process_packet(&news, &[], 0));
-        assert_eq!(told(&mut connection), (op::DATA, 0, vec![7; 50]));
+        let update = Header { op: op::CREDIT_UPDATE, room: 100, passed: 100, ..Header::of_guest() };
+        assert!(connection.process_packet(&update, &[], 0));
+        assert_eq!(next_packet(&mut connection), (op::DATA, 0, vec![7; 50]));
     }
 
     #[test]
@@ -264,11 +264,11 @@ mod tests {
         let (_client, mut connection) = connected();
         let mut sent = 0;
         // The socket buffers some of the data, and the connection the rest.
-        while say(&mut connection, op::DATA, 0, &[7; BUFFER_BYTES / 4]) {
+        while guest_sends(&mut connection, op::DATA, 0, &[7; BUFFER_BYTES / 4]) {
             sent += 1;
             assert!(sent < 1000, "the connection was never reset");
         }
         assert!(connection.outbox.len() <= BUFFER_BYTES);
-        assert!(!say(&mut connection, op::RESPONSE, 0, &[]), "it was open already");
+        assert!(!guest_sends(&mut connection, op::RESPONSE, 0, &[]), "it was open already");
     }
 }

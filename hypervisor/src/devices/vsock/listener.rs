@@ -38,7 +38,8 @@ impl Listener {
     }
 }
 
-/// The port that a client asks for, once its line is complete. What follows the line stays in the socket.
+/// Reads the port number from a client's `CONNECT` line, or returns `None` while the line is incomplete. Any data after
+/// the line stays in the socket.
 pub fn asked_port(client: &UnixStream) -> io::Result<Option<u32>> {
     let mut line = [0; LINE_BYTES_MAX];
     let len = match recv(client, &mut line, RecvFlags::PEEK) {

@@ -90,7 +90,7 @@ impl VirtioDevice for Vsock {
         PCI_CLASS
     }
 
-    /// Streams need no feature of their own.
+    /// Stream sockets need no feature bit.
     fn features(&self) -> u64 {
         FEATURE_VERSION_1 | FEATURE_INDIRECT
     }

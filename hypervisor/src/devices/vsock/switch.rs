@@ -40,8 +40,8 @@ const FIRST_PORT: u32 = 1 << 30;
 /// A reserved port number that no connection can use.
 const NO_PORT: u32 = u32::MAX;
 
-/// A connection's (host port, guest port). A client without a `CONNECT` line yet has `NO_PORT` and a number that we
-/// assign.
+/// The key of a connection: (host port, guest port). A client that has not sent its `CONNECT` line yet is keyed by
+/// `NO_PORT` and a number that we assign.
 type Key = (u32, u32);
 const LISTENER_KEY: Key = (NO_PORT, NO_PORT);
 

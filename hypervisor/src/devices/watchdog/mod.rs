@@ -209,8 +209,8 @@ mod tests {
 
     /// A running watchdog with `ticks` per stage, and the channel on which it reports its expiry.
     fn started(ticks: u32) -> (Arc<Watchdog>, Receiver<GuestEnd>) {
-        let (say, said) = channel();
-        let on_end: EndSink = Arc::new(move |end| say.send(end).unwrap());
+        let (sender, expiry) = channel();
+        let on_end: EndSink = Arc::new(move |end| sender.send(end).unwrap());
         let ram = Arc::new(GuestRam::new(2 << 20).unwrap());
         let watchdog = Watchdog::start(Arc::new(Gate::new()), ram, on_end).unwrap();
         for (offset, value) in [(0x0, ticks), (0x4, ticks)] {
@@ -220,18 +220,18 @@ mod tests {
             watchdog.bar_write(offset, &value.to_le_bytes());
         }
         watchdog.config_write(LOCK, &[ON]);
-        (watchdog, said)
+        (watchdog, expiry)
     }
 
     #[test]
     fn watchdog_expires_only_while_the_guest_runs() {
         const LONG: Duration = Duration::from_secs(60);
-        let (watchdog, said) = started(10);
-        assert!(said.recv_timeout(Duration::from_millis(100)).is_err(), "it is held");
+        let (watchdog, expiry) = started(10);
+        assert!(expiry.recv_timeout(Duration::from_millis(100)).is_err(), "it is held");
         watchdog.gate.release(Hold::NotStarted);
-        assert!(said.recv_timeout(Duration::from_millis(100)).is_err(), "it has not run yet");
+        assert!(expiry.recv_timeout(Duration::from_millis(100)).is_err(), "it has not run yet");
         let _vcpu = watchdog.gate.enter(|| {});
-        assert_eq!(said.recv_timeout(LONG), Ok(GuestEnd::Watchdog));
+        assert_eq!(expiry.recv_timeout(LONG), Ok(GuestEnd::Watchdog));
         assert!(watchdog.gate.is_held(Hold::Ended));
     }
 

@@ -59,7 +59,7 @@ pub struct CountdownV1 {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimerV1 {
-    /// Ticks of each stage.
+    /// The duration of each stage, in ticks.
     pub preloads: [u32; 2],
     /// The number of steps of the unlock sequence that have been written.
     pub unlocked: u8,
@@ -161,7 +161,7 @@ mod tests {
         timer.write(offset, value, mode)
     }
 
-    /// Switched on with stages of 3 and 5 ticks.
+    /// A running timer with stages of 3 and 5 ticks.
     fn started(config: u16, lock: u8) -> (TimerV1, Mode) {
         let (mut timer, mode) = (TimerV1::default(), Mode::of(config, lock));
         write(&mut timer, FIRST_PRELOAD, 3, mode);

@@ -168,7 +168,7 @@ fn host_accepts_guests_that_booted_without_the_allow_list() {
         [(SAPPHIRE_RAPIDS, "amx_tile"), (GRANITE_RAPIDS, "ibt"), (GENOA, "perfctr_core")]
     {
         let earlier_guest = server.supported().into_iter().map(|mut leaf| {
-            // Nested virtualization was never shown.
+            // Nested virtualization was hidden from guests even without the allow-list.
             match leaf.function {
                 0x1 => leaf.ecx &= !(1 << 5),
                 0x8000_0001 => leaf.ecx &= !(1 << 2),

@@ -1,12 +1,12 @@
-//! The rounds of a switchover. Each ends only when the other site has all of it, so what is left at any moment is what
-//! the guest dirties during one round trip and its transfer.
+//! The pre-copy rounds of a switchover to another site. A round ends only when that site has received all of it. The
+//! remaining dirty memory is therefore what the guest dirties during one round trip and the round's transfer.
 
 use bellwether_memory::RateLimit;
 
 use super::{JobError, READY_INTERVAL, Run, WAIT_MAX};
 use crate::precopy::progress::Phase;
 
-/// This much crosses a slow link in less time than a round trip.
+/// A remainder of at most this size needs no further round: it crosses a slow link in less time than a round trip.
 const SMALL_BYTES: u64 = 128 << 10;
 /// A round has made no progress if it leaves more than this many tenths of the smallest remainder so far.
 const PROGRESS_TENTHS: u64 = 9;

@@ -4,7 +4,7 @@ use super::*;
 const SEGMENT: u64 = 1 << 26;
 const VLAN: u64 = 1 << 30;
 const BOTH_CHECKSUMS: u64 = 3 << 40;
-/// Where the checksums of IPv4 and TCP start and go.
+/// The offload context for IPv4 and TCP: the offsets at which each checksum starts and is stored.
 const IPV4_TCP: u64 = 14 | 24 << 8 | 33 << 16 | 34 << 32 | 50 << 40;
 const HEADER_BYTES: usize = 54;
 

@@ -28,7 +28,7 @@ struct Driver {
 }
 
 impl Driver {
-    /// Both rings are enabled, and the chip owns all receive descriptors but one.
+    /// Creates a driver with both rings enabled. The chip owns all receive descriptors but one.
     fn new() -> Self {
         let mut driver = Self { chip: Chip::new(MAC, true), ram: GuestRam::new(4 << 20).unwrap() };
         for index in 0..u64::from(RING_SIZE) {
