@@ -50,7 +50,7 @@ const JOBS: &[&tasks::Job] = &[
     &dr::service::recovery::SWITCHOVER,
 ];
 
-/// A loop that never ends, and its name in metrics and findings.
+/// A loop that never ends, and the name under which it appears in metrics and findings.
 type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
 
 /// These loops also run while a cluster recovery is still being finished.
@@ -122,7 +122,7 @@ struct Leader {
     controller: Arc<Controller>,
     leadership: Leadership,
     executors: JoinSet<TaskId>,
-    /// The executor of each task that has one.
+    /// The tokio task that executes each VM task, for the tasks that have an executor.
     carried: BTreeMap<TaskId, tokio::task::Id>,
     rounds: Rounds<Leadership>,
     /// The releases of strays that are in progress.
@@ -223,7 +223,7 @@ impl Leader {
         });
     }
 
-    /// Gives every task an executor.
+    /// Starts an executor for every task that has none.
     fn carry_on(&mut self) {
         let state = self.controller.state();
         for task in state.active_tasks() {

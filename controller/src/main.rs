@@ -282,9 +282,9 @@ mod tests {
     fn an_error_ends_with_its_remedy() {
         let missing = MemberError::NotAMember { data_dir: "/data".into() };
         let error = Err::<(), _>(missing).context("start").unwrap_err();
-        let said = error_report(&error);
-        assert!(said.starts_with("bellwether-controller: start: /data holds no member"), "{said}");
-        assert!(said.contains("\nremedy: create the first controller with `bell cluster init`"));
+        let report = error_report(&error);
+        assert!(report.starts_with("bellwether-controller: start: /data holds no member"), "{report}");
+        assert!(report.contains("\nremedy: create the first controller with `bell cluster init`"));
         assert_eq!(error_report(&anyhow::anyhow!("x")), "bellwether-controller: x");
     }
 }

@@ -41,11 +41,13 @@ use crate::{api, audit, lead, web};
 /// Keep-alives close the connections that a host leaves behind when it loses power.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A join takes only one commit, so connections beyond these limits are not legitimate.
+/// The limits on unauthenticated connections to the join port. A join takes only one commit, so connections beyond
+/// these limits are not legitimate.
 const JOIN_LIMITS: StayLimits = StayLimits { time: Duration::from_secs(30), connections_max: 256 };
-/// A joining host sends one request. Each further concurrent request could use as much memory again.
+/// The most concurrent requests on an unauthenticated connection. A joining host needs only one, and each further
+/// request could use as much memory again.
 const JOIN_REQUESTS_MAX: u32 = 1;
-/// A site has one stream for each replication.
+/// The most concurrent requests from a paired site, which has one stream for each replication.
 const SITE_REQUESTS_MAX: u32 = 4_096;
 
 /// This controller was removed from the cluster, so restarting it is pointless.
@@ -207,8 +209,8 @@ impl Listeners {
         tasks: &mut JoinSet<anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
         let (identity, links) = (&controller.identity, controller.links.clone());
-        let own = identity.server(move |news| {
-            if let AddressUpdate::Announced { controller, address } = news {
+        let own = identity.server(move |update| {
+            if let AddressUpdate::Announced { controller, address } = update {
                 links.note_announced(controller, address);
             }
         });

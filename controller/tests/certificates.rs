@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, init};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// With the umask of a careful root, and the words after `--data-dir`.
+/// Runs `bellwether-controller VERB --data-dir DIR WORDS...` with the restrictive umask 077.
 fn controller(verb: &str, data_dir: &Path, words: &[&str]) -> Output {
     let command = "umask 077; exec \"$0\" \"$@\"";
     Command::new("sh")
@@ -29,7 +29,7 @@ fn controller(verb: &str, data_dir: &Path, words: &[&str]) -> Output {
         .unwrap()
 }
 
-/// Puts a certificate there that ended an hour ago, and says when.
+/// Replaces the certificate in `dir` with one that expired an hour ago, and returns its expiry time.
 fn expire(ca: &Ca, dir: &Path) -> SystemTime {
     let path = dir.join("cert.pem");
     let ended = SystemTime::now() - Duration::from_secs(3600);
@@ -53,8 +53,8 @@ fn a_second_administrator_has_an_identity_of_their_own() {
     let ada = IdentityFiles::load(&to).unwrap();
     assert_eq!((ada.role(), ada.identity().name.as_str()), (Role::Admin, "ada"));
     assert!(ada.ca().is_none(), "an administrator cannot issue certificates");
-    let said = String::from_utf8(made.stdout).unwrap();
-    assert!(said.contains("bell context add lab --endpoint 127.0.0.1:7400 --identity"), "{said}");
+    let stdout = String::from_utf8(made.stdout).unwrap();
+    assert!(stdout.contains("bell context add lab --endpoint 127.0.0.1:7400 --identity"), "{stdout}");
     let again = controller("admin-identity", &report.data_dir, &words);
     assert!(!again.status.success(), "it is not overwritten");
     let not_a_controller = controller("admin-identity", &to, &["--name", "eve", "--to", "eve"]);
@@ -76,7 +76,7 @@ fn certificates_are_renewed_even_when_they_have_expired() {
     let mode = std::fs::metadata(report.data_dir.join("cert.pem")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644, "the unit's user reads what root has written");
 
-    // Of somebody else only the certificate is there, and the new one is printed.
+    // Renewing another identity needs only its certificate file. The new certificate is printed.
     let admin = &report.admin.dir;
     expire(&ca, admin);
     let path = admin.join("cert.pem");
@@ -86,7 +86,7 @@ fn certificates_are_renewed_even_when_they_have_expired() {
     assert!(IdentityFiles::load(admin).unwrap().expires_at().unwrap() > in_four_years);
 }
 
-/// The agent of a node, with a certificate that has ended since it started.
+/// Imitates a node's agent whose certificate has expired since the agent started.
 async fn serve_expired(cluster: &Cluster, dir: &Path, address: IpAddr) {
     let ended = expire(&Ca::load(&cluster.report.data_dir).unwrap(), dir);
     let files = IdentityFiles::load_at(dir, ended - Duration::from_secs(60)).unwrap();
@@ -97,7 +97,7 @@ async fn serve_expired(cluster: &Cluster, dir: &Path, address: IpAddr) {
 }
 
 #[tokio::test]
-async fn a_member_whose_certificate_has_ended_is_named() {
+async fn member_with_an_expired_certificate_is_reported() {
     let cluster = Cluster::start().await;
     let token = cluster.token(MemberRole::Agent).await;
     let beta = cluster.join(MemberRole::Agent, "beta", 2, token).await.unwrap();

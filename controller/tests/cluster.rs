@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// Makes the first controller of a cluster, which nobody has started yet.
+/// Initialises the first controller of a cluster, without starting it.
 pub fn init(place: &Path, address: IpAddr) -> InitReport {
     std::fs::create_dir(place.join("storage")).unwrap();
     init_cluster(InitOptions {
@@ -46,7 +46,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -55,13 +55,13 @@ impl Drop for Running {
 pub struct Cluster {
     pub first: Running,
     pub report: InitReport,
-    /// One of the 127.a.b.0 that no other test has.
+    /// The bytes `a` and `b` of a loopback network 127.a.b.0 that no other test uses.
     network: [u8; 2],
     place: TempDir,
 }
 
 impl Cluster {
-    /// A cluster of one controller, which leads.
+    /// Starts a cluster with one controller, which is the leader.
     pub async fn start() -> Self {
         let place = tempfile::tempdir().unwrap();
         let [a, b, ..] = *Uuid::new_v4().as_bytes();
@@ -93,7 +93,7 @@ impl Cluster {
         asked.ok().map(tonic::Response::into_inner)
     }
 
-    /// A stranger's connection to the first controller's join port.
+    /// A connection to the first controller's join port, with a key that the cluster does not know.
     pub fn stranger(&self) -> Channel {
         let key = KeyAndCsr::generate("stranger").unwrap();
         let tls = join_client_config(self.report.ca_pin, &key).unwrap();
@@ -106,7 +106,7 @@ impl Cluster {
         self.admin().create_join_token(request).await.unwrap().into_inner().token
     }
 
-    /// Host `number` joins; its data directory is named as it is.
+    /// Joins a host to the cluster. `number` selects its address, and its data directory is named `name`.
     pub async fn join(
         &self,
         role: MemberRole,

@@ -12,9 +12,10 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, Running, wait_for};
 
-/// Others may have made since what it knows nothing of.
+/// A partitioned leader must not answer that a VM, node or token does not exist, because the other controllers may have
+/// created it since.
 #[tokio::test]
-async fn a_leader_that_is_cut_off_denies_nothing() {
+async fn partitioned_leader_redirects_instead_of_answering_not_found() {
     let cluster = Cluster::start().await;
     let token = cluster.token(MemberRole::Controller).await;
     cluster.join(MemberRole::Controller, "beta", 2, token).await.unwrap();
@@ -38,13 +39,13 @@ async fn a_leader_that_is_cut_off_denies_nothing() {
     assert!(matches!(refused, MemberError::Unreachable { .. }), "{refused}");
 }
 
-/// Whether `bell` asks the next controller after this answer.
+/// Asserts that this error makes `bell` try the next controller.
 fn assert_sends_on(answer: &Status) {
     let failure = CallFailure::of(answer);
     assert!(matches!(failure, CallFailure::NotStarted(_)), "{answer}");
 }
 
-/// It describes itself, and then hangs until the test is over.
+/// A fence agent that answers the `metadata` action, and hangs on any other until the test is over.
 const FENCE_AGENT: &str = r#"#!/bin/sh
 if grep -q metadata; then
     echo '<resource-agent name="fence_slow"><parameters/><actions><action name="off"/><action name="status"/></actions></resource-agent>'

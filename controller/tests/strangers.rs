@@ -13,14 +13,14 @@ use tonic_prost::ProstCodec;
 
 use crate::cluster::{Cluster, wait_for};
 
-/// The answer to a request that is so long, and not one of a newcomer.
+/// Sends an invalid join request with a certificate request of `len` bytes, and returns the error.
 async fn refusal(channel: Channel, len: usize) -> Status {
     let request = v1::JoinRequest { certificate_request: "x".repeat(len), ..Default::default() };
     JoinClient::new(channel).join(request).await.unwrap_err()
 }
 
 #[tokio::test]
-async fn strangers_cannot_fill_the_memory() {
+async fn unauthenticated_clients_cannot_exhaust_memory() {
     let cluster = Cluster::start().await;
     let channel = cluster.stranger();
     let refused = refusal(channel.clone(), 1 << 20).await;

@@ -20,7 +20,7 @@ use bellwether_types::{
 
 use crate::base::caller::CallerKind;
 
-/// The names of an enum's variants. It does not compile if one is missing.
+/// Lists the names of an enum's variants. The macro fails to compile if a variant is left out.
 macro_rules! names {
     ($type:ident: $($variant:ident)+) => {
         [$($type::$variant),+].map(|it| match it { $($type::$variant)|+ => it.as_str() })
@@ -87,7 +87,7 @@ fn declared_task_kinds_and_operations_match_the_code() {
         Upload Download Backup Verify Prune DeleteBackup Switchover SiteFailover RecoveryTest
         RecoveryPlan Reboot Import Export DeleteCheckpoint DeletePlan DeleteVm
     );
-    // These are never tasks.
+    // The three operations that are filtered out here never run as tasks.
     let operations = operations
         .into_iter()
         .filter(|it| !["delete-checkpoint", "delete-plan", "delete-vm"].contains(it));

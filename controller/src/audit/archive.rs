@@ -36,7 +36,8 @@ struct Tail {
     seq: u64,
 }
 
-/// A failure to write stops nothing else: the entries stay in the state, and the other controllers have files too.
+/// Copies committed audit entries to the files. A write failure stops nothing else: the entries stay in the replicated
+/// state, and the other controllers have their own files.
 pub async fn run(controller: &Controller) -> anyhow::Result<()> {
     let archive = Archive::new(&controller.data_dir);
     let mut tail: Option<Tail> = None;

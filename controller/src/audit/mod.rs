@@ -18,7 +18,7 @@ use crate::base::controller::Controller;
 pub use recorder::{commit, defer, flush, is_kept, refusal};
 pub use service::add_routes;
 
-/// Commits what is queued, and copies what is committed to this controller's files.
+/// Commits the queued audit entries, and copies the committed ones to this controller's files.
 pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
     tokio::select! {
         never = recorder::run(&controller) => match never {},

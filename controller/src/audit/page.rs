@@ -20,7 +20,8 @@ pub struct Page {
     size: usize,
     /// The number of the next entry to list.
     next: u64,
-    /// Where reading begins: at `next`, or at a newer entry that holds the outcome of an older request.
+    /// The sequence number at which reading begins: `next`, or a newer entry that holds the outcome of an older
+    /// request.
     pub from: u64,
     /// Outcomes whose requests have not been read yet, by the request's sequence number.
     outcomes: BTreeMap<u64, Entry>,
@@ -131,7 +132,7 @@ fn parse_token(token: &str) -> Option<(u64, u64)> {
 mod tests {
     use super::*;
 
-    /// Lists all pages of a log that is given as number, outcome and `outcome_of`.
+    /// Lists all pages of a test log. Each entry of `log` is a sequence number, an outcome and `outcome_of`.
     fn list(log: &[(u64, &str, u64)], outcome: &str, page_size: u32) -> Vec<String> {
         let mut filter =
             v1::ListAuditRequest { outcome: outcome.into(), page_size, ..Default::default() };

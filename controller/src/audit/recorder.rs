@@ -25,7 +25,8 @@ const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUEUE_MAX: usize = 16_384;
 /// This many entries and replies of the maximum size fit into one Raft message.
 const BATCH_MAX: usize = 128;
-/// A batch is refused if an earlier one, which had timed out, was committed after all.
+/// The most attempts to commit one batch. An attempt is refused if an earlier batch that had timed out was committed
+/// after all.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The entries that wait for their commit.
@@ -105,12 +106,12 @@ impl Item {
     }
 }
 
-/// Whether the cluster has an audit log. It has none while controllers of the first release belong to it.
+/// Whether the cluster has an audit log. A cluster that still includes controllers of the first release has none.
 pub fn is_kept(controller: &Controller) -> bool {
     controller.state().version >= version::ACCESS
 }
 
-/// Commits an entry, and returns its number. An error says "not started".
+/// Commits an audit entry, and returns its sequence number. An error tells the client that its request was not started.
 pub async fn commit(
     controller: &Controller,
     entry: Entry,
@@ -122,14 +123,15 @@ pub async fn commit(
         .await
 }
 
-/// Queues an entry or a change of a key, without waiting.
+/// Queues an audit entry or a change to an idempotency key, without waiting for the commit.
 pub fn defer(controller: &Controller, entry: Option<Entry>, key: Option<KeyChange>) {
     let recorder = controller.part::<Recorder>();
     recorder.queue().push(Item { entry, key, waiter: None });
     recorder.queued.notify_one();
 }
 
-/// Queues a refusal, or only counts it. Returns whether it was queued.
+/// Queues the audit entry of a refused request, or only counts it if it is a repeat or over the limit. Returns whether
+/// the entry was queued.
 pub fn refusal(controller: &Controller, entry: Entry) -> bool {
     if !is_kept(controller) {
         return false;
@@ -176,7 +178,7 @@ pub(super) async fn run(controller: &Controller) -> Infallible {
     }
 }
 
-/// Returns the number of the entry before the batch.
+/// Commits a batch, and returns the sequence number of the entry that precedes it.
 async fn propose(controller: &Controller, batch: &[Item]) -> Result<u64, String> {
     let mut reason = String::new();
     for _ in 0..ATTEMPTS_MAX {

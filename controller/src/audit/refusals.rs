@@ -20,7 +20,7 @@ pub struct Refusals {
     window_began_ms: u64,
     /// The refusals recorded in this window. `count` is the number of repeats since then.
     seen: Vec<Entry>,
-    /// The summaries, by kind of caller and name.
+    /// The summary entries that count refusals over the limit, by caller kind and caller name.
     surplus: BTreeMap<(String, String), Entry>,
 }
 
@@ -39,7 +39,7 @@ fn identity(entry: &Entry) -> [&str; 7] {
 }
 
 impl Refusals {
-    /// Returns the entry if it is to be recorded now.
+    /// Counts a refusal. Returns its entry if that should be recorded now instead of being coalesced.
     pub fn note(&mut self, entry: Entry) -> Option<Entry> {
         if let Some(seen) = self.seen.iter_mut().find(|seen| identity(seen) == identity(&entry)) {
             (seen.count, seen.at_ms) = (seen.count.saturating_add(1), entry.at_ms);

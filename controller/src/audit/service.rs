@@ -1,4 +1,4 @@
-//! The service `Audit`. It reads the state, and this controller's files for what is older.
+//! The `Audit` service. It reads recent entries from the replicated state, and older ones from this controller's files.
 
 use std::io;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ serve! {
 }
 
 impl AuditApi {
-    /// The log, with everything that has happened before this call.
+    /// Flushes the queued entries, and returns the log and the archive, which then include everything before this call.
     async fn log(&self) -> Result<(Log, Archive), Status> {
         require_access(&self.controller)?;
         super::flush(&self.controller, true).await?;

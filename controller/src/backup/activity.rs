@@ -60,7 +60,7 @@ impl Activity {
         pins.filter(|pin| pin.repository == repository).map(|pin| pin.backup.clone()).collect()
     }
 
-    /// The lock that a prune or deletion in this repository holds.
+    /// Returns the mutex that serialises prunes and deletions in this repository.
     pub fn turn(&self, repository: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut entries = self.lock();
         entries.turns.retain(|_, turn| Arc::strong_count(turn) > 1);

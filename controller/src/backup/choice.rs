@@ -14,7 +14,7 @@ use super::mover::Access;
 use super::repository;
 use crate::base::controller::Controller;
 
-/// How a name or ID relates to the VM of a backup. A greater one is preferred.
+/// How a requested name or ID matches the VM of a backup. Later variants are preferred to earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Match {
     /// The VM had this name and was renamed. No VM has the name now.
@@ -84,7 +84,7 @@ pub async fn resolve(
     Ok((id, note))
 }
 
-/// Refuses a backup that was chosen by its ID, if the request names another VM.
+/// Checks that a backup that was chosen by its ID belongs to the VM that the request names, if it names one.
 pub fn check_named(
     state: &State,
     access: &Access,

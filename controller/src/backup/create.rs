@@ -39,14 +39,16 @@ use crate::tasks::{self, Begin, Task};
 
 const TAKEN_STEP: &str = "taken";
 const RETRIES_MAX: u32 = 3;
-/// Doubles with each retry. It lets the leader notice a lost node or VMM before the next attempt.
+/// The delay before a retry, which doubles each time. It lets the leader notice a lost node or VMM before the next
+/// attempt.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::MAX);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a backup waits for a task that copies a VM's memory or disks, and for anything else.
+/// How long a backup waits for a task that copies a VM's memory or disks (`COPY_WAIT_MAX`), and for any other obstacle
+/// (`WAIT_MAX`).
 const COPY_WAIT_MAX: Duration = Duration::from_secs(900);
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// What to back up, and how.
+/// The VMs to back up, the repository, and the backup settings.
 pub struct Plan {
     pub access: Access,
     pub vms: Vec<VmId>,
@@ -95,7 +97,7 @@ pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Status>
     task.mark_reported();
     for (index, &vm) in plan.vms.iter().enumerate() {
         let repository = plan.access.name.clone();
-        let news = match result.as_ref().map(|done| done.backups.get(index)) {
+        let outcome_change = match result.as_ref().map(|done| done.backups.get(index)) {
             Ok(Some(backup)) => {
                 BackupChange::NoteBackup { vm, repository, backup: repository::last_backup(backup) }
             }
@@ -104,7 +106,7 @@ pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Status>
                 BackupChange::NoteFailure { vm, repository, error: status.message().into() }
             }
         };
-        if let Err(status) = change(controller, news).await {
+        if let Err(status) = change(controller, outcome_change).await {
             tracing::warn!(vm_id = %vm, error = status.message(), "cannot record a backup's result");
         }
     }
@@ -246,7 +248,7 @@ async fn discard(controller: &Controller, access: &Access, group: &str, cause: S
     }
 }
 
-/// Waits until all VMs can be backed up at once, and returns them as they are then.
+/// Waits until all VMs can be backed up at the same time, and returns their records at that moment.
 async fn await_settled(
     controller: &Controller,
     ids: &[VmId],
@@ -351,7 +353,7 @@ impl Part {
         if self.next_stage(controller, group, index).await? != i32::from(stage) {
             return Err(self.confused());
         }
-        // The others may take hours, during which this mover keeps reporting, and may be lost.
+        // The other movers may take hours. Meanwhile this mover keeps sending reports, and may be lost.
         tokio::select! {
             _ = group.barrier.wait() => Ok(()),
             early = self.next_stage(controller, group, index) => early.and(Err(self.confused())),
@@ -381,7 +383,7 @@ impl Part {
         controller.state().check_unchanged(copied).map_err(|changed| Status::aborted(changed.text))
     }
 
-    /// The result has exactly one backup.
+    /// Tells the mover to write its manifest, and returns its result, which lists exactly one backup.
     async fn commit(&mut self) -> Result<v1::BackupProgress, Status> {
         self.mover.send(Input::Proceed(BackupStage::Uploaded.into())).await;
         let mut done = self.mover.drain(drop).await?;

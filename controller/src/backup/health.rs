@@ -26,7 +26,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after an inconclusive probe, for example because its node was lost.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
-/// An older result is ignored.
+/// Probe results older than this are ignored.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(120);
 const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
 const PROBES_AT_ONCE: usize = 8;
@@ -41,11 +41,11 @@ struct Findings {
     probed_at: Option<Instant>,
     /// Why the last probe failed.
     error: Option<String>,
-    /// The VMs' last good backups that the repository lacks.
+    /// The IDs of the VMs' last good backups that are missing from the repository.
     missing: BTreeSet<String>,
     /// Errors in opening the repository, for each node that would restore a VM with possible owners.
     errors_on: BTreeMap<NodeId, String>,
-    /// Held during a probe, so that many requests do not use up the nodes' movers.
+    /// Serialises the probes of this repository, so that concurrent requests do not use up the nodes' data movers.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -59,7 +59,7 @@ pub enum Health {
     Unknown,
     Unreachable(String),
     VerificationFailed(String),
-    /// With the number of damaged backups.
+    /// Some backups are damaged. The field is their number.
     Damaged(usize),
 }
 
@@ -310,7 +310,7 @@ async fn probe_on_owners(controller: &Controller, access: &Access) {
     controller.part::<Activity>().probes.edit(&access.repository, |it| it.errors_on = errors);
 }
 
-/// The node was lost or is busy, which says nothing about the repository.
+/// Whether a probe failed only because its node was lost or busy, which says nothing about the repository.
 fn is_inconclusive(status: &Status) -> bool {
     matches!(status.code(), Code::Aborted | Code::ResourceExhausted)
 }
@@ -328,7 +328,7 @@ async fn probe(controller: &Controller, access: &Access) {
     controller.part::<Activity>().probes.note_probe(&access.repository, missing);
 }
 
-/// The VMs' last good backups that the repository lacks.
+/// Returns the VMs' last good backups that are missing from the repository.
 async fn find_missing(
     controller: &Controller,
     access: &Access,
@@ -365,7 +365,8 @@ pub fn damaged_backups(repository: &Repository) -> usize {
 /// Probes the repository after a verification, so that the status agrees with it at once, and records a failure.
 pub async fn note_verification(controller: &Controller, access: &Access, failure: Option<&Status>) {
     probe(controller, access).await;
-    // An unreachable repository is reported as such, and only until it is back.
+    // Do not record a failed verification for an unreachable repository. It is reported as unreachable instead, and
+    // that error clears when the repository is back.
     let is_reachable =
         controller.part::<Activity>().probes.edit(&access.repository, |it| it.error.is_none());
     if let Some(status) = failure.filter(|it| is_reachable && it.code() == Code::FailedPrecondition)

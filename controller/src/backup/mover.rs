@@ -90,7 +90,7 @@ pub fn location(location: &Location) -> v1::RepositoryLocation {
     v1::RepositoryLocation { path, s3_url, s3_region, s3_ca_pem }
 }
 
-/// One running job, which ends when this is dropped.
+/// A running data mover job. Dropping this handle ends the job.
 ///
 /// Its errors name the node. ABORTED means that a new attempt may succeed.
 pub struct Mover {
@@ -164,7 +164,7 @@ impl Mover {
         }
     }
 
-    /// Passes each output on until the last one, which it returns.
+    /// Passes each of the mover's outputs to a callback, and returns the final result.
     pub async fn drain(
         &mut self,
         mut each: impl FnMut(Output),
@@ -177,7 +177,7 @@ impl Mover {
         }
     }
 
-    /// Passes the progress on, and returns the result.
+    /// Forwards the mover's progress reports to `progress`, and returns the final result.
     pub async fn finish(&mut self, progress: &Progress) -> Result<v1::BackupProgress, Status> {
         self.drain(|output| {
             if let Output::Progress(report) = output {
@@ -230,7 +230,7 @@ pub async fn node_for(controller: &Controller, spec: &VmSpec) -> Result<Node, St
     node_seeing(controller, &Vec::from_iter(names.iter().map(String::as_str)), may_run).await
 }
 
-/// A node that runs movers, is suitable, and sees these storages.
+/// Finds a node that runs data movers, passes `is_suitable`, and can access all of these storages.
 pub async fn node_seeing(
     controller: &Controller,
     storages: &[&str],

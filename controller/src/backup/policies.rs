@@ -32,7 +32,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const JOBS_MAX: usize = 4;
 /// How long a policy waits for another backup of the same VM.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// After a failure, such as a repository that is unreachable.
+/// The delay after a correction has failed, for example because the repository is unreachable.
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type Key = (String, PolicyJob);
@@ -124,7 +124,7 @@ impl Run {
         task
     }
 
-    /// The settings as they are now; `None` if the policy was deleted.
+    /// The policy's current settings; `None` if the policy was deleted.
     fn settings(&self) -> Option<PolicySettings> {
         self.controller.state().backups.policies.get(&self.policy).map(|it| it.settings.clone())
     }
@@ -180,7 +180,8 @@ impl Run {
         }
     }
 
-    /// Uses the present settings, because the operator may have chosen to keep more since the run began.
+    /// Applies the policy's current retention settings, because the operator may have chosen to keep more backups since
+    /// the run began.
     async fn apply_retention(&self, access: &Access) -> Result<(), Status> {
         let applies =
             |it: &PolicySettings| it.repository == access.name && it.keep != Retention::default();

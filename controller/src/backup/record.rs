@@ -26,7 +26,8 @@ pub const KERNEL: &str = "kernel";
 pub const INITRD: &str = "initrd";
 /// The remedy for a NIC that cannot be restored.
 pub const WITHOUT_NICS: &str = "restore the VM without its NICs with --no-nics";
-/// Release 0.2 does not know that a record can have a quarantine. These rules keep the VM off its networks there.
+/// Firewall rules that are added to a quarantined VM's record. Release 0.2 ignores the record's quarantine, so these
+/// rules keep the VM off its networks when that release restores it.
 const QUARANTINE_RULES: [&str; 2] = ["in,drop", "out,drop"];
 
 pub fn disk_file(index: usize, disk: &DiskSpec) -> String {
@@ -37,13 +38,13 @@ pub fn cluster_id(state: &State) -> String {
     state.cluster.as_ref().map(|cluster| cluster.id.to_string()).unwrap_or_default()
 }
 
-/// The paths of the disks except the CD, the kernel and the initrd.
+/// The paths of the VM's kernel, initrd and disks. The CD is left out.
 pub fn paths(spec: &mut VmSpec) -> Vec<&mut PathBuf> {
     let disks = spec.disks.iter_mut().filter(|disk| !is_cd(disk)).map(|disk| &mut disk.path);
     disks.chain(&mut spec.kernel).chain(&mut spec.initrd).collect()
 }
 
-/// All disks except the CD, the kernel and the initrd.
+/// The files to back up: the VM's disks, kernel and initrd. The CD is left out.
 pub fn sources(state: &State, vm: &Vm) -> Vec<v1::BackupSource> {
     let source = |name: String, path: &Path, slot| v1::BackupSource {
         name,
@@ -113,7 +114,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     record
 }
 
-/// Changes nothing if the record has a quarantine already.
+/// Marks a record as quarantined, unless it already is.
 pub fn add_quarantine(record: &mut v1::BackedUpVm, quarantine: &Quarantine) {
     if std::mem::replace(&mut record.quarantined, true) {
         return;
@@ -137,7 +138,7 @@ fn forward(Forward { network, is_udp, port, to_port }: Forward) -> v1::BackedUpF
     v1::BackedUpForward { network, is_udp, port: port.into(), to_port: to_port.into() }
 }
 
-/// The kind of the volume for a recorded disk.
+/// The volume kind to use when a backed-up disk is restored.
 pub fn volume_kind(disk: &DiskSpec, was: &v1::BackedUpDisk) -> VolumeKind {
     let is_seed = disk.read_only && was.kind == VolumeKind::Seed.as_str();
     if is_seed { VolumeKind::Seed } else { VolumeKind::for_copy_of(disk) }

@@ -63,7 +63,8 @@ pub async fn open(
     }
 }
 
-/// Verifies the backups of a VM, or all if `vm` is empty. Damage is a result, and an event.
+/// Verifies the backups of a VM, or all backups if `vm` is empty. Damage is not an error: it is returned in the result,
+/// and raises an event.
 pub async fn verify(
     controller: &Controller,
     access: &Access,
@@ -153,7 +154,8 @@ pub async fn prune(
     Ok(result)
 }
 
-/// The mover reports the backups that it plans to delete, and may delete them once the state has recorded them.
+/// Drives a prune job. The mover lists the backups that it plans to delete, and is allowed to proceed once that list is
+/// committed to the replicated state.
 async fn follow_prune(
     controller: &Controller,
     repository: &str,
@@ -217,7 +219,8 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
 /// Finds the VMs' last good backups in the listing of one repository.
 struct Corrections {
     by_vm: BTreeMap<VmId, Correction>,
-    /// The VMs by the ID of their last good backup, which for a restored VM may be that of another VM.
+    /// Maps a backup ID to the VMs whose last good backup it is. A restored VM's last good backup may have been taken
+    /// of another VM.
     holders: BTreeMap<String, Vec<VmId>>,
 }
 

@@ -66,7 +66,7 @@ fn next_after(cron: &Cron, zone: &TimeZone, after_ms: u64) -> Option<u64> {
     u64::try_from(next.0.timestamp().as_millisecond()).ok()
 }
 
-/// Lets croner use this workspace's version of jiff. Its own feature would add a second one.
+/// Adapts this workspace's version of jiff to croner. Croner's own jiff feature would pull in a second version.
 #[derive(Clone)]
 struct Local(Zoned);
 

@@ -20,11 +20,11 @@ use super::controller::Controller;
 use super::legacy;
 use super::links::Use;
 
-/// Large, because a survey reply can list every VM of the cluster.
+/// The size limit of an agent's reply. It is large, because a survey reply can list every VM of the cluster.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 /// How long a command may take before its outcome counts as unknown.
 pub const SHORT: Duration = Duration::from_secs(15);
-/// Longer than the agent's own timeout, which gives a more specific error.
+/// The timeout of a self-test. It is longer than the agent's own timeout, which gives a more specific error.
 const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Asks a node whether a VM's files exist and are usable.

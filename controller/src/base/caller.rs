@@ -31,7 +31,8 @@ impl fmt::Debug for Credential {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Certificate {
     pub name: String,
-    /// In lower-case hexadecimal. This and the times are empty if a controller of the first release forwarded it.
+    /// The serial number, in lower-case hexadecimal. It is empty, and the validity times are 0, if a controller of the
+    /// first release forwarded the request.
     pub serial: String,
     /// The start and the end of its validity, in Unix milliseconds.
     pub not_before_ms: u64,
@@ -79,7 +80,7 @@ impl Caller {
         caller.ok_or_else(|| Status::internal("the request has not been authorised"))
     }
 
-    /// The argument `by` of a handler; see `serve!`. It is always read as [`Actor::User`].
+    /// The value of a handler's `by` argument; see `serve!`. It always parses as [`Actor::User`].
     pub fn by(&self) -> String {
         Actor::user(self.kind.as_str(), &self.name).into()
     }
@@ -89,7 +90,7 @@ impl Caller {
         self.name.strip_prefix("token:").filter(|_| self.kind == CallerKind::Token)
     }
 
-    /// The argument `caller` of a handler.
+    /// The value of a handler's `caller` argument; see `serve!`.
     pub fn caller(&self) -> Self {
         self.clone()
     }

@@ -40,15 +40,15 @@ pub struct Controller {
     pub timing: Timing,
     /// The timing of the `watchdog` fence proof, if it is enabled.
     pub watchdog: Option<WatchdogTiming>,
-    /// Holds the settings of the nodes' fence agents.
+    /// The data directory, which also holds the settings of the nodes' fence agents.
     pub data_dir: PathBuf,
-    /// For webhooks and OpenID Connect.
+    /// The outbound proxy for webhooks and OpenID Connect.
     pub proxy: ProxySettings,
     pub raft: RaftHandle,
     pub links: Links,
     pub clock: Clock,
     pub inventory: Inventory,
-    /// Held from the check to the commit, by a join and by a raise of the cluster version.
+    /// Serialises joins and raises of the cluster version. Each holds the lock from its check until its commit.
     pub version_turn: tokio::sync::Mutex<()>,
     parts: Parts,
     /// Counts changes that are in neither the state nor the agents' reports.
@@ -119,8 +119,8 @@ impl Controller {
         self.volatile_changes.send_modify(|count| *count += 1);
     }
 
-    /// Changes whenever something that the API shows may have. Audit entries and lease renewals leave it alone, because
-    /// a client that fetches again could cause the next change itself.
+    /// A number that changes whenever anything that the API shows may have changed. Audit entries and lease renewals do
+    /// not change it, because a client that fetches again could cause the next change itself.
     pub fn revision(&self) -> u64 {
         let view = self.raft.view();
         let term = view.last_applied.map(|at| at.term);
@@ -145,7 +145,8 @@ impl Controller {
         self.identity.files()
     }
 
-    /// The pin for tokens and paired sites: that of the newest CA through which every controller can be verified.
+    /// The CA pin to give to join tokens and paired sites. It identifies the newest CA through which every controller
+    /// can be verified.
     pub fn ca_pin(&self) -> CaPin {
         let files = self.files();
         let (pins, rotated) = (files.trusted().pins(), self.state().authorities.pin.parse().ok());
@@ -201,7 +202,7 @@ impl Controller {
     }
 
     pub fn note_capability_update(&self, node: NodeId, change: Change) {
-        self.capability_update.send_modify(|news| drop(news.insert(node, change)));
+        self.capability_update.send_modify(|queued| drop(queued.insert(node, change)));
     }
 
     pub fn take_capability_updates(&self) -> Vec<Change> {
@@ -209,8 +210,8 @@ impl Controller {
     }
 
     pub async fn await_capability_updates(&self) {
-        let mut news = self.capability_update.subscribe();
-        let _never_closed = news.wait_for(|news| !news.is_empty()).await.map(drop);
+        let mut updates = self.capability_update.subscribe();
+        let _never_closed = updates.wait_for(|updates| !updates.is_empty()).await.map(drop);
     }
 
     /// The highest cluster version that each controller supports, from its latest reply. With `since`, older replies

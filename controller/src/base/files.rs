@@ -19,9 +19,9 @@ use super::commit::commit;
 use super::controller::Controller;
 use super::links::Use;
 
-/// Longer than the agent's own timeout, which gives a more specific error.
+/// The timeout of a storage check. It is longer than the agent's own timeout, which gives a more specific error.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
-/// For calls that copy nothing.
+/// The timeout of calls that copy no data.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 /// How many nodes are tried before a request fails.
 pub const NODES_TRIED_MAX: usize = 3;
@@ -81,7 +81,8 @@ pub fn workers(state: &State) -> Vec<Node> {
     state.nodes.values().filter(can).cloned().collect()
 }
 
-/// Whether interrupted writes can be continued. An older node would empty such a file, and leave its offset behind.
+/// Whether all nodes can resume interrupted writes. An older node would empty a partly written file, and leave its
+/// stale resume offset behind.
 pub fn can_resume(state: &State) -> bool {
     let is_older = |node: &Node| {
         node.capabilities.contains(VOLUMES) && !node.capabilities.contains(RESUMABLE_FILES)
@@ -105,7 +106,7 @@ pub fn file_ref(state: &State, path: &str) -> v1::FileRef {
     v1::FileRef { storage: storage.as_ref().map(storage_ref), path: path.to_owned() }
 }
 
-/// Where a revert prepares the new contents of a disk.
+/// The path of the temporary file in which a revert prepares a disk's new contents.
 pub fn staged_path(disk: &str) -> String {
     format!("{disk}.revert")
 }

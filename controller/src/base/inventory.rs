@@ -42,7 +42,7 @@ impl Inventory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` if another request holds it.
+    /// Takes the hold on `key`. Returns `None` if another request holds it.
     pub fn hold(&self, key: &str) -> Option<Hold> {
         let is_new = self.lock().held.insert(key.to_owned());
         is_new.then(|| Hold { inventory: self.clone(), key: key.to_owned() })

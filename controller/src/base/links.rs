@@ -27,7 +27,8 @@ const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
     Commands,
-    /// The calls of agents that a follower forwards, so that no long reply delays a lease renewal.
+    /// Agents' calls that a follower forwards to the leader. They have their own connection, so that no long reply
+    /// delays a lease renewal.
     Leases,
     Bulk,
 }
@@ -42,7 +43,7 @@ pub struct Links {
 }
 
 struct Open {
-    /// The configuration when `channels` was last emptied.
+    /// The TLS configuration that was current when `channels` was last emptied.
     tls: Arc<rustls::ClientConfig>,
     channels: BTreeMap<(String, SocketAddr, Use), Channel>,
 }

@@ -18,7 +18,7 @@ pub mod view;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A lock is never held across an await.
+/// Locks a mutex, ignoring poisoning. The guard is never held across an await.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,11 +12,12 @@ use tokio::time::{sleep, timeout};
 
 use super::controller::Controller;
 
-/// Far more than examining one node or task takes.
+/// The pause per node or task. It is far longer than examining one takes.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
 /// The resolution of the timers.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// Half of the time between two idle rounds, so that a silent node is noticed no later.
+/// The longest pause. It is half the interval between two idle rounds, so that pacing does not delay noticing a silent
+/// node.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// The least time from the start of one planning round to the start of the next.
@@ -40,18 +41,18 @@ fn pause(items: usize) -> Duration {
     if pause < PAUSE_MIN { Duration::ZERO } else { pause.min(PAUSE_MAX) }
 }
 
-/// Returns at once if the time has passed, whereas a timer would wait for its next tick.
+/// Sleeps until `time`. Returns at once if that has passed, whereas a timer would wait for its next tick.
 pub async fn wait_until(time: tokio::time::Instant) {
     if time > tokio::time::Instant::now() {
         tokio::time::sleep_until(time).await;
     }
 }
 
-/// Lets a loop over the state sleep until that changes, or until its next deadline.
+/// Lets a loop sleep until the replicated state changes, or until the loop's next deadline.
 pub struct Changes(watch::Receiver<StateView>);
 
 impl Changes {
-    /// The first call counts the present state as a change.
+    /// Subscribes to the state. The first wait treats the current state as a change.
     pub fn of(controller: &Controller) -> Self {
         let mut states = controller.raft.watch_state();
         states.mark_changed();

@@ -63,7 +63,7 @@ pub fn node(
         capabilities: node.capabilities.iter().cloned().collect(),
         site: labels.site.clone(),
         rack: labels.rack.clone(),
-        // Only the leader's inventory has it.
+        // Left empty here, because only the leader's inventory has the jail status.
         jail: String::new(),
         proofs: watchdog::yields(observed, node, timing).into_iter().map(proof).collect(),
         fencing: fencing(state, observed, timing, node),

@@ -27,7 +27,7 @@ pub fn cluster_ca(data_dir: &Path) -> anyhow::Result<Ca> {
     })
 }
 
-/// Renews the certificate of the controller itself. It may have expired.
+/// Renews this controller's own certificate, even if it has expired.
 pub fn renew_own(data_dir: &Path) -> anyhow::Result<IdentityFiles> {
     let ca = cluster_ca(data_dir)?;
     IdentityFiles::renew_with(&ca, data_dir, five_years()).context("renew the certificate")
@@ -38,7 +38,7 @@ pub fn renewed(data_dir: &Path, certificate: &Path) -> anyhow::Result<String> {
     let old = bellwether_input::read_text(certificate)
         .with_context(|| format!("read {}", certificate.display()))?;
     let own = cluster_ca(data_dir)?;
-    // During a rotation the holder may trust only the CA that issued it.
+    // Sign with the CA that issued the old certificate, because during a rotation its holder may trust only that CA.
     let issuer = TrustedCas::load(data_dir)?.signer_of(&old);
     let new = issuer.unwrap_or(own).renew(&old, five_years());
     Ok(new.with_context(|| format!("renew {}", certificate.display()))?.pem().to_owned())
@@ -85,8 +85,8 @@ struct Member {
     port: u16,
 }
 
-/// Includes nodes that are not online, because an agent with an expired certificate cannot connect and so appears
-/// offline.
+/// The members whose certificates are checked. This includes nodes that are not online, because an agent with an
+/// expired certificate cannot connect and so appears offline.
 fn members(state: &State) -> Vec<Member> {
     let controllers = state.controllers.values().map(|member| Member {
         name: member.name.clone(),

@@ -98,7 +98,8 @@ impl Schedule {
         let members = BTreeSet::from_iter(members);
         self.next.retain(|member, _| members.contains(member));
         let is_due = |member: &MemberId| {
-            // The commit of its confirmation may have failed.
+            // Check a member again soon if its confirmation is missing from the state, because that commit may have
+            // failed.
             let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.0, member.1));
             let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
@@ -178,7 +179,7 @@ fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> R
     }
 }
 
-/// `None` for this controller itself.
+/// A client for a member; `None` if the member is this controller.
 fn client(
     controller: &Controller,
     (role, id): MemberId,

@@ -25,7 +25,7 @@ pub struct ControllerConfig {
     /// Keeps the cluster version from rising above this, so that the controllers can still be rolled back.
     pub max_cluster_version: Option<NonZeroU32>,
     pub timing: Timing,
-    /// Without this section the defaults apply, if they fit `lease_ms`.
+    /// The `[watchdog]` section. Without it the default timing applies, if that is compatible with `lease_ms`.
     pub watchdog: Option<WatchdogTiming>,
     pub raft: RaftTimers,
     pub web: WebConfig,

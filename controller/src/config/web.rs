@@ -17,7 +17,7 @@ const NAMES_MAX: usize = 64;
 pub struct WebConfig {
     pub enabled: bool,
     pub port: NonZeroU16,
-    /// The member's address if it is not set.
+    /// The address to listen on. The default is the member's address.
     pub listen: Option<IpAddr>,
     /// The URL shown to users, such as that of a proxy.
     pub url: Option<String>,

@@ -20,7 +20,7 @@ impl AdminApi {
         serial::attach(&self.controller, self.scope.clone(), input).await
     }
 
-    /// Any node can read the log, so another one is asked if the first cannot.
+    /// Returns a VM's console log. Any node can read it, so another node is asked if the first one fails.
     pub async fn get_console_log(
         &self,
         request: v1::ConsoleLogRequest,

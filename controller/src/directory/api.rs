@@ -90,8 +90,8 @@ impl DirectoriesApi {
     }
 }
 
-/// Fills in a stable claim where the default is unsafe. A directory that has used the default keeps it, because its
-/// grants are to those names.
+/// Chooses a stable OpenID Connect claim for user names where the default claim is unsafe. A directory that already
+/// uses the default keeps it, because its grants refer to those names.
 fn choose_user_claim(new: &mut Directory, old: Option<&Directory>) {
     let has_default =
         |it: &Directory| matches!(&it.source, Source::Oidc(it) if it.user_claim.is_empty());

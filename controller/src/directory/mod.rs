@@ -40,7 +40,8 @@ pub struct DirectoryUser {
 
 impl DirectoryUser {
     fn new(directory: &str, name: &str, groups: &[String]) -> Result<Self, Error> {
-        // The Kelvin sign would become the letter k, and so part of someone else's name.
+        // Treat the Kelvin sign as special: lower-casing turns it into the letter k, which could produce another user's
+        // name.
         let is_odd = |it: char| needs_escape(it) || it == '\u{212a}';
         let qualified = |name: &str| {
             let full = format!("{}@{directory}", name.to_lowercase());
@@ -59,7 +60,7 @@ pub struct Clients(Mutex<BTreeMap<String, Arc<Client>>>);
 
 struct Client {
     directory: Directory,
-    /// Only for OpenID Connect.
+    /// The OpenID Connect provider; `None` for other kinds of directory.
     provider: Option<Provider>,
     logins: Arc<Semaphore>,
 }

@@ -64,7 +64,7 @@ impl Site for Leading {
         incoming::seed(&self.0, own).await
     }
 
-    /// A new leader has received no point yet, and has to look at the journal.
+    /// Whether the replica is known to have a point. A new leader has received none yet, and has to read the journal.
     async fn has_point(&self, own: &Replication) -> bool {
         incoming::status(&self.0, &own.id).has_point
             || incoming::point(&self.0, own, &v1::PointChoice::default()).await.is_ok()

@@ -16,10 +16,10 @@ use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
-/// The time that an eviction may take besides its watch. The agent's own timeouts end it sooner.
+/// The timeout of an eviction, in addition to its watch period. The agent's own timeouts are shorter.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Dropping it cancels the evictions that are still being watched.
+/// Runs the leader's Ceph evictions. Dropping it cancels the evictions that are still being watched.
 #[derive(Default)]
 pub struct Evictor {
     recording: BackgroundJobs<()>,
@@ -31,10 +31,10 @@ impl Evictor {
     pub fn poll(&mut self, controller: &Arc<Controller>) {
         while self.running.try_join_next().is_some() {}
         let (state, now) = (controller.state(), controller.clock.now_ms());
-        let news = controller.observed().evictions.client_updates(&state);
-        self.recording.run((!news.is_empty()).then_some(()), |()| {
-            let (controller, news) = (Arc::clone(controller), news.clone());
-            async move { commit(&controller, news).await }
+        let updates = controller.observed().evictions.client_updates(&state);
+        self.recording.run((!updates.is_empty()).then_some(()), |()| {
+            let (controller, updates) = (Arc::clone(controller), updates.clone());
+            async move { commit(&controller, updates).await }
         });
         let due = controller.observed().evictions.begin(&state, &controller.timing, now);
         for eviction in due {
@@ -58,7 +58,7 @@ async fn attempt(controller: Arc<Controller>, eviction: Eviction) {
 }
 
 async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::EvictReply, Status> {
-    // A leader that is cut off sees nodes as lost although its successor can reach them.
+    // Confirm the leadership first: a partitioned leader sees nodes as lost although its successor can reach them.
     let confirmed = controller.raft.confirm_leadership().await;
     confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
     let by = controller.state().nodes.get(&eviction.by).cloned();
@@ -75,7 +75,7 @@ async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::Evict
     Ok(HostCephClient::new(channel).evict(request).await?.into_inner())
 }
 
-/// Commits changes. One that fails is derived again later.
+/// Commits changes. A change whose commit fails is computed and proposed again later.
 async fn commit(controller: &Controller, changes: Vec<Change>) {
     for change in changes {
         if let Err(error) = controller.propose(change).await {

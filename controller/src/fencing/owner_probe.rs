@@ -24,7 +24,7 @@ use crate::base::pace::Changes;
 use crate::storage::probe::within;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// The longest wait without a commit. A retry, or a change of a mount, makes a probe due without one.
+/// The longest wait for a state change. A retry or a changed mount can make a probe due without any commit.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 /// The interval between two probes of one node and storage. A new leader waits as long before it repeats a probe that
 /// has a result, because it may have failovers to do.
@@ -37,7 +37,7 @@ pub struct Subject {
     pub holder: Node,
     pub storage_name: String,
     storage: Storage,
-    /// Empty if no other node can take part.
+    /// The nodes that can change the probe file's owner. Empty if no other node can take part.
     others: Vec<Node>,
 }
 
@@ -50,7 +50,7 @@ struct LastProbe {
     has_result: bool,
 }
 
-/// Runs for as long as the leadership.
+/// Probes each mount that is due. Runs while this controller leads.
 pub async fn run_probes(controller: Arc<Controller>) {
     let since = controller.clock.now_ms();
     let mut tried = BTreeMap::new();
@@ -99,7 +99,7 @@ fn due(
         let last = tried.get(&(node.id, node.boot_id, name.clone()));
         let is_due = match last {
             None => repeats || !is_tested,
-            // A result is lost when the mount's options change.
+            // Probe again if there is no result. The agent discards its result when the mount's options change.
             Some(last) => {
                 !(last.has_result && is_tested)
                     && now >= last.at_ms.saturating_add(RETRY_INTERVAL_MS)

@@ -117,8 +117,8 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
     Ok(route)
 }
 
-/// A leader of the first release does not understand a forwarded web request. Only the leader knows which controllers
-/// keep the version low.
+/// Refuses to forward a web request while the cluster version is too low, because a leader of the first release would
+/// not understand it. The error cannot name the outdated controllers, since only the leader knows them.
 fn check_web_forwarding(controller: &Controller) -> Result<(), Status> {
     let (current, needed) = (controller.state().version, version::ACCESS);
     match current >= needed {
@@ -143,7 +143,7 @@ fn usage(request: &Request<Body>) -> Use {
     }
 }
 
-/// Whether it is a web request without a valid secret.
+/// Whether the request is a web request without a valid session or token.
 fn is_stranger(controller: &Arc<Controller>, request: &Request<Body>) -> bool {
     let extensions = request.extensions();
     match extensions.get::<Origin>() {
@@ -191,7 +191,8 @@ async fn pass_on(mut channel: Channel, mut request: Request<Body>) -> Response<B
     sent.unwrap_or_else(|error| unreachable_leader(&error).into_http())
 }
 
-/// If connecting failed, the request was not sent. After any other error, the outcome is unknown.
+/// Converts an error in reaching the leader. If connecting failed, the request was not sent. After any other error, the
+/// outcome is unknown.
 fn unreachable_leader(error: &tonic::transport::Error) -> Status {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
     match causes.any(|cause| cause.is::<tonic::ConnectError>()) {

@@ -22,7 +22,7 @@ use crate::base::controller::Controller;
 
 /// The URI of the client's certificate, or [`WEB_CLIENT`].
 const ON_BEHALF_OF: &str = "bellwether-on-behalf-of";
-/// The client has no certificate. Its secret, if any, is still in `authorization`.
+/// Marks a client that has no certificate. Its session or token, if any, stays in the `authorization` header.
 const WEB_CLIENT: &str = "web-client";
 /// The serial number of an administrator certificate, and the start and the end of its validity.
 const CERTIFICATE: &str = "bellwether-certificate";
@@ -128,7 +128,7 @@ fn vouched_identity(controller: &Controller, named: &str) -> Result<Option<Ident
     }
 }
 
-/// A controller of the first release sends no details.
+/// Parses the forwarded details of an administrator certificate. A controller of the first release sends only the name.
 fn vouched_certificate(name: String, details: Option<&str>) -> Option<Certificate> {
     let mut words = details.unwrap_or(" 0 0").split(' ');
     let serial = words.next()?.to_owned();

@@ -17,7 +17,7 @@ use crate::guard::Locks;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Budget {
-    /// Changes with the permission `self`.
+    /// Changes to the caller's own account, which need only the permission `self`.
     OwnAccount,
     Failures,
 }
@@ -89,7 +89,8 @@ pub fn note_failure(call: &Call) {
     }
 }
 
-/// A user's tokens share the user's budgets, because a new token would otherwise bring new ones.
+/// The account whose budgets a call uses. A user's API tokens share the user's budgets, because creating a token would
+/// otherwise give the user fresh ones.
 fn account(call: &Call) -> String {
     let (state, caller) = (call.controller.state(), &call.caller);
     let token = caller.token_name().and_then(|name| state.auth.token_named(name));

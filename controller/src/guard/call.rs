@@ -18,7 +18,8 @@ use crate::base::caller::Caller;
 use crate::base::controller::Controller;
 use crate::{audit, scope};
 
-/// The largest message that is decoded in full: for a `started` entry, and for a refusal or anything else.
+/// The largest message that is decoded in full for a `started` audit entry (`DECODED_BYTES_MAX`), and for a refusal or
+/// any other purpose (`REFUSED_BYTES_MAX`).
 pub const DECODED_BYTES_MAX: usize = 512 << 10;
 pub const REFUSED_BYTES_MAX: usize = 32 << 10;
 
@@ -91,7 +92,8 @@ impl Call {
         let is_cut_off = started.as_ref().map(Started::is_cut_off).unwrap_or_default();
         if self.operation.method.is_client_streaming() {
             let lost = rights::lost(self.clone(), Arc::clone(&is_cut_off));
-            // A client that does not read the response must not be able to keep sending.
+            // Cut off the request body too, or a client that never reads the response could keep sending after losing
+            // its rights.
             request = request.map(|body| wire::until(body, lost.map(Err)));
         }
         let mut response = wire::send(self.routes.clone(), request).await;

@@ -4,7 +4,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use prost::{DecodeError, Message};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 
-/// No request has messages that are nested deeper.
+/// The nesting limit of messages. No valid request is nested deeper.
 const DEPTH_MAX: usize = 16;
 
 struct Field<'a> {

@@ -141,7 +141,8 @@ fn replay(answer: KeyAnswer) -> Response<Body> {
     response
 }
 
-/// Identifies a request. It may hold a password, so the hash includes secrets that are not in Raft.
+/// Hashes a request, to recognise a repeat of it. The request may hold a password, so the hash also covers secrets that
+/// are not stored in Raft.
 fn fingerprint(call: &Call, key: &[u8]) -> Result<Hash, Status> {
     let request = encoded::canonical(&call.operation.method.input(), &call.first);
     let request = request.map_err(undecodable)?;

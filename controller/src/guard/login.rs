@@ -19,7 +19,7 @@ pub async fn run(call: Call, request: Request<Body>) -> Result<Response<Body>, S
     let session =
         reply.as_ref().ok().and_then(|it| v1::LoginReply::decode(it.clone()).ok()?.session);
     if let Some(session) = session {
-        // Without this entry, the client does not get the session's secret.
+        // The client gets the session's secret only after this audit entry has been recorded.
         let user = shorten(&session.name, NAME_CHARS_MAX);
         let entry = Entry { user, kind: session.kind, outcome: DONE.into(), ..entry };
         audit::commit(&call.controller, entry, None).await?;
@@ -30,7 +30,7 @@ pub async fn run(call: Call, request: Request<Body>) -> Result<Response<Body>, S
         };
         let entry = record::refused(Entry { user: given_name(&call), ..entry }, reason);
         if audit::refusal(&call.controller, entry) {
-            // The login is refused whether or not this succeeds.
+            // Ignore a failed flush, because the login is refused either way.
             let _ = audit::flush(&call.controller, false).await;
         }
     }

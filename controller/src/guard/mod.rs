@@ -173,7 +173,7 @@ impl Guard {
             (caller.name, caller.kind) = (holder.name.clone(), CallerKind::Certificate);
         }
         let action = request.uri().path().rsplit('/').next().unwrap_or_default();
-        // This is how the login page finds out that nobody is logged in.
+        // Do not audit an anonymous `GetSession`: the login page calls it to find out whether anybody is logged in.
         if action == "GetSession" && origin.credential == Credential::Anonymous {
             return;
         }

@@ -19,7 +19,7 @@ use super::call::Call;
 use super::wire;
 use crate::guard::Locks;
 
-/// The most changes that share one lock.
+/// The number of permits in a resource's lock, which is the most changes that can share it.
 const SHARES: u32 = 1 << 16;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -83,7 +83,7 @@ pub async fn check(
     }
 }
 
-/// Names a resource. A request can name a VM or a node in several ways, so all nodes share one lock.
+/// The key of a resource's lock. A request can name a VM or a node in several ways, so all nodes share one lock.
 fn resource(call: &Call, get: &Operation, request: &DynamicMessage) -> String {
     let name = get.path_values(request).join("/");
     let name = match get.method.name() {

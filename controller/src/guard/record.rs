@@ -122,7 +122,7 @@ fn outcome_of(status: &Status) -> &'static str {
 /// A request whose `started` entry is committed. Dropping it records that the client has disconnected.
 pub struct Started {
     call: Call,
-    /// The entry for the outcome, until that is recorded. A cluster without an audit log has none.
+    /// The audit entry for the request's outcome, until it has been recorded. `None` in a cluster without an audit log.
     outcome: Option<Entry>,
     claim: Option<Claim>,
     has_run: bool,
@@ -145,7 +145,7 @@ impl Started {
         let key = claim.as_ref().map(Claim::pending);
         let committed = audit::commit(&call.controller, entry.clone(), key).await;
         if committed.is_err() && claim.is_some() {
-            // The commit may still succeed.
+            // Free the idempotency key, because the commit that seemed to fail may still succeed.
             audit::defer(&call.controller, None, claim.as_ref().map(Claim::freed));
         }
         let outcome = Entry { outcome_of: committed?, request: String::new(), ..entry };
@@ -179,7 +179,7 @@ impl Started {
         reply: Option<Bytes>,
     ) -> Option<(Entry, Option<KeyChange>)> {
         let outcome = match self.is_cut_off.load(Ordering::Relaxed) {
-            // The status looks like a refusal, but the request ran until it was cut off.
+            // The status looks like a refusal, but the request did run until its caller lost the permission.
             true if self.call.operation.read_only => DONE,
             true if status.code() != Code::Ok => UNKNOWN,
             _ => outcome_of(status),

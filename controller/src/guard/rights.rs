@@ -55,12 +55,13 @@ fn recheck(call: &Call) -> Result<(), Status> {
     let now = identity::authenticate(controller, before.credential.clone(), before.address)?;
     check(&now, operation)?;
     if operation.audited {
-        // The VM may have left the caller's pool.
+        // Check the scope again, because the VM may have left the caller's pool.
         return scope::check(controller, &now, operation, &call.first);
     }
     let mut lost = taken_away(&before.rights, &now.rights);
     match operation.read_only {
-        // The handler filters the stream by the rights that the caller had at its start.
+        // End the stream if any permission was lost, because the handler filters it by the rights that the caller had
+        // at its start.
         true if lost.next().is_some() => {
             Err(Status::unavailable("the caller's rights have changed; repeat the request"))
         }

@@ -102,7 +102,8 @@ impl IdentityApi {
         self.commit(AuthChange::ConfirmTotp { key, secret, step }).await
     }
 
-    /// A stolen session must not be a faster way to guess the password than a login.
+    /// Verifies the caller's password under the login rate limit, so that a stolen session is not a faster way to guess
+    /// the password than a login.
     async fn check_own_password(&self, caller: &Caller, password: &str) -> Result<(), Status> {
         let (controller, logins) = (&self.controller, &self.controller.part::<Logins>());
         let stored = controller.state().auth.user(&caller.name).map_err(refusal)?.password.clone();

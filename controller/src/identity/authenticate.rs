@@ -48,7 +48,7 @@ impl<'a> Holder<'a> {
         Err(Status::unauthenticated(refusal))
     }
 
-    /// `None` unless the caller is the bearer of a secret.
+    /// Finds the caller's session or token. `None` if the caller authenticated in another way.
     pub(super) fn of(auth: &'a Auth, caller: &Caller, now_ms: u64) -> Result<Option<Self>, Status> {
         match &caller.credential {
             Credential::Bearer(secret) => Self::find(auth, secret, now_ms).map(Some),

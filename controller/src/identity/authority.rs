@@ -96,7 +96,8 @@ impl IdentityApi {
         }
     }
 
-    /// The guard has already refused a revoked caller. The renewal keeps the fields that a later revocation matches on.
+    /// Renews an administrator certificate. The guard has already refused a revoked caller. The new certificate keeps
+    /// the fields that a later revocation matches on.
     async fn renew_certificate(
         &self,
         request: v1::RenewCertificateRequest,
@@ -111,7 +112,8 @@ impl IdentityApi {
                  `bellwether-controller renew --help` for others",
             )
         })?;
-        // An administrator trusts one CA, so it changes only when all controllers serve with the new one.
+        // An administrator trusts only one CA, so switch the certificate to the new CA only when all controllers serve
+        // with it.
         let successor = files.trusted().signer(self.controller.ca_pin());
         let signer = successor.as_ref().filter(|_| self.has_rotated()).unwrap_or(&issuer);
         let is_due = is_renewal_due(&old, signer.certificate_pem(), SystemTime::now());

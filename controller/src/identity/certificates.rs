@@ -18,7 +18,7 @@ use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
 use crate::identity::Logins;
 
-/// The change that records a certificate's first use, unless that is known or cannot be recorded.
+/// The change that records a certificate's first use. `None` if the certificate is already known or cannot be recorded.
 fn first_use(state: &State, certificate: &Certificate) -> Option<AuthChange> {
     let Certificate { name, serial, not_before_ms, not_after_ms } = certificate;
     let is_new = !serial.is_empty() && !state.auth.certificates.contains_key(serial);
@@ -109,13 +109,15 @@ impl IdentityApi {
     }
 }
 
-/// Certificates are back-dated.
+/// The `not_before` time of a certificate issued at `now_ms`. It is earlier than `now_ms`, because certificates are
+/// back-dated.
 fn not_before_of_one_issued_at(now_ms: u64) -> u64 {
     let start = Validity::days(UNIX_EPOCH + Duration::from_millis(now_ms), 0).not_before;
     start.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000
 }
 
-/// Also accepts a serial number as OpenSSL prints it: in upper case, with colons or with other leading zeros.
+/// Resolves a serial number that a user typed. It also accepts OpenSSL's formats: upper case, colons, or a different
+/// number of leading zeros.
 fn known_serial(auth: &Auth, typed: &str) -> String {
     let digits = typed.replace(':', "").to_ascii_lowercase();
     let is_same = |it: &&String| it.trim_start_matches('0') == digits.trim_start_matches('0');

@@ -20,8 +20,8 @@ use crate::base::controller::Controller;
 use crate::directory::{self, DirectoryUser};
 use crate::identity::Logins;
 
-/// How long the only LDAP directory may take for a name without `@`. Every failure of such a name takes this long,
-/// so that the time does not reveal whether it is a local user's.
+/// The timeout for trying a name without `@` against the only LDAP directory. Every failed login with such a name takes
+/// this long, so that the timing does not reveal whether a local user has the name.
 const FALLBACK_TIME: Duration = Duration::from_secs(2);
 
 /// The result of checking a password and a code.
@@ -131,7 +131,8 @@ impl IdentityApi {
         caller: Caller,
     ) -> Result<v1::LoginReply, Status> {
         let controller = &self.controller;
-        // Only failures count. Nothing can be guessed here, and other people may share the address.
+        // Only failures count against the rate limit: an OpenID Connect login offers nothing to guess, and other users
+        // may share the address.
         let person = directory::finish_oidc(controller, &request).await.map_err(|status| {
             let now_ms = controller.clock.now_ms();
             controller
@@ -198,7 +199,7 @@ pub async fn open_session(
     groups.sort();
     groups.dedup();
     {
-        // A user may be in thousands of groups. Those with a grant are the ones to keep.
+        // Sort the groups that have a grant first, so that they are kept. A user may be in thousands of groups.
         let state = controller.state();
         groups.sort_by_cached_key(|group| state.auth.grants_to(true, group).is_empty());
     }

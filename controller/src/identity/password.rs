@@ -47,7 +47,8 @@ impl Hasher {
         Ok(PasswordHash { hash: self.derive(password, &unhashed).await?, ..unhashed })
     }
 
-    /// Takes as long without a stored hash as with one, so that the time does not reveal whether a user exists.
+    /// Checks a password. It takes as long without a stored hash as with one, so that the timing does not reveal
+    /// whether a user exists.
     pub async fn verify(
         &self,
         password: &str,

@@ -25,7 +25,7 @@ pub fn generate(prefix: &str) -> Result<String, Status> {
     Ok(format!("{prefix}{}", random_text::<32>()?))
 }
 
-/// A secret of 256 random bits needs neither a salt nor a slow hash.
+/// The hash under which a session or token is stored. A secret of 256 random bits needs neither a salt nor a slow hash.
 pub fn key_of(secret: &str) -> String {
     hex::encode(digest(&SHA256, secret.as_bytes()).as_ref())
 }

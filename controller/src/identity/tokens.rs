@@ -56,7 +56,8 @@ impl IdentityApi {
     }
 }
 
-/// A certificate can have the name of a local user, so `created_by` does not identify one.
+/// Whether the caller may manage this token. Ownership is decided by `owner` and not by `created_by`, because a
+/// certificate can have the same name as a local user.
 fn may_manage(caller: &Caller, token: &ApiToken) -> bool {
     caller.rights.has(Permission::AccessManage)
         || match caller.kind {

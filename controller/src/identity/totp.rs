@@ -27,7 +27,8 @@ fn code_at(secret: &Secret, step: u64) -> String {
     format!("{:06}", number % 1_000_000)
 }
 
-/// The names of clusters and local users have no characters that a URL would have to escape.
+/// Builds the data for enrolling an authenticator app. Nothing is escaped in the URL, because the names of clusters and
+/// local users contain no characters that need it.
 pub fn enrolment(secret: &Secret, cluster: &str, user: &str) -> v1::TotpSecret {
     let secret = BASE32_NOPAD.encode(&secret.0);
     let issuer = format!("Bellwether%20{cluster}");

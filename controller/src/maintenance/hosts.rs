@@ -19,7 +19,7 @@ use crate::sagas::leadership::Leadership;
 use crate::storage::probe;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Longer than the agent waits for systemd.
+/// The timeout of a call that runs a host command. It is longer than the agent's own wait for systemd.
 const RUN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The controllers as this leader sees them.

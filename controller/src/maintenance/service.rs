@@ -32,12 +32,12 @@ serve! {
     }
 }
 
-/// A request that was checked against the state.
+/// A maintenance request that has been validated against the cluster state.
 struct Wanted {
     work: HostWork,
     hosts: Vec<NodeId>,
     controllers: Controllers,
-    /// The maintenance that has failed, whether it is resumed or replaced.
+    /// The earlier, failed maintenance that this request resumes or replaces.
     failed: Option<Maintenance>,
     is_resumed: bool,
 }

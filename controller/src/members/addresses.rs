@@ -56,7 +56,8 @@ fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
     status.voters.into_iter().chain(status.learners).collect()
 }
 
-/// The addresses to announce this controller's own to. Empty if the others already know it.
+/// The controllers, with their addresses, to which this controller should announce its own address. Empty if they
+/// already know it.
 fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
     let (status, own) = (controller.raft.status(), &controller.member);
     // A controller that cannot reach a leader may have missed a change of its own entry. `status.leader` is not enough:
@@ -77,7 +78,7 @@ fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
             hints.chain(node.address.parse::<IpAddr>().ok()).chain(controller.links.announced(*id));
         all.extend(known.map(|ip| (*id, SocketAddr::new(ip, node.raft_port))));
     }
-    // A newcomer has no membership yet.
+    // A controller that has just joined has no Raft membership yet, so use the controllers from its `member.toml`.
     let unknown = own.controllers.iter().filter(|it| it.id.0 != 0 && members.is_empty());
     all.extend(unknown.map(|it| (it.id.0, it.raft_addr())));
     all.retain(|(id, _)| *id != own.id.0);
@@ -90,7 +91,7 @@ async fn announce(controller: &Controller) {
     let calls = audience(controller).into_iter().map(|(id, addr)| async move {
         let request = v1::AnnounceAddressRequest { address: controller.member.address.to_string() };
         let mut client = MemberIdentityClient::new(controller.links.peer_at(id, addr));
-        // The handshake has proven who answers there.
+        // The TLS handshake has proven that this controller is at that address, so remember it.
         if let Ok(Ok(_)) = timeout(ANNOUNCE_TIMEOUT, client.announce_address(request)).await {
             controller.links.note_announced(id, addr.ip());
         }

@@ -17,7 +17,7 @@ use crate::base::commit::{commit, confirm, rejected};
 use crate::base::controller::Controller;
 use crate::base::view;
 
-/// How long a newcomer's request waits for this controller to lead, if an election is on.
+/// How long a join request waits during an election for this controller to become the leader.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
 pub struct JoinApi {
@@ -140,7 +140,7 @@ impl JoinApi {
         let files = self.controller.files();
         let certificate = Self::sign(&files, &identity, csr)?;
         let state = self.controller.state();
-        // Every controller signs for later newcomers, so each of them holds the CA's key.
+        // Give the CA's key to a joining controller, because every controller signs the certificates of later members.
         let ca_key = match (role, files.ca()) {
             (MemberRole::Controller, Some(ca)) => ca.key_pem().to_string(),
             _ => String::new(),

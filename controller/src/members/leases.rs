@@ -31,7 +31,7 @@ const REPORT_VMS_MAX: usize = 4_096;
 const BEATS_MAX: usize = 64;
 /// The most storages whose fencing method one renewal may report.
 const STORAGES_MAX: usize = 256;
-/// The longest reason why a node yields no proof.
+/// The length limit of a node's explanation of why it cannot provide a fence proof.
 const PROBLEM_LEN_MAX: usize = 512;
 /// The longest description of its jail that a node may report.
 const JAIL_CHARS_MAX: usize = 1_024;
@@ -123,9 +123,9 @@ impl NodesApi {
 struct Answer {
     term: u64,
     grants: Vec<(VmId, Epoch)>,
-    /// It has to register first.
+    /// Whether the agent has to register before it can renew its lease.
     register: bool,
-    /// The boot that its registration has to name.
+    /// The node's recorded boot id, which the agent has to name when it registers.
     known: Option<BootId>,
 }
 
@@ -177,8 +177,8 @@ impl Nodes for NodesApi {
         let processor = message.processor.map(Processor::try_from).transpose()?;
         // Record the capabilities first, or the planner would refuse migrations to a new node until its first renewal.
         let capabilities = capabilities(message.capabilities);
-        let news = self.controller.state().capability_update(node, boot_id, capabilities);
-        if let Some(change) = news {
+        let update = self.controller.state().capability_update(node, boot_id, capabilities);
+        if let Some(change) = update {
             commit(&self.controller, change).await?;
         }
         let contact = Contact::registration(registration, message.nonce, vms);
@@ -219,12 +219,12 @@ impl Nodes for NodesApi {
             self.controller.observed().witness.record_report(node, own, beats, now);
         }
         if !answer.register {
-            let report = message.ceph.and_then(|said| ceph_report(boot_id, said));
+            let report = message.ceph.and_then(|ceph| ceph_report(boot_id, ceph));
             self.controller.observed().evictions.record_report(node, report);
         }
         let capabilities = capabilities(message.capabilities);
-        let news = self.controller.state().capability_update(node, boot_id, capabilities);
-        if let Some(change) = news.filter(|_| !answer.register) {
+        let update = self.controller.state().capability_update(node, boot_id, capabilities);
+        if let Some(change) = update.filter(|_| !answer.register) {
             self.controller.note_capability_update(node, change);
         }
         let jail = message.jail.chars().take(JAIL_CHARS_MAX).collect();
@@ -251,8 +251,8 @@ impl Nodes for NodesApi {
     }
 }
 
-fn promise(said: v1::Watchdog) -> Promise {
-    let v1::Watchdog { problem, watchdog_ms, pet_ms, stop_ms } = said;
+fn promise(reported: v1::Watchdog) -> Promise {
+    let v1::Watchdog { problem, watchdog_ms, pet_ms, stop_ms } = reported;
     match problem.is_empty() {
         true => Ok(WatchdogBound { watchdog_ms, pet_ms, stop_ms }),
         // Truncate it, because it is stored in the replicated state.
@@ -260,23 +260,23 @@ fn promise(said: v1::Watchdog) -> Promise {
     }
 }
 
-fn access(said: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Status> {
+fn access(reported: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Status> {
     let beat = |beat: v1::Beat| {
         let v1::Beat { node, boot_id, count, leased_running } = beat;
         let (node, boot_id) = (NodeId(node), self::boot_id(&boot_id)?);
         Ok(Beat { node, boot_id, count, leased_running })
     };
-    let beats = said.beats.into_iter().take(BEATS_MAX).map(beat);
+    let beats = reported.beats.into_iter().take(BEATS_MAX).map(beat);
     let beats = beats.collect::<Result<_, Status>>()?;
-    let problem = said.problem.chars().take(PROBLEM_LEN_MAX).collect();
-    Ok((AccessReport { silent_ms: said.silent_ms, problem }, beats))
+    let problem = reported.problem.chars().take(PROBLEM_LEN_MAX).collect();
+    Ok((AccessReport { silent_ms: reported.silent_ms, problem }, beats))
 }
 
-fn storage_method(said: &v1::StorageFencing) -> StorageMethod {
-    let reason = said.reason.chars().take(PROBLEM_LEN_MAX).collect();
+fn storage_method(reported: &v1::StorageFencing) -> StorageMethod {
+    let reason = reported.reason.chars().take(PROBLEM_LEN_MAX).collect();
     StorageMethod {
-        path: said.path.clone(),
-        method: FencingMethod::from_word(&said.method),
+        path: reported.path.clone(),
+        method: FencingMethod::from_word(&reported.method),
         reason,
     }
 }
@@ -289,8 +289,8 @@ fn vm_methods(vms: &[v1::VmObservation]) -> BTreeMap<VmId, FencingMethod> {
     vms.iter().take(REPORT_VMS_MAX).filter_map(method).collect()
 }
 
-fn ceph_report(boot_id: BootId, said: v1::CephStatus) -> Option<CephReport> {
-    let v1::CephStatus { fsid, clients, can_evict } = said;
+fn ceph_report(boot_id: BootId, reported: v1::CephStatus) -> Option<CephReport> {
+    let v1::CephStatus { fsid, clients, can_evict } = reported;
     uuid::Uuid::try_parse(&fsid).is_ok().then_some(CephReport { boot_id, fsid, clients, can_evict })
 }
 

@@ -1,4 +1,4 @@
-//! Answers a host that is shutting down, and asks whether it may go.
+//! Tells a host that is shutting down whether it may proceed.
 
 use bellwether_core::command::Change;
 use bellwether_core::maintenance::shutdown::{Departure, ShutdownChange};

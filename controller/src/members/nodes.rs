@@ -58,7 +58,7 @@ impl AdminApi {
 
     pub async fn resume_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
         let node = self.find_node(&request.node)?.id;
-        // A cluster whose version does not support returns resumes the node without them.
+        // If the cluster version cannot migrate drained VMs back, resume the node without doing so.
         let has_returns = self.controller.state().version >= version::MAINTENANCE;
         let change = match request.return_vms.filter(|wanted| *wanted || has_returns) {
             Some(return_vms) => Change::Placement(PlacementChange::Resume { node, return_vms }),

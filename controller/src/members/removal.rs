@@ -110,7 +110,7 @@ mod tests {
         assert!(check_quorum("n5", &[up("n1"), up("n2"), down("n3"), down("n4")]).is_err());
     }
 
-    /// A controller that has joined but does not vote yet cannot replace it.
+    /// A controller that has joined but does not vote yet cannot replace the only voter.
     #[test]
     fn the_only_voting_controller_cannot_be_removed() {
         let refused = check_quorum("n1", &[]).unwrap_err();

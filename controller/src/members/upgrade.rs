@@ -14,7 +14,7 @@ const PERIOD: Duration = Duration::from_millis(250);
 /// The controllers' replies must all arrive within this time to count together.
 const ANSWERS_MAX: Duration = Duration::from_secs(5);
 
-/// Runs for as long as the leadership.
+/// Raises the cluster version whenever all controllers support a higher one. Runs while this controller leads.
 pub async fn raise_cluster_version(controller: Arc<Controller>) {
     let mut tick = tokio::time::interval(PERIOD);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -51,7 +51,7 @@ fn raise(controller: &Controller, since: Option<Instant>) -> Option<Change> {
     members.all(|id| state.controllers.contains_key(id)).then_some(change)
 }
 
-/// Commits a change. One that fails is derived again later.
+/// Commits a change. If the commit fails, the change is computed and proposed again later.
 async fn commit(controller: &Controller, change: Change) {
     tracing::info!(?change, "committing an upgrade change");
     if let Err(error) = controller.propose(change).await {

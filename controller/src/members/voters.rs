@@ -61,7 +61,7 @@ fn pending_change(controller: &Controller, last: u64) -> Option<PendingChange> {
 
 async fn admit(raft: RaftHandle, member: Member) {
     let node = controller_node(&member);
-    // A learner that is not up yet would hold up the wait, and with it every other newcomer.
+    // Use a timeout, because waiting for a learner that is not up yet would block all other new controllers.
     match tokio::time::timeout(MEMBER_TIMEOUT, raft.add_voter(member.id, node)).await {
         Ok(Ok(())) => {
             tracing::info!(node_id = member.id, name = member.name, "controller added as a voter")
@@ -76,13 +76,14 @@ async fn admit(raft: RaftHandle, member: Member) {
     }
 }
 
-/// Removes a controller from Raft. One that is up exits when the log shows its removal, and gets no entries after this.
-/// So first wait for it to receive the log, but only briefly: most removed controllers never return.
+/// Removes a controller from Raft. A running controller exits when it reads its own removal in the log, but it gets no
+/// entries once it has left the membership. So first wait for it to receive the log, but only briefly: most removed
+/// controllers never return.
 async fn dismiss(raft: &RaftHandle, id: u64) {
     let known = raft.status().last_applied;
     let mut watch = raft.watch_status();
-    let told = watch.wait_for(|status| status.replicated.get(&id).copied().flatten() >= known);
-    let _told = tokio::time::timeout(MEMBER_TIMEOUT, told).await;
+    let caught_up = watch.wait_for(|status| status.replicated.get(&id).copied().flatten() >= known);
+    let _replicated = tokio::time::timeout(MEMBER_TIMEOUT, caught_up).await;
     match raft.remove_member(id).await {
         Ok(()) => tracing::info!(node_id = id, "controller removed from Raft"),
         Err(error) => {

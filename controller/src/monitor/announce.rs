@@ -17,13 +17,15 @@ use crate::vms::readiness;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// After each scan of the VMs, sleep at least this many times as long as the scan took.
 const SLEEP_FACTOR: u32 = 50;
-/// Longer than a migration or the restart of a controller keeps a VM from being ready.
+/// How long a VM must be not ready before the event is raised. It is longer than the interruption that a migration or a
+/// controller restart causes.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 /// The VMs that are not ready and have no event yet: whether the failure is certain, and when it began.
 type Failing = BTreeMap<VmId, (bool, Instant)>;
 
-/// Longer than a new leader takes to test every VM.
+/// How long a VM's status may be unknown before that is reported. It is longer than a new leader takes to test every
+/// VM.
 fn unknown_max(state: &State) -> Duration {
     Duration::from_secs(100) + Duration::from_millis(Survey::retest_ms(state))
 }

@@ -64,8 +64,8 @@ impl AdminApi {
         })
     }
 
-    /// Agents learn of a suspension with their next renewal, and the operator may cut the network right after the
-    /// reply. Returns the nodes that have not renewed within a lease.
+    /// Waits until the agents have learned of a suspension through their next lease renewal, because the operator may
+    /// cut the network right after the reply. Returns the nodes that have not renewed within one lease period.
     async fn await_renewals(&self) -> Vec<String> {
         let (controller, since) = (&self.controller, self.controller.clock.now_ms());
         loop {
@@ -105,7 +105,8 @@ impl AdminApi {
     }
 }
 
-/// An older agent would hand its VMs over when it is isolated, and nobody would resume them.
+/// Refuses a suspension if an agent is too old to know it. That agent would hand its VMs over when it is isolated, and
+/// no node would resume them.
 fn check_agents(state: &State, vm: Option<VmId>) -> Result<(), Status> {
     let is_too_old = |node: &&Node| {
         // Below this version no capabilities are recorded, and the command is refused anyway.

@@ -27,7 +27,7 @@ const TASKS_MAX: usize = 50;
 struct Watcher {
     controller: Arc<Controller>,
     caller: Caller,
-    /// The newest event that was looked at, if any.
+    /// The sequence number of the newest event that this stream has processed, if any.
     after: Option<u64>,
     /// The last message's revision and time.
     sent: Option<(u64, Instant)>,

@@ -25,7 +25,7 @@ pub struct History {
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 pub struct Totals {
     pub cpu_us: u64,
-    /// `None` if its VMM is too old to count.
+    /// The device counters; `None` if the VMM's release is too old to report them.
     pub devices: Option<v1::DeviceCounters>,
 }
 
@@ -169,7 +169,8 @@ impl VmUsage {
                 (zero, new.at_ms.saturating_sub(self.last.at_ms) * 1_000)
             }
         };
-        // A VMM that reported device counters before has only answered late. The next reading covers both intervals.
+        // If a VMM reported device counters before and has none now, it only answered late. Skip this reading; the next
+        // one covers both intervals.
         let is_late = self.last.process == new.process
             && old.devices.is_some()
             && new.counters.devices.is_none();
@@ -200,7 +201,8 @@ impl VmUsage {
     }
 }
 
-/// A VMM's own threads can take it beyond the time of its vCPUs, so the result is capped.
+/// CPU usage as a percentage of `cpus`. It is capped at 100, because a VMM's other threads add to the time of its
+/// vCPUs.
 fn percent(busy_us: u64, elapsed_us: u64, cpus: u32) -> f32 {
     (busy_us as f64 * 100.0 / elapsed_us as f64 / f64::from(cpus.max(1))).min(100.0) as f32
 }

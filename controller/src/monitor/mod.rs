@@ -45,19 +45,21 @@ use crate::vms::readiness::Readiness;
 
 pub use metrics::controller_metrics;
 
-/// A new leader has more urgent work than a handshake with every member.
+/// The delay before the first certificate check, because a new leader has more urgent work than a TLS handshake with
+/// every member.
 const CERTIFICATES_DELAY: Duration = Duration::from_secs(60);
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// The free space of a storage is read every 10 s. An older reading means that no node can read it.
 const SPACE_AGE_MS_MAX: u64 = 60_000;
 
-/// What this controller has collected as the leader. No lock is held across an await, or together with another.
+/// The monitoring data that this controller has collected as the leader. No lock is held across an await, or together
+/// with another.
 #[derive(Default)]
 pub struct Usage {
     history: Mutex<history::History>,
     tally: Mutex<tally::Tally>,
     expiring: Mutex<Vec<Expiring>>,
-    /// By storage, with the time of the reading.
+    /// The free space of each storage, with the time of the reading.
     space: Mutex<BTreeMap<String, (u64, v1::StorageSpace)>>,
     summaries: overview::Cache,
     balancing: tokio::sync::Mutex<()>,
@@ -76,7 +78,7 @@ impl Usage {
     }
 }
 
-/// Collects while this controller leads.
+/// Runs the monitoring loops while this controller leads.
 pub async fn run_collectors(controller: Arc<Controller>) {
     // Reset the counters of an earlier leadership, because scrapers have seen another leader's counters since.
     *lock(&controller.part::<Usage>().history) = history::History::default();

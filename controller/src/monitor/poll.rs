@@ -27,7 +27,7 @@ const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Deleted VMs and nodes are pruned once in this many rounds.
 const ROUNDS_PER_PRUNE: u64 = 12;
-/// Limits how long the state is held.
+/// How many lookups are made at a time, which limits how long the state is held.
 const LOOKUPS_AT_ONCE: usize = 1_000;
 
 /// The time between two rounds.
@@ -55,7 +55,7 @@ pub async fn poll_nodes(controller: &Controller) {
 async fn poll(controller: &Controller, node: NodeId) {
     match ask(controller, node).await {
         Ok(host) => record(controller, node, host),
-        // An agent of an earlier release.
+        // An agent of an earlier release does not implement this RPC.
         Err(status) if status.code() == Code::Unimplemented => {}
         Err(status) => {
             tracing::debug!(node_id = node.0, error = status.message(), "cannot read the counters");
@@ -71,7 +71,8 @@ async fn ask(controller: &Controller, id: NodeId) -> Result<v1::HostCounters, St
     Ok(reply.into_inner())
 }
 
-/// Only a VM's runner counts. During a migration, the destination has a VMM for it too.
+/// Records a node's counters. Only the VMM that is a VM's runner counts, because during a migration the destination has
+/// a VMM for the VM too.
 fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     let (state, at_ms) = (controller.state(), controller.clock.now_ms());
     let (vmms, host_us) = (std::mem::take(&mut host.vms), host.at_us);

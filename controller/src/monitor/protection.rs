@@ -38,7 +38,7 @@ pub struct Protections<'a> {
 /// The state of the tests that a request has asked for.
 #[derive(Default)]
 struct Tests {
-    /// A node's test from before this time does not show that a VM is ready.
+    /// Test results from before this time are too old to show that a VM is ready.
     since_ms: u64,
     /// The names of the repositories that have not answered in time.
     slow_repositories: BTreeSet<String>,
@@ -108,7 +108,8 @@ impl<'a> Protections<'a> {
     fn describe(&self, scope: &Scope, state: &State, vm: &Vm) -> v1::VmProtection {
         let [failover, backup, replication] = Protection::ALL.map(|protection| {
             let status = self.status(state, vm, protection);
-            // A reason can name other VMs, nodes, paths and repositories.
+            // Details need cluster-wide permissions, because a reason can name other VMs, nodes, paths and
+            // repositories.
             let needed = [Permission::VmView, permission(protection)];
             let shows_detail = needed.iter().all(|it| scope.has(*it, ""));
             let detail = if shows_detail { status.detail() } else { "" };
@@ -127,7 +128,7 @@ fn describe_replica((id, vm, replication): (VmId, String, Status)) -> v1::VmProt
     v1::VmProtection { vm, vm_id: id.to_string(), failover, backup, replication }
 }
 
-/// What a caller needs on the cluster to see why a protection would not work.
+/// The cluster-wide permission that a caller needs to see why a protection would not work.
 pub const fn permission(protection: Protection) -> Permission {
     match protection {
         Protection::Failover => Permission::ClusterView,

@@ -12,7 +12,8 @@ use crate::base::lock;
 use crate::base::pace::Changes;
 use crate::monitor::Usage;
 
-/// The state keeps 500 ended tasks, and fewer than that end in this time.
+/// The polling interval. The state keeps the last 500 ended tasks, and fewer than that end in one interval, so none is
+/// missed.
 const INTERVAL: Duration = Duration::from_millis(200);
 const DOWNTIME_BUCKETS_S: [f64; 10] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 const FAILOVER_BUCKETS_S: [f64; 10] = [0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
@@ -22,7 +23,7 @@ const FAILOVER_BUCKETS_S: [f64; 10] = [0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.
 pub struct Outcomes {
     pub done: u64,
     pub failed: u64,
-    /// The durations of those that succeeded.
+    /// The durations of the tasks that succeeded.
     pub seconds: Histogram,
 }
 

@@ -17,7 +17,7 @@ pub enum Freshness {
     Current,
     /// Any configuration computed during this leadership.
     Cached,
-    /// Up to date for this VM on this node. The next periodic round sends the rest.
+    /// A configuration that is up to date for this VM on this node. The next periodic round sends any other changes.
     For(VmId, NodeId),
 }
 
@@ -26,14 +26,14 @@ pub enum Freshness {
 pub struct Computed {
     /// The term and the index of the log entry.
     pub at: (u64, u64),
-    /// It stays the same `Arc` for as long as nothing in it changes.
+    /// The configuration. It stays the same `Arc` for as long as its contents do not change.
     pub desired: Arc<Desired>,
     networks: BTreeMap<String, Network>,
     nodes: BTreeMap<NodeId, String>,
     vms: BTreeMap<VmId, VmPart>,
 }
 
-/// What one VM adds to the configuration.
+/// One VM's part of the network configuration.
 #[derive(PartialEq)]
 struct VmPart {
     name: String,

@@ -51,7 +51,7 @@ struct Sent {
 #[derive(Default)]
 pub struct NetworkCache {
     computed: Mutex<Computed>,
-    /// Each is locked during a call to its node.
+    /// The configuration last sent to each node. A node's entry is locked during a call to that node.
     sent: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Sent>>>>>,
 }
 
@@ -68,7 +68,7 @@ impl NetworkCache {
         (Arc::clone(&computed.desired), computed.at)
     }
 
-    /// Returns whether the nodes have anything to set up.
+    /// Recomputes the configuration, and returns whether the nodes have anything to set up.
     fn refresh(&self, view: &StateView) -> bool {
         !self.desired(view, Freshness::Current).0.nodes.is_empty()
     }
@@ -96,7 +96,7 @@ pub async fn reconcile_networks(controller: Arc<Controller>) {
                 }
             }
         });
-        // Without networks, only a call that has failed needs another round.
+        // If no networks are in use, another round is needed only after a state change or a failed call.
         let limit = if is_in_use { Duration::ZERO } else { lease(&controller) };
         changes.wait(limit, POLL_INTERVAL).await;
     }

@@ -84,7 +84,7 @@ impl AdminApi {
         })
     }
 
-    /// What keeps these nodes from applying networks and rules.
+    /// The problems that keep these nodes from applying networks and firewall rules.
     fn problems<'a>(&self, nodes: impl Iterator<Item = &'a Node>) -> Vec<String> {
         let known = self.controller.inventory.lock();
         let problem = |node: &Node| {
@@ -243,7 +243,7 @@ impl AdminApi {
             return Err(Status::failed_precondition(text));
         }
         self.change_profile(&vm, change).await?;
-        // A switchover may have begun before the commit.
+        // Check again after the commit, because a switchover may have begun just before it.
         let left = self.why_away(vm.id);
         configure_all(&self.controller).await;
         if let Some(why) = left {
@@ -253,7 +253,8 @@ impl AdminApi {
         self.enforced(|it| restricts && it.id == vm.id)
     }
 
-    /// Rules for a VM that runs at another site, or is on its way there, would have no effect.
+    /// Returns an explanation if the VM is owned by another site or is moving between sites. Rules set here would then
+    /// have no effect.
     fn why_away(&self, vm: VmId) -> Option<String> {
         let state = self.controller.state();
         let replication = state.replication_of(vm)?;
@@ -328,7 +329,8 @@ fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
 
 /// Whether the request is for an overlay. Fails if it has a field of another kind of network.
 fn is_overlay(request: &v1::CreateNetworkRequest) -> Result<bool, Status> {
-    // An overlay that a client has read has the bridge that the cluster has named.
+    // Ignore a bridge name that the cluster generated, because a client may send back an overlay exactly as it has read
+    // it.
     let names_bridge = !request.bridge.is_empty() && !is_overlay_bridge(&request.bridge);
     let for_bridge = names_bridge || request.vlan != 0;
     let for_overlay = !request.subnet.is_empty() || !request.range.is_empty() || request.mtu != 0;

@@ -17,7 +17,8 @@ use crate::base::controller::Controller;
 pub use self::api::add_routes;
 pub use self::sender::supervise_senders;
 
-/// The latest error of each failing target. Only the first one of an outage is committed.
+/// The latest error of each failing notification target. Only the first error of an outage is committed to the
+/// replicated state.
 #[derive(Default)]
 pub struct Deliveries(Mutex<BTreeMap<String, String>>);
 

@@ -28,12 +28,12 @@ const INTERVAL_MIN: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 const PART_BYTES: usize = 1 << 20;
-/// Keys and settings are small, so a larger file cannot be one of them.
+/// The size limit of a file in the backup. Keys and settings are small, so a larger file is neither.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The directories of the fence devices' settings.
 const DIRECTORIES: [&str; 3] = ["", "power", "storage"];
-/// A restored controller creates its own versions of these. `cert.pem` is saved, because during a rotation it
-/// identifies the issuing CA.
+/// The files that are left out of a backup, because a restored controller creates its own. `cert.pem` is saved, because
+/// during a rotation it identifies the issuing CA.
 const NOT_SAVED: [&str; 2] = [MEMBER_FILE, "key.pem"];
 
 pub struct BackupsApi {
@@ -86,7 +86,7 @@ impl BackupsApi {
     }
 }
 
-/// Runs for as long as the leadership.
+/// Writes a configuration backup soon after each change. Runs while this controller leads.
 pub async fn back_up_changes(controller: Arc<Controller>) {
     let (mut saved_changes, mut last): (_, Option<(Instant, _)>) = (None, None);
     loop {
@@ -106,7 +106,7 @@ pub async fn back_up_changes(controller: Arc<Controller>) {
         }
         last = Some((Instant::now(), key));
         match store(&controller).await {
-            // Recording the backup counts as one more change.
+            // Add 1, because recording the backup is itself a change, which must not trigger another backup.
             Ok(_) => saved_changes = Some(changes + 1),
             Err(status) => note_failure(&controller, status.message().to_owned()).await,
         }

@@ -137,7 +137,7 @@ fn confirm() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The names of the backups on the storage sort by age.
+/// Returns `path` if it is a file, or else the newest backup in that directory. The backups' file names sort by age.
 fn newest(path: &Path) -> anyhow::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());

@@ -143,7 +143,8 @@ impl Plan {
         self.lost().filter(answers).map(|it| it.name.as_str()).collect()
     }
 
-    /// Accounts for any recovery that is missing from this state, if the storage is readable from this host.
+    /// Raises the plan's term to that of any later recovery recorded on the shared storage, if this host can read it.
+    /// Fails if a controller of that recovery is still reachable.
     fn after_other_recoveries(mut self) -> anyhow::Result<Self> {
         let storage = self.state.cluster.as_ref().map_or(&self.member.storage, |it| &it.storage);
         let bytes = std::fs::read(storage.join("claims/recovery.json")).unwrap_or_default();

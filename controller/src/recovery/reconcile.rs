@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const CALLS_AT_ONCE: usize = 64;
 
-/// Returns when the cluster is not recovering.
+/// Completes a recovery that is in progress. Returns once the cluster is no longer recovering.
 pub async fn finish(controller: &Controller) {
     let mut shut_out_at = None;
     while controller.state().is_recovering() {
@@ -82,16 +82,16 @@ async fn announce(controller: &Controller) -> bool {
         let agent = crate::base::agents::recovery_client(controller, &node);
         let request = with_term(within(ANNOUNCE_TIMEOUT, announcement.clone()), announcement.term);
         async move {
-            let told = async { agent?.announce_recovery(request).await };
-            let Ok(told) = tokio::time::timeout(ANNOUNCE_TIMEOUT, told).await else { return false };
-            if let (Err(status), true) = (&told, node.is_online()) {
+            let reply = async { agent?.announce_recovery(request).await };
+            let Ok(reply) = tokio::time::timeout(ANNOUNCE_TIMEOUT, reply).await else { return false };
+            if let (Err(status), true) = (&reply, node.is_online()) {
                 tracing::warn!(
                     node = node.name,
                     reason = status.message(),
                     "cannot announce the recovery"
                 );
             }
-            told.is_ok()
+            reply.is_ok()
         }
     };
     let calls: Vec<_> = nodes.into_iter().map(tell).collect();

@@ -61,7 +61,7 @@ pub async fn watch(controller: &Controller) {
                 peers.insert(*id, (node.clone(), RaftClient::new(channel)));
             }
         }
-        // A removed controller gets neither heartbeats nor replies to its own.
+        // A removed controller gets no heartbeats from a leader, and no replies to its own heartbeats.
         let is_in_touch = |id: &u64| match status.is_leader() {
             true => status.heard_ago.get(id).is_some_and(|ago| *ago < INTERVAL),
             false => status.leader.is_some() && has_working_leader(controller),
@@ -95,8 +95,8 @@ pub fn check_for_notice(controller: &Controller, request: &Request<()>) {
     }
 }
 
-/// Notifies the lost controllers when they return, because they do not know a restored controller. Otherwise they would
-/// consider every node dead and use its fence device.
+/// Tells the lost controllers about the recovery when they return, because they do not know a restored controller.
+/// Otherwise they would consider all nodes dead and fence them.
 pub async fn notify_lost(controller: Arc<Controller>) {
     loop {
         let (term, pause, lost): (_, _, Vec<_>) = {
@@ -125,8 +125,8 @@ pub async fn notify_lost(controller: Arc<Controller>) {
     std::future::pending().await
 }
 
-/// The pause grows with the age of the recovery. The calls eventually stop, because the addresses may belong to other
-/// hosts by then.
+/// The pause between calls to the lost controllers, which grows with the age of the recovery. It is eventually `None`,
+/// because their addresses may belong to other hosts by then.
 fn pause_between_calls(age_ms: u64) -> Option<Duration> {
     match age_ms / DAY_MS {
         0 => Some(INTERVAL),

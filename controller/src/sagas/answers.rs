@@ -48,7 +48,7 @@ pub fn if_implemented<T>(reply: std::result::Result<Response<T>, Status>) -> Res
     }
 }
 
-/// Interprets the error of a command that starts the guest. Only ABORTED proves that it has not run.
+/// Interprets the error of a command that starts the guest. Only ABORTED proves that the guest has not run.
 pub fn uncertain(status: Status) -> Result<StepEvent> {
     let (kind, error) = read(&status);
     let meaning = answer::uncertain(kind, error);

@@ -23,7 +23,7 @@ use crate::base::pace;
 /// The most commands of a round that are proposed concurrently.
 const PROPOSALS_MAX: usize = 64;
 
-/// One leadership. There is no other leader in its term.
+/// This controller's leadership during one Raft term. There is no other leader in that term.
 #[derive(Clone)]
 pub struct Leadership {
     pub controller: Arc<Controller>,
@@ -113,7 +113,7 @@ impl Leader for Leadership {
         self.controller.forget_progress(task);
     }
 
-    /// For example `task.migrate.seal.before`.
+    /// Triggers the failpoint of a task's command, such as `task.migrate.seal.before`.
     async fn failpoint(&self, task: &Task, order: &str, when: &str) {
         if failpoint::active() {
             failpoint::hold(&format!("task.{}.{order}.{when}", task.kind.as_str())).await;

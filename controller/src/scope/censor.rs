@@ -76,7 +76,8 @@ impl Scope {
         self.censoring(state).text(text, subject)
     }
 
-    /// Names the managed disks and images that the caller sees, and hides every other path.
+    /// Replaces each path in the text. A managed disk or image that the caller may see is shown by its name, and every
+    /// other path is hidden.
     fn without_paths(&self, state: &State, text: &str) -> String {
         if self.may_use_host_paths() {
             return text.to_owned();
@@ -125,7 +126,8 @@ impl Censor<'_> {
         v1::Event { text, node, ..event }
     }
 
-    /// `subject` is the name that the text's own VM had, which another VM may have by now.
+    /// Censors one text. `subject` is the name that the text's own VM had when the text was written; another VM may
+    /// have that name by now.
     pub fn text(&self, text: &str, subject: &str) -> String {
         if self.scope.sees("") {
             return text.to_owned();
@@ -158,7 +160,7 @@ impl Censor<'_> {
     }
 }
 
-/// What restoring a checkpoint would change, without secrets.
+/// Describes the changes that restoring a checkpoint would make, without secrets.
 fn public_changes(state: &State, vm: &str, checkpoint: &str) -> Option<Vec<String>> {
     let vm = state.find_vm(vm)?;
     let taken = vm.checkpoints.iter().find(|it| it.name == checkpoint)?.taken.as_ref()?;

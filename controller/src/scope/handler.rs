@@ -44,11 +44,11 @@ pub(crate) use serve_scoped;
 #[derive(Clone)]
 pub struct AdminApi {
     pub controller: Arc<Controller>,
-    /// What the caller of the request that is being served may see and use.
+    /// The permissions and pools of the current request's caller.
     pub scope: Scope,
     /// The caller's name, as recorded in tasks.
     pub by: String,
-    /// The caller is a policy or a schedule.
+    /// Whether the caller is a policy or a schedule instead of a user.
     pub is_automatic: bool,
 }
 
@@ -69,7 +69,7 @@ impl AdminApi {
         Self { controller, scope: Scope::unlimited(), by, is_automatic: false }
     }
 
-    /// For work that no user has asked for. Cancelling it needs this permission.
+    /// The API for work that no user has requested. Cancelling that work needs `permission`.
     pub fn on_behalf_of(controller: &Arc<Controller>, by: String, permission: Permission) -> Self {
         let scope = Scope::with_rights(Rights::all(), permission);
         Self { controller: Arc::clone(controller), scope, by, is_automatic: true }

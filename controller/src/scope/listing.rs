@@ -12,11 +12,11 @@ use tonic::Status;
 
 use super::handler::AdminApi;
 
-/// About a tenth of a millisecond of work.
+/// How many VMs are visited at a time. A chunk is about a tenth of a millisecond of work.
 pub const CHUNK_VMS: usize = 512;
 
-/// These limit the CPUs that listings use. Complete lists have their own semaphore, so that a page never waits behind
-/// one.
+/// These semaphores limit the CPUs that listings use. Complete lists have their own, so that a request for one page
+/// never waits behind a complete list.
 pub static PAGES: Semaphore = Semaphore::const_new(2);
 
 pub static COMPLETE_LISTS: Semaphore = Semaphore::const_new(1);

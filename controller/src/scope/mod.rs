@@ -37,12 +37,13 @@ use crate::base::commit::refusal;
 pub use check::check;
 pub use service::add_routes;
 
-/// A task belongs to the pool that its VM was in, even if the VM has since been moved, renamed or deleted.
+/// Whether the caller may see a task. A task belongs to the pool that its VM was in, even if the VM has since been
+/// moved, renamed or deleted.
 pub fn sees_task(caller: &Caller, _: &State, task: AnyTask<'_>) -> bool {
     Scope::viewing(caller).sees(task.pool())
 }
 
-/// As [`sees_task`].
+/// Whether the caller may see an event, by the same rule as [`sees_task`].
 pub fn sees_event(caller: &Caller, _: &State, event: &Event) -> bool {
     Scope::viewing(caller).sees(&event.pool)
 }
@@ -64,7 +65,7 @@ impl Scope {
         Self { rights: Arc::clone(&caller.rights), permission }
     }
 
-    /// For work that an earlier leader has admitted.
+    /// A scope with these rights, for resuming work that an earlier leader has admitted.
     pub fn with_rights(rights: Rights, permission: Permission) -> Self {
         Self { rights: Arc::new(rights), permission }
     }
@@ -77,7 +78,7 @@ impl Scope {
         Self::new(caller, Permission::VmView)
     }
 
-    /// For work that the cluster starts by itself.
+    /// A scope with all rights, for work that the cluster starts by itself.
     pub fn unlimited() -> Self {
         Self { rights: Arc::new(Rights::all()), permission: Permission::VmView }
     }
@@ -157,7 +158,7 @@ impl Scope {
         }
     }
 
-    /// An image is visible in the pools that it is granted to.
+    /// Whether the caller may see a volume. An image is visible in the pools that it is granted to.
     pub fn sees_volume(&self, state: &State, volume: &Volume) -> bool {
         match volume.kind {
             VolumeKind::Image => self.sees_granted(state, |it| it.images.contains(&volume.name)),
@@ -174,7 +175,8 @@ impl Scope {
         self.sees("") || own.filter_map(|name| state.pools.all.get(name)).any(is_granted)
     }
 
-    /// Whether the request may give a VM or disk of this pool something that must be granted to the pool.
+    /// Whether the request may use a resource, such as an image or a storage, in this pool. A delegated caller may only
+    /// if `is_granted` is true for the pool.
     fn may_use(&self, state: &State, pool: &str, is_granted: impl Fn(&Pool) -> bool) -> bool {
         !self.is_delegated() || state.pools.all.get(pool).is_some_and(is_granted)
     }

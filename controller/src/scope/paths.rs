@@ -1,7 +1,7 @@
 //! Finds the paths of a host's files in a sentence.
 
 const QUOTES: [char; 3] = ['`', '"', '\''];
-/// A slash after any other character is part of a URL, a subnet or a unit.
+/// The punctuation that may precede a path. A slash after any other punctuation is part of a URL, a subnet or a unit.
 const BEFORE_PATH: [char; 6] = ['(', '[', '{', '=', ',', ':'];
 const AFTER_PATH: [char; 7] = [')', ']', '}', ',', ':', ';', '.'];
 
@@ -39,6 +39,6 @@ fn path_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
         words.take_while(|it| is_open && it.contains('/') && it.starts_with(char::is_alphanumeric));
     let path = rest[..first.len() + others.map(str::len).sum::<usize>()].trim_end();
     let path = path.trim_end_matches(|it| AFTER_PATH.contains(&it) || QUOTES.contains(&it));
-    // `/24` is the length of a prefix.
+    // Require a letter, because text such as `/24` is a subnet's prefix length and not a path.
     path.contains(char::is_alphabetic).then_some(path)
 }

@@ -32,7 +32,8 @@ impl Scope {
         self.check_rules(state, before.as_ref(), after)
     }
 
-    /// A pool's users cannot take more CPU time from other VMs than the default, or than the VM has been given.
+    /// Checks a change of the CPU settings. A pool's users cannot raise a VM's share of CPU time beyond the default, or
+    /// beyond what the VM already has.
     pub fn check_cpu(&self, old: &Profile, edit: &Edit) -> Result<(), Status> {
         if !self.is_delegated() {
             return Ok(());
@@ -51,7 +52,8 @@ impl Scope {
         }
     }
 
-    /// Firewall rules belong to a NIC's MAC address, so another NIC would bypass them.
+    /// Checks that a change of NICs does not bypass the VM's firewall. Its rules belong to a NIC's MAC address, so they
+    /// would not cover a new NIC.
     fn check_firewalls(&self, before: &Vm, after: &Vm) -> Result<(), Status> {
         let (old, new) = (all_nics(before), all_nics(after));
         let has_rules = |mac: &Mac| !before.profile.firewall(*mac).is_empty();
@@ -70,7 +72,8 @@ impl Scope {
         Ok(())
     }
 
-    /// A clone is made without its source's pending changes, so it would keep what an administrator has removed.
+    /// Refuses to clone a VM with pending changes to its files or NICs, unless the caller may use host paths. A clone
+    /// ignores pending changes, so it would keep what an administrator has removed.
     pub fn check_clone_source(&self, source: &Vm) -> Result<(), Status> {
         use HardwareChange as To;
         let is_pending = source.changes.iter().any(|change| {
@@ -105,7 +108,8 @@ impl Scope {
             volume.kind == VolumeKind::Disk && (volume.pool == *pool || !self.is_delegated())
         };
         for disk in &new.disks {
-            // Volumes are found by the exact text of their paths, which `Path` does not compare.
+            // Compare the paths as exact text, which is how volumes are looked up. Comparing `Path` values would ignore
+            // some differences.
             let is_same = |known: &DiskSpec| {
                 (known.path.as_os_str(), known.format) == (disk.path.as_os_str(), disk.format)
                     && (disk.read_only || !known.read_only)
@@ -125,7 +129,8 @@ impl Scope {
         foreign.map_or(Ok(()), |path| Err(not_managed(path, "an image")))
     }
 
-    /// A guest can write a qcow2 header to its disk, and such a header can name any file of the host.
+    /// Checks that the caller may use the disk's format. A guest can write a qcow2 header to its disk, and such a
+    /// header can name any file of the host.
     pub fn check_format(&self, disk: &DiskSpec) -> Result<(), Status> {
         match disk.format {
             DiskFormat::Raw => Ok(()),
@@ -141,7 +146,8 @@ impl Scope {
         let known = before.map(all_nics).unwrap_or_default();
         for (mac, nic) in all_nics(after) {
             let old = known.iter().find(|(known, _)| *known == mac).map(|(_, old)| old);
-            // Any other address could be that of a host or a router, which the cluster does not know.
+            // A delegated caller must use the generated MAC address. Any other could belong to a host or a router,
+            // which the cluster cannot check.
             if self.is_delegated() && old.is_none() && mac != Mac::of(after.id, mac.0[5]) {
                 return Err(not_in_a_pool("choose a MAC address", "leave it out"));
             }
@@ -238,7 +244,8 @@ impl Scope {
         }
     }
 
-    /// The cluster cannot tell whether a static address is another machine's.
+    /// Refuses a static address from a delegated caller, because the cluster cannot tell whether another machine uses
+    /// it.
     pub fn check_cloud_init(&self, config: Option<&v1::CloudInit>) -> Result<(), Status> {
         match self.is_delegated() && config.is_some_and(|config| !config.address.is_empty()) {
             true => Err(not_in_a_pool("choose a static address", "use DHCP")),
@@ -246,7 +253,8 @@ impl Scope {
         }
     }
 
-    /// A file that is not a managed disk of the VM's pool counts against no quota.
+    /// Lets a delegated caller grow only managed disks of the VM's pool, because other files do not count against its
+    /// quota.
     pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Status> {
         let is_own = state.volume_at(path).is_some_and(|volume| volume.pool == vm.profile.pool);
         match is_own || !self.is_delegated() {
@@ -256,7 +264,7 @@ impl Scope {
     }
 }
 
-/// Whether a NIC reaches nothing that it did not reach before.
+/// Whether the changed NIC has no more network access than the old one.
 fn is_same_port(old: &NicSpec, new: &NicSpec) -> bool {
     let (was, is) = (&old.options, &new.options);
     (&old.bridge, was.vlan, &was.tap) == (&new.bridge, is.vlan, &is.tap)

@@ -32,7 +32,7 @@ pub struct StorageChecks {
     /// When each boot was last probed.
     tried: BTreeMap<(NodeId, BootId), u64>,
     running: Option<AbortHandle>,
-    /// Dropped, and so aborted, when the leadership ends.
+    /// The probe tasks. They are dropped, and so aborted, when the leadership ends.
     probes: JoinSet<()>,
 }
 
@@ -130,7 +130,7 @@ mod tests {
         BootId::from_uuid(Uuid::from_u128(id.into()))
     }
 
-    /// For example, the probe of a node behind a firewall takes longer than the interval until its next probe.
+    /// A probe can take longer than the retry interval, for example if the node is behind a firewall.
     #[test]
     fn an_unreachable_node_does_not_starve_the_other_probes() {
         let mut state = State::default();

@@ -12,7 +12,7 @@ use crate::base::files;
 use crate::base::pace::Changes;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
-/// After a failure, such as a storage that no node reaches.
+/// The delay after a clean-up has failed, for example because no node can reach the storage.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 pub async fn clean_up(controller: Arc<Controller>) {
@@ -30,7 +30,7 @@ pub async fn clean_up(controller: Arc<Controller>) {
                 delay = CLEANUP_RETRY_DELAY;
             }
         }
-        // A request can drop a volume without a commit.
+        // Keep polling while any volume is not ready, because a request can abandon a volume without a commit.
         let is_idle =
             controller.state().catalog.volumes.values().all(|it| it.state == VolumeState::Ready);
         changes.rest(is_idle, delay).await;

@@ -22,7 +22,8 @@ use crate::base::files::{self, Worker};
 use crate::base::inventory::Hold;
 use crate::tasks::{Step, Task};
 
-/// The leader cleans up what is left unfinished when the request is dropped, or the task has ended.
+/// The volumes being created. The leader cleans up any that are still unfinished when the request is dropped or the
+/// task has ended.
 pub struct NewVolumes {
     controller: Arc<Controller>,
     task: Option<Arc<Task>>,
@@ -56,7 +57,7 @@ pub fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) -> Volu
     }
 }
 
-/// A volume for a VM that is expected to get this size, which counts against the quota of the VM's pool at once.
+/// Assigns a new volume to the VM's pool with its expected size, which counts against the pool's quota at once.
 pub fn for_vm(volume: Volume, vm: &Vm, bytes: u64) -> Volume {
     Volume { pool: vm.profile.pool.clone(), bytes: bytes - bytes % SECTOR_BYTES, ..volume }
 }

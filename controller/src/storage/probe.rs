@@ -31,7 +31,7 @@ pub enum Fault {
 /// A probe that succeeded.
 pub struct ProbeReport {
     pub text: String,
-    /// The reader's wall clock against this controller's.
+    /// The offset of the reader's wall clock from this controller's.
     pub wall_offset_ms: i128,
 }
 
@@ -69,7 +69,7 @@ impl Probe<'_> {
         let mut agent = self.controller.links.agent(holder).map_err(Fault::Unfinished)?;
         let by = |node: &Node| {
             let name = node.name.clone();
-            move |status: Status| Fault::Unfinished(format!("{name}: {}", said(&status)))
+            move |status: Status| Fault::Unfinished(format!("{name}: {}", error_text(&status)))
         };
         let asked = agent.hold_trial(request.clone());
         let mut held = within(asked).await.map_err(by(holder))?.into_inner();
@@ -120,7 +120,7 @@ pub async fn within<T>(asked: impl Future<Output = Result<T, Status>>) -> Result
     tokio::time::timeout(RPC_TIMEOUT, asked).await.map_err(late)?
 }
 
-fn said(status: &Status) -> String {
+fn error_text(status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => {
             "the agent is too old to run the storage probe; upgrade the node".to_owned()
@@ -140,9 +140,9 @@ fn judge_held(
         Err(status) if status.code() == Code::NotFound => format!(
             "{reader} cannot see the file that {holder} wrote ({reader}: {}): the nodes use \
              different storage; mount the same shared storage on both",
-            said(status)
+            error_text(status)
         ),
-        Err(status) => return Err(Fault::Unfinished(format!("{reader}: {}", said(status)))),
+        Err(status) => return Err(Fault::Unfinished(format!("{reader}: {}", error_text(status)))),
         Ok(sight) if sight.word != word => {
             format!("{reader} read different data from what {holder} wrote and flushed")
         }

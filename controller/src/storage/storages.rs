@@ -127,7 +127,7 @@ impl AdminApi {
     }
 }
 
-/// Without doubled and trailing slashes.
+/// Removes doubled and trailing slashes from a path.
 fn normalised(path: &str) -> PathBuf {
     PathBuf::from(path).components().collect()
 }

@@ -46,7 +46,8 @@ fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume
         state: volume.state.as_str().into(),
         used_by: users.map(|vm| vm.spec.name.clone()).collect(),
         created_at_ms: volume.created_at,
-        // The source can name a VM of another pool, or a URL with credentials.
+        // Hide the source from callers who see only some pools, because it can name a VM of another pool, or a URL with
+        // credentials.
         source: if scope.sees("") { volume.source.clone() } else { String::new() },
         pool: volume.pool.clone(),
         task: 0,
@@ -230,7 +231,7 @@ impl AdminApi {
             growing.await?;
             return self.note_size(disk).await;
         }
-        // A resize that fails must not take back what another one has reserved.
+        // Allow one resize at a time, so that a failed resize cannot undo the quota reservation of another.
         let _hold = self.controller.inventory.hold(&disk.path).ok_or_else(|| {
             Status::failed_precondition("another request is working on the disk; wait for that")
         })?;
@@ -320,7 +321,8 @@ impl AdminApi {
     }
 }
 
-/// Checks that nothing writes a VM's disks now. Checking the result later shows whether that held throughout.
+/// Checks that nothing is writing to a VM's disks now. The returned epoch can be checked later, to show that this
+/// stayed true during a copy.
 pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Status> {
     let name = &vm.spec.name;
     vm.check_not_reverting().map_err(refusal)?;

@@ -98,7 +98,7 @@ impl Task {
     }
 }
 
-/// While this exists, the supervisor leaves the task alone.
+/// Marks a task as being carried out. While this guard exists, the supervisor does not treat the task as orphaned.
 struct Attended(Arc<Task>);
 
 impl Drop for Attended {

@@ -47,10 +47,10 @@ pub(crate) use job;
 /// How a task is tied to its request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// It is cancelled when the client disconnects, and fails with the leader.
+    /// The task is cancelled when the client disconnects, and fails when the leadership ends.
     Bound,
     KeepRunning,
-    /// It keeps running, and the reply comes once it has begun.
+    /// The task keeps running without its client, and the reply is sent as soon as the task has begun.
     Detach,
     /// Like `Detach`, for a client of release 0.2, whose reply has no task ID.
     DetachBackup,
@@ -110,7 +110,7 @@ impl AdminApi {
     /// Spawns a job as its own task, so that a slow client cannot block it.
     pub fn spawn_job(&self, job: &'static Job, request: Vec<u8>, task: &Arc<Task>) {
         let (api, own) = (self.clone(), Arc::clone(task));
-        // It ends with the leadership at the latest.
+        // The spawned task ends when the leadership ends, at the latest.
         tokio::spawn(task.run(Box::pin(async move { (job.run)(&api, &request, &own).await })));
     }
 
@@ -123,7 +123,7 @@ impl AdminApi {
         let task = Task::new(self, job.operation, mode != Mode::Bound);
         let mut client = Client { reports: task.progress.watch(), task, mode };
         self.spawn_job(job, request, &client.task);
-        // A request that is refused at once gets no stream.
+        // Wait for the first message, so that a request that is refused at once gets an error instead of a stream.
         let (first, is_last) = client.next().await?;
         let rest = stream::try_unfold((client, is_last), |(mut client, is_over)| async move {
             if is_over {

@@ -22,7 +22,7 @@ pub struct Loops(Mutex<BTreeMap<&'static str, LoopHealth>>);
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct LoopHealth {
     pub is_running: bool,
-    /// How often it has returned or panicked.
+    /// How often the loop has returned or panicked.
     pub failures: u64,
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 pub struct Report {
     pub step: String,
     pub bytes: u64,
-    /// 0 if it is unknown.
+    /// The total size of the work; 0 if it is unknown.
     pub total_bytes: u64,
     pub warnings: Vec<String>,
     /// The VM that a restore has created, once it exists.

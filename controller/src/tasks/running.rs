@@ -50,7 +50,7 @@ impl Running {
         Self::reserve(controller, Operation::Create, Target::NewVm(name.into())).await
     }
 
-    /// Adds what a running task is doing now.
+    /// Adds a running task's current progress to its description.
     pub fn describe(&self, task: &mut v1::Task) {
         let is_running = !task.operation.is_empty() && task.outcome == "running";
         if let Some(own) = is_running.then(|| self.with_id(TaskId(task.id))).flatten() {

@@ -94,7 +94,7 @@ impl AdminApi {
         Ok(self.while_leading(Box::pin(all.map(move |task| Ok(api.censor_task(task))))))
     }
 
-    /// [`Self::watch_task`], with the messages that the task's request would get.
+    /// Like [`Self::watch_task`], but streams the progress messages that the task's original request would get.
     pub async fn await_task(
         &self,
         request: v1::TaskRequest,
@@ -131,7 +131,7 @@ impl AdminApi {
         Some((false, running.progress.latest().message(work.operation, false)))
     }
 
-    /// A result with the names that its VMs and its volume have now, if the caller still sees them.
+    /// Updates a result with the current names of its VMs and its volume, if the caller may still see them.
     pub(super) fn with_present_names(&self, mut result: v1::TaskProgress) -> v1::TaskProgress {
         let state = self.controller.state();
         let rename = |id: &str, name: &mut String| {
@@ -187,27 +187,27 @@ impl AdminApi {
 
     /// Ends the stream if this leader is partitioned. It would see no more updates, so the client must continue at
     /// another controller.
-    fn while_leading<T: Send + 'static>(&self, news: BoxStream<T>) -> BoxStream<T> {
+    fn while_leading<T: Send + 'static>(&self, updates: BoxStream<T>) -> BoxStream<T> {
         let controller = Arc::clone(&self.controller);
-        while_confirmed(news, SILENCE_MAX, move || {
+        while_confirmed(updates, SILENCE_MAX, move || {
             let controller = Arc::clone(&controller);
             async move { confirm(&controller).await.map(drop) }
         })
     }
 }
 
-/// Passes `news` through, and calls `confirm` after each idle period. If that fails, its error ends the stream.
-fn while_confirmed<T, F, C>(news: BoxStream<T>, silence_max: Duration, confirm: F) -> BoxStream<T>
+/// Passes `updates` through, and calls `confirm` after each idle period. If that fails, its error ends the stream.
+fn while_confirmed<T, F, C>(updates: BoxStream<T>, silence_max: Duration, confirm: F) -> BoxStream<T>
 where
     T: Send + 'static,
     F: FnMut() -> C + Send + 'static,
     C: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    let next = move |(news, mut confirm): (Option<BoxStream<T>>, F)| async move {
-        let mut news = news?;
+    let next = move |(updates, mut confirm): (Option<BoxStream<T>>, F)| async move {
+        let mut updates = updates?;
         loop {
-            match timeout(silence_max, news.next()).await {
-                Ok(item) => return Some((item?, (Some(news), confirm))),
+            match timeout(silence_max, updates.next()).await {
+                Ok(item) => return Some((item?, (Some(updates), confirm))),
                 Err(_silent) => {
                     if let Err(status) = confirm().await {
                         return Some((Err(status), (None, confirm)));
@@ -216,7 +216,7 @@ where
             }
         }
     };
-    Box::pin(stream::unfold((Some(news), confirm), next))
+    Box::pin(stream::unfold((Some(updates), confirm), next))
 }
 
 type States = watch::Receiver<StateView>;
@@ -277,15 +277,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_from_a_partitioned_leader_ends_with_an_error() {
-        let news = stream::iter([Ok("sealed")]).chain(stream::pending());
+        let updates = stream::iter([Ok("sealed")]).chain(stream::pending());
         let mut confirmed = 0;
         let confirm = move || {
             confirmed += 1;
             ready(if confirmed < 3 { Ok(()) } else { Err(Status::unavailable("cut off")) })
         };
-        let told = while_confirmed(Box::pin(news), Duration::from_millis(1), confirm);
-        let told: Vec<_> =
-            told.map(|item| item.map_err(|status| status.message().to_owned())).collect().await;
-        assert_eq!(told, [Ok("sealed"), Err("cut off".to_owned())]);
+        let received = while_confirmed(Box::pin(updates), Duration::from_millis(1), confirm);
+        let received: Vec<_> =
+            received.map(|item| item.map_err(|status| status.message().to_owned())).collect().await;
+        assert_eq!(received, [Ok("sealed"), Err("cut off".to_owned())]);
     }
 }

@@ -17,7 +17,7 @@ use crate::scope::handler::AdminApi;
 
 const NODES_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// Runs while this controller leads.
+/// Resumes or fails orphaned work. Runs while this controller leads.
 pub async fn adopt_orphans(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
     if controller.state().running_work().any(|work| work.request.is_some()) {
         let _resumed_all_the_same = timeout(NODES_WAIT_MAX, await_nodes(&controller)).await;
@@ -26,7 +26,8 @@ pub async fn adopt_orphans(controller: Arc<Controller>, jobs: &'static [&'static
     supervise(&Leading::of(&controller), &**Running::of(&controller), resume).await;
 }
 
-/// The previous leader's host may also have been a node. It must get no work while it still wrongly counts as online.
+/// Waits until every online node has reported to this leader. The previous leader's host may also have been a node,
+/// which must get no work while it still wrongly counts as online.
 async fn await_nodes(controller: &Controller) {
     let is_unheard =
         |node: &Node| node.is_online() && !controller.observed().nodes.contains_key(&node.id);

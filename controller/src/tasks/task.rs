@@ -25,7 +25,8 @@ use crate::base::controller::Controller;
 use crate::base::parts::Parts;
 use crate::scope::handler::AdminApi;
 
-/// A node keeps the files of the last leader's calls locked until it notices that the leader is gone.
+/// How long a write is retried while its file is locked. A node keeps the files of the previous leader's calls locked
+/// until it notices that the previous leader is gone.
 const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
 /// The bits of a version 7 UUID that are random.
 const RANDOM_BITS: u128 = (1 << 62) - 1;
@@ -48,7 +49,7 @@ impl Deref for Task {
     }
 }
 
-/// Something that work does only once, whichever leader runs it.
+/// An action that a task performs only once, even across leader changes.
 pub struct Step(WorkStep);
 
 impl Step {
@@ -56,7 +57,8 @@ impl Step {
         Self(WorkStep { name: name.into(), value: value.encode_to_vec(), ..WorkStep::default() })
     }
 
-    /// The last step. A leader that finds it ends the task with this result.
+    /// The task's last step, which records its result. A new leader that finds this step ends the task with that
+    /// result.
     pub fn result(reply: impl Reply) -> Self {
         Self::result_so_far(reply).cannot_be_undone()
     }
@@ -110,7 +112,7 @@ impl Task {
         })
     }
 
-    /// Makes the work a task, unless other work excludes it. It does nothing for resumed work.
+    /// Registers the work as a task, unless it conflicts with other work. Does nothing for resumed work.
     pub async fn begin(&self, begin: Begin) -> Result<(), Status> {
         self.begin_with_step(begin, String::new()).await
     }
@@ -127,7 +129,7 @@ impl Task {
         Ok(())
     }
 
-    /// Whether other work excludes it now.
+    /// Whether beginning this task now would be refused because of conflicting work.
     pub fn would_be_refused(&self, begin: &Begin) -> bool {
         let work =
             Work { targets: begin.targets.iter().cloned().collect(), ..self.read(Work::clone) };
@@ -140,7 +142,8 @@ impl Task {
         Running::of(&self.controller).awaited(&self.run)
     }
 
-    /// The ID of a VM that it creates, which is the same on every leader. `seed` tells several VMs apart.
+    /// The ID of a VM that this task creates. It is the same on every leader. `seed` distinguishes several VMs of one
+    /// task.
     pub fn new_vm_id(&self, seed: u128) -> VmId {
         VmId::from_uuid(Uuid::from_u128(self.key.as_u128() ^ (seed & RANDOM_BITS)))
     }

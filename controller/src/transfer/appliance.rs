@@ -27,7 +27,7 @@ use crate::vms::provision::{Extras, make_room, new_id};
 use crate::vms::start::created;
 
 const DEFAULT_NETWORK: &str = "default";
-/// An appliance is untrusted, and its messages end up in the replicated state.
+/// Limits on the messages about an appliance, which is untrusted input. The messages end up in the replicated state.
 const SENTENCES_MAX: usize = 32;
 const SENTENCE_CHARS_MAX: usize = 300;
 
@@ -170,7 +170,7 @@ impl AdminApi {
 }
 
 impl Import<'_> {
-    /// `job` names the OVA, which is complete.
+    /// Creates the VM from the OVA that `job` names, which has been stored completely.
     pub(super) async fn create_vm(
         &self,
         new: &mut NewVolumes,
@@ -216,7 +216,8 @@ impl Import<'_> {
             let cd = cd.as_ref().map(|it| it.file.clone());
             self.read(v1::ImportJob { disks, cd, checksum: String::new(), ..job.clone() }).await
         };
-        // Only now is it known whether the ISO is there. If not, the leader removes its volume.
+        // Only the conversion shows whether the OVA contains the ISO. If it does not, the leader removes the ISO's
+        // volume.
         let whole = task.despite_last_leader(convert).await?;
         let whole = v1::Appliance { disk_count, ..whole };
         let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;
@@ -276,7 +277,7 @@ fn choose(
     choose_within(suggested, options, has)
 }
 
-/// `has` says whether any node has a capability.
+/// Chooses the VM's devices, limited to what the nodes support. `has` says whether any node has a capability.
 fn choose_within(
     suggested: &Devices,
     options: &v1::ApplianceOptions,
@@ -296,7 +297,7 @@ fn choose_within(
         firmware: or(&options.firmware, old.firmware),
         display: or(&options.display, old.display),
         tpm: options.tpm.unwrap_or(old.tpm),
-        // A guest also runs without the Hyper-V enlightenments.
+        // Drop the Hyper-V enlightenments if no node supports them, because a guest also runs without them.
         hyperv: options.hyperv.unwrap_or(old.hyperv && has(HYPERV)),
         boot_order: options.boot_order.clone().map_or(old.boot_order, |it| it.devices),
     })?;

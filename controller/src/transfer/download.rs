@@ -80,7 +80,7 @@ impl AdminApi {
         }
     }
 
-    /// The download of a VM's disk fails if the VM is started meanwhile.
+    /// Streams a file to the client. The download of a VM's disk fails if the VM is started meanwhile.
     async fn send_file(
         &self,
         path: &str,
@@ -97,7 +97,7 @@ impl AdminApi {
             .map_err(|it| worker.failed(&it))?
             .into_inner();
         let (api, (client, frames)) = (self.clone(), mpsc::channel(4));
-        // It ends with the client or the leadership at the latest.
+        // The spawned task ends when the client disconnects or the leadership ends, at the latest.
         tokio::spawn(async move {
             let (task, mut last) = (Task::new(&api, Operation::Download, false), None);
             let relayed = task.run_inline(begin, async {

@@ -104,7 +104,8 @@ impl AdminApi {
         }
     }
 
-    /// Returns the job without its target, the storages that it uses, and the warnings. It chooses `storage`.
+    /// Returns the export job without its target file, the storages that the job uses, and the warnings. Also fills in
+    /// `storage`.
     fn plan_export(
         &self,
         vm: &Vm,
@@ -167,7 +168,7 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
     #[rustfmt::skip]
     let v1::Vm {
         state_file, quarantined, networks,
-        // Exported.
+        // These fields are exported.
         spec: _, seed: _,
         // Settings of this cluster, which an OVA has no place for.
         rules: _, arbiter: _, tags: _, description: _, values: _, heartbeat_restart_s: _, cpu_weight: _,
@@ -202,7 +203,7 @@ fn appliance(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::Appliance {
     #[rustfmt::skip]
     let v1::VmSpec {
         name, vcpus, memory_mib, nics, hardware, disks: _,
-        // An OVA has no place for these.
+        // An OVA cannot represent these settings.
         kernel: _, initrd: _, cmdline: _, possible_owners: _, priority: _, restart: _, cpu: _, oem_strings: _,
         memory_target_mib: _,
     } = spec;

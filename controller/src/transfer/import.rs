@@ -24,12 +24,12 @@ pub const IMPORT: Job = job!(Import, AdminApi::import_from_url);
 
 /// The role of the volume that holds the unconverted file.
 pub(super) const SOURCE: &str = "the source";
-/// The step after which that file is complete.
+/// The step that records that the unconverted file is complete.
 pub(super) const STORED: &str = "stored";
 pub(super) const SOURCE_CHARS_MAX: usize = 256;
 const URL_BYTES_MAX: usize = 8 << 10;
 
-/// What an import creates.
+/// The kind of object that an import creates.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Product {
     Volume(VolumeKind),
@@ -166,7 +166,7 @@ impl Import<'_> {
         upload: Option<&v1::UploadHeader>,
     ) -> Result<v1::WorkProgress, Status> {
         let v1::ImportRequest { name, storage, .. } = &self.request;
-        // The volume comes first, which reserves its name.
+        // Record the result's volume before the file arrives, to reserve its name.
         let target = match product {
             Product::Volume(kind) => {
                 Some(new.add("the result", self.volume(kind, name), None).await?)

@@ -59,8 +59,8 @@ pub async fn run(
     task.unless_cancelled(work).await
 }
 
-/// How much of a file need not be written again. A mover's file is complete if this is not 0. The agent answers,
-/// because a mover reads untrusted data and is not trusted itself.
+/// Asks the agent how many bytes of a file are already stored. For a file that a data mover writes, any nonzero value
+/// means that it is complete. The mover is not asked, because it reads untrusted data and so is not trusted itself.
 pub async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Status> {
     let reply = worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await;
     Ok(reply.map_err(|status| worker.failed(&status))?.into_inner().bytes)

@@ -26,7 +26,8 @@ use crate::tasks::{Begin, Job, Reply, Running, Task, job};
 
 pub const UPLOAD: Job = job!(Upload, AdminApi::receive);
 
-/// A client that sends nothing for this long has given up. Skipping a long run of zeros takes it a while.
+/// A client that sends nothing for this long is considered gone. The timeout is long, because a client sends nothing
+/// while it skips a long run of zeros.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(3_600);
 const KEY_BYTES_MAX: usize = 256;
@@ -36,11 +37,11 @@ const ROLE: &str = "the upload";
 struct Attempt {
     frames: Streaming<v1::UploadFrame>,
     offset: u64,
-    /// Gets the error if the attempt fails and the task continues.
+    /// Receives the error if this attempt fails while the task continues.
     interrupted: oneshot::Sender<Status>,
 }
 
-/// How requests hand their attempts to the task.
+/// The channel through which upload requests pass their attempts to the task.
 struct Attempts(mpsc::Sender<Attempt>, Mutex<mpsc::Receiver<Attempt>>);
 
 impl Default for Attempts {
@@ -212,7 +213,7 @@ impl AdminApi {
         new.settle(uploaded).await
     }
 
-    /// Returns when the file is complete.
+    /// Receives the client's upload attempts, and returns when the file is complete.
     pub(super) async fn take_attempts(
         &self,
         task: &Task,
@@ -271,7 +272,8 @@ impl AdminApi {
                     Failure::ClientGone
                 }
             };
-            // Without any data there is nothing to keep, and the name is free for other contents at once.
+            // Wait for the client to return only if there is data to keep. Otherwise fail, which frees the name at
+            // once.
             let can_wait = can_wait && (task.is_resumed || newer.is_some() || has_data(task));
             let status = match failure {
                 Failure::ClientGone if can_wait => {

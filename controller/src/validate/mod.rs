@@ -57,7 +57,7 @@ struct Subject {
     controllers: Vec<v1::ControllerStatus>,
     nodes: Vec<Node>,
     storage: String,
-    /// A VM under the lease arbiter, if there is one.
+    /// The name of one VM that uses the `lease` arbiter, if there is any.
     leased: Option<String>,
 }
 
@@ -79,7 +79,7 @@ impl Validation {
         let subject = Subject::of(&self.controller);
         for controller in &subject.controllers {
             let name = controller.member.as_ref().map_or("", |member| &member.name);
-            self.report(name, "controller", heard(controller)).await;
+            self.report(name, "controller", check_reachable(controller)).await;
         }
         let health = self.controller.part::<Loops>().health().into_iter();
         let health = Vec::from_iter(health.map(|(name, it)| (name, it.is_running, it.failures)));
@@ -223,7 +223,7 @@ enum Fault {
     Failed(String),
     /// The cluster works, but is degraded.
     Warning(String),
-    /// Not set up, and nothing needs it.
+    /// The feature is not set up, and nothing needs it.
     Off(String),
 }
 
@@ -237,7 +237,7 @@ fn off(text: &str) -> CheckResult {
 
 /// Checks that the leader can reach a controller. Otherwise a failed controller goes unnoticed until the next one
 /// fails.
-fn heard(controller: &v1::ControllerStatus) -> CheckResult {
+fn check_reachable(controller: &v1::ControllerStatus) -> CheckResult {
     match (controller.silent, controller.heard_ms_ago) {
         (false, _) if controller.leader => Ok("leader".to_owned()),
         (false, _) => Ok("reachable from the leader".to_owned()),
@@ -268,7 +268,7 @@ fn loops(all: &[(&str, bool, u64)]) -> CheckResult {
     Err(if are_running { Fault::Warning(text) } else { Fault::Failed(text) })
 }
 
-/// Each node's wall clock against the median of all.
+/// Compares each node's wall clock with the median of all nodes.
 fn clocks(offsets: &[(String, i128)]) -> Vec<(String, CheckResult)> {
     let mut sorted: Vec<i128> = offsets.iter().map(|(_, offset)| *offset).collect();
     sorted.sort_unstable();
@@ -306,10 +306,10 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert!(
-            text(heard(&silent(Some(12_345)))).contains("unreachable from the leader for 12 s")
+            text(check_reachable(&silent(Some(12_345)))).contains("unreachable from the leader for 12 s")
         );
-        assert!(text(heard(&silent(None))).contains("since the last election"));
-        assert!(heard(&v1::ControllerStatus::default()).is_ok());
+        assert!(text(check_reachable(&silent(None))).contains("since the last election"));
+        assert!(check_reachable(&v1::ControllerStatus::default()).is_ok());
     }
 
     #[test]

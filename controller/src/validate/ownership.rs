@@ -16,7 +16,8 @@ impl Validation {
                 Ok(Some(v1::StorageFencing { method, reason, .. })) => {
                     match FencingMethod::from_word(&method) {
                         Some(FencingMethod::Ownership) => Ok(about(&reason)),
-                        // Falling back to locks is just as safe, only slower.
+                        // Report this as off and not as a failure: without ownership, fencing falls back to locks,
+                        // which is just as safe, only slower.
                         _ => Err(Fault::Off(about(&reason))),
                     }
                 }

@@ -10,7 +10,7 @@ use super::{CheckResult, Fault, Validation};
 
 impl Validation {
     pub(super) async fn check_sites(&self) {
-        // A controller that is down now has a finding of its own.
+        // Count all voters as up, because a controller that is down gets a separate finding.
         let status = self.controller.raft.status();
         let voters = Voters(status.voters.keys().map(|id| (*id, true)).collect());
         let verdicts = verdicts(&self.controller.state(), &voters);
@@ -43,7 +43,7 @@ fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
         );
         let site_of = |name: &str| state.topology.of(name).domain(DomainKind::Site);
         let mut sites = state.nodes.values().filter_map(|node| site_of(&node.name));
-        // With all nodes at one site, the VMs would have nowhere to go anyway.
+        // If all nodes are at one site, this is only a warning: the VMs could not survive the loss of that site anyway.
         let is_stretched = sites.any(|other| other != *site);
         return Err(if is_stretched { Fault::Failed(text) } else { Fault::Warning(text) });
     }

@@ -17,7 +17,7 @@ use crate::vms::sharing::{describe, identify};
 const VIOLATIONS_MAX: usize = 100;
 
 impl Validation {
-    /// `node` compares the disk files.
+    /// Runs the checks on the VMs. `node` is the node that is asked to compare the disk files.
     pub(super) async fn check_vms(&self, node: Option<&Node>) {
         let (shared, uses) = {
             let state = self.controller.state();
@@ -68,8 +68,8 @@ impl Validation {
         self.warn_of("disk", warnings, "no two VMs write to the same disk").await;
     }
 
-    /// A partition or logical volume reserves its whole LUN. Such a disk is refused only if a node was reachable when
-    /// it was added.
+    /// Warns about block devices that are unsuitable as disks, such as a partition or logical volume, whose reservation
+    /// would cover its whole LUN. Adding such a disk is refused only if a node was reachable at the time.
     async fn check_block_devices(&self) {
         let has_device = |spec: &&VmSpec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
         let specs: Vec<VmSpec> = {

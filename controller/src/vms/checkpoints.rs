@@ -67,7 +67,8 @@ impl AdminApi {
         self.vm_reply(&vm, task)
     }
 
-    /// A restore can bring back a disk or a NIC that another VM has been given since.
+    /// The specification that the VM would have after restoring a checkpoint. It can include a disk or a NIC that has
+    /// since been given to another VM.
     fn reverted_spec(&self, vm: &Vm, checkpoint: &str) -> Option<VmSpec> {
         let checkpoint = vm.checkpoints.iter().find(|it| it.name == checkpoint)?;
         Some(vm.spec_of(&checkpoint.taken.as_ref()?.spec))

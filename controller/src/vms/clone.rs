@@ -36,12 +36,13 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 pub const CLONE: Job = job!(Clone, AdminApi::clone_and_start);
 
 const CHECKPOINT_STEP: &str = "checkpoint";
-/// A clone can end without a commit, and a deletion can fail.
+/// The longest interval between clean-ups. They must also run without a state change, because a clone can end without a
+/// commit, and a deletion can fail.
 const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Where the contents of the source's disks are read.
 enum Source {
-    /// The disks themselves, which nothing writes.
+    /// The source's disks themselves, while nothing writes to them.
     Disks(CopiedAt),
     /// The directory of a checkpoint.
     Checkpoint(PathBuf),
@@ -121,7 +122,8 @@ impl AdminApi {
         cloned.map(|()| done)
     }
 
-    /// A clone keeps the read-only files and the rules of its source. Its NICs are checked like new ones.
+    /// Checks that the caller may create the clone. A clone keeps the read-only files and the rules of its source. Its
+    /// NICs are checked like new ones.
     fn check_clone_allowed(
         &self,
         source: &Vm,

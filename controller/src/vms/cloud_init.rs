@@ -23,7 +23,8 @@ pub type SeedFiles = BTreeMap<String, Vec<u8>>;
 
 /// Cleans the SSH keys, and returns a sentence for each setting that is unlikely to work in the guest.
 pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Status> {
-    // Clients send each line of a key file as a key, also those of one RFC 4716 block.
+    // Join the keys into one text, because clients send each line of a key file as a separate key, even the lines of
+    // one RFC 4716 block.
     let text = config.ssh_keys.join("\n");
     if ssh_keys::has_private_key(&text) {
         let text =

@@ -17,7 +17,8 @@ use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 
 impl AdminApi {
-    /// Commit the intent first. If this leader dies now, repeating the request completes the change.
+    /// Sets a NIC's link state. The intent is committed first, so that if this leader dies afterwards, repeating the
+    /// request completes the change.
     pub async fn set_link(&self, request: v1::SetLinkRequest) -> Result<v1::VmReply, Status> {
         let v1::SetLinkRequest { vm, mac, up } = request;
         let mac = crate::network::service::address(&mac)?;
@@ -39,7 +40,8 @@ impl AdminApi {
     pub async fn resize_disk(&self, request: v1::ResizeDiskRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
         let mut disk = request.disk.ok_or_else(|| Status::invalid_argument("`disk` is missing"))?;
-        // A volume, and so its quota, is found by the exact text of its path, which `Path` does not compare.
+        // Use the path exactly as the VM spells it: a volume, and so its quota, is looked up by that text, whereas
+        // comparing `Path` values ignores some differences.
         if self.controller.state().volume_at(Path::new(&disk.path)).is_none() {
             let known = vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path));
             disk.path = known.map_or(disk.path, |known| known.path.display().to_string());
@@ -96,7 +98,7 @@ impl AdminApi {
         self.vm(&vm.id.to_string())
     }
 
-    /// A VM that does not run has nothing to adjust.
+    /// Applies the change to the VM's VMM. Does nothing if the VM is not running.
     async fn adjust(&self, vm: &Vm, disk: Option<v1::DiskSize>) -> Result<(), Status> {
         if !matches!(vm.place, Place::Runner(_)) {
             return Ok(());

@@ -25,7 +25,7 @@ use crate::storage::new_volumes::{self, NewVolumes, Target};
 use crate::tasks::{Begin, Job, Step, Task, job};
 
 const BYTES_PER_S_MIN: u64 = 1 << 20;
-/// The size of a new target: a VMM opens no empty file, and sets the length itself.
+/// The initial size of a target file. A VMM refuses to open an empty file, and sets the real length itself.
 const PLACEHOLDER_BYTES: u64 = 512;
 /// Leaves room for a suffix in the name of a volume.
 const STEM_LEN_MAX: usize = 64;
@@ -55,7 +55,8 @@ impl AdminApi {
         self.require_catalog()?;
         let vm = self.find_vm(&request.vm)?;
         let mut done = v1::WorkProgress { vm_id: vm.id.to_string(), ..Default::default() };
-        // A disk that was named by its path has another one once it is moved.
+        // Check for a completed move first, because a disk that the request names by path has a different path after
+        // the move.
         if let Some(notes) = task.recall::<v1::WorkProgress>(&moved_step(&request.disk)) {
             return Ok(v1::WorkProgress { move_notes: notes.move_notes, ..done });
         }
@@ -116,7 +117,7 @@ impl AdminApi {
         Ok(())
     }
 
-    /// Records the volume that is to replace a disk. It joins the VM's pool only when it does.
+    /// Records the volume that will replace a disk. The volume joins the VM's pool only when it has replaced the disk.
     async fn add_target(
         &self,
         new: &mut NewVolumes,

@@ -18,7 +18,7 @@ use crate::base::view;
 use crate::scope::handler::AdminApi;
 use crate::tasks::service::seen_events;
 
-/// A client with several endpoints waits only a few seconds for each.
+/// The time limit for tests during a request. A client with several endpoints waits only a few seconds for each.
 const TESTS_MAX: Duration = Duration::from_secs(2);
 
 impl AdminApi {
@@ -30,7 +30,7 @@ impl AdminApi {
         let now = self.controller.clock.now_ms();
         // Use a blocking thread, because a forecast for a large cluster makes many placement decisions.
         let work = move || {
-            let told = match scenario {
+            let predicted = match scenario {
                 Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
                     without_quorum(&state, &lost)
                 }
@@ -39,7 +39,7 @@ impl AdminApi {
                     forecast(&state, &timing, &pace, scenario, now)
                 }
             };
-            to_message(&state, told, quorum)
+            to_message(&state, predicted, quorum)
         };
         tokio::task::spawn_blocking(work)
             .await
@@ -157,9 +157,9 @@ fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
     })
 }
 
-fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Forecast {
+fn to_message(state: &State, predicted: Forecast, quorum: Option<Quorum>) -> v1::Forecast {
     let name = |id: NodeId| state.nodes.get(&id).map(|node: &Node| node.name.clone());
-    let moves = told.moves.into_iter().map(|one| v1::ForecastMove {
+    let moves = predicted.moves.into_iter().map(|one| v1::ForecastMove {
         vm: one.vm,
         kind: one.kind.as_str().into(),
         from: one.from.and_then(name).unwrap_or_default(),
@@ -168,13 +168,13 @@ fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Fore
         outage_ms: one.outage_ms,
         why: one.why,
     });
-    let stuck = told.stuck.into_iter().map(|one| v1::ForecastStuck {
+    let stuck = predicted.stuck.into_iter().map(|one| v1::ForecastStuck {
         vm: one.vm,
         reason: one.reason,
         before: one.before,
         keeps_running: Some(one.keeps_running),
     });
-    let nodes = told.nodes.into_iter().map(|node| v1::ForecastNode {
+    let nodes = predicted.nodes.into_iter().map(|node| v1::ForecastNode {
         name: node.name,
         phase: node.phase.into(),
         memory_free_before_mib: node.before.memory_mib,
@@ -188,14 +188,14 @@ fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Fore
         moves: moves.collect(),
         stuck: stuck.collect(),
         nodes: nodes.collect(),
-        events: told
+        events: predicted
             .events
             .into_iter()
             .map(|(at_ms, text)| v1::TaskLine { at_ms, text, is_proof: false })
             .collect(),
-        ends_ms: told.ends_ms,
-        finished: told.finished,
-        refused: told.refused.unwrap_or_default(),
+        ends_ms: predicted.ends_ms,
+        finished: predicted.finished,
+        refused: predicted.refused.unwrap_or_default(),
         quorum: quorum.map(|it| v1::ForecastQuorum {
             kept: it.is_kept(),
             left: it.left as u64,

@@ -54,7 +54,8 @@ async fn try_sync(controller: &Controller, node: NodeId, only: Option<VmId>) {
     }
 }
 
-/// Also forgets the guests that no longer run.
+/// Returns the online nodes that run VMs and support guest services. Also drops the cached reports of guests that no
+/// longer run.
 fn nodes_with_guests(controller: &Controller) -> Vec<NodeId> {
     let state = controller.state();
     let runs = |id: &VmId| state.vms.get(id).is_some_and(|vm| vm.place.runner().is_some());

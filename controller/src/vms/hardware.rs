@@ -10,7 +10,8 @@ use tonic::Status;
 
 use crate::network::service::address;
 
-/// More than any VM needs. Each change is checked against all earlier ones.
+/// The most device changes in one request. It is more than any VM needs, and bounds the cost of checking each change
+/// against all earlier ones.
 const DEVICE_CHANGES_MAX: usize = 128;
 
 /// The changes in the order in which they are applied: removals first, to free slots for additions.

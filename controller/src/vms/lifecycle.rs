@@ -211,7 +211,7 @@ impl AdminApi {
         Ok(Change::BeginTask(TaskRequest { vm: vm.id, kind, node, by }))
     }
 
-    /// The node that a request names; none lets the planner choose.
+    /// Resolves the node that a request names. An empty name gives `None`, which lets the planner choose.
     pub fn named_node(&self, name: &str) -> Result<Option<NodeId>, Status> {
         (!name.is_empty()).then(|| self.find_node(name).map(|node| node.id)).transpose()
     }
@@ -224,7 +224,8 @@ impl AdminApi {
         self.vm_reply(vm, task)
     }
 
-    /// A shutdown promises that nothing is lost, but it would close the only handle on a deleted disk file.
+    /// Refuses a shutdown if a disk's file was deleted. A shutdown promises that no data is lost, but it would close
+    /// the only remaining handle on that file.
     fn check_disks_named(&self, vm: &Vm, runner: &Runner) -> Result<(), Status> {
         let observed = self.controller.observed();
         let report = observed.report(runner.node, vm.id, runner.epoch);

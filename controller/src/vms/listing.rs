@@ -31,7 +31,8 @@ impl AdminApi {
         .await
     }
 
-    /// The page token is the name of the last VM of the previous page, so changes in between skip no other VM.
+    /// Returns one page of matching VMs. The page token is the name of the previous page's last VM, so changes between
+    /// two requests cause no other VM to be skipped.
     pub async fn find_vms(&self, request: v1::FindVmsRequest) -> Result<v1::FindVmsReply, Status> {
         let filter = self.filter(&request)?;
         let size = match request.page_size {
@@ -155,7 +156,7 @@ impl Search {
         Self { lower_case: text.to_lowercase(), may_be_address, texts: String::new() }
     }
 
-    /// Addresses are searched only with `known`.
+    /// Whether the VM matches the search text. IP addresses are searched only if `known` is given.
     fn matches(&mut self, vm: &Vm, known: Option<&Known>) -> bool {
         if self.lower_case.is_empty() {
             return true;

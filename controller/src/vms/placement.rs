@@ -39,7 +39,7 @@ impl AdminApi {
         self.require_placement().map(|()| Some(patch))
     }
 
-    /// The path that a migration request names, if the VM and the cluster can take it.
+    /// Parses the migration's `via` option (network or storage), and checks that the VM and the cluster support it.
     pub fn checked_via(&self, vm: &Vm, word: &str) -> Result<Option<Via>, Status> {
         if word.is_empty() {
             return Ok(None);
@@ -70,7 +70,8 @@ impl AdminApi {
         version::require(&self.controller.state(), &support, version::MAINTENANCE).map_err(refusal)
     }
 
-    /// Causes name nodes and other VMs, so only a caller who sees all VMs gets them.
+    /// The placement rules that a VM violates. The causes name nodes and other VMs, so only a caller who may see all
+    /// VMs gets them.
     pub fn violations(&self, state: &State, vm: &Vm) -> Vec<v1::RuleViolation> {
         let (sees_all, now) = (self.scope.sees(""), self.controller.clock.now_ms());
         let shown = |violation: Violation| v1::RuleViolation {

@@ -28,7 +28,8 @@ const SLEEP_PER_PROBE: Duration = Duration::from_millis(10);
 /// Shorter sleeps are accumulated, because timers are not that precise.
 const SLEEP_MIN: Duration = Duration::from_millis(20);
 const PROBES_AT_ONCE: usize = 4;
-/// How often one visit plans again after new findings. The next visit continues.
+/// The most times that one visit to a node plans its loss again after new test results. The next visit continues from
+/// there.
 const PLANS_MAX: usize = 4;
 /// A request repeats all tests only in a cluster of at most this many VMs.
 const ON_REQUEST_VMS_MAX: usize = 500;
@@ -50,7 +51,7 @@ pub struct Readiness {
     hung_tests: Mutex<HungTests>,
 }
 
-/// For each node, how many tests have hung, and until when it gets no more.
+/// For each node, the number of hung tests, and the time until which its tests are paused.
 #[derive(Default)]
 struct HungTests(BTreeMap<NodeId, (u32, Instant)>);
 

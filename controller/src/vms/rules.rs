@@ -19,7 +19,7 @@ use crate::storage::new_volumes::NewVolumes;
 use crate::tasks::Running;
 
 impl AdminApi {
-    /// For a running VM, a task hotplugs disks and NICs immediately.
+    /// Changes a VM's settings. For a running VM, a task hotplugs disks and NICs immediately.
     pub async fn set_vm(
         &self,
         request: v1::SetVmRequest,
@@ -30,7 +30,7 @@ impl AdminApi {
         new.settle(changed).await
     }
 
-    /// `new` gets the NVRAM volume, if the VM needs one from now on.
+    /// Applies the requested changes to a VM. If they make an NVRAM disk necessary, its volume is added to `new`.
     async fn change_vm(
         &self,
         request: v1::SetVmRequest,
@@ -54,7 +54,8 @@ impl AdminApi {
             let spec = vm.spec_with(&hardware).map_err(refusal)?;
             self.inspect(&spec, Some(&vm.spec)).await?;
             _requested = Some(self.check_unshared(vm.id, &spec).await?);
-            // A request that removes the NVRAM disk is refused, and does not get an empty one.
+            // Add an NVRAM disk only if the VM had none. A request that removes the existing one is refused instead of
+            // getting an empty one.
             let had_nvram = changed(&vm, &vm.changes).spec.disk_on(DiskBus::Nvram).is_some();
             if lacks_nvram(&spec) && !had_nvram {
                 let path = self.write_nvram(new, &vm).await?;

@@ -22,7 +22,8 @@ use crate::scope::handler::AdminApi;
 const PATHS_MAX: usize = 4096;
 /// Keeps a request of long paths below gRPC's limit of 4 MiB.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// A start must not wait long for a node that it may not even need. The check at the restore remains.
+/// The timeout of the shared-disk check before a start, which must not wait long for a node that it may not even need.
+/// The disks are checked again when a saved VM is restored.
 const START_CHECK_MAX: Duration = Duration::from_secs(3);
 
 /// The specifications that have been requested and not committed yet. A request is checked against the
@@ -130,7 +131,8 @@ impl AdminApi {
         }
     }
 
-    /// The first of `new` that conflicts with another use: one in `new`, in `others` or `in_state`.
+    /// Finds the first disk use in `new` that conflicts with another use in `new`, `others` or `in_state`, and returns
+    /// both.
     async fn first_conflict(
         &self,
         spec: &VmSpec,

@@ -13,7 +13,7 @@ use super::Warning;
 use crate::base::controller::Controller;
 use crate::config::web::WebConfig;
 
-/// Half of a certificate's life.
+/// When the web certificate is renewed: after half of its lifetime.
 const RENEW_AFTER: Duration = Duration::from_secs(WEB_CERTIFICATE_DAYS * 24 * 60 * 60 / 2);
 
 pub struct Certificates<'a> {
@@ -95,7 +95,7 @@ impl<'a> Certificates<'a> {
         if self.issued.as_ref().is_some_and(|(at, _)| is_fresh(*at)) && pins == self.issued_under {
             return Ok(());
         }
-        // Browsers and logins keep working until the old CA is retired.
+        // Sign with the oldest trusted CA, so that browsers and logins keep working until that CA is retired.
         let ca = files.trusted().oldest_signer().context(
             "the web port has no certificate, because this controller lacks the CA's key; copy `ca-key.pem` from \
              another controller and restart, or set `certificate` and `key` in the section [web] of controller.toml",

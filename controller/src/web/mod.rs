@@ -81,7 +81,7 @@ async fn serve(
     }
 }
 
-/// Dropping it closes the port.
+/// The running web server. Dropping it closes the port.
 struct Serving {
     _runtime: WebRuntime,
     tls: watch::Sender<Arc<ServerConfig>>,

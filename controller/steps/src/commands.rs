@@ -93,7 +93,8 @@ impl<'a, L: Leader> Commands<'a, L> {
     async fn take_over(&self, attempt: Attempt) -> Result<StepEvent> {
         let vm = self.task.vm;
         Ok(match self.agents.take_over(attempt).await? {
-            // No guest has run since that file was sealed, so there is none to wait for.
+            // No guest has run since the handover file was sealed, so there is no need to wait for the old guest to
+            // pause.
             Locks::Held { handover: Some(file), .. } => {
                 saga::held_with(&self.leader.state(), vm, file)
             }
@@ -107,7 +108,7 @@ impl<'a, L: Leader> Commands<'a, L> {
                 StepEvent::Held
             }
             Locks::Busy { holder, lives } => {
-                // This decides whether the old runner's host may be powered off.
+                // Record the old runner's status, which decides whether its host may be powered off.
                 if let Ok(Vm { place: Place::Revoked(old), .. }) = self.agents.vm() {
                     let is_spared = lives || self.is_shutting_out_deferred(old)?;
                     self.leader.note(|observed| observed.holders.meet(vm, old, is_spared));
@@ -155,7 +156,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         source: Option<&Runner>,
         file: Option<&StateFileRef>,
     ) -> Result<StepEvent> {
-        // Without a file there is no second attempt, so the release is repeated while this one waits.
+        // A migration over the network has no state file for a second attempt, so keep retrying the release while this
+        // attempt waits for the locks.
         let repeats = AtomicBool::new(file.is_some_and(StateFileRef::is_direct));
         let release = async {
             let Some(&Runner { node, epoch, .. }) = source else { return };
@@ -214,7 +216,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         Ok(StepEvent::Asked { until: self.leader.now_ms() + timeout_ms })
     }
 
-    /// Removes the state files of earlier faults. An attempt that runs may still read from its own.
+    /// Removes the state files that earlier failures left behind. It keeps the running attempt's own file, which the
+    /// VMM may still be reading.
     pub async fn sweep_behind(&self, attempt: Attempt, file: Option<&StateFileRef>) {
         let below = file.map_or(attempt.epoch, |file| file.epoch);
         if below > Epoch(1) {
@@ -222,7 +225,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         }
     }
 
-    /// Any file that this cannot remove is removed at the next start or checkpoint.
+    /// Removes the VM's state files up to an epoch. Any file that cannot be removed now is removed at the next start or
+    /// checkpoint.
     async fn sweep(&self, node: NodeId, up_to: Epoch) {
         if let Err(failure) = self.agents.remove_state(node, up_to, false).await {
             tracing::warn!(task = self.task.id.0, ?failure, "cannot remove old state files");
@@ -232,12 +236,12 @@ impl<'a, L: Leader> Commands<'a, L> {
     /// Removes all state files of the VM, and the claim of a VM that is deleted.
     async fn purge(&self, node: NodeId) -> Result<StepEvent> {
         let vm = self.agents.vm()?;
-        // A start can replace a discard, and the files of its epoch must stay.
+        // A start task can replace a discard task. The state files of the new start's epoch must not be removed.
         if vm.task != Some(self.task.id) {
             return Err(Failure::Unknown("another task has taken over the VM".into()));
         }
         let (up_to, is_deleted) = match self.task.kind {
-            // The VM may be running from a state file, or be saved in one.
+            // Deleting a checkpoint removes no state files, because the VM may be running from one or be saved in one.
             TaskKind::DeleteCheckpoint => (Epoch(0), false),
             kind => (vm.epoch, kind == TaskKind::Delete),
         };

@@ -17,7 +17,7 @@ use crate::{Agents, Leader, Progress, Result, Sealed};
 
 /// The pause before a command with an unknown outcome is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// For this long, a rejoined pre-copy counts as alive even if it makes no progress.
+/// How long a pre-copy that the leader has reconnected to counts as alive, even if it makes no progress.
 const PRE_COPY_MS_MAX: u64 = 900_000;
 /// How often a waiting executor checks the clock, and how often one with a command in flight checks that the result is
 /// still needed.
@@ -30,9 +30,10 @@ pub struct Executor<'a, L: Leader> {
     waiting: StepTimer,
     /// The tail of the pre-copy, which runs until the seal.
     tail: Option<<L::Agents as Agents>::Tail>,
-    /// The result of the load that was sent along with a claim. No other command was sent for that claim yet.
+    /// The result of the load command that was sent while a claim was being committed. No other command has been sent
+    /// for that claim yet.
     claimed: Option<Result<StepEvent>>,
-    /// The attempt that has loaded its file.
+    /// The attempt whose VMM has loaded its state file.
     loaded: Option<Attempt>,
 }
 
@@ -46,7 +47,7 @@ impl<'a, L: Leader> Executor<'a, L> {
     pub async fn run(mut self) {
         loop {
             // Subscribe before reading the state, so that no change is missed.
-            let news = self.leader.next_change();
+            let changed = self.leader.next_change();
             let Some((task, action)) = self.next() else { return };
             if let Some(loaded) = self.take_claim(&task) {
                 self.resume(&task, loaded).await;
@@ -56,7 +57,7 @@ impl<'a, L: Leader> Executor<'a, L> {
                 Action::Wait { .. } => match self.waited_enough(&task) {
                     Some(event) => advance(self.leader, &task, event).await,
                     None => {
-                        select(pin!(news), pin!(self.leader.sleep(POLL_INTERVAL))).await;
+                        select(pin!(changed), pin!(self.leader.sleep(POLL_INTERVAL))).await;
                     }
                 },
                 Action::Advance(event) => advance(self.leader, &task, event).await,
@@ -163,8 +164,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         leader.forget_progress(task.id);
     }
 
-    /// The destination reads the sealed file while the seal and its claim are being committed: the guest
-    /// is paused, and neither needs the other's answer.
+    /// Seals the VM. The destination loads the sealed file while the seal and its claim are being committed, because
+    /// the guest is paused, and neither operation needs the other's result.
     async fn seal(&mut self, task: &Task, source: Runner, load_at: Option<Attempt>) {
         let leader = self.leader;
         let agents = leader.agents(task);
@@ -189,8 +190,9 @@ impl<'a, L: Leader> Executor<'a, L> {
         self.claimed.take().filter(|_| task.step.is_claim_of(self.leader.term()))
     }
 
-    /// Starts the attempt and releases its source, once the attempt has loaded the file. Until then it is certain that
-    /// it has not run; afterwards only its agent knows whether it has, as after any start.
+    /// Starts the guest at the destination and releases the source, once the destination has loaded the state file.
+    /// Before that, the guest has certainly not run there. Afterwards, as after any start, only the destination's agent
+    /// knows whether it has.
     async fn resume(&mut self, task: &Task, loaded: Result<StepEvent>) {
         let Step::Resume { attempt, from, file, .. } = &task.step else { return };
         let leader = self.leader;
@@ -295,8 +297,9 @@ fn no_longer_matters(leader: &impl Leader, task: &Task) -> bool {
     is_overtaken(&leader.state(), &leader.observed(), task, leader.now_ms())
 }
 
-/// The result of a claim whose attempt was told to run, and the name of that branch. Unless the reply confirms that the
-/// attempt runs, the command is repeated in the next step, which any leader can execute.
+/// Combines the results of the load and the activation into the step's event, and a branch name for the simulator's
+/// coverage. Unless the reply confirms that the guest runs, the activation is repeated in the next step, which any
+/// leader can execute.
 fn activated_after(loaded: StepEvent, activated: Result<StepEvent>) -> (StepEvent, &'static str) {
     match (loaded, activated) {
         (StepEvent::Loaded { measures: mut all }, Ok(StepEvent::Activated { measures })) => {

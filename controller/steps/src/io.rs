@@ -27,7 +27,7 @@ pub trait Leader {
 
     /// The replicated state. Do not hold it across an await.
     fn state(&self) -> impl Deref<Target = State>;
-    /// What the agents have reported. Do not hold it across an await.
+    /// The agents' latest reports. Do not hold them across an await.
     fn observed(&self) -> impl Deref<Target = Observed>;
     /// Updates the agents' reports, and wakes the tasks that wait for a change.
     fn note(&self, change: impl FnOnce(&mut Observed));
@@ -53,7 +53,7 @@ pub trait Leader {
     fn also_planned(&self) -> Vec<Change> {
         Vec::new()
     }
-    /// A step has ended, so its progress need not be shown any more.
+    /// Called when a step has ended, so that its progress is no longer shown.
     fn forget_progress(&self, _task: TaskId) {}
     /// Called with `"before"` ahead of sending a command, and with `"after"` when its result is known but not yet
     /// committed.
@@ -104,7 +104,8 @@ pub trait Agents {
 
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent>;
     async fn checkpoint(&self, runner: &Runner, progress: &Progress) -> Result<StepEvent>;
-    /// The simulator's checkpoints have no files, so it keeps this default implementation.
+    /// Reverts the disks to a checkpoint. The simulator keeps this default implementation, because its checkpoints have
+    /// no files.
     async fn revert_disks(
         &self,
         _attempt: Attempt,
@@ -121,8 +122,8 @@ pub(crate) fn unsupported_command<T>() -> Result<T> {
 
 /// The result of a takeover.
 pub enum Locks {
-    /// The locks are held. The fields are what the last runner left in the claim: a state file that it handed over, and
-    /// its promise.
+    /// The attempt holds the locks. The fields are what the previous runner left in the claim: a state file that it
+    /// handed over, and its pause promise.
     Held { handover: Option<StateFileRef>, predecessor: Option<PausePromise> },
     /// Another holder has the locks. `lives` is true if it has written the claim in the meantime.
     Busy { holder: String, lives: bool },

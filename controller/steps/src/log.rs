@@ -8,7 +8,8 @@ use bellwether_core::command::Change;
 use bellwether_core::{Outcome, Rejection, State};
 use futures::future::{Either, select};
 
-/// Unlike [`Leader`](crate::Leader), it returns errors that are fit for a client.
+/// Access to the replicated log and the clock. Unlike [`Leader`](crate::Leader), it returns errors that can be sent to
+/// a client.
 pub trait Log {
     type Error;
 
@@ -30,9 +31,9 @@ pub trait Log {
 /// Why a step fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cause {
-    /// It was interrupted, and may succeed when it is repeated.
+    /// The step was interrupted, and may succeed when it is repeated.
     Aborted,
-    /// The state does not allow it.
+    /// The cluster state does not allow the step.
     Refused,
     /// Nothing was done, and the caller should try the next leader.
     NotStarted,

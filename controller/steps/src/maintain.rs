@@ -33,7 +33,7 @@ pub struct HostCommand<'a> {
     pub maintenance: &'a Maintenance,
     pub node: NodeId,
     pub boot_id: BootId,
-    /// None for the reboot command.
+    /// The command's name; `None` for the reboot command.
     pub name: Option<&'a str>,
 }
 
@@ -133,7 +133,7 @@ async fn act(leader: &impl Hosts, it: &Maintenance) -> Progress {
         }
         Action::CheckCapacity => leader.check_capacity(node).await,
         Action::Validate => leader.validate(node).await,
-        // The next leader finds that the step is done.
+        // Keep waiting even on success: the next leader will see that this step is done.
         Action::MoveLeadership { to } => {
             leader.move_leadership(*to).await.and(Err("the leadership has not moved yet".into()))
         }

@@ -23,7 +23,7 @@ impl<L: Leader> Rounds<L> {
         Self { stall_detector: StallDetector::new(leader.now_ms()), leader }
     }
 
-    /// Commits what the state needs. If that fails, waits for a quorum and returns false.
+    /// Runs the planning rounds and commits their changes. If a commit fails, waits for a quorum and returns false.
     pub async fn run(&mut self) -> bool {
         let is_committed = self.start_what_is_needed().await;
         if !is_committed {

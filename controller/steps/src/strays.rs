@@ -9,11 +9,11 @@ use crate::Leader;
 
 /// The pause before a release is tried again.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A node can come back before its storage does.
+/// How often the removal of a stray's state files is tried, because a node can come back before its storage does.
 const REMOVAL_ATTEMPTS: u32 = 20;
 const REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// Tries once. The leader calls it again for as long as the stray is reported.
+/// Tries once to release a stray. The leader calls this again for as long as the stray is reported.
 pub async fn release_stray(leader: &impl Leader, stray: Stray) {
     let is_online = leader.state().nodes.get(&stray.node).is_some_and(Node::is_online);
     if !is_online {
@@ -25,7 +25,7 @@ pub async fn release_stray(leader: &impl Leader, stray: Stray) {
         return leader.sleep(RELEASE_RETRY_DELAY).await;
     }
     tracing::info!(node_id, vm_id = %vm, epoch, "released a stray VMM");
-    // Remove it from the last report, which may predate the release and would list it as a stray again.
+    // Remove the VMM from the node's last report, which may predate the release and would list it as a stray again.
     leader.note(|observed| {
         if let Some(report) = observed.nodes.get_mut(&stray.node) {
             report.vms.retain(|seen| seen.vm != vm || seen.epoch != stray.epoch);
@@ -37,7 +37,8 @@ pub async fn release_stray(leader: &impl Leader, stray: Stray) {
     }
 }
 
-/// A VMM that was cut off can finish a save after its VM has been deleted. No later start would remove that file.
+/// Removes a stray's state files. A VMM that was cut off can finish a save after its VM has been deleted, and no later
+/// start would remove that file.
 async fn remove_state_files(leader: &impl Leader, stray: Stray) {
     for _ in 0..REMOVAL_ATTEMPTS {
         let Err(status) = leader.remove_stray_state(stray).await else { return };

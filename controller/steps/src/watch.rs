@@ -8,7 +8,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The closures run under a lock, so they must not use the same value again.
+/// A shared value that futures can wait on. The closures passed to its methods run under its lock, so they must not
+/// access the same `Watch` again.
 #[derive(Default)]
 pub(crate) struct Watch<T>(Mutex<(T, Vec<Waker>)>);
 

@@ -1,4 +1,4 @@
-//! A VM's pending changes in its record.
+//! Encodes and decodes the pending hardware changes in a VM's record.
 
 use bellwether_core::HardwareChange;
 use bellwether_proto::v1;
@@ -34,7 +34,8 @@ pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec
     ((it != v1::HardwareChanges::default()).then_some(it), others)
 }
 
-/// The record may come from another site, which must not name files or bridges of this one.
+/// Decodes and validates pending changes. The record may come from another site, which must not be able to name files
+/// or bridges of this site.
 pub fn decode(pending: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Status> {
     let changes = hardware::changes(pending).ok();
     let portable = changes.filter(|changes| changes.iter().all(HardwareChange::is_portable));

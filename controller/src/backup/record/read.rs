@@ -33,7 +33,8 @@ pub enum Nics {
     Omitted,
 }
 
-/// The VM that a restore creates, the ports to forward to it, and notes on what it does not get. See [`read`].
+/// Returns the VM that a restore creates, the ports to forward to it, and notes on the settings that could not be
+/// restored. See [`read`].
 pub fn revive(
     state: &State,
     record: &v1::BackedUpVm,
@@ -60,20 +61,22 @@ pub fn revive(
     let mut definition = definition.for_purpose(purpose);
     for NicSettings { network, address, .. } in &mut definition.nics {
         let overlay = state.network(network).ok().and_then(|it| it.overlay.as_ref());
-        // The commit replaces an address that is taken, but only from this version on.
+        // Request the old address only from cluster version `BY_ID` on, where the commit replaces an address that is
+        // taken.
         let may_ask = |it| state.version >= BY_ID && overlay.is_some_and(|o| o.is_for_vms(it));
         if let Some(old) = address.take_if(|it| !may_ask(*it)) {
             notes.push(format!("its address {old} on network {network} is not kept"));
         }
     }
     let (mut vm, forwards) = definition.into_vm(id);
-    // A dependency may be a replica, which is no VM yet.
+    // Drop dependencies that do not exist as VMs here, such as those that are only replicas.
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
     notes.extend(state.drop_conflicting_rules(&mut vm));
     Ok((vm, forwards, notes))
 }
 
-/// A malformed record is DATA_LOSS, with a message that the caller has to complete.
+/// Resolves a record against this cluster. A malformed record gives DATA_LOSS, with a partial message that the caller
+/// has to complete.
 pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Status> {
     #[rustfmt::skip]
     let v1::BackedUpVm {
@@ -81,7 +84,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
         disks, cluster_id, quarantined, pending, forwards, start_after_ids,
         // See `quarantine`.
         quarantine_allow: _,
-        // The caller deals with these.
+        // The caller handles the remaining fields.
         cdrom: _, is_complete: _, other_pending: _, peer_name: _,
     } = record.clone();
     let mut spec = VmSpec::try_from(v1::VmSpec { name: name.into(), ..spec.unwrap_or_default() })?;
@@ -124,7 +127,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     check_limits(&definition).map(|()| Recorded { definition, notes })
 }
 
-/// Applies the limits of an operator's edit.
+/// Checks a recorded definition against the same limits as an operator's edit.
 fn check_limits(definition: &Definition) -> Result<(), Status> {
     let edit = Edit {
         set_tags: definition.tags.clone(),
@@ -173,7 +176,7 @@ fn read_rules(old: &v1::VmRules, start_after: BTreeSet<VmId>) -> Result<VmRules,
     })
 }
 
-/// A network of the same name may have another bridge here.
+/// Resolves a recorded NIC in this cluster, where a network of the same name may use a different bridge.
 fn read_nic(
     state: &State,
     nic: &mut NicSpec,

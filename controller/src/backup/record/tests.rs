@@ -177,7 +177,7 @@ fn every_portable_change(mac: Mac) -> Vec<HardwareChange> {
     ]
 }
 
-/// A cluster whose `lan` is a NAT network, and which replicates both VMs as a group with the other one.
+/// A cluster whose `lan` is a NAT network, and which replicates both VMs as one group with the other test cluster.
 fn site(number: u128) -> State {
     let mut state = State { version: version::BY_ID, ..cluster(number, "br0") };
     let overlay = Overlay::new(true, "10.1.0.0/24".parse().unwrap(), None, 1450).ok();
@@ -201,12 +201,12 @@ fn record_of_web(state: &State) -> v1::BackedUpVm {
     of(state, &state.vms[&id(7)])
 }
 
-/// What a VM's definition would be in a cluster without port forwards.
+/// The VM's definition in a cluster without port forwards.
 fn definition(vm: &Vm) -> Definition {
     Definition::of(&State::default(), vm)
 }
 
-/// The VM of a record as it arrives at a site, and the notes.
+/// Returns the VM that a site would create from a record, and the notes on it.
 fn arrive(state: &State, record: &v1::BackedUpVm) -> (Vm, String) {
     let name = record.spec.as_ref().unwrap().name.clone();
     let sent = v1::ReplicaVm {
@@ -345,7 +345,7 @@ fn a_name_generated_at_the_other_site_is_dropped_on_failback() {
 #[test]
 fn a_quarantine_is_not_lifted_by_release_0_2() {
     let (home, all) = with_every_setting();
-    // What that release reads of a record, and writes when it sends the VM back.
+    // The subset of the record that the older release reads, and writes when it sends the VM back.
     let old = v1::BackedUpVm {
         is_complete: false,
         quarantined: false,

@@ -172,7 +172,8 @@ impl AdminApi {
         }
     }
 
-    /// The backup by the name of its repository, if it can count as the restored VM's last good one.
+    /// The restored VM's last good backups, by repository name: the backup that was restored, unless it is damaged or
+    /// being deleted.
     fn source(&self, Restore { access, backup, .. }: &Restore) -> BTreeMap<String, LastBackup> {
         let (state, id) = (self.controller.state(), &backup.id);
         let known = state.backups.repositories.get(&access.name);
@@ -181,7 +182,7 @@ impl AdminApi {
     }
 }
 
-/// A note for each disk that has given its name to a restored one, and is kept.
+/// Returns a note for each previous disk that is kept under a new name, because a restored disk took its old name.
 fn renamed(state: &State, names: &Predecessors) -> Vec<String> {
     let note = |(new, old): (&String, &String)| {
         let kept =

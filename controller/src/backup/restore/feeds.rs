@@ -18,9 +18,10 @@ use crate::backup::{self, Activity};
 use crate::base::controller::Controller;
 use crate::tasks::Progress;
 
-/// Keeps a burst of commits from causing as many rounds.
+/// The minimum interval between rounds, so that a burst of commits does not cause one round per commit.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// Short, because the first attempt may come before the VMM has started, and the guest waits.
+/// The retry delay of a feed. It is short, because the first attempt may come before the VMM has started, and the guest
+/// is waiting for its blocks.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// A feed that has been failing for this long raises an event.
 const STALL_MIN: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ pub async fn supervise_feeds(controller: Arc<Controller>) {
     }
 }
 
-/// Each new runner has another epoch, and gets a new feed.
+/// The VMs that need a feed, each with its epoch. A new runner has a new epoch, and so gets a new feed.
 fn wanted(controller: &Controller) -> Vec<(VmId, Epoch)> {
     let state = controller.state();
     state.restoring().filter_map(|(vm, _)| Some((vm.id, vm.place.runner()?.epoch))).collect()

@@ -1,4 +1,4 @@
-//! The disks, kernel, initrd and CD of a restored VM: which are used again, and writing the others.
+//! Decides which of a restored VM's files (disks, kernel, initrd and CD) can be reused, and writes the others.
 
 use std::path::Path;
 
@@ -28,10 +28,11 @@ pub(super) struct File {
     kind: VolumeKind,
     /// The storage that held the file; empty if the file was given by path.
     storage: String,
-    /// The name that it had as a volume; empty if that is not known.
+    /// The name of the file's volume at the time of the backup; empty if it is unknown.
     volume: String,
     is_writable: bool,
-    /// The original is still there and unchanged, and nothing writes it.
+    /// Whether the original file is used instead of a restored copy. It must still exist, be unchanged and have no
+    /// writer.
     is_reused: bool,
 }
 
@@ -60,7 +61,8 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
 }
 
 impl AdminApi {
-    /// Decides which files are restored, and which originals are used again. Only `unchanged` ones can be.
+    /// Decides which files are restored and which originals are reused. Only the files named in `unchanged` can be
+    /// reused.
     pub(super) async fn plan_files(
         &self,
         restore: &mut Restore,
@@ -76,8 +78,9 @@ impl AdminApi {
         Ok(())
     }
 
-    /// A backup can name any file, bridge or tap of a host. Such files are restored as copies, unless the caller may
-    /// use them and VMs read them already.
+    /// Limits a restore to what the caller may use, because a backup can name any file, bridge or tap of a host. An
+    /// original file is reused only if it is an image, or if the caller may use host paths and VMs already read the
+    /// file. Other files are restored as copies.
     fn confine_restore(&self, restore: &mut Restore) -> Result<(), Status> {
         let (state, scope) = (self.controller.state(), &self.scope);
         let Restore { request, vm, files, is_replacing, .. } = restore;
@@ -277,7 +280,7 @@ fn is_read_by_vms(state: &State, path: &Path) -> bool {
     }
 }
 
-/// Whether the cluster lets a VM like this one read the file.
+/// Whether a VM with the specification `like` may use the file as a read-only disk.
 fn is_shareable(state: &State, like: &VmSpec, path: &Path) -> bool {
     let disks = vec![DiskSpec { read_only: true, ..DiskSpec::raw(path) }];
     state.check_disks_free(&VmSpec { disks, kernel: None, initrd: None, ..like.clone() }).is_ok()

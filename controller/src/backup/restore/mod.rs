@@ -39,7 +39,7 @@ struct Restore {
     /// The VM as it will be after the restore. Files that are not written yet have placeholder paths.
     vm: Vm,
     is_replacing: bool,
-    /// In the order of [`record::paths`].
+    /// The VM's files, in the order of [`record::paths`].
     files: Vec<File>,
     settings: Settings,
     notes: Vec<String>,
@@ -79,7 +79,7 @@ impl Restore {
     }
 }
 
-/// As [`target`], for a resumed restore. Names may have passed to other VMs since it began.
+/// Like [`target`], but for a resumed restore, where names may have passed to other VMs since the restore began.
 fn target_as_begun<'a>(state: &'a State, task: &Task) -> Result<(String, Option<&'a Vm>), Status> {
     let found = |target: &Target| match target {
         Target::Vm(id) => state.vms.get(id).map(|vm| (vm.spec.name.clone(), Some(vm))),
@@ -244,7 +244,7 @@ impl AdminApi {
         Ok(Restore { access, request, backup, vm, is_replacing, files, settings, notes })
     }
 
-    /// Refuses what the commit or the start would refuse.
+    /// Runs the checks of the final commit and of the VM's start in advance.
     fn check_restore(&self, restore: &Restore) -> Result<(), Status> {
         let (state, Restore { vm, request, .. }) = (self.controller.state(), restore);
         if !restore.is_replacing {

@@ -21,7 +21,7 @@ use crate::storage::new_volumes::{NewVolumes, Target};
 use crate::vms::cloud_init;
 use crate::vms::provision::fill_seed;
 
-/// The values of these settings that the backup recorded.
+/// The identity, quarantine and network settings that the backup recorded.
 pub(super) struct Settings {
     /// The VM that was backed up: its ID, and the MAC address of its first NIC.
     original: Option<VmId>,
@@ -45,8 +45,8 @@ impl Settings {
         }
     }
 
-    /// Gives the restored seed a new identity, as for a clone, unless the guest is the one that it was written for.
-    /// `is_copy` says that the VM is a new one under another name.
+    /// Gives the restored cloud-init seed a new identity, as for a clone, unless the restored VM is still the guest
+    /// that the seed was written for. `is_copy` means that the VM is a new one under another name.
     pub async fn renew_seed(
         &self,
         api: &AdminApi,
@@ -73,14 +73,15 @@ impl Settings {
         )))
     }
 
-    /// A backup from before a quarantine may contain whatever caused it, so the original VM's last quarantine applies
-    /// too.
+    /// The quarantine that the restored VM inherits. A backup from before a quarantine may contain whatever caused it,
+    /// so the original VM's last quarantine applies too.
     fn inherited_quarantine(&self, state: &State) -> Option<Quarantine> {
         let last = self.original.and_then(|id| state.last_quarantine(id));
         last.or(self.quarantine.as_ref()).cloned()
     }
 
-    /// Quarantines the VM if it has to be. One that exists already is quarantined before it gets the disks.
+    /// Applies the inherited quarantine, if there is one. An existing VM is quarantined before it gets the restored
+    /// disks.
     pub async fn quarantine(
         &self,
         api: &AdminApi,
@@ -108,7 +109,7 @@ impl Settings {
         )))
     }
 
-    /// Forwards the recorded ports to the VM, and returns a note for each that is not.
+    /// Forwards the recorded ports to the VM, and returns a note for each port that could not be forwarded.
     pub async fn forward_ports(&self, api: &AdminApi, vm: VmId) -> Vec<String> {
         let mut notes = Vec::new();
         for Forward { network, is_udp, port, to_port } in self.forwards.clone() {
@@ -134,7 +135,7 @@ impl Settings {
 }
 
 impl AdminApi {
-    /// A note for each address that a VM has asked for and not got.
+    /// Returns a note for each IP address that the VM requested but did not get.
     pub(super) fn changed_addresses(&self, asked: &Vm) -> Vec<String> {
         let state = self.controller.state();
         let note = |Attachment { mac, network, address }: &Attachment| {

@@ -53,7 +53,7 @@ impl AdminApi {
         }
     }
 
-    /// Returns the VM's task, or 0 if it runs.
+    /// Starts the VM unless it is already starting or running. Returns the ID of its task, or 0 if the VM is running.
     async fn start_unless_starting(&self, id: VmId, work: &Task) -> Result<u64, Status> {
         let vm = self.find_vm(&id.to_string())?;
         if work.is_resumed && vm.desired == Desired::Running {

@@ -24,7 +24,8 @@ use crate::scope::listing::COMPLETE_LISTS;
 use crate::tasks::{self, Task, job};
 use crate::tasks::{Reply, Report, Running};
 
-/// Only a backup that is writing its manifests takes more than a moment to end.
+/// How long a cancellation waits for the backup to end. Only a backup that is writing its manifests takes more than a
+/// moment.
 const CANCEL_WAIT_MAX: Duration = Duration::from_secs(5);
 
 pub const BACKUP: tasks::Job = job!(Backup, AdminApi::back_up);

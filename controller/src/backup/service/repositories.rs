@@ -163,7 +163,8 @@ impl AdminApi {
         Ok(with_names(&self.controller, result))
     }
 
-    /// Replaces the name of a VM by the ID that it means in the repository. Returns a note on that choice.
+    /// Replaces a VM's name with the VM ID that it resolves to in the repository. Returns a note that explains the
+    /// choice.
     async fn resolve_once(
         &self,
         access: &Access,

@@ -1,4 +1,4 @@
-//! Presses keys on a VM's keyboard. Errors go into the audit log, so none of them repeats a key.
+//! Presses keys on a VM's keyboard. Errors go into the audit log, so no error message includes the keys.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use super::link::Link;
 
 const DELAY_DEFAULT_MS: u32 = 20;
 const DELAY_MAX_MS: u32 = 1000;
-/// A request runs to its end, even if its caller disconnects or loses the permission.
+/// The longest time that one request may take to type. It is limited because a request runs to its end, even if its
+/// caller disconnects or loses the permission.
 const DURATION_MAX_MS: u32 = 10_000;
 
 pub async fn send_keys(
@@ -41,7 +42,8 @@ async fn press(
     for chord in chords {
         if screen.takes_input(&link.runner) != Some(true) {
             let last = link.runner.clone();
-            // If the source of the migration has dropped a key, the rest must not follow.
+            // Finish the old link first and fail on an error: if the migration's source dropped a key, the remaining
+            // keys must not be sent.
             link.finish().await?;
             (link, _) = screen.open(Some(&last)).await?;
         }
@@ -55,7 +57,7 @@ async fn press(
     link.finish().await
 }
 
-/// The chords, and the pause after each.
+/// Parses a request into its key combinations, and the pause after each one.
 fn parse(request: &v1::SendKeysRequest) -> Result<(Vec<Vec<u32>>, Duration), String> {
     let chord = |(number, key): (u32, &String)| {
         keys::parse_chord(key).map_err(|_| {

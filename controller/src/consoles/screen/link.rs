@@ -17,7 +17,7 @@ use super::{Needs, Screen, internal};
 use crate::base::agents;
 use crate::base::links::Use;
 
-/// Input that waits for the connection.
+/// How many input messages may be queued for the connection.
 const QUEUE: usize = 16;
 /// How long an agent may take to open the stream, and to pass input on.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);

@@ -42,7 +42,7 @@ pub enum Needs {
     Keyboard,
 }
 
-/// One caller's access to one VM, wherever that runs.
+/// One caller's access to the screen of one VM, on whichever node the VM runs.
 pub struct Screen {
     controller: Arc<Controller>,
     scope: Scope,
@@ -98,8 +98,8 @@ impl Screen {
         }
     }
 
-    /// `None` if the VM has left this runner, and otherwise whether input reaches the guest. Input that came to the
-    /// source of a migration after its seal would be lost, so it has to wait for the destination.
+    /// Whether input sent to this runner reaches the guest; `None` if the VM has left the runner. Input that reached a
+    /// migration's source after the seal would be lost, so it has to wait for the destination.
     fn takes_input(&self, runner: &Runner) -> Option<bool> {
         let state = self.controller.state();
         let vm = state.vms.get(&self.id).filter(|vm| self.scope.allows(&vm.profile.pool))?;

@@ -22,14 +22,14 @@ use crate::base::rpc::BoxStream;
 
 type Output = Result<v1::VncOutput, Status>;
 
-/// Parts of updates that wait for a slow viewer.
+/// How many parts of screen updates may be queued for a slow viewer.
 const QUEUE: usize = 2;
-/// While this many events wait for the guest, the viewer is not read.
+/// The most input events that are queued for the guest. While the queue is full, nothing is read from the viewer.
 const INPUTS_MAX: usize = 1024;
-/// How long a session outlasts its VM, because a reboot is a stop and a separate start.
+/// How long a session stays open after its VM has stopped, because a reboot is a stop followed by a separate start.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
-/// `data` is the payload of the viewer's first message.
+/// Starts a VNC session. `data` is the payload of the viewer's first message.
 pub async fn attach(
     screen: Screen,
     data: Vec<u8>,
@@ -63,7 +63,7 @@ pub async fn attach(
 
 struct Session {
     screen: Screen,
-    /// `None` once the viewer's input has ended.
+    /// The viewer's input stream; `None` once it has ended.
     viewer: Option<Streaming<v1::VncInput>>,
     output: mpsc::Sender<Output>,
     link: Option<Link>,
@@ -73,14 +73,14 @@ struct Session {
     inputs: VecDeque<v1::ScreenInput>,
     frame_request: Option<v1::ScreenInput>,
     retry_at: Instant,
-    /// When the VM was first seen with no prospect of a new link.
+    /// When the session first saw that the VM had stopped and that there was no runner to reconnect to.
     stopped_at: Option<Instant>,
 }
 
 enum Event {
     FromViewer(Option<v1::VncInput>),
     RoomForViewer(OwnedPermit<Output>),
-    /// `None` if the link has ended.
+    /// A frame from the VMM; `None` if the link has ended.
     FromVmm(Option<v1::ScreenFrame>),
     RoomForVmm(OwnedPermit<v1::ScreenUp>),
     Retry,
@@ -143,7 +143,8 @@ impl Session {
         }
     }
 
-    /// Drops a link that the VM has left, and input for a guest that has ended. Returns whether input can be sent.
+    /// Drops the link if the VM has left its runner, and discards queued input if the guest has ended. Returns whether
+    /// input can be sent.
     fn check_link(&mut self) -> bool {
         let takes_input = self.screen.takes_input(&self.last);
         if takes_input.is_none() {

@@ -10,7 +10,7 @@ pub enum Next {
     End(String),
 }
 
-/// `last` is the runner that the console was connected to.
+/// Decides what an open console does next. `last` is the runner that the console was connected to.
 pub fn next(state: &State, id: VmId, name: &str, last: Option<&Runner>) -> Next {
     let Some(vm) = state.vms.get(&id) else { return Next::End(format!("VM {name} was deleted")) };
     if is_switching(state, vm) {

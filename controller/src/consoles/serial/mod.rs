@@ -28,11 +28,11 @@ use crate::scope::Scope;
 
 type Frames = Pin<Box<dyn Stream<Item = Result<v1::ConsoleOutputFrame, Status>> + Send + 'static>>;
 
-/// Messages that wait for a slow reader, in each direction.
+/// How many messages may be queued for a slow reader, in each direction.
 const QUEUE: usize = 4;
 /// The pause between two attempts to connect, unless the cluster's state changes first.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// An agent that takes longer to open a console is tried again.
+/// The timeout for an agent to open a console. After it, the connection is tried again.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Attaches to the console of the VM that the first message names.
@@ -70,7 +70,7 @@ pub async fn attach(
             )));
         }
     };
-    // Ends when the operator hangs up.
+    // The relay task ends when the operator disconnects.
     tokio::spawn(relay.run(link));
     Ok(Box::pin(ReceiverStream::new(frames)))
 }
@@ -83,7 +83,7 @@ struct Relay {
     id: VmId,
     name: String,
     hvc0: bool,
-    /// `None` once the operator's input has ended.
+    /// The operator's input stream; `None` once it has ended.
     input: Option<Streaming<v1::ConsoleInputFrame>>,
     /// Input that has not been passed on yet.
     typed: Vec<u8>,
@@ -201,7 +201,8 @@ async fn read(input: &mut Option<Streaming<v1::ConsoleInputFrame>>) -> Vec<u8> {
     std::future::pending().await
 }
 
-/// A VMM begins every stream with its buffered output. This leaves out what the operator has seen.
+/// Removes the output that the operator has already seen from a frame, because a VMM begins every stream by replaying
+/// its buffered output.
 fn unseen(
     frame: v1::ConsoleDown,
     position: &mut u64,

@@ -62,7 +62,8 @@ pub(super) fn check_vms(
         if has_memory {
             check_addresses_stay(&vm, described)?;
             check_changes_stay(&vm, described)?;
-            // The planner asks for a CPU and capabilities only if the VM has memory.
+            // Give the VM a dummy state file, because the planner checks the CPU model and capabilities only for a VM
+            // with saved memory.
             let file =
                 StateFileRef { path: <_>::default(), hash: [0; 32], epoch: Epoch(0), bytes: 0 };
             vm.place = Place::Sealed { file, sealer: None };
@@ -86,7 +87,7 @@ pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Status> {
     })
 }
 
-/// A CD is not replicated, so this site needs the image too.
+/// Checks that this site has the VM's CD image too, because CDs are not replicated.
 fn check_cd(vm: &Vm, theirs: &Described) -> Result<(), Status> {
     let missing =
         theirs.record.cdrom.as_ref().filter(|_| vm.spec.disk_on(DiskBus::Cdrom).is_none());
@@ -115,7 +116,8 @@ pub fn cannot_keep_changes(vm: &str) -> Status {
     ))
 }
 
-/// A guest that keeps its memory also keeps the addresses that it has configured.
+/// Checks that the VM keeps its IP addresses here, because a guest that keeps its memory also keeps the addresses that
+/// it has configured.
 fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
     let stays = |old: &v1::NicNetwork| {
         let attachment = old.mac.parse().ok().and_then(|mac| vm.profile.attachment(mac));
@@ -161,7 +163,7 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Why this site could not run the VMs of a final point.
+/// Returns the reason why this site could not run the VMs of a switchover's final point, or `None` if it could.
 pub fn objection(state: &State, replication: &Replication, prepared: &Prepared) -> Option<String> {
     let checked = points::decode(&prepared.point).and_then(|point| {
         let cold = point.vms.iter().all(|vm| vm.memory.is_none());
@@ -192,7 +194,7 @@ pub async fn await_arrival(
     follow(controller, id, generation, &Progress::default()).await
 }
 
-/// [`await_arrival`], with progress.
+/// Like [`await_arrival`], but also reports progress.
 pub(super) async fn follow(
     controller: &Controller,
     id: &str,
@@ -272,7 +274,7 @@ async fn wait(
     }
 }
 
-/// Waits until a site that has given up its VMs is a replica, and returns the replication as it is then.
+/// Waits until this site, which has given up its VMs, has become the replica. Returns the updated replication.
 pub(super) async fn until_left(
     controller: &Controller,
     id: &str,

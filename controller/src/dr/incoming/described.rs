@@ -25,23 +25,23 @@ const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
 /// The longest token, hash or name of a capability.
 const WORD_BYTES_MAX: usize = 128;
 const NEEDS_MAX: usize = 64;
-/// Leaves headroom for all the epochs that this site will assign.
+/// The highest epoch accepted from the other site. It leaves headroom for all the epochs that this site will assign.
 pub const EPOCH_MAX: u64 = 1 << 62;
 
 /// One VM of a point, with its description decoded.
 pub struct Described {
     pub id: VmId,
     pub record: v1::BackedUpVm,
-    /// With the paths, bridges and nodes of the site that wrote it.
+    /// The VM's specification, with the paths, bridges and nodes of the site that wrote it.
     pub spec: VmSpec,
-    /// In the order of [`record::paths`].
+    /// The VM's files, in the order of [`record::paths`].
     pub files: Vec<File>,
 }
 
 /// A disk, kernel or initrd, as the owner has it.
 pub struct File {
     pub name: String,
-    /// Set for a writable disk.
+    /// The disk's slot. It is set only for a writable disk.
     pub slot: Option<u32>,
     pub kind: VolumeKind,
     pub storage: String,

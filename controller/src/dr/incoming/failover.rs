@@ -23,7 +23,8 @@ use crate::tasks::{Step, Task};
 /// The step that takes the ownership. Its value is the report so far, with the new generation as its `number`.
 const TAKEN_STEP: &str = "take the ownership";
 
-/// Fails over, or with `dry_run` reports what that would lose. `task` is given if it does nothing else.
+/// Fails over, or with `dry_run` reports what a failover would lose. `task` is given if the failover is that task's
+/// only work.
 pub async fn failover(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -32,39 +33,39 @@ pub async fn failover(
     progress: &Progress,
 ) -> Result<v1::RecoveryReport, Status> {
     let id = &replication.id;
-    let mut told = match task.and_then(|task| task.recall(TAKEN_STEP)) {
-        Some(told) => told,
+    let mut report = match task.and_then(|task| task.recall(TAKEN_STEP)) {
+        Some(report) => report,
         None => {
             task.map(|task| task.check_recent()).transpose()?;
             let prepared = prepare(controller, id, request, by, progress);
-            let (told, failover) = match task {
+            let (report, failover) = match task {
                 Some(task) => task.unless_cancelled(prepared).await?,
                 None => prepared.await?,
             };
             match (failover.filter(|_| !request.dry_run), task) {
                 (Some(it), Some(task)) => drop(
-                    task.commit(Step::new(TAKEN_STEP, &told).cannot_be_undone(), Change::Dr(it))
+                    task.commit(Step::new(TAKEN_STEP, &report).cannot_be_undone(), Change::Dr(it))
                         .await?,
                 ),
                 (Some(it), None) => drop(change(controller, it).await?),
                 (None, _) => {}
             }
-            told
+            report
         }
     };
-    let generation = std::mem::take(&mut told.number);
+    let generation = std::mem::take(&mut report.number);
     if !request.dry_run {
         if generation != 0 {
             follow(controller, id, generation, progress).await?;
         }
         let (rto_ms, now) =
-            (controller.clock.now_ms().saturating_sub(told.begun_ms), find(controller, id)?);
-        for (vm, own) in told.vms.iter_mut().zip(own_vms(&controller.state(), &now)) {
+            (controller.clock.now_ms().saturating_sub(report.begun_ms), find(controller, id)?);
+        for (vm, own) in report.vms.iter_mut().zip(own_vms(&controller.state(), &now)) {
             (vm.started_as, vm.rto_ms) = (own.started_as, rto_ms);
         }
     }
-    told.ended_ms = controller.clock.now_ms();
-    Ok(told)
+    report.ended_ms = controller.clock.now_ms();
+    Ok(report)
 }
 
 /// Returns the report, and the command unless this site is the owner already. The report's `number` is the generation
@@ -80,8 +81,8 @@ async fn prepare(
     let replication = &until_left(controller, id, progress).await?.without_joining();
     let choice = request.point.clone().unwrap_or_default();
     let is_chosen = choice.number != 0 || choice.at_ms != 0 || choice.frozen;
-    let mut told = v1::RecoveryReport { mode: "failover".into(), begun_ms, ..<_>::default() };
-    told.vms = own_vms(&controller.state(), replication);
+    let mut report = v1::RecoveryReport { mode: "failover".into(), begun_ms, ..<_>::default() };
+    report.vms = own_vms(&controller.state(), replication);
     let read_point = async {
         progress.step("reading the recovery point");
         let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
@@ -90,18 +91,18 @@ async fn prepare(
         if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
             quarantines = quarantine::later(&chosen, &newest);
         }
-        told.notes.extend(quarantine_notes(replication, &quarantines, is_by_id, request)?);
+        report.notes.extend(quarantine_notes(replication, &quarantines, is_by_id, request)?);
         if !is_by_id {
             quarantines.clear();
         }
         quarantine::add(&mut chosen, &quarantines);
-        preview(&controller.state(), replication, &chosen, &mut told)?;
+        preview(&controller.state(), replication, &chosen, &mut report)?;
         Ok((chosen.summary.map_or(0, |summary| summary.number), quarantines))
     };
     let asked = Choice { has_point: is_chosen, start: !request.no_start, by };
     let failover =
         steps::plan_failover(&Leading::of(controller), replication, asked, read_point).await?;
-    told.notes.extend(match failover.source {
+    report.notes.extend(match failover.source {
         FailoverSource::Point => None,
         FailoverSource::OwnDisks => Some(
             "this site was switching over, and keeps its disks; what the other site may have written since is lost"
@@ -112,13 +113,14 @@ async fn prepare(
         }
     });
     if failover.change.is_some() {
-        told.notes.extend(warnings(controller, replication, is_chosen));
+        report.notes.extend(warnings(controller, replication, is_chosen));
     }
-    told.number = failover.awaited;
-    Ok((told, failover.change))
+    report.number = failover.awaited;
+    Ok((report, failover.change))
 }
 
-/// Cluster version 2 cannot keep a later quarantine, so there the VM must not start.
+/// Returns notes on quarantines that began after the chosen point. Cluster version 2 cannot keep such a quarantine, so
+/// at that version the VM must not be started.
 pub(super) fn quarantine_notes(
     replication: &Replication,
     later: &Quarantines,
@@ -148,22 +150,22 @@ fn own_vms(state: &State, replication: &Replication) -> Vec<v1::RecoveredVm> {
     all.collect()
 }
 
-/// Adds what would be lost, and fails if a VM of the point could not be created.
+/// Adds the data loss of each VM to the report. Fails if a VM of the point could not be created here.
 fn preview(
     state: &State,
     replication: &Replication,
     point: &v1::ReplicaPoint,
-    told: &mut v1::RecoveryReport,
+    report: &mut v1::RecoveryReport,
 ) -> Result<(), Status> {
     let plan = arrival_plan(replication);
     let until_ms = point.summary.as_ref().map_or(0, |it| it.until_ms.max(it.at_ms));
-    for (id, recovered) in replication.vms.keys().zip(&mut told.vms) {
+    for (id, recovered) in replication.vms.keys().zip(&mut report.vms) {
         let sent = vm_of(replication, point, *id)?;
         let (vm, notes) = Arrival::of(state, replication, plan.as_ref()).draft(sent)?;
         recovered.started_as = vm.spec.name;
         recovered.point.clone_from(&point.summary);
-        recovered.rpo_ms = told.begun_ms.saturating_sub(until_ms);
-        told.notes.extend(notes);
+        recovered.rpo_ms = report.begun_ms.saturating_sub(until_ms);
+        report.notes.extend(notes);
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use crate::base::controller::Controller;
 use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
 
 const DIRECTORY: &str = "replicas";
-/// Bounds the record of a VM whose disks are repeatedly added and removed.
+/// The most files in one VM's record. It bounds the record of a VM whose disks are repeatedly added and removed.
 const FILES_MAX: usize = 256;
 
 /// The owner's path of each file, by VM and name. A change shows that a disk was replaced by another.
@@ -36,8 +36,8 @@ pub fn origins(vms: &[Described]) -> Origins {
     vms.iter().flat_map(of).collect()
 }
 
-/// The original paths of the disks that an owner took over. They let the replica tell a moved disk from a different
-/// one.
+/// The paths that a VM's disks had when the owner took it over, by file name. They let the replica tell a moved disk
+/// from a different one.
 pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
     let named = |(index, disk): (usize, &DiskSpec)| {
@@ -78,7 +78,7 @@ impl Layout<'_> {
         let (mut rest, mut files) = (old.files.clone(), BTreeMap::new());
         for file in &described.files {
             let origin = origins.get(&(described.id, file.name.clone()));
-            // A disk of unknown origin is new, even if this site has kept one in its position.
+            // Treat a disk of unknown origin as a new disk, even if this site has kept a disk in the same position.
             let is_replaced = origin != Some(&file.path);
             let may_write = |known: &ReplicaFile| {
                 let is_same_disk = file.slot.is_some() && !is_replaced;
@@ -157,12 +157,13 @@ impl Layout<'_> {
         self.state.storages().into_iter().find(|(_, it)| is_below(&it.path)).map(|(name, _)| name)
     }
 
-    /// Whether only the replica has this file, so that it may delete it.
+    /// Whether the file was created for this replica and nothing else uses it, so that the replica may delete it.
     pub fn is_spare(&self, file: &ReplicaFile) -> bool {
         self.storage_of(&file.path).is_some() && !is_in_use(self.state, &file.path)
     }
 
-    /// Sets `file` and `original` in the files of a point, whatever the other site has put there.
+    /// Sets this site's paths (`file` and `original`) in each file of a point, overwriting the values that the other
+    /// site sent.
     pub fn direct(&self, id: VmId, sent: &mut v1::ReplicaVm, placed: &ReplicaVm) {
         let kept = self.state.vms.get(&id).map(|vm| record::sources(self.state, vm));
         let kept = kept.unwrap_or_default();
@@ -181,7 +182,7 @@ pub fn is_in_use(state: &State, path: &str) -> bool {
     state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
 }
 
-/// When the file of this name in the record was retired.
+/// The time at which a file was retired, parsed from its name in the record (`NAME@TIME`).
 pub fn retired_at(name: &str) -> Option<u64> {
     name.split_once('@')?.1.parse().ok()
 }

@@ -47,7 +47,7 @@ pub async fn install(
     let (new, spare) = build(&controller.state(), replication, vm)?;
     let (id, generation) = (replication.id.clone(), replication.generation);
     let controller = Arc::clone(controller);
-    // The commit ends this duty, and so would cancel whatever follows it here.
+    // Spawn a separate task, because the commit ends this duty and would cancel any code that follows it here.
     let task = tokio::spawn(async move {
         change(&controller, DrChange::Install { id, generation, vm: Box::new(new) }).await?;
         drop(turn);
@@ -58,7 +58,7 @@ pub async fn install(
     task.await.map_err(|error| Status::internal(format!("install VM {vm}: {error}")))?
 }
 
-/// The VM, and the files of its replica that it does not get.
+/// Builds the VM to install. Also returns the replica's files that the VM does not use.
 pub(super) fn build(
     state: &State,
     replication: &Replication,
@@ -115,7 +115,7 @@ fn volumes(
             }
             (None, Some(storage)) => Volume {
                 name: match file.kind {
-                    // An apply file finds a disk by its name, at this site too.
+                    // Keep the disk's name if it is free, so that a `bell apply` file finds the disk at this site too.
                     VolumeKind::Disk if is_free(&file.volume) => file.volume.clone(),
                     VolumeKind::Disk => disk_names.next().unwrap_or_default(),
                     _ => vm_name.into(),

@@ -34,11 +34,12 @@ pub struct LocalVm {
     pub rules: VmRules,
     pub arbiter: Arbiter,
     pub profile: Profile,
-    /// How it differs from the VM at the other site.
+    /// Notes on how this VM differs from the VM at the other site.
     pub notes: Vec<String>,
 }
 
-/// The VM of a point, with `paths` by the names of its files, and with this site's networks and addresses.
+/// Converts the VM of a point into a VM with this site's networks and addresses. `paths` maps the names of its files to
+/// their paths here.
 pub fn local_vm(
     state: &State,
     replication: &Replication,
@@ -51,7 +52,8 @@ pub fn local_vm(
     Ok(LocalVm { spec, changes, rules, arbiter, profile, notes })
 }
 
-/// Checks a VM that would arrive. It drops its dependencies on the VMs of its group that do not exist here yet.
+/// Checks that an arriving VM could be created. First drops its dependencies on VMs that do not exist here yet, such as
+/// others of its group.
 pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
     match state.vms.contains_key(&vm.id) {
@@ -64,7 +66,7 @@ pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
 pub struct Arrival<'a> {
     pub state: &'a State,
     pub peer: ClusterId,
-    /// The VMs were first replicated from this site.
+    /// Whether this is the VMs' home site, from which they were first replicated.
     pub is_home: bool,
     pub plan: Option<&'a v1::RecoveryPlan>,
 }
@@ -78,7 +80,7 @@ impl<'a> Arrival<'a> {
         Self { state, peer: replication.peer, is_home: replication.is_home, plan }
     }
 
-    /// The VM without its files, if this site could create it.
+    /// Builds the VM with placeholders for its files, and fails if this site could not create it.
     pub fn draft(&self, sent: &v1::ReplicaVm) -> Result<(Vm, Vec<String>), Status> {
         let (mut vm, notes) = self.vm(sent, &Described::of(sent)?.placeholders())?;
         check_creatable(self.state, &mut vm)?;
@@ -131,7 +133,8 @@ impl<'a> Arrival<'a> {
         Ok((vm, notes))
     }
 
-    /// Gives a VM that returns the settings that only this site knows. Returns a note if its quarantine ends.
+    /// Copies the settings that only this site knows from the `kept` VM to the returning VM. Returns a note if the VM's
+    /// quarantine ends.
     fn keep_local_settings(
         &self,
         vm: &mut Vm,
@@ -167,15 +170,16 @@ impl<'a> Arrival<'a> {
         self.state.replication_of(vm).is_some_and(|it| it.vms.contains_key(&other))
     }
 
-    /// The other site can make a VM wait only for VMs that have come from there too.
+    /// Whether `vm` may have a start dependency on `other`. The other site can make a VM wait only for VMs that also
+    /// came from that site.
     fn can_wait_for(&self, vm: VmId, other: VmId) -> bool {
         let is_theirs = self.state.replication_of(other).is_some_and(|it| it.peer == self.peer);
         let has_arrived = self.state.vms.contains_key(&other) && self.state.is_owned(other);
         is_theirs && (has_arrived || self.is_in_group_of(vm, other))
     }
 
-    /// The name that the VM has at the other site, unless it is taken here, or was generated there because it was
-    /// taken.
+    /// Chooses the VM's name here. It takes the name from the other site, unless that name is taken here, or the other
+    /// site generated it to avoid a name conflict.
     fn name(&self, sent: &v1::ReplicaVm, record: &v1::BackedUpVm, kept: Option<&Vm>) -> String {
         let Some(kept) = kept else { return self.free_name(&sent.name) };
         let own = &kept.spec.name;
@@ -301,7 +305,8 @@ impl<'a> Arrival<'a> {
     }
 }
 
-/// The names for a VM from this site whose own is taken: `NAME-SITE`, `NAME-SITE-2` and so on.
+/// The fallback names for a VM that comes from `site` and whose own name is taken: `NAME-SITE`, `NAME-SITE-2` and so
+/// on.
 fn alternatives(name: &str, site: &str) -> impl Iterator<Item = String> + use<> {
     let stem = format!("{name}-{site}").replace(|it: char| !it.is_ascii_alphanumeric(), "-");
     (1..u32::MAX).map(move |number| {

@@ -27,7 +27,7 @@ pub async fn points(
     Ok(run(controller, replication, job).await?.into_iter().filter_map(listed).collect())
 }
 
-/// A point with its summary and its paths.
+/// Reads the chosen recovery point, with its summary and the paths of its files.
 pub async fn point(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -74,7 +74,7 @@ pub(super) fn restored(
     })
 }
 
-/// A point from before a VM was added to its group lacks that VM.
+/// Finds a VM in a point. The VM is missing if the point was taken before it was added to its group.
 pub(super) fn vm_of<'a>(
     replication: &Replication,
     point: &'a v1::ReplicaPoint,

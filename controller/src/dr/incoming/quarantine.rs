@@ -1,5 +1,5 @@
-//! Keeps a VM's quarantine when it fails over to a recovery point from before it, which may contain whatever caused the
-//! quarantine.
+//! Keeps a VM quarantined when it fails over to a recovery point from before the quarantine, because that point may
+//! contain whatever caused the quarantine.
 
 use std::collections::BTreeMap;
 

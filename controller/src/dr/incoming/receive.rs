@@ -1,4 +1,5 @@
-//! Checks and completes the frames of one stream, and commits what they change.
+//! Validates the frames of one incoming replication stream, adds this site's paths to them, and commits the resulting
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -24,9 +25,11 @@ use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
 use crate::dr::{change, find};
 
-/// A state file holds the memory, and the pages that each round of a pre-copy has written again.
+/// Limits a state file to a multiple of the VM's memory size. The file holds the memory, plus the pages that each
+/// pre-copy round wrote again.
 const STATE_FILE_FACTOR: u64 = 6;
-/// The rounds of a small guest may append 4 GiB. The rest is for devices and tables.
+/// The allowance that is added to that limit: 4 GiB for the pre-copy rounds of a small guest, and the rest for device
+/// state and tables.
 const STATE_FILE_EXTRA_BYTES: u64 = 5 << 30;
 const RANGE_BYTES_MAX: usize = 1 << 20;
 
@@ -92,7 +95,8 @@ impl<'a> Receiving<'a> {
         }
     }
 
-    /// A refusal deletes the state files of a final point, so their paths are checked before they are recorded.
+    /// Validates and encodes a final point. Its state files are deleted if the switchover is refused, so their paths
+    /// must be checked before they are recorded.
     fn checked(&self, point: v1::ReplicaPoint) -> Result<Encoded, Status> {
         let now = find(self.controller, &self.replication.id)?;
         point.vms.iter().try_for_each(|vm| reported::check(&self.controller.state(), &now, vm))?;
@@ -100,12 +104,12 @@ impl<'a> Receiving<'a> {
     }
 }
 
-/// The direction from the other site.
+/// The state of a stream's inbound direction, which carries frames from the other site.
 pub struct Inbound<'a> {
     stream: &'a Receiving<'a>,
-    /// When the last `begin` came.
+    /// When the last `begin` frame arrived.
     begun_ms: u64,
-    /// The origins from the last `begin`.
+    /// The owner's file paths from the last `begin` frame.
     origins: Option<Origins>,
     memory: Memory,
 }
@@ -217,7 +221,8 @@ fn fingerprint(vms: &[v1::ReplicaVm]) -> u64 {
     hasher.finish()
 }
 
-/// The owner's paths in the newest point. They matter only while the replica writes disks that this site knows.
+/// Reads the owner's file paths from the newest point. They are needed only if this site has kept VMs whose disks the
+/// replica overwrites.
 async fn stored_origins(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -249,7 +254,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Lets the state file of a VM grow to `end` bytes.
+    /// Accounts for a VM's state file growing to `end` bytes. Fails if that exceeds a limit.
     pub fn reach(
         &mut self,
         state: &State,

@@ -20,9 +20,9 @@ const WINDOW_S: u64 = 10;
 #[derive(Default)]
 pub struct Incoming {
     entries: Mutex<BTreeMap<ReplicationId, Entry>>,
-    /// Held from the choice of a VM's name and addresses to their commit.
+    /// Held from choosing an arriving VM's name and addresses until they are committed.
     pub(super) install_turn: Arc<tokio::sync::Mutex<()>>,
-    /// The result of each replica's last test, and the point that it was made with.
+    /// The result of each replica's last readiness test, and the version of the replica that was tested.
     readiness: Mutex<BTreeMap<ReplicationId, (Version, Readiness)>>,
     /// Signals a new [`Version`].
     pub(super) changed: Notify,
@@ -33,14 +33,14 @@ pub(super) type Version = (u64, Option<u64>);
 
 #[derive(Default)]
 struct Entry {
-    /// Dropping it ends the stream.
+    /// Dropping this sender ends the current stream.
     stream: Option<oneshot::Sender<()>>,
     term: u64,
     jobs: usize,
     newest: Newest,
     fingerprint: Option<u64>,
     link_bytes: u64,
-    /// The bytes of each recent second.
+    /// The bytes received in each recent second.
     recent: VecDeque<(u64, u64)>,
 }
 
@@ -74,7 +74,8 @@ pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
     incoming.reception(id, controller.clock.now_ms())
 }
 
-/// A new leader gets no stream while the other site is down, so it has to ask the journal.
+/// Reads the time of the newest point from the journal. A new leader needs this, because it gets no stream while the
+/// other site is down.
 async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
     let Ok(replication) = find(&controller, &id) else {
         return controller.part::<Incoming>().remove(&id);
@@ -120,7 +121,8 @@ impl Incoming {
         self.lock().remove(id);
     }
 
-    /// Ends the previous stream. The result completes when the new stream is displaced in turn.
+    /// Registers a new stream, and ends the previous one. The returned receiver completes when a later stream replaces
+    /// this one.
     pub(super) fn begin_stream(
         &self,
         id: &str,

@@ -79,7 +79,7 @@ pub fn untested() -> Readiness {
     Readiness::Unknown("its replica has not been tested since its last change".into())
 }
 
-/// Runs while this controller leads.
+/// Keeps testing whether the replicas would start here. Runs while this controller leads.
 pub async fn rehearse(controller: Arc<Controller>) {
     let (mut rehearsal, incoming) = (Rehearsal::default(), &controller.part::<Incoming>());
     loop {
@@ -258,7 +258,7 @@ impl Rehearsal {
 }
 
 impl Round {
-    /// A group is as ready as the least ready of its VMs.
+    /// Records one VM's result. A group is only as ready as its least ready VM.
     fn note(&mut self, id: &str, result: Readiness) {
         let rank = |it: &Readiness| (matches!(it, Readiness::NotReady(_)), !it.is_ready());
         if self.results.get(id).is_none_or(|known| rank(known) < rank(&result)) {
@@ -281,7 +281,8 @@ pub(super) fn arriving(
         reported::check(state, replica, sent)?;
         let (mut vm, _) = Arrival::of(state, replica, None).draft(sent)?;
         vm.spec = local_vm(state, replica, sent, &points::paths(sent), None)?.spec;
-        // Its other dependencies either arrive with it or stay at the other site.
+        // Keep only the dependencies that this site owns. The others either arrive with the VM or stay at the other
+        // site.
         vm.rules.start_after.retain(|other| state.is_owned(*other));
         Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs })
     };

@@ -27,7 +27,8 @@ use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
 use crate::dr::{change, outgoing};
 
-/// Serves `SiteLink.CreateReplica`. It refuses what would otherwise be found only in a disaster.
+/// Serves `SiteLink.CreateReplica`. It refuses VMs that could not fail over, so that the problem is found before a
+/// disaster.
 pub async fn create(
     controller: &Arc<Controller>,
     peer: ClusterId,
@@ -82,7 +83,7 @@ pub(super) fn first_files(
     new_members(&Layout { state, id, peer }, false, &request.vms)
 }
 
-/// The records of VMs that are new to a replica, if they could fail over.
+/// Builds the records of VMs that are new to a replica. Fails if a VM could not fail over to this site.
 fn new_members(
     layout: &Layout<'_>,
     is_home: bool,
@@ -123,7 +124,8 @@ pub async fn extend(
     steps::add_members(&Leading::of(controller), replication, generation, members).await
 }
 
-/// Considers only backups that the other site made. Otherwise that site could read any VM in the repository.
+/// Finds the newest backup to seed a replica from. It considers only backups that the other site made, because that
+/// site could otherwise read any VM in the repository.
 async fn newest_backup(
     controller: &Controller,
     access: &Access,
@@ -197,7 +199,8 @@ pub async fn demote(
     Ok(vms)
 }
 
-/// The kept VMs as a point, and the records of all. A VM that never arrived here keeps the files that it has.
+/// Returns a point that describes the VMs that this site has kept, and the records of all VMs of the replication. The
+/// record of a VM that never arrived here is unchanged.
 pub(super) fn as_replica(
     state: &State,
     replication: &Replication,
@@ -233,7 +236,8 @@ pub(super) fn as_replica(
     Ok((point, vms))
 }
 
-/// A writable disk stays where it is. Other VMs may share a read-only file, so a new version gets a path of its own.
+/// Chooses the replica's file for a file of a kept VM. A writable disk stays where it is. Other VMs may share a
+/// read-only file, so a new version of that gets its own path.
 fn kept_file(
     layout: &Layout<'_>,
     vm: &Vm,

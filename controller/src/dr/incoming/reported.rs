@@ -46,7 +46,7 @@ pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Re
     }
 }
 
-/// Whether it is `<storage>/state/<vm>.<epoch>.<number>.state`.
+/// Whether the file's path has the form `<storage>/state/<vm>.<epoch>.<number>.state`.
 fn is_state_file(state: &State, id: VmId, file: &v1::StateFile) -> bool {
     let prefix = Path::new(&agents::storage(state)).join(format!("state/{id}.{}.", file.epoch));
     let rest = prefix.to_str().and_then(|prefix| file.path.strip_prefix(prefix));

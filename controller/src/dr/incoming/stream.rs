@@ -30,7 +30,7 @@ use crate::dr::{Problems, change, jobs, outgoing};
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a caller that has closed its direction can still get answers.
 const LINGER: Duration = Duration::from_secs(10);
-/// How many answers may wait for the link.
+/// How many replies may be queued for sending to the other site.
 const ANSWERS_MAX: usize = 8;
 
 type Frames = Streaming<v1::ReplicaFrame>;
@@ -50,7 +50,8 @@ pub async fn replicate(
     let displaced = controller.part::<Incoming>().begin_stream(&open.id, open.term)?;
     configure(controller, &mut replication, open).await?;
 
-    // A stalled link stops polling the reply. The receiver must end all the same, because a failover needs its locks.
+    // Serve the stream in its own task, because nothing polls the reply stream while the link is stalled. The receiver
+    // must still be able to end, because a failover needs its locks.
     let (answers, queue) = mpsc::channel(ANSWERS_MAX);
     let task = tokio::spawn(serve(Arc::clone(controller), replication, input, answers, displaced));
     let failure = futures::stream::once(task).filter_map(|ended| async move {

@@ -37,7 +37,7 @@ pub struct Contact {
     pub reachable: bool,
     /// Why the site is unreachable; empty if it is reachable or has not been contacted yet.
     pub problem: String,
-    /// When it last answered, or 0.
+    /// When the site last answered, or 0 if it never has.
     pub heard_ms: u64,
     pub round_trip_us: u64,
 }
@@ -67,7 +67,7 @@ impl Connection {
 #[derive(Default)]
 pub(super) struct Peer {
     known: Mutex<Known>,
-    /// Held during a search for the leader. It says when and why the last one failed.
+    /// Held during a search for the other site's leader. It stores when and why the last search failed.
     search: tokio::sync::Mutex<Option<(Instant, Status)>>,
 }
 
@@ -87,7 +87,8 @@ impl Peer {
         (known.contact, known.is_suspect) = (Contact::default(), true);
     }
 
-    /// A channel connects at its first use, so one that trusts an earlier CA may fail although the other still works.
+    /// The cached connection to the leader, if it is not suspect and trusts the CA `pin`. A channel connects at its
+    /// first use, so with an outdated CA one of the two channels may fail while the other still works.
     fn trusted_leader(&self, pin: Option<CaPin>) -> Option<Arc<Connection>> {
         let known = lock(&self.known);
         known.leader.clone().filter(|leader| !known.is_suspect && Some(leader.pin) == pin)
@@ -130,7 +131,8 @@ async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connecti
     found
 }
 
-/// Keeps `last` if its controller still leads, so that one failed call does not end the streams of all others.
+/// Finds the other site's leader. It reuses the connection `last` if that controller still leads, so that one failed
+/// call does not end the streams of all replications.
 async fn search(
     controller: &Controller,
     site: ClusterId,

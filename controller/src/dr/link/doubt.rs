@@ -30,7 +30,7 @@ pub(super) struct Presence {
     /// When this controller last led with a quorum, or received a heartbeat. The sender of a heartbeat may lack a
     /// quorum.
     heard_at: Option<u64>,
-    /// When a leader last had a quorum, and had dealt with every earlier gap.
+    /// The last time at which a leader had a quorum and had already handled every earlier period of downtime.
     up_at: Option<u64>,
 }
 
@@ -39,7 +39,8 @@ fn is_recent(at: Option<u64>, now: u64) -> bool {
 }
 
 impl Presence {
-    /// A quorum alone does not end a gap; [`doubt_if_down`] does.
+    /// Records that this leader has a quorum. That alone does not mark the site as up after downtime; [`doubt_if_down`]
+    /// does.
     fn note_quorum(&mut self, at: u64) {
         self.heard_at = self.heard_at.max(Some(at));
         if is_recent(self.up_at, at) {
@@ -51,7 +52,8 @@ impl Presence {
         self.up_at = self.up_at.max(Some(at));
     }
 
-    /// A time before this host's boot is ignored.
+    /// Records from another controller's reply that the site was up `age_ms` before `asked_at`. A time before this
+    /// host's boot is ignored.
     fn note_reply(&mut self, asked_at: u64, age_ms: u64) {
         self.up_at = self.up_at.max(asked_at.checked_sub(age_ms));
     }
@@ -72,7 +74,7 @@ impl v1::presence_server::Presence for PresenceService {
     }
 }
 
-/// Another controller has sent entries or a heartbeat as the leader.
+/// Records that the leader, another controller, has sent log entries or a heartbeat.
 pub fn note_heartbeat(controller: &Controller) {
     lock(&controller.part::<Links>().presence).heard_at = Some(boot_ms());
 }

@@ -23,7 +23,7 @@ pub fn withhold_grants(controller: &Arc<Controller>, term: u64, grants: &mut Vec
     steps::withhold_grants(&Leading::of(controller), term, grants);
 }
 
-/// Returns one answer for each claim.
+/// Sends the claims to the witness, and returns one answer for each.
 pub async fn ask_witness(
     controller: &Arc<Controller>,
     witness: ClusterId,
@@ -102,7 +102,7 @@ pub async fn set_witness(
             own.name
         )));
     }
-    // Without a lease, the commit would pause the VMs.
+    // Require a site lease first, because without one the commit would pause the VMs.
     if !steps::has_lease(&Leading::of(controller), controller.raft.status().term, &own) {
         let peer = controller.state().site_name(own.peer);
         let text = format!("site {peer} has not answered recently; check the link, and retry");
@@ -194,7 +194,8 @@ pub async fn accept_witness(
     commit_mode(controller, own, automatic).await
 }
 
-/// A switchover reverses the roles, so the owner's `fence_ms` must also hold for the nodes of this site.
+/// Validates the automatic failover mode that the owner requests. A switchover reverses the roles, so the owner's
+/// `fence_ms` must also be long enough for this site's nodes.
 fn checked_mode(
     controller: &Controller,
     own: &Replication,

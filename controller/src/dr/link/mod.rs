@@ -36,7 +36,8 @@ pub use lease::{accept_witness, ask_witness, set_witness, withhold_grants};
 pub use sync::{answer_sync, is_release_0_2, peer_view, probe, view};
 pub use witness::answer_claims;
 
-/// No real replication reaches this generation, and incrementing it cannot overflow.
+/// The highest generation accepted from another site. No real replication reaches it, and incrementing it cannot
+/// overflow.
 const GENERATION_MAX: u64 = 1 << 62;
 
 /// This controller's in-memory state about other sites.
@@ -44,9 +45,9 @@ const GENERATION_MAX: u64 = 1 << 62;
 pub struct Links {
     peers: Mutex<BTreeMap<ClusterId, Arc<connection::Peer>>>,
     presence: Mutex<doubt::Presence>,
-    /// Written while the failover mode changes, and read while an automatic failover is being committed.
+    /// Write-locked while the failover mode changes, and read-locked while an automatic failover is being committed.
     pub(super) mode: Arc<tokio::sync::RwLock<()>>,
-    /// Held by `set_witness`, whose two commits must not interleave with those of another.
+    /// Held by `set_witness`, so that the two commits of one call do not interleave with those of another call.
     mode_turn: tokio::sync::Mutex<()>,
 }
 
@@ -70,7 +71,7 @@ fn every_second() -> Interval {
     interval
 }
 
-/// Runs while this controller leads.
+/// Runs the tasks that maintain the link to each paired site, while this controller leads.
 pub async fn supervise_links(controller: Arc<Controller>) {
     let mut tick = every_second();
     let term = loop {

@@ -53,7 +53,8 @@ pub(super) fn own_addresses(state: &State) -> Vec<String> {
     addresses.collect()
 }
 
-/// This cluster, under the `chosen` addresses if there are any.
+/// This cluster's identity for pairing. It lists the `chosen` addresses if there are any, and otherwise the
+/// controllers' own.
 fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdentity, Status> {
     let addresses = match chosen {
         [] => own_addresses(&controller.state()),
@@ -98,7 +99,8 @@ fn is_name_taken(state: &State, name: &str, site: ClusterId) -> bool {
     state.dr.sites.values().any(|other| other.name == name && other.id != site)
 }
 
-/// A token must not let its holder take the place of a site that is paired already.
+/// Refuses a new site that would replace an already paired one. A pairing token must not let its holder impersonate a
+/// paired site.
 fn check_is_no_impostor(state: &State, site: &Site) -> Result<(), Status> {
     let similar = [state.dr.sites.get(&site.id), site_with_key(state, &site.public_key)];
     let is_same = |known: &Site| {
@@ -184,7 +186,7 @@ async fn call_pair(
     Ok(reply.into_inner())
 }
 
-/// Answers `Pair` from the holder of `public_key`. Everything is checked before the first commit, so that
+/// Serves a `Pair` call from the holder of `public_key`. Everything is checked before the first commit, so that
 /// unauthenticated callers cannot fill the log.
 pub async fn redeem(
     controller: &Controller,

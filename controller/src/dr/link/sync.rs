@@ -20,7 +20,7 @@ use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::{change, readiness};
 
-/// More than the files of the largest group.
+/// The most base tokens accepted in one view. The largest consistency group has fewer files than this.
 const TOKENS_MAX: usize = 2_048;
 const TOKEN_LEN_MAX: usize = 256;
 
@@ -40,7 +40,8 @@ pub fn view(replication: &Replication) -> v1::ReplicationView {
     }
 }
 
-/// Bounds the size of a view from another site. Dropping a token only costs a comparison of the file.
+/// Converts a view from another site, and bounds its size. Dropping a base token is safe: it only causes that file to
+/// be compared in full.
 pub fn peer_view(view: v1::ReplicationView) -> PeerView {
     let tokens = view.base_tokens.into_iter();
     let tokens = tokens.filter(|(file, token)| file.len() + token.len() <= TOKEN_LEN_MAX);
@@ -99,7 +100,7 @@ pub async fn is_release_0_2(controller: &Arc<Controller>, site: ClusterId) -> Re
     Ok(reply.replications.iter().any(|view| view.failover.is_none()))
 }
 
-/// Returns the round trip in microseconds.
+/// Runs one `Sync` exchange with a site, and returns the round-trip time in microseconds.
 async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> Result<u64, Status> {
     let mut client = client(controller, site).await?;
     let call = async {
@@ -117,7 +118,7 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
     Ok(round_trip_us)
 }
 
-/// The replications of this site that the other one has a replica of.
+/// The replications that this site owns and has announced to `site`, which therefore has a replica of them.
 fn announced(state: &State, site: ClusterId) -> BTreeSet<ReplicationId> {
     shared(state, site).filter(|it| it.owns() && it.is_announced).map(|it| it.id.clone()).collect()
 }
@@ -162,12 +163,12 @@ pub async fn answer_sync(
 }
 
 /// Pins a site's new CA, and records whether that site has pinned this cluster's CA.
-async fn follow_rotation(controller: &Controller, site: ClusterId, said: &v1::SiteView) {
-    let own = said.ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
-    let expected = said.peer_ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
-    let news = controller.state().site_pin_update(site, &own, &expected);
-    if let Some(news) = news
-        && let Err(error) = controller.propose(Change::Identity(news)).await
+async fn follow_rotation(controller: &Controller, site: ClusterId, view: &v1::SiteView) {
+    let own = view.ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
+    let expected = view.peer_ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
+    let update = controller.state().site_pin_update(site, &own, &expected);
+    if let Some(update) = update
+        && let Err(error) = controller.propose(Change::Identity(update)).await
     {
         tracing::debug!(%error, "cannot record a site's CA");
     }

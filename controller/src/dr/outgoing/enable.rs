@@ -242,7 +242,7 @@ async fn create_replica(
     Ok(Ok(()))
 }
 
-/// Waits for a while until a replication that is being disabled or removed is gone.
+/// Waits, with a timeout, until a replication that is being disabled or removed is gone.
 pub async fn await_removal(
     controller: &Arc<Controller>,
     replication: &Replication,

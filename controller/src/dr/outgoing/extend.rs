@@ -43,7 +43,8 @@ pub async fn add_vms(
     }
     let (vms, flow) = (records(subjects), controller.part::<Outgoing>().flow(group));
     let added: BTreeSet<VmId> = vms.keys().copied().collect();
-    // A VM that cannot be read would stop the whole group's points.
+    // Check that the new VMs' files can be read, because one unreadable VM would block the recovery points of the whole
+    // group.
     describe_files(controller, group, &added).await?;
     let mut answers = flow.extension.subscribe();
     change(controller, DrChange::AddVms { id: id.clone(), generation: *generation, vms }).await?;
@@ -68,7 +69,7 @@ pub async fn add_vms(
     Ok(reply)
 }
 
-/// Offers the replica the joining VMs. Returns why it refuses them, if it does.
+/// Asks the replica site to accept the VMs that are joining the group. Returns the reason if it refuses.
 pub async fn offer_members(
     controller: &Arc<Controller>,
     group: &Replication,

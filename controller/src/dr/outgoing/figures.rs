@@ -1,4 +1,4 @@
-//! What the leader measures while it sends, and the bandwidth limits. The callers pass in the controller's clock.
+//! Measurements and bandwidth limits of outgoing replication. The callers pass in the time from the controller's clock.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub struct Figures {
     pub changed: Meter,
     pub demand: Demand,
     pub pace: Pace,
-    /// What the next point is waiting for.
+    /// The reason why the next point cannot be taken yet.
     pub obstacle: Option<String>,
     pub readiness: Option<Readiness>,
     pub frozen_ms: Option<u64>,
@@ -79,7 +79,7 @@ pub fn per_s(bytes: u64, elapsed_ms: u64) -> u64 {
 #[derive(Default)]
 pub struct Meter {
     pub total: u64,
-    /// The bytes of each recent second.
+    /// The bytes counted in each recent second.
     recent: VecDeque<(u64, u64)>,
 }
 
@@ -180,7 +180,7 @@ mod tests {
         let mut line = Line::default();
         (0..8).for_each(|second| line.note(second * 1_000_000, second * 1_000_000 + 10, MIB));
         assert_eq!(line.measured_bytes_per_s, 0);
-        // Two streams take turns, so each frame waits for two.
+        // Two streams alternate on the link, so each frame waits for the duration of two frames.
         let at_us = |turn: u64| 60_000_000 + turn * 250_000;
         (1..=8u64).for_each(|turn| line.note(at_us(turn.saturating_sub(2)), at_us(turn), MIB));
         assert_eq!(line.measured_bytes_per_s, 4 * MIB);

@@ -98,7 +98,8 @@ async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> 
                 switch.update(vm.id, |it| it.memory.sent_bytes += range.data.len() as u64);
                 stream.send(Kind::Memory(range)).await?;
             }
-            // Nobody waits for a mark once the VMs are being stopped, and its flush would add to the downtime.
+            // Drop marks once the VMs are being stopped: nothing waits for them any more, and the flush that a mark
+            // causes would add to the downtime.
             Kind::Mark(_) if !switch.is_copying() => {}
             mark @ Kind::Mark(_) => stream.send(mark).await?,
             sealed @ Kind::Sealed(_) => return stream.send(sealed).await,

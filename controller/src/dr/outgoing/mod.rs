@@ -46,7 +46,7 @@ pub use stream::run as stream;
 pub use switch::{Mirror, Pieces};
 pub use switchover::switchover;
 
-/// For a call that the other site answers after one commit.
+/// The timeout of a call that the other site answers after one commit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This leader's in-memory state of the replications that its site owns.
@@ -61,7 +61,7 @@ pub struct Outgoing {
 struct Flow {
     generation: u64,
     figures: Mutex<Figures>,
-    /// Asks for a point before it is due.
+    /// Notified to request a recovery point before the next one is due.
     wake: Notify,
     switch: Arc<LastSwitch<Pieces>>,
     extension: watch::Sender<extend::Answer>,

@@ -32,15 +32,15 @@ const SWITCHING_INTERVAL_MS: u64 = 50;
 /// final point.
 const STALL_S_MAX: u64 = 120;
 const FINAL_STALL_S_MAX: u64 = 30;
-/// The most that the final point of a warm switchover may offer.
+/// The most bytes of candidate blocks that the final point of a warm switchover may have.
 const FINAL_BYTES_MAX: u64 = 2 << 30;
 
 struct Points<'a> {
     stream: &'a Stream,
-    /// One for each VM, in the order of their IDs; none before the first point.
+    /// One sender for each VM, ordered by VM ID. Empty before the first point.
     senders: Vec<Sender>,
     base: Vec<v1::FileBase>,
-    /// When the last point was requested, and the last that was committed.
+    /// When the last point was requested (`asked_ms`), and when the last committed point was (`committed_ms`).
     asked_ms: u64,
     committed_ms: Option<u64>,
 }
@@ -116,7 +116,7 @@ impl Points<'_> {
         };
         let mut vms = self.cut(subjects, ending.is_some()).await?;
         if !subjects.iter().all(|subject| subject.is_current(&stream.controller.state())) {
-            // The jobs are waiting for hashes, and only ending them releases the point.
+            // End the send jobs. They are waiting for hashes, and ending them is the only way to release the point.
             self.senders.clear();
             lock(&stream.routes).clear();
             return Ok(false);
@@ -200,7 +200,7 @@ impl Points<'_> {
         Ok(parts.await?.into_iter().map(|(vm, _)| vm).collect())
     }
 
-    /// Asks for a freeze and for a comparison, if they are due.
+    /// Builds the cut request, which asks for a guest freeze and a full comparison if they are due.
     fn extras(&self) -> v1::CutRequest {
         let mut figures = self.stream.flow.figures();
         let due_ms = figures.freeze_due_ms(&self.stream.replication.settings);
@@ -213,12 +213,13 @@ impl Points<'_> {
         v1::CutRequest { freeze, compare, ..<_>::default() }
     }
 
-    /// Takes the candidates out of the files, and counts them.
+    /// Removes the candidate block sets from the VMs' files, and records their total size as the backlog.
     fn note_backlog(&self, vms: &mut [v1::ReplicaVm]) {
         let mut backlog_bytes = 0;
         for file in vms.iter_mut().flat_map(|vm| &mut vm.files) {
             let candidates = unpack_blocks(&std::mem::take(&mut file.candidates), file.bytes);
-            // Each point offers the read-only files, but a replica needs them once.
+            // Every point lists the read-only files, but a replica needs them only once, so count them only for the
+            // first copy.
             if file.slot.is_some() || self.base.is_empty() {
                 backlog_bytes += candidates.map_or(0, |blocks| blocks.bytes()).min(file.bytes);
             }

@@ -29,7 +29,7 @@ pub struct Subject {
     described: v1::ReplicaVm,
 }
 
-/// The VMs, or why no point can be taken of them now.
+/// Returns the VMs to include in a point, or the reason why no point can be taken now.
 pub fn subjects<'a>(
     state: &State,
     ids: impl IntoIterator<Item = &'a VmId>,
@@ -60,7 +60,8 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     is_busy.then(|| state.busy_text(name, task.id))
 }
 
-/// Whether a VM keeps its VMM and its devices in this step. A pre-copy or a disk move can last far longer than the RPO.
+/// Whether a point can be taken while the VM's task is at this step, which requires that the VM keeps its VMM and its
+/// devices. Points must not wait for a pre-copy or a disk move, which can last far longer than the RPO.
 fn allows_point(is_running: bool, step: &Step) -> bool {
     use Step::{Abandon, AskGuest, AwaitGuest, Checkpoint, Choose, PreCopy, Prepare, Purge};
     match step {
@@ -116,7 +117,7 @@ impl Subject {
         self.host.is_some()
     }
 
-    /// Whether the description still fits the files that were cut since.
+    /// Whether this description of the VM is still valid, and so matches the files that were cut after it was made.
     pub fn is_current(&self, state: &State) -> bool {
         state.vms.get(&self.vm.id).is_some_and(|now| {
             let (old, new) = (&self.vm.spec, &now.spec);
@@ -151,9 +152,9 @@ impl Subject {
 pub struct Sender {
     name: String,
     mover: Mover,
-    /// The VMM that it takes points from.
+    /// The runner whose VMM this sender takes points from.
     runner: Option<Runner>,
-    /// Whether its last point was committed.
+    /// Whether this sender's last point was committed.
     pub follows: bool,
 }
 
@@ -170,7 +171,8 @@ impl Sender {
         Ok(Self { name: vm.spec.name.clone(), mover, runner, follows: false })
     }
 
-    /// Any job can read the files of a VM that does not run.
+    /// Whether this sender can take the VM's next point. A running VM needs a sender for its current runner; any sender
+    /// can read the files of a VM that is not running.
     pub fn serves(&self, subject: &Subject) -> bool {
         subject.vm.place.runner().is_none_or(|runner| self.runner.as_ref() == Some(runner))
     }

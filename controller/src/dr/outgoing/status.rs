@@ -17,10 +17,11 @@ use crate::dr::outgoing::Outgoing;
 use crate::dr::{Problems, change, failover_readiness, incoming, link};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A missed RPO counts as met again after it has held for one RPO period, or for this long.
+/// After an RPO was missed, it counts as met again once it has been met for one RPO period or for this long, whichever
+/// is shorter.
 const KEPT_MS_MAX: u64 = 10_000;
 
-/// The most that a replication can send.
+/// The highest rate at which a replication can send.
 pub struct Capacity {
     pub bytes_per_s: u64,
     cause: &'static str,
@@ -40,7 +41,8 @@ pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Ca
     lowest.map(|(bytes_per_s, cause)| Capacity { bytes_per_s, cause })
 }
 
-/// Points cannot carry more than the link does, so a demand close to the link's capacity counts as an overload.
+/// Returns a message if the demand exceeds 90% of the link's capacity. The demand is measured from points, which cannot
+/// carry more than the link does, so a demand close to the capacity already counts as an overload.
 fn overload(demand: Demand, capacity: &Capacity) -> Option<String> {
     (demand.link_bytes_per_s > capacity.bytes_per_s / 10 * 9).then(|| {
         format!(
@@ -68,7 +70,7 @@ pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Optio
     controller.part::<Problems>().of(&replication.id).or_else(silence).or_else(obstacle)
 }
 
-/// A replication in either role.
+/// Describes a replication for the API, whether this site is the owner or the replica.
 pub fn describe(controller: &Arc<Controller>, replication: &Replication) -> v1::Replication {
     let (mut described, state) = (describe_flow(controller, replication), controller.state());
     let readiness = failover_readiness(controller, &state, replication);
@@ -202,8 +204,8 @@ pub async fn watch_rpo(controller: Arc<Controller>) {
     loop {
         let is_idle = controller.state().dr.replications.is_empty();
         changes.rest(is_idle, CHECK_INTERVAL).await;
-        for news in rpo_update(&controller, &mut watches) {
-            if let Err(status) = change(&controller, news).await {
+        for update in rpo_update(&controller, &mut watches) {
+            if let Err(status) = change(&controller, update).await {
                 tracing::warn!(error = status.message(), "cannot record the state of an RPO");
             }
         }
@@ -216,7 +218,7 @@ fn rpo_update(
 ) -> Vec<DrChange> {
     let (state, now_ms) = (controller.state(), controller.clock.now_ms());
     controller.part::<Outgoing>().forget_removed(&state);
-    let (mut earlier, mut news) = (std::mem::take(watches), Vec::new());
+    let (mut earlier, mut updates) = (std::mem::take(watches), Vec::new());
     for (id, replication) in &state.dr.replications {
         if replication.role != Role::Owner || replication.is_paused || !replication.is_announced {
             continue;
@@ -232,10 +234,10 @@ fn rpo_update(
         watches.insert(id.clone(), watch);
         if let Some(is_missed) = verdict.filter(|it| *it != replication.is_rpo_missed) {
             let why = if is_missed { why_behind(controller, replication) } else { String::new() };
-            news.push(DrChange::NoteRpo { id: id.clone(), is_missed, why });
+            updates.push(DrChange::NoteRpo { id: id.clone(), is_missed, why });
         }
     }
-    news
+    updates
 }
 
 fn why_behind(controller: &Arc<Controller>, replication: &Replication) -> String {

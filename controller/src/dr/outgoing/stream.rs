@@ -21,7 +21,7 @@ use crate::base::controller::Controller;
 use crate::dr::link;
 use crate::dr::outgoing::Outgoing;
 
-/// Kept small, because queued frames delay the final point of a switchover.
+/// The most frames queued for the link. It is small, because queued frames delay the final point of a switchover.
 const QUEUED_FRAMES_MAX: usize = 2;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// If the site does not answer other calls either, the stream is abandoned after stalling for this long.
@@ -78,7 +78,7 @@ pub async fn run(
     }
 }
 
-/// A frame for a mover.
+/// Wraps a replication frame as input for a data mover.
 pub fn input(kind: Kind) -> Input {
     Input::Frame(v1::ReplicaFrame { kind: Some(kind) })
 }
@@ -88,7 +88,7 @@ impl Stream {
         self.controller.clock.now_ms()
     }
 
-    /// It has no timeout, because the receiver may have to finish applying a large point first.
+    /// Opens the stream. There is no timeout, because the receiver may first have to finish applying a large point.
     async fn open(
         &self,
         queue: mpsc::Receiver<v1::ReplicaFrame>,
@@ -124,7 +124,8 @@ impl Stream {
         Ok(frame.kind)
     }
 
-    /// Passes on what the receiver sends, up to its `committed` for a final point, after which it closes the stream.
+    /// Dispatches the receiver's replies. It ends at the `committed` frame of a final point, after which the receiver
+    /// closes the stream.
     async fn read(&self, mut replies: Streaming<v1::ReplicaFrame>) -> Result<(), Status> {
         loop {
             match self.receive(&mut replies).await? {
@@ -157,7 +158,7 @@ impl Stream {
         }
     }
 
-    /// Sends a frame within the limits of the replication and of the site.
+    /// Sends a frame, within the bandwidth limits of the replication and of the site.
     pub async fn send(&self, kind: Kind) -> Result<(), Status> {
         let frame = v1::ReplicaFrame { kind: Some(kind) };
         let (bytes, clock) = (frame.encoded_len() as u64, &self.controller.clock);

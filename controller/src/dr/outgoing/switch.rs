@@ -26,7 +26,7 @@ pub struct Pieces {
     /// The unsealed state file, and its pieces that the mover has not been given yet.
     path: String,
     waiting: VecDeque<v1::MemoryPiece>,
-    /// How many pieces the VMM has completed, and how many the receiver has.
+    /// How many pieces the VMM has completed (`told`), and how many the receiver has acknowledged (`marked`).
     told: u64,
     marked: u64,
     pub total_bytes: u64,

@@ -165,7 +165,8 @@ async fn check_arrival(
             with_changes = with_changes.or((!vm.changes.is_empty()).then(|| vm.spec.name.clone()));
         }
     }
-    // Later releases check this themselves.
+    // Check for pending changes here only if the other site runs release 0.2. Later releases check them in
+    // `CheckArrival`.
     if let Some(name) = with_changes
         && link::is_release_0_2(controller, replication.peer).await?
     {

@@ -34,14 +34,14 @@ pub fn volume_source(test: &str) -> String {
     format!("recovery test {test}")
 }
 
-/// The originals whose MAC addresses the copies of a test have kept.
+/// The original VMs whose MAC addresses are in use by the copies of a test.
 pub fn originals_blocked(state: &State, test: &Test) -> Vec<VmId> {
     let copies = test.vms.iter().filter_map(|id| state.vms.get(id));
     let with_macs = copies.filter(|vm| vm.spec.nics.iter().any(|nic| nic.mac.is_some()));
     with_macs.filter_map(|vm| vm.profile.tags.get(ORIGINAL_TAG)?.parse().ok()).collect()
 }
 
-/// Why a test is to be removed now, if it is.
+/// The reason why a test should be removed now; `None` if it should stay.
 pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Option<&'static str> {
     let is_here = |vm: VmId| state.replication_of(vm).is_some_and(Replication::owns);
     match test.expires_at {
@@ -57,7 +57,8 @@ pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Re
     remove(controller, name).await
 }
 
-/// The caller has the test's claim. After a failure the test stays recorded as expired, so the leader repeats this.
+/// Removes a test. The caller must hold the test's claim. After a failure the test stays recorded as expired, so the
+/// leader tries again.
 pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Status> {
     let test = controller.state().dr.tests.get(name).cloned();
     let Some(test) = test else { return Ok(()) };
@@ -85,7 +86,8 @@ fn volumes_of(state: &State, test: &str) -> Vec<String> {
     own.map(|(path, _)| path.clone()).collect()
 }
 
-/// A disk or network that an operator has given to another VM stays with that VM.
+/// Ignores a deletion that was refused because its disk or network is in use: an operator has given it to another VM,
+/// which keeps it.
 fn unless_in_use(test: &str, deleted: Result<(), Status>) -> Result<(), Status> {
     match deleted {
         Err(status) if status.code() == Code::NotFound => Ok(()),

@@ -31,7 +31,7 @@ const COPY_JOBS_MAX: usize = 4;
 const RECORDED_STEP: &str = "record the test";
 const PASSED_STEP: &str = "pass the test";
 
-/// What a test is going to create.
+/// The networks and VM copies that a test is going to create.
 #[derive(Default)]
 struct Draft {
     networks: Networks,
@@ -67,7 +67,7 @@ impl Run<'_> {
             self.report.test = name;
             return Ok(());
         }
-        // Without this step, a test of that name belongs to another task.
+        // Remove the test only if this task recorded it. Otherwise a test of that name belongs to another task.
         if task.recall::<()>(RECORDED_STEP).is_some() {
             self.progress.step("removing the copies");
             if let Err(status) = cleanup::remove(self.controller, &name).await {
@@ -276,7 +276,7 @@ fn created_step(vm: &DraftVm) -> String {
     format!("create {}", vm.id)
 }
 
-/// Clean-up deletes by these names, so they must not be in use yet.
+/// Whether the names that a test would use are all free. They must be, because clean-up deletes by these names.
 fn is_unused(state: &State, name: &str, test: &Test) -> bool {
     let source = cleanup::volume_source(name);
     !state.dr.tests.contains_key(name)
@@ -293,7 +293,8 @@ fn kind_of(record: &v1::BackedUpVm, file: &str) -> VolumeKind {
     }
 }
 
-/// Uses the guests' own subnet unless a network or a host of this site has it.
+/// Creates an isolated test network. It uses the guests' own subnet, unless a network or a host of this site already
+/// uses that.
 async fn create_network(api: &AdminApi, network: &TestNetwork) -> Result<(), Status> {
     let request = |subnet: String| v1::CreateNetworkRequest {
         name: network.name.clone(),

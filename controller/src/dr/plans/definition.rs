@@ -26,7 +26,7 @@ const NETWORKS_MAX: usize = 256;
 #[derive(Default, Debug)]
 pub struct Resolved {
     pub tiers: Vec<Tier>,
-    /// In the order of the plan.
+    /// The plan's VMs, in the order in which the plan lists them.
     pub members: Vec<Member>,
     pub replications: BTreeMap<ReplicationId, Replication>,
     /// The entries that match no replicated VM, each with its tier and the reason. A run skips them.
@@ -38,7 +38,7 @@ pub struct Resolved {
 
 #[derive(Debug)]
 pub struct Tier {
-    /// Empty in the test of a single replication.
+    /// The tier's name. It is empty when a single replication is tested without a plan.
     pub name: String,
     pub gate: Gate,
 }
@@ -67,7 +67,8 @@ impl Resolved {
         Self { tiers, members, replications, ..Self::default() }
     }
 
-    /// A group changes site as a whole, so a VM that the plan omits starts in the last tier that has a VM of its group.
+    /// Adds the VMs that the plan omits from its consistency groups, because a group changes site as a whole. Such a VM
+    /// starts in the last tier that has a VM of its group.
     fn add_unlisted(&mut self) {
         for group in self.replications.values() {
             let listed = self.members.iter().filter(|it| it.replication == group.id);
@@ -127,7 +128,7 @@ fn label(state: &State, typed: &str, id: VmId) -> String {
     names.into_iter().find(|name| meant(name) == Some(id)).unwrap_or_else(|| id.to_string())
 }
 
-/// Gives the addresses by VM ID, because an older point has the name that a VM had then.
+/// Keys the plan's addresses by VM ID instead of by name, because an older point may have an earlier name of the VM.
 pub fn address_by_id(state: &State, plan: &mut v1::RecoveryPlan, members: &[Member]) {
     if state.version < BY_ID {
         return;
@@ -177,7 +178,8 @@ pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Status> {
     check_addresses(state, plan, &resolved.members)
 }
 
-/// Finds the VMs of a plan. What has changed since the plan was set affects only the VMs that it concerns.
+/// Resolves the VM names of a plan. A VM that was changed or removed since the plan was set does not affect the other
+/// VMs.
 pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Status> {
     check_name("recovery plan", &plan.name).map_err(refusal)?;
     check_size(plan)?;

@@ -22,7 +22,7 @@ pub const ORIGINAL_TAG: &str = "dr-test-of";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Port {
     pub network: String,
-    /// What the other site had assigned to the NIC.
+    /// The IP address that the other site had assigned to the NIC.
     pub address: Option<Ipv4Addr>,
 }
 
@@ -36,7 +36,8 @@ pub struct TestNetwork {
 }
 
 impl Networks {
-    /// Finds or adds the network for each NIC of a VM. `known` is what its own site has recorded of the NICs.
+    /// Finds or adds the test network for each NIC of a VM. `known` holds the NICs' network settings as the VM's own
+    /// site recorded them.
     pub fn connect(
         &mut self,
         test: &str,

@@ -1,7 +1,7 @@
 //! Test failovers, recovery plans and drills.
 //!
 //! A task records its test or report before it changes anything else. An unfinished record that no task targets was
-//! left by a failed task. [`keep`] cleans those up.
+//! left by a failed task. [`supervise_runs`] cleans those up.
 
 mod cleanup;
 mod copies;
@@ -60,7 +60,8 @@ struct Claim<'a> {
 }
 
 impl Runs {
-    /// To find abandoned records, read the state while holding this: work may begin or end between two reads.
+    /// Locks the claims. To find abandoned records, read the replicated state while holding this lock, because work
+    /// could otherwise begin or end between the two reads.
     fn claims(&self) -> MutexGuard<'_, Claims> {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -21,7 +21,7 @@ use crate::base::commit;
 use crate::dr::{self, Problems, incoming, link};
 use crate::tasks::Progress;
 
-/// How long a run waits for an arrival that an earlier one began.
+/// How long a run waits for VMs to arrive whose move an earlier run began.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
 
 type Moved = Result<v1::RecoveryReport, Status>;
@@ -48,7 +48,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The dry run of a single failover would ignore the plan's networks, so the losses come from [`Self::check`].
+    /// Adds general warnings about a failover to the report. Each VM's data loss comes from [`Self::check`] instead,
+    /// because a dry run of a single failover would ignore the plan's networks.
     fn warn_of_losses(&mut self, away: &[Replication]) {
         let mut notes = Vec::new();
         for replication in away {
@@ -92,7 +93,7 @@ impl Run<'_> {
         .await
     }
 
-    /// A consistency group switches over with the first tier that has one of its VMs.
+    /// Runs the plan as a switchover. A consistency group switches over with the first tier that has one of its VMs.
     pub(super) async fn switch_over(&mut self, cold: bool, dry_run: bool) -> Result<(), Status> {
         let mut away = self.check().await?;
         if dry_run {
@@ -205,7 +206,8 @@ impl Run<'_> {
         Err(about(&replication.name, &Status::failed_precondition(problem)))
     }
 
-    /// Ends the tests that have the MAC addresses of these VMs, and records the plan's networks and addresses.
+    /// Ends the tests whose copies use the MAC addresses of the arriving VMs, and records the plan's networks and
+    /// addresses.
     async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
         if !away.is_empty() {
             self.task.check_recent()?;
@@ -213,7 +215,7 @@ impl Run<'_> {
         let tests = blocking_tests(&self.controller.state(), away);
         for test in tests {
             self.progress.step(format!("removing {test}"));
-            // A recovery matters more than a copy that cannot be removed now.
+            // If the test cannot be removed now, only add a note: the recovery is more important.
             let ended = cleanup::end_test(self.controller, &test, cleanup::ORIGINAL_ARRIVES).await;
             self.report.notes.push(match ended {
                 Ok(()) => format!("{test} was removed, because it had the VMs' MAC addresses"),

@@ -14,7 +14,7 @@ use crate::base::controller::Controller;
 use crate::dr;
 use crate::tasks::{Step, Task};
 
-/// These keep a report small enough for the replicated state.
+/// Limits that keep a report small enough for the replicated state.
 const TEXT_CHARS_MAX: usize = 400;
 const NOTES_MAX: usize = 50;
 

@@ -30,7 +30,7 @@ const KEEP_S_MAX: u64 = 30 * 86_400;
 pub const MOVERS_MAX: usize = 32;
 const PLAN_STEP: &str = "plan";
 
-/// What a run needs of a [`Plan`].
+/// The parts of a [`Plan`] that a run needs, recorded when the run begins.
 #[derive(Message)]
 struct FrozenPlan {
     #[prost(bytes, tag = "1")]
@@ -62,7 +62,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// The mode of a request. Options that it would ignore are refused.
+    /// Parses the mode of a request. Refuses options that this mode would ignore.
     pub fn of(request: &v1::RunRecoveryPlanRequest) -> Result<Self, Status> {
         let modes = [Self::Switchover, Self::Failover, Self::Test];
         let mode = modes.into_iter().find(|it| it.as_str() == request.mode).ok_or_else(|| {
@@ -113,9 +113,9 @@ pub struct Run<'a> {
     pub plan: Option<v1::RecoveryPlan>,
     pub choice: v1::PointChoice,
     pub resolved: Resolved,
-    /// In a test, by the ID of the original.
+    /// For a test, maps each original VM's ID to the ID of its copy.
     pub copies: BTreeMap<VmId, VmId>,
-    /// Its VMs are in the order of the members, followed by the missing ones.
+    /// The run's report. It lists the plan's members in order, followed by the VMs that are missing.
     pub report: v1::RecoveryReport,
     /// How many times the report has been saved for the next leader.
     kept: usize,
@@ -149,7 +149,7 @@ pub async fn test_one(
     Ok(run.finish(Ok(())))
 }
 
-/// Runs a plan. Once its report is recorded, a failure is returned in that report.
+/// Runs a plan. Once the report has been recorded, a failure is returned inside the report instead of as an error.
 pub async fn run(
     task: &Arc<Task>,
     mode: Mode,
@@ -195,7 +195,7 @@ pub async fn run(
     reports::open(task, &mut run.report).await?;
     run.recall_report();
     let result = match resolved {
-        // A test removes its copies when it is cancelled.
+        // A test handles its cancellation itself, because it has to remove its copies.
         Ok(()) if matches!(mode, Mode::Test | Mode::Drill) => Box::pin(run.execute(request)).await,
         Ok(()) => task.unless_cancelled(run.execute(request)).await,
         Err(status) => Err(status),
@@ -238,7 +238,7 @@ impl<'a> Run<'a> {
 
     /// Saves the measurements so far for the next leader.
     pub async fn keep_report(&mut self) -> Result<(), Status> {
-        // A resumed run passes through its earlier stages again.
+        // Skip the commit if nothing changed, which happens when a resumed run repeats its earlier stages.
         if self.kept_report(self.kept).is_some_and(|last| last.vms == self.report.vms) {
             return Ok(());
         }
@@ -379,8 +379,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Starts the VMs of a tier together, and waits until each has passed the gate or failed. It fails if any of them
-    /// has, now or earlier, because the next tier depends on them all.
+    /// Starts the VMs of a tier together, and waits until each has passed the gate or failed. Returns an error if any
+    /// VM of the tier has failed, now or earlier, because the next tier depends on all of them.
     pub async fn bring_up(&mut self, tier: usize) -> Result<(), Status> {
         let place = match self.resolved.tiers[tier].name.as_str() {
             "" => String::new(),
@@ -423,7 +423,8 @@ impl<'a> Run<'a> {
         self.keep_report().await
     }
 
-    /// Returns the VM's recovery time. A switchover has started the VMs that ran, and leaves the others off.
+    /// Starts a VM, waits for its gate, and returns its recovery time. In a switchover it only waits: the VMs that were
+    /// running have already been started, and the others stay off.
     async fn start(&self, id: VmId, gate: &Gate) -> Result<u64, Status> {
         let controller = self.controller;
         if self.mode != Mode::Switchover {

@@ -52,7 +52,7 @@ impl AdminApi {
             true => incoming::switchover_here(task, &replication, request.cold).await?,
             false => outgoing::switchover(task, &replication, request.cold).await?,
         };
-        // The report covers only the last attempt.
+        // A resumed task measured only its last attempt, so extend the report back to when the task first began.
         if let Some(begun_ms) = task.first_begun_ms() {
             (report.begun_ms, report.ended_ms) = (begun_ms, self.controller.clock.now_ms());
             let rto_ms = report.ended_ms.saturating_sub(begun_ms);

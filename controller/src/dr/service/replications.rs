@@ -42,7 +42,7 @@ impl AdminApi {
         self.require_owner(&replication, "change its replication there")?;
         let settings = outgoing::settings(replication.settings, request.settings.as_ref())?;
         let is_paused = request.paused.unwrap_or(replication.is_paused);
-        // Do this first, because it is the only part that another site can refuse.
+        // Set the witness first, because that is the only change that another site can refuse.
         if let Some(witness) = &request.witness {
             link::set_witness(controller, &replication, witness).await?;
         }
@@ -91,10 +91,11 @@ impl AdminApi {
         )))
     }
 
-    /// A site that was failed over from and has its VMs back may still hold writes that were never replicated.
+    /// Fails if this site holds a point with writes that were never replicated. That can happen after the VMs have
+    /// failed over to the other site and come back.
     async fn check_nothing_to_rescue(&self, replication: &Replication) -> Result<(), Status> {
         let Replication { name, generation, .. } = replication;
-        // Until the third generation, no VM has come back.
+        // The VMs cannot have left and come back before generation 3.
         if *generation < 3 || replication.role != Role::Owner {
             return Ok(());
         }

@@ -43,7 +43,8 @@ impl SiteLinkApi {
         Self { controller, is_paired }
     }
 
-    /// Requests are not forwarded: the caller tries all addresses.
+    /// Returns the current term, or fails if this controller is not the leader. These requests are not forwarded,
+    /// because the calling site tries all addresses.
     async fn leading_term(&self) -> Result<u64, Status> {
         if !self.controller.raft.status().is_leader() {
             return Err(not_started("this controller is not the leader"));
@@ -95,7 +96,7 @@ fn public_key<T>(request: &Request<T>) -> Result<Vec<u8>, Status> {
     key.ok_or_else(|| Status::unauthenticated("the connection has no client key"))
 }
 
-/// The other site may drop only a replica that holds no writes of this site's own.
+/// Checks that the other site may delete this replica, which must not hold unreplicated writes made at this site.
 fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result<(), Status> {
     let name = &replication.name;
     let has_own_writes = match replication.role {
@@ -178,7 +179,7 @@ impl SiteLink for SiteLinkApi {
         request: Request<v1::TakeOwnershipRequest>,
     ) -> Reply<v1::ReplicationView> {
         let Call { site, message, .. } = self.accept(request).await?;
-        // A retried call names a past generation.
+        // Use `shared` instead of `current`, because a retried call names a past generation.
         let (replication, generation) = self.shared(site, message.of.as_ref())?;
         let site = Leading::of(&self.controller);
         let now = steps::take_ownership(&site, &replication, generation, message.attempt).await?;
@@ -200,8 +201,8 @@ impl SiteLink for SiteLinkApi {
         let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
         let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
-        // The task that outlives its client is at the other site. This one ends when that site cancels its request or
-        // disconnects.
+        // The task that survives a client's disconnection runs at the calling site. The task here ends when that site
+        // cancels its request or disconnects.
         let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
         api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }

@@ -32,16 +32,16 @@ use self::schedule::TestSchedule;
 use crate::base::controller::Controller;
 use crate::base::leadership::hand_over;
 
-/// What a fence device cuts off.
+/// The kind of fence device: one that cuts a host's power, or one that cuts its storage access.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Device {
     Power,
-    /// The node's access to the shared storage.
+    /// Cuts the node's access to the shared storage.
     Storage,
 }
 
 impl Device {
-    /// The directory of its settings, within a controller's data directory.
+    /// The directory of this device kind's settings, within a controller's data directory.
     pub const fn directory(self) -> &'static str {
         match self {
             Self::Power => "power",
@@ -63,7 +63,7 @@ const RELOAD_INTERVAL_MS: u64 = 10_000;
 pub struct FenceDevices {
     controller: Arc<Controller>,
     reloaded_at: Option<u64>,
-    /// The reading of the settings that is under way.
+    /// The task that is rereading the settings, if one is running.
     reload: Option<AbortHandle>,
     schedule: TestSchedule,
     /// The tests that are under way.
@@ -141,14 +141,14 @@ fn note(
     });
 }
 
-fn said(controller: &Controller, device: Device, node: NodeId, word: Result<bool, String>) {
+fn record_answer(controller: &Controller, device: Device, node: NodeId, word: Result<bool, String>) {
     record(controller, device, node, |switch, now, is_online| {
         switch.record_report(now, word, is_online)
     });
 }
 
-/// Records a device's answer through `record_report`, which gets the time and whether the node is online, and returns
-/// whether the device has begun to report an online host as off.
+/// Records a fence device's answer by calling `record_report` with the time and whether the node is online. The closure
+/// returns true if the device has begun to report an online host as off, which logs a warning.
 fn record(
     controller: &Controller,
     device: Device,
@@ -157,7 +157,7 @@ fn record(
 ) {
     let now = controller.clock.now_ms();
     let name = controller.state().node_name(node);
-    // A node that is blocked from the storage may well be online.
+    // Check this only for power devices: a node that is blocked from the storage can still be online.
     let is_online =
         device == Device::Power && controller.state().nodes.get(&node).is_some_and(Node::is_online);
     note(controller, device, node, |switch| {
@@ -170,7 +170,8 @@ fn record(
     });
 }
 
-/// Reads the settings of all nodes. It runs no fence agent, so every device can fence before any is tested.
+/// Reads the fence device settings of all nodes. It runs no fence agent, so all devices are available for fencing
+/// before the first one is tested.
 async fn refresh(controller: Arc<Controller>) {
     let nodes: Vec<(NodeId, String)> =
         controller.state().nodes.values().map(|node| (node.id, node.name.clone())).collect();
@@ -185,7 +186,7 @@ async fn refresh(controller: Arc<Controller>) {
     }
 }
 
-/// Records that a node has this device. With another fence agent it is a new device, which has not been tested.
+/// Records that a node has this fence device. If the fence agent has changed, the device counts as new and untested.
 fn register(
     controller: &Controller,
     device: Device,
@@ -201,7 +202,7 @@ fn register(
         }
     }
     if let Err(reason) = found {
-        said(controller, device, node, Err(reason));
+        record_answer(controller, device, node, Err(reason));
     }
 }
 
@@ -223,7 +224,7 @@ pub async fn ask(
     let path = settings(controller, device, name);
     let word = blocking(move || Some(find(&path)?.and_then(is_on))).await?;
     record(controller, device, node, |switch, now, is_online| {
-        // If the device was switched meanwhile, this answer may be older than what is known.
+        // Discard the answer if the device was switched meanwhile, because the recorded status may be newer.
         let is_current = !switch.is_switching && before.as_ref() == Some(&*switch);
         is_current && switch.record_test(now, word.clone(), is_online)
     });
@@ -257,7 +258,7 @@ async fn switch_off(controller: Arc<Controller>, node: NodeId, boot_id: BootId) 
         );
         hand_over(&controller.raft).await;
         let reason = "the leader runs on that host, and no other controller has taken over";
-        said(&controller, Device::Power, node, Err(reason.into()));
+        record_answer(&controller, Device::Power, node, Err(reason.into()));
         return note(&controller, Device::Power, node, |switch| switch.is_switching = false);
     }
     tracing::warn!(node = name, "powering off the host: a VM is waiting for the fence proof");
@@ -272,11 +273,11 @@ async fn switch_off(controller: Arc<Controller>, node: NodeId, boot_id: BootId) 
             {
                 tracing::warn!(node = name, %error, "cannot commit the fence proof");
             }
-            said(&controller, Device::Power, node, Ok(false));
+            record_answer(&controller, Device::Power, node, Ok(false));
         }
         Err(reason) => {
             tracing::error!(node = name, reason, "cannot power off the host");
-            said(&controller, Device::Power, node, Err(reason));
+            record_answer(&controller, Device::Power, node, Err(reason));
         }
     }
     note(&controller, Device::Power, node, |switch| switch.is_switching = false);
@@ -310,7 +311,7 @@ async fn turn_gate(controller: Arc<Controller>, node: NodeId, turn: gate::Turn) 
                 )
             }
         }
-        said(&controller, Device::Storage, node, word);
+        record_answer(&controller, Device::Storage, node, word);
     }
     note(&controller, Device::Storage, node, |gate| gate.is_switching = false);
 }
@@ -326,7 +327,8 @@ async fn still_asks(controller: &Controller, node: NodeId, boot_id: BootId) -> b
     is_awaited(&controller.state(), &controller.observed(), now, node, boot_id)
 }
 
-/// Whether this controller runs on the node's host. It could not commit the proof after powering that off.
+/// Whether this controller runs on the node's host. If so, it could not commit the fence proof after powering that host
+/// off.
 fn runs_here(controller: &Controller, node: NodeId) -> bool {
     let state = controller.state();
     controller_on(&state, node).is_some_and(|member| member.id == controller.member.id.0)
@@ -386,7 +388,8 @@ async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) 
 mod tests {
     use super::*;
 
-    /// As when the directory belongs to root. The fence device must not be reported as absent.
+    /// Settings can be unreadable, for example if their directory belongs to root. The fence device must not be
+    /// reported as absent then.
     #[test]
     fn inaccessible_settings_are_an_error_and_not_absent() {
         let dir = tempfile::tempdir().unwrap();
@@ -402,7 +405,7 @@ mod tests {
     fn settings_that_the_controller_may_not_read_come_with_the_remedy() {
         let path = Path::new("/data/power/n2.toml");
         let source = ErrorKind::PermissionDenied.into();
-        let told = explain(path, &ConfigError::Read { path: path.into(), source });
-        assert!(told.ends_with("chown -R bellwether /data/power"), "{told}");
+        let message = explain(path, &ConfigError::Read { path: path.into(), source });
+        assert!(message.ends_with("chown -R bellwether /data/power"), "{message}");
     }
 }

@@ -25,8 +25,9 @@ pub struct TestSchedule {
 }
 
 impl TestSchedule {
-    /// The device whose test starts now, if any; `running` are those under test. The device with the oldest result
-    /// goes first. Among untested ones storage devices do, because a node may be waiting to get its access back.
+    /// Returns the device to test now, if any; `running` lists the devices under test. The device with the oldest
+    /// result goes first. Among untested devices, storage devices go first, because a node may be waiting to get its
+    /// storage access back.
     pub fn start_next(
         &mut self,
         observed: &Observed,
@@ -53,9 +54,10 @@ impl TestSchedule {
 fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &FenceDeviceStatus) -> u64 {
     let Some((at, result)) = &switch.said else { return 0 };
     let is_retried = match device {
-        // The node may be shut out, and its access is restored only once that is known.
+        // Retry soon after an error: the node may be blocked from the storage, and its access is restored only after a
+        // test has shown that.
         Device::Storage => result.is_err(),
-        // An operator may have corrected the settings.
+        // Retry soon if the device seems to control another host, because an operator may have corrected the settings.
         Device::Power => is_of_another_host(observed, node),
     };
     at.saturating_add(if is_retried { RETRY_MS } else { INTERVAL_MS })

@@ -103,7 +103,7 @@ impl<T> Table<'_, T> {
         self.column(MetricType::Gauge, name, help, value)
     }
 
-    /// The series get the suffix `_total`.
+    /// Adds a counter, whose series get the suffix `_total`.
     pub fn counter<V: Value>(
         &mut self,
         name: &'static str,

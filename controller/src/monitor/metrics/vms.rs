@@ -1,4 +1,5 @@
-//! Metrics of VMs. Only `vm_info` names the node, so that a migration starts no new series of the others.
+//! Metrics of VMs. Only `vm_info` has a label for the node, so that a migration does not start new series of the other
+//! metrics.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ struct Row {
     state: VmState,
     is_wanted: bool,
     is_down: bool,
-    /// These three are `None` if the protection is off.
+    /// Whether each of the three protections would work; `None` if that protection is off.
     is_failover_ready: Option<bool>,
     is_backup_ready: Option<bool>,
     is_replica_ready: Option<bool>,

@@ -19,7 +19,7 @@ use crate::base::controller::Controller;
 use crate::monitor::Usage;
 
 const ATTENTION_MAX: usize = 100;
-/// The summaries also change with time, as backups age.
+/// The maximum age of the cached summaries. They change even without a commit, as backups age.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(30);
 /// While the cluster keeps changing, the VMs are scanned for at most a fifth of the time.
 const TIME_PER_SCAN: u32 = 5;
@@ -73,7 +73,8 @@ async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Sta
         if is_current || scan.begun > asked_at {
             return Ok(Arc::clone(&scan.summaries));
         }
-        // An old answer would stay on the screen until the next change, so the caller waits for a new one.
+        // Wait for a new scan instead of returning the old one, which the client would keep showing until the next
+        // change.
         if scan.took > SCAN_NEGLIGIBLE {
             tokio::time::sleep_until(scan.begun + scan.took * TIME_PER_SCAN).await;
         }
@@ -121,7 +122,8 @@ fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention
     allowed.flat_map(|(_, check)| check(controller)).collect()
 }
 
-/// Changes the revision when an item appears or goes. Some, such as a silent controller, are not in the state.
+/// Changes the revision when an overview item appears or disappears. Some items, such as a silent controller, are not
+/// in the replicated state.
 pub async fn watch(controller: &Arc<Controller>) {
     let (rights, mut known) = (Rights::all(), Vec::new());
     loop {

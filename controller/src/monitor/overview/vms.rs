@@ -16,13 +16,13 @@ use crate::base::controller::Controller;
 use crate::monitor::protection::{Protections, permission};
 use crate::monitor::scan;
 
-/// A day, and an hour for a daily backup to finish.
+/// The age at which a VM's last backup is too old: a day, plus an hour for a daily backup to finish.
 const BACKUP_AGE_MS_MAX: u64 = 25 * 3_600_000;
-/// With more VMs than this, a problem becomes one item that names only these.
+/// If a problem affects more VMs than this, they are reported in one item that names only this many.
 const NAMED_MAX: usize = 3;
 const SEE_PROTECTION: &str = "Fix the cause; `bell protection` shows it, and tests again.";
 
-/// By the name of the pool, which is empty for VMs in none.
+/// The summaries by pool name. The empty name stands for VMs without a pool.
 pub type ByPool = BTreeMap<String, Summary>;
 
 #[derive(Default)]
@@ -176,7 +176,8 @@ impl Summary {
         let [fails_over, is_restorable, _] = Protection::ALL.map(|protection| {
             let status = protections.status(state, vm, protection);
             match &status {
-                // A VM that is down is reported as such.
+                // Skip the failover status of a VM that is not running. If it should run, it is already reported as
+                // down.
                 _ if protection == Protection::Failover && vm.place.runner().is_none() => {}
                 Status::NotReady(why) => self.note(Problem::NotReady(protection), name, why),
                 Status::Unknown(why) => self.note(Problem::MaybeNotReady(protection), name, why),
@@ -241,7 +242,7 @@ pub fn overview(pools: &ByPool, rights: &Rights) -> v1::Overview {
     if !rights.has(Permission::BackupView) {
         problems.remove(&Problem::BackupFailed);
     }
-    // A reason can name other VMs, and the capacity of nodes.
+    // Reasons need cluster-wide permissions, because they can name other VMs and the capacity of nodes.
     let shows_reasons = rights.has(Permission::ClusterView) && rights.has(Permission::VmView);
     let items = problems.iter().flat_map(|(problem, it)| {
         let may_see = match problem {

@@ -85,11 +85,11 @@ impl Commands {
     }
 
     /// The state file of this task's checkpoint, under the name that a revert uses.
-    fn kept_file(&self, runner: &Runner, told: Option<v1::StateFile>) -> Result<StateFileRef> {
-        let told =
-            told.ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
-        let told = StateFileRef::try_from(told).map_err(|error| refused(error.to_string()))?;
-        let StateFileRef { hash, bytes, .. } = told;
+    fn kept_file(&self, runner: &Runner, reported: Option<v1::StateFile>) -> Result<StateFileRef> {
+        let reported =
+            reported.ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
+        let reported = StateFileRef::try_from(reported).map_err(|error| refused(error.to_string()))?;
+        let StateFileRef { hash, bytes, .. } = reported;
         let kept = Handover { epoch: runner.epoch, generation: self.task.id.0, bytes, hash };
         Ok(state_file::handed_over(Path::new(&self.storage), self.task.vm, &kept))
     }

@@ -15,7 +15,8 @@ use super::{Commands, Result};
 use crate::base::agents::{SHORT, within};
 use crate::sagas::answers::{if_implemented, unimplemented};
 
-/// Short, because the VMM holds the disk's requests from the end of its copy until it is asked.
+/// The polling interval. It is short, because the VMM holds back the disk's I/O from the end of its copy until the next
+/// poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn send_command(

@@ -37,7 +37,7 @@ use crate::network::nodes;
 
 pub use bellwether_controller_steps::Result;
 
-/// Sealing writes all of the guest's memory.
+/// The timeout of a seal. It is long, because sealing may write all of the guest's memory.
 const SEAL: Duration = Duration::from_secs(600);
 
 /// Sends the commands of one task. It copies what it needs from the state when it is created, and does not keep the
@@ -53,7 +53,7 @@ pub struct Commands {
     nodes: Vec<Node>,
     storage: String,
     pre_copy_mib_s: u32,
-    /// The tasks whose checkpoints the VM has.
+    /// The IDs of the tasks that created the VM's existing checkpoints.
     checkpoints: Vec<u64>,
 }
 
@@ -99,7 +99,7 @@ impl Commands {
         order.map(Some).map_err(Failure::Unknown)
     }
 
-    /// The storage that the replicated state names: all controllers must mean the same claims.
+    /// The shared storage's path from the replicated state, so that all controllers refer to the same claim files.
     fn storage(&self) -> String {
         self.storage.clone()
     }
@@ -208,7 +208,8 @@ impl Agents for Commands {
             after_hotplug: vm.has_to_plug().then(|| (&vm.to_plug().spec).into()),
         };
         let mut agent = self.agent(attempt.node)?;
-        // The agent watches the claim for that long first, and a slow read restarts its count.
+        // Extend the timeout: before it shuts a runner out, the agent watches the claim for `pause_ms`, and a slow read
+        // restarts that wait.
         let watch_ms = if terms.may_shut_out { 2 * u64::from(terms.pause_ms) } else { 0 };
         let request = within(SHORT + Duration::from_millis(watch_ms), request);
         Ok(agent.prepare(request).await.map_err(failure)?.into_inner().shut_out)
@@ -340,7 +341,8 @@ impl Agents for Commands {
         let mut order = self.order(node, up_to)?;
         let mut tasks = if purge { Vec::new() } else { self.checkpoints.clone() };
         if let (Step::Cancel(_), Some(order)) = (&self.task.step, &mut order) {
-            // An agent removes only the checkpoints of tasks before the one that asks.
+            // Raise the task number, because an agent removes only the checkpoints of tasks that are older than the
+            // requesting task.
             tasks.retain(|task| *task != order.task);
             order.task += 1;
         }

@@ -21,12 +21,13 @@ const EJECT_MAX: Duration = Duration::from_secs(10);
 /// The interval between polls of the hotplug.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Hotplugs the pending changes if `ask` is set, and then queries the devices. That last reply decides, whichever
-/// leader requested the changes. The query also withdraws the removals that the guest has not completed.
+/// Hotplugs the pending changes if `ask` is set, and then queries the VM's devices. The query's reply is the step's
+/// result, whichever leader requested the changes. The query also withdraws the removals that the guest has not
+/// completed.
 pub async fn plug(commands: &Commands, runner: &Runner, ask: bool) -> Result<StepEvent> {
     let problems = if ask { change(commands, runner).await? } else { Vec::new() };
-    let told = order(commands, runner, false).await?;
-    let has = read(told).map_err(|error| Failure::Unknown(error.to_string()))?;
+    let reply = order(commands, runner, false).await?;
+    let has = read(reply).map_err(|error| Failure::Unknown(error.to_string()))?;
     Ok(StepEvent::Plugged { has, problems })
 }
 
@@ -67,8 +68,8 @@ async fn order(commands: &Commands, runner: &Runner, ask: bool) -> Result<v1::Pl
     Ok(reply.into_inner())
 }
 
-fn read(told: v1::PlugReply) -> std::result::Result<Plugged, MacError> {
+fn read(reply: v1::PlugReply) -> std::result::Result<Plugged, MacError> {
     let nics =
-        told.nics.iter().map(|nic| nic.parse::<Mac>()).collect::<std::result::Result<_, _>>()?;
-    Ok(Plugged { disks: told.disks.into_iter().map(Into::into).collect(), nics })
+        reply.nics.iter().map(|nic| nic.parse::<Mac>()).collect::<std::result::Result<_, _>>()?;
+    Ok(Plugged { disks: reply.disks.into_iter().map(Into::into).collect(), nics })
 }

@@ -123,7 +123,7 @@ pub fn withhold_grants<S: Site>(site: &S, term: u64, grants: &mut Vec<(VmId, Epo
 
 /// Renews the leases from one witness. It is called every second.
 pub async fn renew_leases<S: Site>(site: &S, term: u64, witness: ClusterId) {
-    // A surrender may yet be refused.
+    // Also renew the leases of surrendered replications, because the other site may still refuse the surrender.
     let may_run = |it: &Replication| it.owns() || matches!(it.role, Role::Surrendered { .. });
     let owned = witnessed(&site.state(), witness, may_run);
     if owned.is_empty() {
@@ -167,8 +167,8 @@ fn with_standby<S: Site, T>(
     Ok(action(&mut known.1, now))
 }
 
-/// Promises not to fail over automatically, and returns for how long. It also promises in manual mode, so that the
-/// owner has a lease at the moment when it changes the mode.
+/// Promises the owner not to fail over automatically, and returns the promise's duration. The promise is also made in
+/// manual mode, so that the owner already has a lease when it changes the mode.
 pub fn promise<S: Site>(site: &S, term: u64, own: &Replication) -> Result<u64, S::Error> {
     match own.role {
         Role::Replica | Role::Leaving { .. } | Role::Removing { keeps_vms: false } => {
@@ -209,7 +209,8 @@ pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     let mut claims = Vec::new();
     for own in &replicas {
         let is_silent = with_standby(site, term, own, |it, now| it.is_owner_silent(now));
-        // A vote that this site cannot use would only take the witness away from the owner.
+        // Request a takeover only if this site can fail over. Otherwise the vote would only stop the witness from
+        // granting leases to the owner.
         let is_takeover = is_silent.unwrap_or(false) && can_fail_over(site, own).await;
         let generation = if is_takeover { own.next_generation() } else { 0 };
         claims.push(Claim { is_takeover, ..Claim::of(own, generation) });
@@ -219,7 +220,8 @@ pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     }
     let Ok(answers) = site.ask_witness(witness, claims).await else { return };
     for (own, answer) in replicas.iter().zip(answers) {
-        // Only this site can own that generation. A higher one is the other site's, and `Sync` will bring it.
+        // Only this site can own the next generation. A higher one belongs to the other site, and `Sync` will report
+        // it.
         if answer.generation == own.next_generation() {
             let _outdated = with_standby(site, term, own, Standby::note_vote);
         }

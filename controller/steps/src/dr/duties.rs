@@ -42,7 +42,8 @@ impl Problems {
     }
 }
 
-/// Sending continues when a switchover begins or is aborted, so these count as one duty.
+/// The replication's generation and current duty. `Switch` counts as `Send`, because sending continues when a
+/// switchover begins or is aborted.
 fn current_duty(state: &State, id: &str) -> Option<(u64, Duty)> {
     let replication = state.dr.replications.get(id)?;
     let duty = match duty(state, replication) {

@@ -47,7 +47,7 @@ use crate::log::{Log, commit};
 pub trait Site: Log {
     /// The per-VM state that a switchover keeps while it sends the VM's memory.
     type Memory: Default;
-    /// Keeps the failover mode from changing while it exists.
+    /// A guard that keeps the failover mode from changing while it is held.
     type ModeGuard;
 
     fn problems(&self) -> &Problems;
@@ -57,21 +57,22 @@ pub trait Site: Log {
     // Calls to the other site, and to the witness.
 
     async fn create_replica(&self, own: &Replication) -> Result<(), Self::Error>;
-    /// Offers the VMs that are joining. Returns why the replica refuses them, if it does.
+    /// Asks the replica site to accept the VMs that are joining the group. Returns the reason if it refuses.
     async fn extend_replica(&self, own: &Replication) -> Result<Option<String>, Self::Error>;
     async fn drop_replica(&self, own: &Replication) -> Result<(), Self::Error>;
-    /// Opens a stream. It runs [`send_points`], and after [`await_copying`] a [`hand_over`] for each VM.
+    /// Opens a replication stream. The implementation runs [`send_points`], and after [`await_copying`] also a
+    /// [`hand_over`] for each VM.
     async fn stream(&self, own: &Replication) -> Result<DrChange, Self::Error>;
     /// Tells the other site of the surrender, and returns its answer.
     async fn offer(&self, own: &Replication) -> Result<PeerView, Self::Error>;
-    /// Returns one answer for each claim.
+    /// Sends the claims to the witness, and returns one answer for each.
     async fn ask_witness(
         &self,
         witness: ClusterId,
         claims: Vec<Claim>,
     ) -> Result<Vec<Answer>, Self::Error>;
 
-    // The replica's files.
+    // Operations on the replica's files.
 
     async fn seed(&self, own: &Replication) -> Result<(), Self::Error>;
     async fn has_point(&self, own: &Replication) -> bool;
@@ -86,7 +87,7 @@ pub trait Site: Log {
     /// Makes the disks of the stopped VMs a replica, and returns its files.
     async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Self::Error>;
     async fn remove_files(&self, own: &Replication) -> Result<(), Self::Error>;
-    /// Why this site could not run the VMs of a final point.
+    /// Returns the reason why this site could not run the VMs of a switchover's final point, or `None` if it could.
     fn objection(&self, own: &Replication, prepared: &Prepared) -> Option<String>;
     /// Deletes the state files that came with a final point.
     async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Self::Error>;
@@ -104,7 +105,7 @@ pub fn find<L: Log>(log: &L, id: &str) -> Result<Replication, L::Error> {
     log.state().find_replication(id).cloned().map_err(L::rejected)
 }
 
-/// Records that a committed point has the VMs that were joining when its stream was `opened`.
+/// Marks the VMs that were joining when the stream was `opened` as joined, now that a committed point includes them.
 async fn note_joined<L: Log>(log: &L, opened: &Replication) -> Result<(), L::Error> {
     let has_joined =
         |now: &Replication| opened.joining.iter().all(|vm| now.joined().any(|it| it == *vm));

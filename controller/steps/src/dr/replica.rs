@@ -66,7 +66,8 @@ pub async fn admit_point<S: Site>(
         return Err(other_vms::<S>());
     }
     let own = find(site, &opened.id)?;
-    // This point overwrites the final point of that attempt, so that attempt's memory must never be resumed.
+    // This point overwrites the final point of an earlier switchover attempt. Refuse that attempt, so that its saved
+    // memory is never resumed on the newer disks.
     let overwritten = own.prepared.as_ref().map(|it| it.attempt);
     if let Some(last) = overwritten.filter(|last| *last != attempt && !has_refused(&own, *last)) {
         answer(site, &own, last, Some("the owner has continued to replicate".into())).await?;
@@ -167,9 +168,9 @@ pub struct Choice<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailoverSource {
     Point,
-    /// This site has surrendered them, and takes them back.
+    /// This site's own disks: it surrendered the VMs in a switchover, and now takes them back.
     OwnDisks,
-    /// This site is the owner already.
+    /// No disks are needed, because this site already owns the VMs.
     None,
 }
 

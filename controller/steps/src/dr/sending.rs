@@ -23,7 +23,7 @@ pub trait Points<S: Site> {
     /// A VM as it was when a point was requested.
     type Subject: AsRef<Vm>;
 
-    /// The VMs, or why no point can be taken of them now.
+    /// Returns the VMs to include in a point, or the reason why no point can be taken now.
     fn subjects(&self) -> Result<Vec<Self::Subject>, String>;
     /// Waits until a point is due and possible.
     async fn await_turn(&mut self) -> Result<Vec<Self::Subject>, S::Error>;
@@ -90,7 +90,7 @@ fn is_reconfigured(state: &State, opened: &Replication) -> bool {
         && state.dr.replications.get(&opened.id).is_some_and(differs)
 }
 
-/// Waits until the state has a switchover that is no longer being driven, and returns the reason.
+/// Waits until a switchover has failed or was left behind by an earlier leader, and returns the reason.
 async fn abandoned<S: Site>(site: &S, own: &Replication) -> Result<String, S::Error> {
     let attempt = until(site, |state| switching(state, &own.id)).await?;
     Ok(match site.last_switch(own).of(attempt) {

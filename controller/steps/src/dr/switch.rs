@@ -16,19 +16,19 @@ use bellwether_types::{StateFileRef, VmId};
 
 use crate::watch::{Watch, lock};
 
-/// The VMs are stopped after a point this quick, or after any point once `READY_MS_MAX` has passed. A slower point lets
-/// many new changes accumulate, which would be sent during the downtime.
+/// A switchover stops the VMs after a point that took at most this long, or after any point once `READY_MS_MAX` has
+/// passed. During a slower point many new changes accumulate, which would be sent during the downtime.
 const POINT_MS_MAX: u64 = 500;
-/// How long VMs that are ready wait for such a point.
+/// How long VMs that are ready to stop wait for a point that is faster than `POINT_MS_MAX`.
 pub const READY_MS_MAX: u64 = 30_000;
 
-/// The attempt of the switchover that a replication is copying for.
+/// The attempt number of the replication's switchover, if the replication is in the `Switching` role.
 pub fn switching(state: &State, id: &str) -> Option<u64> {
     let replication = state.dr.replications.get(id)?;
     matches!(replication.role, Role::Switching { .. }).then_some(replication.attempt)
 }
 
-/// `M` is [`Site::Memory`](super::Site::Memory).
+/// The in-memory state of one switchover attempt. `M` is [`Site::Memory`](super::Site::Memory).
 pub struct Switch<M> {
     pub attempt: u64,
     pub cold: bool,
@@ -54,17 +54,17 @@ pub enum Stage {
     Failed(String),
 }
 
-/// One VM.
+/// The state of one VM in a switchover.
 #[derive(Default)]
 pub struct Member<M> {
     pub memory: M,
     /// True from when the pre-copy is requested until an executor has started it.
     pub wants_pre_copy: bool,
-    /// More copying would not shorten its downtime.
+    /// Whether the VM is ready to stop, because more copying would not shorten its downtime.
     pub is_ready: bool,
     pub is_stopped: bool,
     pub file: Option<StateFileRef>,
-    /// All of its memory has been sent, if it has any.
+    /// Whether all of the VM's memory, if it has any, has been sent.
     pub is_sent: bool,
 }
 
@@ -104,12 +104,12 @@ impl<M> Switch<M> {
         self.enter(&[Stage::Copying], Stage::Stopping)
     }
 
-    /// Only the first reason is kept.
+    /// Marks the switchover as failed. Only the first reason is kept.
     pub(super) fn fail(&self, why: &str) {
         self.enter(&[Stage::Beginning, Stage::Copying, Stage::Stopping], Stage::Failed(why.into()));
     }
 
-    /// Does nothing, and returns false, once the VMs are being stopped.
+    /// Cancels the switchover. Once the VMs are being stopped, it does nothing and returns false.
     pub fn cancel(&self) -> bool {
         let why = "it was cancelled by its client";
         self.enter(&[Stage::Beginning, Stage::Copying], Stage::Failed(why.into()))
@@ -203,7 +203,7 @@ impl<M> LastSwitch<M> {
         self.get().filter(|switch| switch.attempt == attempt)
     }
 
-    /// Returns false if another switchover is under way.
+    /// Makes `switch` the replication's current switchover. Returns false if another one is under way.
     pub(super) fn replace(&self, switch: &Arc<Switch<M>>) -> bool {
         let mut last = lock(&self.0);
         let is_ahead =

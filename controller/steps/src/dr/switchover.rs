@@ -95,7 +95,7 @@ pub async fn switch_over<S: Site, L: Log<Error = S::Error>>(
     (own, switch): (&Replication, &Arc<Switch<S::Memory>>),
     watcher: impl Future<Output = S::Error>,
 ) -> Result<u64, S::Error> {
-    // Register it before the commit, or the stream would mistake it for an earlier leader's switchover.
+    // Register the switchover before the commit, or the stream would mistake it for an earlier leader's.
     if !site.last_switch(own).replace(switch) {
         return Err(Refused.of::<S>(under_way(&own.name)));
     }
@@ -165,7 +165,8 @@ pub async fn await_last_attempt<L: Log>(
     }
 }
 
-/// The switchover that wants the pre-copy of a VM, for the executor of its `Save` task. It succeeds once.
+/// Lets the executor of a VM's `Save` task claim the pre-copy that a switchover has requested, and returns that
+/// switchover. Only the first call succeeds.
 pub fn join_pre_copy<S: Site>(site: &S, vm: VmId) -> Option<Arc<Switch<S::Memory>>> {
     let state = site.state();
     let own = state.replication_of(vm)?;

@@ -61,9 +61,9 @@ pub async fn answer_sync<L: Log>(log: &L, peer: ClusterId, reports: &Reports) {
     commit_all(log, changes).await;
 }
 
-/// Failed commits are retried at the next exchange.
+/// Commits the changes. Failed commits are retried at the next exchange.
 async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
-    let commits: Vec<_> = changes.into_iter().map(|news| change(log, news)).collect();
+    let commits: Vec<_> = changes.into_iter().map(|update| change(log, update)).collect();
     for error in join_all(commits).await.into_iter().filter_map(Result::err) {
         tracing::debug!(problem = L::text(&error), "cannot commit what a site has reported");
     }
@@ -131,8 +131,8 @@ pub async fn doubt<L: Log>(log: &L) -> bool {
     !is_needed || change(log, DrChange::Doubt).await.is_ok()
 }
 
-/// Call this after each exchange. A site with no node and no link counts as down, but only once for each outage, so
-/// that an operator's confirmation stands.
+/// Commits `Doubt` if this site has neither an online node nor a link to `peer`, because it then counts as down. That
+/// happens only once per outage, so that an operator's confirmation stands. Call this after each exchange.
 pub async fn doubt_if_cut_off<L: Log>(
     log: &L,
     peer: ClusterId,

@@ -17,28 +17,28 @@ use crate::log::{Log, commit, first, until};
 use crate::watch::{Watch, lock};
 
 const DISCONNECTED: &str = "its client, which disconnected";
-/// After this time, a user's request may no longer reflect what they want.
+/// The age after which a user's request counts as stale, because it may no longer reflect what they want.
 const RECENT_MS_MAX: u64 = 10 * 60_000;
 
 pub struct Run<L> {
     pub(super) log: L,
-    /// An earlier leader has begun it, so its own volumes and steps exist already.
+    /// Whether an earlier leader began this task, in which case its volumes and steps may already exist.
     pub is_resumed: bool,
     pub by: String,
-    /// Whether it is to outlive its client and its leader.
+    /// Whether the task should keep running after its client disconnects or the leader changes.
     pub(super) keeps_running: bool,
     pub(super) record: Mutex<Record>,
-    /// Who cancelled the task locally, without a commit.
+    /// The name of the user who cancelled the task locally, without a commit.
     stopped_by: Watch<Option<String>>,
     has_given_up: AtomicBool,
     is_reported: AtomicBool,
-    /// This leader no longer carries it out.
+    /// Set when this leader has stopped carrying out the task.
     pub(super) is_over: Watch<bool>,
 }
 
 /// A local copy of the task's record. At cluster version 2, the replicated state holds only part of it, or nothing.
 pub(super) struct Record {
-    /// `None` until it has begun, and 0 if the cluster's version does not record it.
+    /// The task's ID. It is `None` until the task has begun, and 0 if the cluster version does not record the task.
     pub id: Option<TaskId>,
     pub subject: String,
     pub work: Work,
@@ -65,7 +65,7 @@ impl<L: Log> Run<L> {
         Self { is_resumed: true, record, ..Self::new(log, task.by.clone(), Work::default(), true) }
     }
 
-    /// 0 until it has begun, and if the cluster's version does not record it.
+    /// The task's ID. It is 0 until the task has begun, and also if the cluster version does not record the task.
     pub fn id(&self) -> TaskId {
         lock(&self.record).id.unwrap_or(TaskId(0))
     }
@@ -74,7 +74,7 @@ impl<L: Log> Run<L> {
         lock(&self.record).id.is_some()
     }
 
-    /// Whether it has begun as a task that outlives its client.
+    /// Whether the work has begun as a recorded task that outlives its client.
     pub fn keeps_running(&self) -> bool {
         self.keeps_running && self.id().0 != 0
     }
@@ -129,14 +129,14 @@ impl<L: Log> Run<L> {
         work.is_some_and(|work| work.operation != Operation::Copy)
     }
 
-    /// Who has cancelled it, unless that was too late.
+    /// The user who cancelled the task; `None` if nobody has, or if the cancellation came too late.
     pub fn canceller(&self, state: &State) -> Option<String> {
         let asked = || state.cluster_tasks.get(&self.id())?.work.as_ref()?.cancelled_by.clone();
         let stopped = self.stopped_by.read(Clone::clone);
         asked().or(stopped).filter(|_| !self.read(|work| work.is_committed))
     }
 
-    /// Cancels it without a commit.
+    /// Cancels the task locally, without a commit.
     pub fn stop(&self, by: &str) {
         self.stopped_by.update(|first| _ = first.get_or_insert_with(|| by.into()));
     }
@@ -152,10 +152,10 @@ impl<L: Log> Run<L> {
         self.stopped_by.until(|who| who.is_some().then_some(())).await;
     }
 
-    /// Waits until it is cancelled, and returns who did that.
+    /// Waits until the task is cancelled, and returns who cancelled it.
     pub async fn cancellation(&self) -> String {
         first(until(&self.log, |state| self.canceller(state)), self.stopped()).await;
-        // It is too late for a cancellation, or the controller is stopping.
+        // Without a canceller, either the cancellation came too late or the controller is stopping, so never return.
         let Some(who) = self.canceller(&self.log.state()) else { return pending().await };
         who
     }
@@ -236,7 +236,7 @@ impl<L: Log> Run<L> {
         first(job, dropped).await.into_inner()
     }
 
-    /// Commits its end. If that fails, the supervisor of this leader or the next one finds the task.
+    /// Commits the end of the task. If that fails, the supervisor of this leader or of the next one finds the task.
     pub async fn end(&self, outcome: Result<(), String>, result: Vec<u8>) {
         let (task, is_recorded) = (self.id(), self.is_recorded());
         if task.0 == 0 {

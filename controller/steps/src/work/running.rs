@@ -1,4 +1,4 @@
-//! The work that this leader is carrying out, and the admission of more by the table of exclusions.
+//! Tracks the work that this leader is carrying out, and checks new work against the exclusion table for conflicts.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
@@ -24,14 +24,14 @@ const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
 pub struct Begin {
     /// A noun phrase, such as "clone of VM a as b".
     pub subject: String,
-    /// The pool whose users may see it; empty for none.
+    /// The pool whose users may see the task; empty for none.
     pub pool: String,
     pub targets: Vec<Target>,
     /// The encoded request for the next leader, with IDs in place of names.
     pub request: Vec<u8>,
 }
 
-/// `T` is a [`Run`], with whatever else its job needs.
+/// The tasks that this leader is carrying out. `T` is a [`Run`], with whatever else its job needs.
 pub struct Running<T> {
     tasks: Mutex<Vec<Arc<T>>>,
     reserved: Mutex<Vec<Weak<ClusterTask>>>,
@@ -64,7 +64,7 @@ fn outline(id: TaskId, subject: String, work: &Work) -> ClusterTask {
 }
 
 impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
-    /// Until it is removed, the supervisor leaves the task alone.
+    /// Registers a task. Until it is removed, the supervisor does not treat it as orphaned.
     pub fn add(&self, task: &Arc<T>) {
         lock(&self.tasks).push(Arc::clone(task));
     }
@@ -96,7 +96,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         lock(&self.tasks).iter().map(of).collect()
     }
 
-    /// The first task or reservation for which the table of exclusions has this rule.
+    /// Finds the first task or reservation that conflicts with `work`, where the exclusion table's entry for that pair
+    /// is `rule`.
     pub fn obstacle(&self, log: &L, work: &Work, rule: Rule) -> Option<Obstacle> {
         let mut local = self.outlines();
         local.extend(lock(&self.reserved).iter().filter_map(|it| it.upgrade().as_deref().cloned()));
@@ -109,7 +110,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         self.obstacle(&run.log, &work, Rule::Waits)
     }
 
-    /// Makes the work a task, unless other work excludes it. It does nothing for resumed work.
+    /// Registers the work as a task, unless it conflicts with other work. Does nothing for resumed work.
     pub async fn begin(&self, run: &Run<L>, begin: Begin) -> Result<(), L::Error> {
         if run.is_resumed {
             return Ok(());

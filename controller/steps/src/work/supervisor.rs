@@ -12,7 +12,7 @@ use futures::future::Either;
 use super::{Run, Running};
 use crate::log::{Log, commit, first};
 
-/// Keeps a burst of commits from causing as many rounds.
+/// The pause between rounds, so that a burst of commits does not cause one round per commit.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Recheck periodically, because work can also be dropped without a commit.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,14 +16,14 @@ use super::{Commands, PreCopy, Reader, Result, Tail};
 use crate::dr::outgoing::Mirror;
 use crate::sagas::answers::refused;
 
-/// The downtime that the rule `give-up` always accepts here, because a VM's downtime target does not allow for a
-/// distant site.
+/// In a switchover, the rule `give-up` always accepts this much downtime, because a VM's downtime target does not
+/// account for the latency to a distant site.
 const DOWNTIME_MS_ACCEPTED: u32 = 500;
 /// The leader sends the VMM an acknowledgement at least this often while it waits for the other VMs of its group.
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl PreCopy<'_> {
-    /// Follows until the switchover stops its VMs. Every failure ends the task, and the guest keeps running.
+    /// Follows the pre-copy until the switchover stops its VMs. Any failure ends the task, and the guest keeps running.
     pub async fn follow_mirrored(self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
         let mirror = Mirror::join(&self.commands.controller, self.commands.task.vm);
         let mirror = mirror.ok_or_else(|| refused("the switchover was interrupted".into()))?;

@@ -29,7 +29,7 @@ use crate::sagas::answers::{if_implemented, refused, unless_unknown_rpc};
 
 /// The most pieces in one command: at most 128 MiB of memory, so that the destination replies often.
 const PIECES_MAX: usize = 32;
-/// How many pieces a destination may fail to read. The limit is one in a hundred if that is more.
+/// How many pieces the destination may fail to read: this many, or 1% of the pieces if that is more.
 const LEFT_OUT_MAX: u64 = 16;
 /// How long a source that is ready waits for the destination to catch up. Pieces that it has not read by then are
 /// loaded on demand. The guest is not paused for a destination that has not replied for this long.
@@ -45,7 +45,7 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct PreCopy<'a> {
     commands: &'a Commands,
     load_at: Option<Attempt>,
-    /// Whether the memory goes over the network, where no pieces are read.
+    /// Whether the memory goes directly over the network, in which case the destination reads no pieces from storage.
     is_direct: bool,
     progress: &'a Progress,
     /// The last message, without its pieces.
@@ -111,7 +111,7 @@ impl<'a> PreCopy<'a> {
             }
             let in_time = timeout_at(self.until(), self.next_message(stream, &mut load));
             match in_time.await {
-                Ok(heard) => heard?,
+                Ok(received) => received?,
                 Err(_) if self.ready_at.is_some() => return Err(no_answer(LAG_MAX)),
                 Err(_) => {
                     return Err(Failure::Unknown(

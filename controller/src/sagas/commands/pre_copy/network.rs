@@ -19,7 +19,7 @@ impl PreCopy<'_> {
         if destination.is_none() {
             return self.follow(source).await;
         }
-        // The destination acknowledges to the source itself.
+        // The leader relays no acknowledgements here, because the destination sends them directly to the source.
         (self.load_at, self.is_direct) = (None, true);
         let request = v1::StartPreCopyRequest {
             destination,
@@ -34,7 +34,8 @@ impl PreCopy<'_> {
 }
 
 impl Commands {
-    /// Has the attempt listen; `None` if it does not support that. The reply holds a secret, and is only passed on.
+    /// Tells the destination to listen for the migration; `None` if it does not support that. The reply holds a secret,
+    /// and is only passed on to the source.
     async fn receive(&self, attempt: Attempt) -> Result<Option<v1::MigrationTarget>> {
         let network = self.controller.state().policy.migration_network;
         let request = v1::ReceiveVmRequest {
