@@ -60,7 +60,7 @@ impl State {
         outcome
     }
 
-    /// Takes out of the index what a VM adds, and says which task works on it.
+    /// Removes a VM's entries from the index, and returns the VM's current task.
     fn unindex(&mut self, id: VmId) -> Option<TaskId> {
         let mut index = std::mem::take(&mut self.index);
         let vm = self.vms.get(&id);
@@ -72,7 +72,7 @@ impl State {
         task
     }
 
-    /// Puts in what it adds now; `before` is the task that worked on it.
+    /// Adds a VM's entries to the index again after a command. `before` is the task that the VM had before it.
     fn reindex(&mut self, id: VmId, before: Option<TaskId>) {
         let mut index = std::mem::take(&mut self.index);
         let vm = self.vms.get(&id);
@@ -184,7 +184,7 @@ impl State {
         }
     }
 
-    /// What must hold after every command; asserted in debug builds, in tests and in simulation.
+    /// Checks the invariants that must hold after every command. Debug builds, tests and the simulator assert them.
     pub fn invariants(&self) -> Result<(), String> {
         for vm in self.vms.values() {
             let epoch = match &vm.place {
@@ -225,7 +225,8 @@ impl State {
         }
     }
 
-    /// No two NICs or nodes have one address, and no VM refers to a volume that is incomplete or being deleted.
+    /// Checks that no two NICs or nodes share an address, and that no VM refers to a volume that is incomplete or being
+    /// deleted.
     fn check_catalog(&self) -> Result<(), String> {
         let of_vms = self.vms.values().flat_map(|vm| &vm.profile.attachments);
         let overlays = self.catalog.networks.values().filter_map(|it| it.overlay.as_ref());
@@ -272,7 +273,7 @@ impl State {
         self.events.push_back(event);
     }
 
-    /// Forgets the oldest ended tasks beyond the bound.
+    /// Drops the oldest ended tasks until at most `ENDED_TASKS_MAX` remain.
     pub(crate) fn trim_tasks(&mut self) {
         while let Some(oldest) = self.index.pop_ended(ENDED_TASKS_MAX) {
             self.tasks.remove(&oldest);
@@ -280,7 +281,7 @@ impl State {
     }
 }
 
-/// What an event is about.
+/// The objects that an event refers to.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct EventSubject<'a> {
     pub vm: Option<VmId>,

@@ -68,7 +68,8 @@ pub enum Change {
         hash: [u8; 32],
         expires_at: u64,
     },
-    /// Redeems a host token for a node whose host joins as a controller next. [`Self::RedeemToken`] uses it up.
+    /// Redeems a host token for a node whose host will also join as a controller. The token stays valid for that second
+    /// join, through [`Self::RedeemToken`].
     RedeemTokenForBoth {
         hash: [u8; 32],
         name: String,
@@ -168,7 +169,7 @@ pub enum Change {
     /// Changes a VM's name, rules and hardware atomically.
     Reconfigure {
         vm: VmId,
-        /// Its new name, if it gets one.
+        /// The VM's new name, if it is renamed.
         name: Option<String>,
         patch: VmPatch,
         hardware: Vec<HardwareChange>,
@@ -276,9 +277,9 @@ pub enum Change {
         task: TaskId,
         by: String,
     },
-    /// Records the beginning or the end of long work.
+    /// Records the beginning or the end of long-running work, such as a clone or a backup.
     Work(WorkChange),
-    /// Records a step of long work, together with the command that it consists of.
+    /// Records a step of long-running work, and applies that step's command in the same commit.
     WorkStep {
         task: TaskId,
         step: WorkStep,
@@ -287,7 +288,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The VM that this can change; no command changes two.
+    /// The VM that this command can change; no command changes two.
     pub(crate) fn vm(&self, state: &crate::State) -> Option<VmId> {
         match self {
             Self::CreateVm { id, .. } | Self::Provision { id, .. } => Some(*id),
@@ -381,7 +382,7 @@ pub enum Outcome {
 pub enum RejectionKind {
     NotFound,
     AlreadyExists,
-    /// The state does not allow it now.
+    /// The current state does not allow the command.
     Conflict,
     Invalid,
     Denied,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timing {
-    /// L in the lease protocol: how long a grant lets a node run VMs under the lease arbiter.
+    /// The lease duration (L in the lease protocol): how long a grant lets a node run VMs under the lease arbiter.
     pub lease_ms: u64,
     /// The silence after which a node is marked unknown. Marking it too early is harmless under the storage arbiter,
     /// because the lock cannot be taken from a live runner.
@@ -35,7 +35,7 @@ impl Default for Timing {
     }
 }
 
-/// Why a set of times is refused.
+/// Why the timing settings are invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TimingError {
     #[error("timing: `{0}` must not be 0")]

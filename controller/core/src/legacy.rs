@@ -1,4 +1,4 @@
-//! Reads facts from the text in which releases 0.1 and 0.2 store them. Nothing else in this crate reads a message.
+//! Parses facts out of the message texts in which releases 0.1 and 0.2 store them. No other module parses messages.
 //!
 //! Stored states and logs contain these phrases, and older controllers look for them during an upgrade, so they
 //! never change. From [`crate::version::FACTS`] on, `apply` records most of these facts beside the text, and the text
@@ -22,11 +22,11 @@ pub(crate) fn actor(by: &str) -> Actor {
     }
 }
 
-/// `Vm::pending` of [`Wait::Paused`], before the VMM's reason.
+/// The prefix of `Vm::pending` for [`Wait::Paused`]. The VMM's reason follows.
 pub(crate) const PAUSED: &str = "paused: ";
-/// `Vm::pending` of [`Wait::Suspension`].
+/// The text of `Vm::pending` for [`Wait::Suspension`].
 pub(crate) const SUSPENDED: &str = "failover is suspended; `bell cluster status` shows until when";
-/// How `Vm::pending` of [`Wait::Destination`] begins.
+/// The prefix of `Vm::pending` for [`Wait::Destination`].
 pub(crate) const STRANDED: &str = "the migration cannot finish or be undone: ";
 
 pub(crate) fn wait(pending: &str) -> Wait {
@@ -42,21 +42,21 @@ pub(crate) fn pause_reason(pending: &str) -> Option<&str> {
     pending.strip_prefix(PAUSED)
 }
 
-/// How a placement describes every other node when an operator has named one.
+/// The reason given for rejecting every other node when an operator has named one.
 pub(crate) const NOT_WANTED: &str = "another node was asked for";
 
 pub(crate) fn was_node_named(why: &str) -> bool {
     why.contains(NOT_WANTED)
 }
 
-/// How the error of a cancelled task begins.
+/// The prefix of a cancelled task's error.
 pub(crate) const CANCELLED_BY: &str = "cancelled by ";
 
 pub(crate) fn was_cancelled(error: &str) -> bool {
     error.starts_with(CANCELLED_BY)
 }
 
-/// How a line of a task's log begins that records a fence proof. A log stores only times and texts.
+/// The prefix of a task's log line that records a fence proof. A log stores only times and texts.
 pub(crate) const PROOF: &str = "proof: ";
 
 pub fn is_proof(line: &str) -> bool {
@@ -68,15 +68,15 @@ pub(crate) fn exit_reason(line: &str) -> Option<VmmReason> {
     Some(VmmReason::of(line.split_once(" (")?.1.strip_suffix(')')?))
 }
 
-// Errors, logs and events are stored as finished sentences. These phrases mark the parts that the users of a pool
-// must not see; whoever writes such a sentence uses them.
+// Errors, logs and events are stored as finished sentences. The phrases below mark the parts that the users of a pool
+// must not see, so code that writes such a sentence must use them.
 
-/// What follows this or [`RESERVES_CAPACITY`] describes the nodes and their load.
+/// The text after this phrase or after [`RESERVES_CAPACITY`] describes the nodes and their load.
 pub(crate) const NO_ELIGIBLE_NODE: &str = "no node is eligible";
 pub(crate) const RESERVES_CAPACITY: &str = "the cluster reserves failover capacity";
-/// Only the explanation of why a node was chosen has this.
+/// This phrase occurs only in the explanation of why a node was chosen.
 pub(crate) const VCPUS_FREE: &str = " vCPUs free.";
-/// A list of VMs follows.
+/// A list of VMs follows this phrase.
 pub(crate) const DEPENDENCY_OF: &str = "dependency of ";
 
 /// The text without what it says about the nodes and their load.
@@ -94,7 +94,7 @@ pub fn precedes_vm_list(text: &str) -> bool {
     text.ends_with(DEPENDENCY_OF)
 }
 
-/// Whether the name of a VM follows this text. A VM can be named like any word, so the word itself does not tell.
+/// Whether the name of a VM follows this text. Any word can be a VM's name, so only the preceding text identifies one.
 pub fn precedes_vm(text: &str) -> bool {
     ["VM ", "vm start ", "vm show ", "vm discard "].iter().any(|it| text.ends_with(it))
 }

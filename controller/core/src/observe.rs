@@ -15,7 +15,7 @@ use crate::placement::balance::Loads;
 use crate::reconcile::is_expected;
 use crate::state::{Node, Run, State, Vm};
 
-/// One VMM incarnation as its agent sees it.
+/// An agent's report on one incarnation of a VM: the VMM that has one epoch of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VmReport {
     pub vm: VmId,
@@ -30,7 +30,7 @@ pub struct VmReport {
 }
 
 impl VmReport {
-    /// Whether it equals an earlier report. The balloon statistics are ignored, because they change all the time.
+    /// Whether this report equals an earlier one. The balloon statistics are ignored, because they change all the time.
     fn repeats(&self, known: &Self) -> bool {
         let Self { vm, epoch, state, reason, .. } = self;
         (vm, epoch, state, reason) == (&known.vm, &known.epoch, &known.state, &known.reason)
@@ -126,8 +126,9 @@ impl Observed {
 
     /// Whether the watchdog promise in a renewal must be committed before a lease is granted.
     ///
-    /// It need not be if a newer renewal has arrived. It must be, even if it equals the state, while a different
-    /// promise is being committed: the one with the higher nonce then wins, in whichever order the two are committed.
+    /// It need not be committed if a newer renewal has arrived. It must be committed, even if it equals the promise in
+    /// the state, while a different promise is being committed: the one with the higher nonce then wins, in whichever
+    /// order the two are committed.
     pub(crate) fn begins_to_commit(&mut self, node: &Node, said: &NodeWatchdog) -> bool {
         let same_boot = |boot_id| said.boot_id == boot_id;
         let report = self.nodes.get(&node.id).filter(|report| same_boot(report.boot_id));
@@ -244,15 +245,15 @@ fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
 /// The observed status of one incarnation of a VM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seen {
-    /// It runs the guest, or holds it paused.
+    /// The VMM runs the guest, or holds it paused.
     Alive,
     /// The VMM exists, but its guest has not started or is sealed.
     Waiting,
-    /// It has ended.
+    /// The VMM has exited.
     Ended,
-    /// The node has reported and did not name it.
+    /// The node's report does not list the VMM.
     Absent,
-    /// Its agent does not know its state. This must not trigger any action.
+    /// The agent does not know the VMM's state. This must not trigger any action.
     Unsure,
     /// This leader has had no report of that node in that boot.
     NoReport,

@@ -57,7 +57,7 @@ pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 pub type Support = BTreeMap<u64, u32>;
 
 impl Change {
-    /// The lowest cluster version at which this may be proposed.
+    /// The lowest cluster version at which this change may be proposed.
     pub fn min_version(&self) -> u32 {
         match self {
             Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
@@ -113,7 +113,8 @@ pub fn raise(state: &State, support: &Support) -> Option<Change> {
     (to > state.version).then_some(Change::RaiseVersion { to, supported_by })
 }
 
-/// Refuses a request that needs a higher version than the cluster has, and names the controllers in the way.
+/// Refuses a request that needs a higher version than the cluster has, and names the controllers that do not support
+/// it.
 pub fn require(state: &State, support: &Support, needed: u32) -> Result<(), Rejection> {
     if needed <= state.version {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Who may do what: users and roles, directories, pools, and the audit log.
+//! Access control: users and roles, directories, pools, and the audit log.
 
 pub mod audit;
 pub mod auth;

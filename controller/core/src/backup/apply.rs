@@ -81,8 +81,8 @@ impl State {
         id: VmId,
         change: impl FnOnce(&str, &mut Profile) -> Option<(Level, String)>,
     ) -> Applied {
-        let news = self.vms.get_mut(&id).and_then(|vm| change(&vm.spec.name, &mut vm.profile));
-        let Some((level, text)) = news else { return Ok(Outcome::Unchanged) };
+        let event = self.vms.get_mut(&id).and_then(|vm| change(&vm.spec.name, &mut vm.profile));
+        let Some((level, text)) = event else { return Ok(Outcome::Unchanged) };
         self.event(at, level, EventSubject::vm(id), text);
         Ok(Outcome::Done)
     }
@@ -116,7 +116,8 @@ impl State {
     fn add_repository(&mut self, at: u64, name: String, repository: Repository) -> Applied {
         self.check_new_repository(&name, &repository)?;
         let text = format!("backup repository {name} was added");
-        // It may hold backups of this cluster's VMs already.
+        // The repository may already hold backups of this cluster's VMs, so start at a revision that makes the leader
+        // list it.
         let repository = Repository { revision: 1, checked_revision: 0, ..repository };
         self.backups.repositories.insert(name, repository);
         self.done(at, text)
@@ -212,7 +213,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Marks the VMs whose last backup is damaged, before the leader replaces it by an older one. A mark lasts until
+    /// Marks the VMs whose last backup is damaged, before the leader falls back to an older backup. A mark lasts until
     /// the VM's next backup, or until the repository has no damage.
     fn note_newest_damaged(&mut self, name: &str) {
         let repository = self.backups.repositories.get_mut(name).filter(|_| self.version >= BY_ID);
@@ -263,7 +264,7 @@ impl State {
         let Some(runs) = self.backups.policies.get_mut(name).map(|it| it.runs_mut(job)) else {
             return Ok(Outcome::Unchanged);
         };
-        let news = match (step, runs.is_running) {
+        let event = match (step, runs.is_running) {
             (RunStep::Begin, false) => {
                 runs.is_making_up = std::mem::take(&mut runs.is_owed);
                 (runs.is_running, runs.last_at) = (true, now);
@@ -296,8 +297,8 @@ impl State {
             }
             _ => return Ok(Outcome::Unchanged),
         };
-        if let Some((level, news)) = news {
-            let text = format!("a {} of policy {name} {news}", job.noun());
+        if let Some((level, what)) = event {
+            let text = format!("a {} of policy {name} {what}", job.noun());
             self.event(at, level, EventSubject::default(), text);
         }
         Ok(Outcome::Done)
@@ -340,7 +341,8 @@ impl State {
         vm.check_not_reverting()
     }
 
-    /// Swaps the disks and completes their volumes, or does neither. Disks that still lack blocks are deleted.
+    /// Replaces a VM's disks and marks the new volumes as complete, atomically. Old disks whose own restore is
+    /// unfinished are deleted.
     fn replace_disks(&mut self, at: u64, id: VmId, replacement: Replacement) -> Applied {
         let Replacement {
             disks,
@@ -394,7 +396,8 @@ impl State {
         Outcome::Done
     }
 
-    /// A restore needs its repository and its backup, and fills only managed disks, which can be deleted with the VM.
+    /// Checks a VM's unfinished restore: it needs its repository and its backup, and may fill only managed disks, which
+    /// can be deleted with the VM.
     pub(crate) fn check_restoring(&self, vm: &Vm) -> Result<(), Rejection> {
         vm.profile.last_backups.keys().try_for_each(|name| self.check_repository_known(name))?;
         let Some(restoring) = &vm.profile.restoring else { return Ok(()) };

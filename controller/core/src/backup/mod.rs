@@ -35,7 +35,7 @@ use crate::vm::profile::Quarantine;
 
 pub const REPOSITORIES_MAX: usize = 32;
 pub const POLICIES_MAX: usize = 256;
-/// The most VMs, and the most tags, of one policy.
+/// The most VMs that one policy can select. The same limit applies to its tags.
 pub const SELECTORS_MAX: usize = 256;
 /// The most VMs that are backed up at one instant.
 pub const GROUP_MAX: usize = 32;
@@ -43,7 +43,7 @@ pub const GROUP_MAX: usize = 32;
 pub const DAMAGED_MAX: usize = 1_000;
 /// The most deleted VMs whose last names are remembered.
 pub const DELETED_VMS_MAX: usize = 4_096;
-/// A run that begins later than this counts as missed.
+/// A run that begins more than this long after its scheduled time counts as missed.
 pub const LATENESS_MS_MAX: u64 = 30_000;
 /// A stored time that lies further ahead than this comes from a clock that was wrong.
 const CLOCK_LEAD_MS_MAX: u64 = 600_000;
@@ -54,11 +54,11 @@ const RETAINED_MAX: u32 = 100_000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Backups {
-    /// By name.
+    /// The repositories, by name.
     pub repositories: BTreeMap<String, Repository>,
-    /// By name.
+    /// The backup policies, by name.
     pub policies: BTreeMap<String, Policy>,
-    /// The oldest first. A backup has only the name that its VM had when it was taken.
+    /// The last names of deleted VMs, the oldest first. A backup records only the name that its VM had at the time.
     pub deleted_vms: VecDeque<DeletedVm>,
 }
 
@@ -71,7 +71,7 @@ pub struct DeletedVm {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Repository {
-    /// The random ID in the repository itself.
+    /// The random ID that is stored in the repository itself.
     pub id: String,
     pub location: Location,
     pub secrets: Secrets,
@@ -85,7 +85,7 @@ pub struct Repository {
     pub deleting: BTreeSet<String>,
     /// The VMs whose newest backup here was found damaged. Their last good backup is an older one, if any.
     pub newest_damaged: BTreeSet<VmId>,
-    /// Why a verification could not finish, although the repository was reachable. A complete one clears it.
+    /// Why a verification could not finish, although the repository was reachable. A complete verification clears this.
     pub verification_error: Option<String>,
 }
 
@@ -131,13 +131,13 @@ pub struct PolicySettings {
     pub time_zone: String,
     pub keep: Retention,
     pub bytes_per_s: u64,
-    /// Empty for never.
+    /// The schedule for verifying backups; empty for never.
     pub verify_schedule: String,
     pub together: bool,
     pub no_freeze: bool,
 }
 
-/// All zero keeps every backup.
+/// How many backups of a VM to keep. If all fields are 0, every backup is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Retention {
     pub last: u32,
@@ -189,7 +189,7 @@ pub struct LastBackup {
     pub consistency: String,
 }
 
-/// Replaces a VM's last good backup, unless that is no longer `from`.
+/// Replaces the record of a VM's last good backup, provided that the record still matches `from`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Correction {
     pub vm: VmId,
@@ -197,14 +197,14 @@ pub struct Correction {
     pub to: Option<LastBackup>,
 }
 
-/// Marks a VM whose disks still lack blocks of a backup.
+/// An unfinished instant restore: the VM's disks have not received all blocks of the backup yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restoring {
     pub repository: String,
     pub backup: String,
     /// The name of each file in the backup, by the path of its disk.
     pub files: BTreeMap<String, String>,
-    /// Why no blocks arrive, if an event has reported that.
+    /// Why the restore has stalled, if an event has reported a stall.
     pub error: Option<String>,
 }
 
@@ -219,12 +219,13 @@ pub struct Replacement {
     pub hardware: Hardware,
     pub volumes: Finished,
     pub restoring: Option<Restoring>,
-    /// The backup, by the name of its repository. It becomes the last good one if the VM has none there.
+    /// The restored backup, keyed by the name of its repository. It becomes the VM's last good backup if the VM has
+    /// none in that repository.
     pub source: BTreeMap<String, LastBackup>,
     pub predecessors: Predecessors,
 }
 
-/// By the path of a restored disk, the path of the disk whose name it takes. That disk gets another name.
+/// Maps the path of each restored disk to the path of the old disk whose name it takes. The old disk is renamed.
 pub type Predecessors = BTreeMap<String, String>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -249,7 +250,7 @@ pub enum BackupChange {
         /// The entries of [`Repository::deleting`] that are missing from the listing.
         deleted: BTreeSet<String>,
     },
-    /// The result of verifying `count` backups, which were all of them if `is_complete`.
+    /// The result of verifying `count` backups. `is_complete` is true if the whole repository was verified.
     NoteVerified {
         repository: String,
         count: u64,
@@ -260,7 +261,8 @@ pub enum BackupChange {
         repository: String,
         error: String,
     },
-    /// `now`, here and below, is the leader's system time. Schedules follow it, whereas a command's time never jumps.
+    /// `now`, in this variant and the following ones, is the leader's wall-clock time, which schedules follow. It can
+    /// jump, unlike a command's timestamp.
     SetPolicy {
         name: String,
         settings: PolicySettings,
@@ -294,7 +296,7 @@ pub enum BackupChange {
         vm: VmId,
         error: Option<String>,
     },
-    /// The VM's disks have all blocks of this backup.
+    /// Ends an instant restore: the VM's disks have received all blocks of this backup.
     EndRestore {
         vm: VmId,
         backup: String,
@@ -308,7 +310,7 @@ pub enum BackupChange {
 }
 
 impl BackupChange {
-    /// Whether it needs [`crate::version::BY_ID`].
+    /// Whether this change needs the cluster version [`crate::version::BY_ID`].
     pub(crate) fn is_by_id(&self) -> bool {
         match self {
             Self::SetPolicy { settings, .. } => !settings.vm_ids.is_empty(),
@@ -318,7 +320,7 @@ impl BackupChange {
         }
     }
 
-    /// The VM whose files this can change.
+    /// The VM whose files this command can change.
     pub(crate) fn vm(&self) -> Option<VmId> {
         match self {
             Self::ReplaceDisks { vm, .. } | Self::EndRestore { vm, .. } => Some(*vm),
@@ -464,7 +466,7 @@ impl Runs {
 }
 
 impl State {
-    /// A repository with its name. An empty name selects the only one.
+    /// Looks up a repository, and returns its name too. An empty name selects the repository if there is only one.
     pub fn repository(&self, name: &str) -> Result<(&String, &Repository), Rejection> {
         let all = &self.backups.repositories;
         match (name, all.len()) {
@@ -485,7 +487,7 @@ impl State {
         }
     }
 
-    /// The VMs whose disks are being filled.
+    /// The VMs with an unfinished instant restore.
     pub fn restoring(&self) -> impl Iterator<Item = (&Vm, &Restoring)> {
         let vms = self.index.restoring().filter_map(|id| self.vms.get(&id));
         vms.filter_map(|vm| Some((vm, vm.profile.restoring.as_ref()?)))
@@ -493,12 +495,12 @@ impl State {
 }
 
 impl Vm {
-    /// Its newest good backup, with the name of the repository.
+    /// The VM's newest good backup, with the name of its repository.
     pub fn last_backup(&self) -> Option<(&String, &LastBackup)> {
         self.profile.last_backups.iter().max_by_key(|(_, backup)| backup.at)
     }
 
-    /// Refuses an `action`, such as "clone", that would read or change disks which still lack blocks.
+    /// Refuses an `action`, such as "clone", that would read or change disks whose restore is unfinished.
     pub fn check_not_restoring(&self, action: &str) -> Result<(), Rejection> {
         let Some(restoring) = &self.profile.restoring else { return Ok(()) };
         let name = &self.spec.name;

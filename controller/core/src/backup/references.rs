@@ -1,8 +1,8 @@
 //! The VMs that backup policies and notification filters select.
 //!
-//! From cluster version 3 on they hold IDs. They hold a name only below that version, or while no VM has had that name.
-//! The first VM that gets it replaces it with its ID. The ID of a deleted VM stays, so that a policy reports it as
-//! missing and a filter does not widen, until the VM is restored under its own name.
+//! From cluster version 3 on, policies and filters store VM IDs. They store a name only below that version, or while no
+//! VM has had that name; it is replaced with the ID of the first VM to get the name. The ID of a deleted VM stays, so
+//! that a policy reports the VM as missing and a filter does not widen, until the VM is restored under its own name.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::version::BY_ID;
 use crate::vm::profile::Quarantine;
 
 impl State {
-    /// A VM's name, or the last one of a deleted VM that had backups or was selected.
+    /// A VM's name. For a deleted VM that had backups or was selected by a policy or filter, its last name.
     pub fn last_name(&self, id: VmId) -> Option<&str> {
         let deleted = || Some(&self.deleted_vm(id)?.name);
         self.vms.get(&id).map(|vm| &vm.spec.name).or_else(deleted).map(String::as_str)
@@ -59,14 +59,14 @@ impl State {
 
     /// Replaces stored names by IDs, when the cluster version rises to 3.
     pub(crate) fn migrate_vm_references(&mut self) {
-        // A filter must still match the events that wait for its target.
+        // Add VM IDs to the existing events, so that filters still match those that have not been delivered yet.
         for event in &mut self.events {
             event.vm_id = event.vm.as_deref().and_then(|name| self.index.named(name));
         }
         self.bind_vm_names();
     }
 
-    /// Replaces each stored name that a VM has by the ID of that VM.
+    /// Replaces each stored name that belongs to an existing VM with that VM's ID.
     pub(crate) fn bind_vm_names(&mut self) {
         if self.version < BY_ID {
             return;
@@ -106,7 +106,7 @@ impl State {
         deleted.push_back(DeletedVm { id: vm.id, name, quarantine });
     }
 
-    /// Selects `heir` wherever the deleted VM is selected.
+    /// Makes every policy and filter that selects the deleted VM select `heir`.
     pub(crate) fn pass_references(&mut self, deleted: VmId, heir: VmId) {
         for ids in self.selections() {
             if ids.remove(&deleted) {

@@ -1,4 +1,4 @@
-//! The commands of disaster recovery. One that names a generation or an attempt is refused once that has passed.
+//! The commands of disaster recovery. A command that names an outdated generation or attempt is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::vm::profile::{Profile, Quarantine};
 
 #[derive(Clone, PartialEq, Debug)]
 pub enum DrChange {
-    /// Ignored if the cluster has a key.
+    /// Sets the key with which this cluster calls other sites. Ignored if it already has one.
     SetKey {
         key: SiteKey,
     },
@@ -24,7 +24,8 @@ pub enum DrChange {
         hash: [u8; 32],
         invitation: Invitation,
     },
-    /// Adds a site, or renews a pairing. An invitation that is named must be valid, and gives the name and the quota.
+    /// Adds a site, or renews a pairing. If the command names an invitation, that must be valid, and supplies the
+    /// site's name and quota.
     Pair {
         site: Site,
         invitation: Option<[u8; 32]>,
@@ -53,7 +54,8 @@ pub enum DrChange {
     Seeded {
         id: ReplicationId,
     },
-    /// From an operator at the owner, or from the owner at a replica.
+    /// Changes a replication's settings. An operator requests this at the owner site, which passes it on to the
+    /// replica.
     Configure {
         id: ReplicationId,
         generation: u64,
@@ -78,7 +80,7 @@ pub enum DrChange {
         generation: u64,
         vms: BTreeMap<VmId, ReplicaVm>,
     },
-    /// A point with these VMs is durable. The replica commits this before the owner.
+    /// A recovery point that contains these VMs is durable. The replica commits this before the owner does.
     Joined {
         id: ReplicationId,
         generation: u64,
@@ -91,7 +93,7 @@ pub enum DrChange {
         vms: BTreeSet<VmId>,
         why: String,
     },
-    /// An event says that the RPO is missed, with `why`, or met again.
+    /// Raises an event that the RPO is missed, for the reason `why`, or that it is met again.
     NoteRpo {
         id: ReplicationId,
         is_missed: bool,
@@ -101,7 +103,7 @@ pub enum DrChange {
     Disable {
         id: ReplicationId,
     },
-    /// A role that may run the VMs becomes `Removing` and keeps them; `Replica` and `Leaving` become `Removing`.
+    /// Changes the role to `Removing`. A site that may run the VMs keeps them; a `Replica` or `Leaving` site does not.
     Remove {
         id: ReplicationId,
         generation: u64,
@@ -110,22 +112,22 @@ pub enum DrChange {
         id: ReplicationId,
     },
 
-    /// The site was down: every replication that it owns is unconfirmed.
+    /// Marks every replication that this site owns as unconfirmed, because the site was down.
     Doubt,
     /// An operator confirms the ownership.
     Confirm {
         id: ReplicationId,
         by: String,
     },
-    /// What the other site has said. A view that `is_fresh`, because this leader asked for it after the last `Doubt`,
-    /// also confirms the ownership.
+    /// Records the other site's view of the replication. A view that `is_fresh`, because this leader asked for it after
+    /// the last `Doubt`, also confirms the ownership.
     Learn {
         id: ReplicationId,
         view: PeerView,
         is_fresh: bool,
     },
 
-    /// `attempt` is one above the last.
+    /// Begins a switchover. `attempt` must be one more than the last attempt.
     BeginSwitchover {
         id: ReplicationId,
         attempt: u64,
@@ -136,13 +138,14 @@ pub enum DrChange {
         attempt: u64,
         why: String,
     },
-    /// Refused unless each VM is stopped or sealed, and has the epoch at which the final point was read.
+    /// Offers the VMs to the other site. Refused unless each VM is stopped or sealed, and still has the epoch at which
+    /// the final recovery point was read.
     Surrender {
         id: ReplicationId,
         attempt: u64,
         epochs: BTreeMap<VmId, Epoch>,
     },
-    /// A replica has the final point.
+    /// Records that the replica has the final recovery point of a switchover.
     Prepare {
         id: ReplicationId,
         generation: u64,
@@ -156,7 +159,8 @@ pub enum DrChange {
         attempt: u64,
         objection: Option<String>,
     },
-    /// Takes the next generation without consent, as a `Replica` or when `Surrendered`. The latter keeps its disks.
+    /// Takes the next generation without the other site's consent, in the role `Replica` or `Surrendered`. A site that
+    /// had surrendered keeps its own disks.
     Failover {
         id: ReplicationId,
         generation: u64,
@@ -165,14 +169,15 @@ pub enum DrChange {
         by: String,
         /// See [`Role::Arriving`](super::Role::Arriving).
         quarantines: BTreeMap<VmId, Quarantine>,
-        /// The VMs of the point `number`, unless empty. Refused if another one has joined the group meanwhile.
+        /// The VMs in the recovery point `number`, or empty. The failover is refused if another VM has joined the group
+        /// meanwhile.
         vms: BTreeSet<VmId>,
     },
     SetArrivalPlan {
         id: ReplicationId,
         plan: Encoded,
     },
-    /// The files are those of `point`.
+    /// Records that the replica's files now match the recovery point `point`.
     Promoted {
         id: ReplicationId,
         generation: u64,
@@ -189,7 +194,7 @@ pub enum DrChange {
         id: ReplicationId,
         generation: u64,
     },
-    /// Makes a stopped or saved VM of `to_resume` want to run again.
+    /// Sets the desired state of a stopped or saved VM in `to_resume` to running again.
     Resume {
         id: ReplicationId,
         vm: VmId,
@@ -201,7 +206,8 @@ pub enum DrChange {
         vms: BTreeMap<VmId, ReplicaVm>,
     },
 
-    /// As a witness. Refused for a lower generation, and for other sites than those of the last vote.
+    /// Records this cluster's vote as a witness. Refused for a lower generation than that of the last vote, or for a
+    /// different pair of sites.
     Vote {
         id: ReplicationId,
         vote: Vote,
@@ -214,7 +220,8 @@ pub enum DrChange {
     DeletePlan {
         name: String,
     },
-    /// Adds a report, or replaces the one of that number. An event says that it has ended, or has failed with `error`.
+    /// Adds the report of a recovery plan's run, or replaces the one with that number. An event is raised when the run
+    /// has ended, or has failed with `error`.
     Report {
         number: u64,
         plan: String,
@@ -245,7 +252,7 @@ impl DrChange {
         }
     }
 
-    /// The VM whose record this can change.
+    /// The VM whose record this command can change.
     pub(crate) fn vm(&self) -> Option<VmId> {
         match self {
             Self::Install { vm, .. } => Some(vm.id),
@@ -255,10 +262,10 @@ impl DrChange {
     }
 }
 
-/// Changes what is set.
+/// Changes to a paired site. Fields that are not set keep their values.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct SiteEdit {
-    /// With whether an operator chose them.
+    /// The site's new addresses, and whether an operator chose them.
     pub addresses: Option<(Vec<String>, bool)>,
     pub quota_bytes: Option<u64>,
     pub bytes_per_s: Option<u64>,
@@ -273,7 +280,7 @@ pub struct SiteEdit {
 pub struct Install {
     pub id: VmId,
     pub spec: VmSpec,
-    /// The changes that wait for its next stop. Empty before cluster version 3.
+    /// The hardware changes that are pending until the VM's next stop. Empty before cluster version 3.
     pub changes: Vec<HardwareChange>,
     pub rules: VmRules,
     pub arbiter: Arbiter,
@@ -286,7 +293,7 @@ pub struct Install {
     pub start: bool,
 }
 
-/// The memory that came with a VM.
+/// The saved memory that arrived with a VM in a warm switchover.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Memory {
     pub file: StateFileRef,

@@ -1,5 +1,5 @@
-//! What the leader has to do next for a replication. It follows from the replicated state alone, so that a new leader
-//! continues where the last one stopped.
+//! Decides the leader's next action for a replication. The action follows from the replicated state alone, so that a
+//! new leader continues where the last one stopped.
 
 use bellwether_types::{VmId, VmPatch};
 
@@ -14,13 +14,13 @@ use crate::vm::profile::ProfileChange;
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a duty is short-lived")]
 pub enum Duty {
-    /// Nothing, until the state changes.
+    /// Do nothing until the state changes.
     Wait,
-    /// Commit this: stop, discard, resume or delete a VM, or end a role whose work is done.
+    /// Commit this command, which stops, discards, resumes or deletes a VM, or ends a role whose work is done.
     Commit(Change),
     /// Call `CreateReplica`, and commit `Announced`.
     Announce,
-    /// Send points.
+    /// Send recovery points to the replica.
     Send,
     /// Continue the switchover if this leader began it, and otherwise commit `AbortSwitchover`.
     Switch,
@@ -65,7 +65,8 @@ pub fn duty(state: &State, replication: &Replication) -> Duty {
         }
         Role::Disabling => Duty::Drop,
         Role::Removing { keeps_vms: true } => {
-            // Nothing would resume a VM that an aborted switchover is still saving or stopping.
+            // Wait while an aborted switchover is still saving or stopping a VM, because nothing would resume that VM
+            // afterwards.
             let is_owed =
                 |vm: &Vm| replication.to_resume.contains(&vm.id) && is_stopping(state, vm);
             if kept().any(is_owed) { Duty::Wait } else { Duty::RemoveFiles }
@@ -81,7 +82,7 @@ pub fn duty(state: &State, replication: &Replication) -> Duty {
 }
 
 impl Vm {
-    /// Whether it is stopped, has no saved memory, and nothing is under way or planned for it.
+    /// Whether the VM is stopped, has no saved memory and no task, and is meant to stay stopped.
     pub(crate) fn is_at_rest(&self) -> bool {
         self.place == Place::Stopped && self.task.is_none() && self.desired == Desired::Stopped
     }
@@ -147,7 +148,7 @@ fn delete(state: &State, vm: &Vm) -> Option<Change> {
     if !vm.is_at_rest() {
         return next_stop_command(state, vm);
     }
-    // The VM that runs is at the other site, so nothing may wait for this copy.
+    // The live VM is at the other site, so no VM here may keep a start dependency on this stopped copy.
     if state.outlives_replica(vm) {
         return free_dependent(state, vm);
     }

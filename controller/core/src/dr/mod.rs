@@ -36,23 +36,23 @@ pub use replication::{
     Settings,
 };
 
-/// How many reports of plans are kept.
+/// How many reports of recovery plans are kept.
 pub const REPORTS_MAX: usize = 100;
 /// The most VMs of one replication.
 pub const VMS_MAX: usize = 32;
 
-/// A message in Protocol Buffers.
+/// An encoded Protocol Buffers message.
 pub type Encoded = Vec<u8>;
 
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct Dr {
     /// The PEM key with which this cluster calls other sites. It is made for the first invitation or pairing.
     pub key: Option<SiteKey>,
-    /// By the hash of the token's secret.
+    /// The invitations to pair, by the hash of the token's secret.
     pub invitations: BTreeMap<[u8; 32], Invitation>,
     pub sites: BTreeMap<ClusterId, Site>,
     pub replications: BTreeMap<ReplicationId, Replication>,
-    /// What this cluster has decided as a witness.
+    /// The votes that this cluster has cast as a witness.
     pub votes: BTreeMap<ReplicationId, Vote>,
     pub plans: BTreeMap<String, Plan>,
     pub reports: VecDeque<Report>,
@@ -70,13 +70,13 @@ impl fmt::Debug for SiteKey {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Invitation {
-    /// Empty for the name that the other cluster has.
+    /// The name to give the invited site. If empty, the other cluster's own name is used.
     pub name: String,
     pub quota_bytes: u64,
     pub expires_at: u64,
     /// The addresses in the token, if the operator chose them.
     pub addresses: Vec<String>,
-    /// The public key that has used it, and may repeat that.
+    /// The public key of the site that has used the invitation. That site may use it again.
     pub used_by: Option<Vec<u8>>,
 }
 
@@ -87,21 +87,21 @@ pub struct Site {
     pub name: String,
     pub ca_pin: String,
     pub public_key: Vec<u8>,
-    /// `HOST:PORT` of its controllers.
+    /// The addresses of the site's controllers, as `HOST:PORT`.
     pub addresses: Vec<String>,
     /// An operator chose the addresses, so they do not follow what the site reports.
     pub has_fixed_addresses: bool,
-    /// The limits for its replicas here, and for what is sent to it; 0 for none.
+    /// The quota for the site's replicas here and, in `bytes_per_s`, the rate limit for sending to it; 0 for no limit.
     pub quota_bytes: u64,
     pub bytes_per_s: u64,
-    /// From its names to those of this cluster.
+    /// Maps the site's storage names, and in `networks` its network names, to those of this cluster.
     pub storages: BTreeMap<String, String>,
     pub networks: BTreeMap<String, String>,
-    /// Its VMs get no network merely because that has the same name.
+    /// If true, the site's VMs can use only mapped networks, and not a local network that merely has the same name.
     pub only_mapped_networks: bool,
 }
 
-/// The newest generation of a replication between two other sites.
+/// A witness's vote: the newest generation of a replication between two other sites, and its owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Vote {
     pub generation: u64,
@@ -114,15 +114,16 @@ pub struct Report {
     pub number: u64,
     pub plan: String,
     pub has_ended: bool,
-    /// A `RecoveryReport`.
+    /// An encoded `RecoveryReport`.
     pub report: Encoded,
 }
 
-/// What a test failover has created or is about to, so that any leader can remove it.
+/// The resources that a test failover has created or is about to create. They are recorded so that any leader can
+/// remove them.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Test {
     pub vms: BTreeSet<VmId>,
     pub networks: BTreeSet<String>,
-    /// 0 while the leader that began it is still working on it.
+    /// When the test expires; 0 while the leader that began it is still working on it.
     pub expires_at: u64,
 }

@@ -16,26 +16,26 @@ const MAP_VALUE: u64 = 2;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// A `RecoveryPlan`, with the names as they were typed.
+    /// An encoded `RecoveryPlan`, with the VM names as the operator typed them.
     pub definition: Encoded,
-    /// When its last drill began, or else when it was set.
+    /// When the plan's last drill began, or else when the plan was set.
     pub drilled_at: u64,
-    /// The VM that each of its names meant when it was set. Empty below cluster version 3.
+    /// The VM that each name in the plan referred to when the plan was set. Empty below cluster version 3.
     pub vms: BTreeMap<String, VmId>,
 }
 
 impl Plan {
-    /// The names in its tiers.
+    /// The VM names in the plan's tiers.
     pub(crate) fn vm_names(&self) -> impl Iterator<Item = &str> {
         self.strings(TIERS, TIER_VMS)
     }
 
-    /// The names of the VMs that it gives an address.
+    /// The names of the VMs to which the plan assigns an address.
     pub(crate) fn addressed_names(&self) -> impl Iterator<Item = &str> {
         self.strings(ADDRESSES, MAP_KEY)
     }
 
-    /// The networks of this site onto which it maps those of the other.
+    /// The local networks onto which the plan maps the other site's networks.
     pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
         self.strings(NETWORKS, MAP_VALUE)
     }
@@ -59,7 +59,7 @@ fn field(mut message: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
                         return Some(value);
                     }
                 }
-                // A plan has no fields of a fixed width.
+                // The other wire types are fixed-width, and a plan has no such fields.
                 _ => return None,
             }
         }

@@ -12,7 +12,7 @@ use crate::tasks::task::TaskKind;
 use crate::version;
 use crate::vm::hardware::drives::is_cd;
 
-/// The sentence for a reason that [`State::barred`] has given.
+/// Formats the error message for a reason that [`State::barred`] has returned.
 pub(crate) fn cannot_run(vm: &str, why: &str) -> String {
     format!("VM {vm} cannot run at this site: {why}")
 }
@@ -33,14 +33,14 @@ impl State {
         self.dr.sites.get(&id).map_or_else(|| id.to_string(), |site| site.name.clone())
     }
 
-    /// What the disks and journals of a site's replicas, and of its VMs that have arrived, may take here.
+    /// The most space that a site's replicas (disks and journals), and the VMs that came from it, can use here.
     pub fn site_used_bytes(&self, site: ClusterId) -> u64 {
         let replications = self.dr.replications.values().filter(|it| it.peer == site);
         replications.map(|it| self.used_bytes(it)).fold(0, u64::saturating_add)
     }
 
-    /// What counts against the other site's quota. VMs that came from it count even while this site owns them, or it
-    /// could free its quota by switching them over.
+    /// The bytes of one replication that count against the other site's quota. VMs that came from that site count even
+    /// while this site owns them; otherwise it could free its quota by switching them over.
     pub(crate) fn used_bytes(&self, replication: &Replication) -> u64 {
         if replication.is_home && replication.is_own_generation(replication.generation) {
             return 0;
@@ -57,8 +57,8 @@ impl State {
         disk_bytes.saturating_add(replication.journal_bytes(disk_bytes))
     }
 
-    /// A replication by its ID, by its name, or by the name or ID of one of its VMs. `SITE/` in front of a name selects
-    /// among those with one site.
+    /// Finds a replication by its ID, its name, or the name or ID of one of its VMs. The prefix `SITE/` limits the
+    /// search to the replications with that site.
     pub fn find_replication(&self, name: &str) -> Result<&Replication, Rejection> {
         if let Some(replication) = self.dr.replications.get(name) {
             return Ok(replication);
@@ -91,7 +91,8 @@ impl State {
         }
     }
 
-    /// A replicated VM by its ID, its name, or `SITE/NAME`. The name at the owner site counts before that of a VM here.
+    /// Finds a replicated VM by its ID, its name, or `SITE/NAME`. A VM's name at the owner site takes precedence over a
+    /// local VM name.
     pub fn find_replicated_vm(&self, given: &str) -> Result<(&Replication, VmId), Rejection> {
         let (site, name) = given.split_once('/').map_or((None, given), |(at, vm)| (Some(at), vm));
         let is_shared = |it: &&Replication| site.is_none_or(|at| self.site_name(it.peer) == at);
@@ -128,13 +129,13 @@ impl State {
         self.dr.replications.get(self.index.replication_of(vm)?)
     }
 
-    /// A replication that has such a file at this site.
+    /// Finds a replication that has a file at this site which matches `test`.
     pub(crate) fn replica_with(&self, test: impl Fn(&ReplicaFile) -> bool) -> Option<&Replication> {
         self.dr.replications.values().find(|it| it.files().any(&test))
     }
 
-    /// Whether this site may run and change a VM, apart from confirming its ownership. It owns every VM that is not
-    /// replicated.
+    /// Whether this site may run and change a VM, ignoring whether its ownership is confirmed. The site owns every VM
+    /// that is not replicated.
     pub fn is_owned(&self, vm: VmId) -> bool {
         self.replication_of(vm).is_none_or(|replication| replication.may_run(vm))
     }
@@ -201,8 +202,8 @@ impl State {
         filtering.map(warning).collect()
     }
 
-    /// Whether a VM that this site has kept stays when its replica is deleted. Checkpoints are not replicated, so these
-    /// are their only copies.
+    /// Whether this site's stopped copy of a VM is kept when its replica is deleted. It is kept if it has checkpoints,
+    /// because they are not replicated and exist nowhere else.
     pub(crate) fn outlives_replica(&self, vm: &Vm) -> bool {
         self.version >= version::BY_ID && vm.is_at_rest() && vm.checkpoint_names().next().is_some()
     }

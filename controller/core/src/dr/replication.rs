@@ -24,27 +24,29 @@ pub struct Replication {
     pub role: Role,
     /// A VM has the same ID at both sites. A site has a `Vm` for it once it has been the owner.
     pub vms: BTreeMap<VmId, ReplicaVm>,
-    /// The VMs of `vms` that were added to the group, and that no recovery point has yet. A failover leaves them behind.
+    /// The VMs of `vms` that were added to the group, and are in no recovery point yet. A failover does not take them
+    /// over.
     pub joining: BTreeSet<VmId>,
     pub settings: Settings,
     pub automatic: Option<Automatic>,
     pub is_paused: bool,
-    /// The other site knows the replication.
+    /// Whether the other site has been told about the replication.
     pub is_announced: bool,
-    /// The repository from which the first copy starts; empty once that is done, or for none.
+    /// The backup repository from which the replica is seeded; empty after seeding, or without it.
     pub seed_repository: String,
     /// This site was down, and starts none of the VMs until the other site or an operator confirms that it owns them.
     pub is_unconfirmed: bool,
     pub is_rpo_missed: bool,
     /// The number of the last switchover that either site has begun, as far as this one knows.
     pub attempt: u64,
-    /// Of an owner: the VMs that an aborted switchover has yet to start again.
+    /// At the owner: the VMs that must still be started again after an aborted switchover.
     pub to_resume: BTreeSet<VmId>,
-    /// Of a replica: the final point of a switchover.
+    /// At the replica: the final recovery point of a switchover.
     pub prepared: Option<Prepared>,
-    /// Of a replica: the last attempt of this generation that it has refused, and why.
+    /// At the replica: the last switchover attempt of this generation that it has refused, and why.
     pub refused: Option<(u64, String)>,
-    /// Of a replica: a `RecoveryPlan` whose networks and addresses apply to the next arrival; empty for none.
+    /// At the replica: an encoded `RecoveryPlan` whose networks and addresses apply when the VMs next arrive; empty for
+    /// none.
     pub arrival_plan: Encoded,
     /// How this site got its generation; see [`PeerView`].
     pub by_attempt: u64,
@@ -80,12 +82,12 @@ impl Replication {
         }
     }
 
-    /// What the other site is told.
+    /// This site's view of the replication, to send to the other site.
     pub fn view(&self) -> PeerView {
         let (refused_attempt, refusal) = self.refused.clone().unwrap_or_default();
         let (generation, by_attempt) = (self.generation, self.by_attempt);
         let base_tokens = self.base_tokens.clone();
-        // A single VM was never added, so the other site need not be told.
+        // The list is left empty for a single VM, because only a group can have had VMs added.
         let vms = self.joined().filter(|_| self.vms.len() > 1).collect();
         PeerView { generation, by_attempt, base_tokens, refused_attempt, refusal, vms }
     }
@@ -127,7 +129,7 @@ impl Replication {
         generation.is_multiple_of(2) != self.is_home
     }
 
-    /// How much the journal of disks of this size may take.
+    /// The size limit of the journal, for disks of this total size.
     pub fn journal_bytes(&self, disk_bytes: u64) -> u64 {
         match self.settings.journal_bytes {
             0 => (disk_bytes / 5).max(1 << 30),
@@ -150,15 +152,15 @@ impl Replication {
     }
 }
 
-/// What a site does with a replication.
+/// A site's role in a replication.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Role {
     Owner,
-    /// An owner that copies for a switchover. `ran` are the VMs that were to run before it.
+    /// The owner is copying data for a switchover. `ran` lists the VMs that were meant to be running when it began.
     Switching {
         ran: BTreeSet<VmId>,
     },
-    /// It has offered the VMs, and may not run them until the other site has refused.
+    /// This site has offered the VMs to the other site, and may not run them unless that site refuses.
     Surrendered {
         ran: BTreeSet<VmId>,
     },
@@ -168,19 +170,20 @@ pub enum Role {
         base_tokens: BTreeMap<String, String>,
     },
     Replica,
-    /// It owns the generation, and is creating the VMs. A failover first reverts the replica to the point `number`, or
-    /// to the newest for 0, and then sets `point`, a `ReplicaPoint`.
+    /// This site owns the generation, and is creating the VMs. A failover first reverts the replica to the recovery
+    /// point `number` (0 for the newest), and then sets `point` to an encoded `ReplicaPoint`.
     Arriving {
         number: u64,
         point: Option<Encoded>,
         start: bool,
         installed: BTreeSet<VmId>,
-        /// The quarantines that began after the point, whose disks may hold their cause.
+        /// The VM quarantines that began after the recovery point. The point's disks may already contain their cause.
         quarantines: BTreeMap<VmId, Quarantine>,
     },
     /// An owner that waits for the other site to drop the replica.
     Disabling,
-    /// The files of the replication are being deleted. Unless `keeps_vms`, so are the VMs that have no checkpoints.
+    /// The replication's files are being deleted. Unless `keeps_vms` is set, its VMs without checkpoints are deleted
+    /// too.
     Removing {
         keeps_vms: bool,
     },
@@ -189,20 +192,21 @@ pub enum Role {
 /// One VM of a replication.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ReplicaVm {
-    /// Its name at the owner site.
+    /// The VM's name at the owner site.
     pub name: String,
     /// The files that a replica receives, by their names in a point. Empty for an owner.
     pub files: BTreeMap<String, ReplicaFile>,
-    /// Of an owner: the VM's disks when this site took it over. Only these may overwrite those that the other has kept.
+    /// At the owner: the VM's disks when this site took it over. Only these may overwrite the disks that the other site
+    /// has kept.
     pub first_disks: Vec<DiskSpec>,
-    /// Of a replica: what the owner calls the networks or bridges of the VM's NICs.
+    /// At the replica: the owner's names for the networks or bridges of the VM's NICs.
     pub networks: BTreeSet<String>,
 }
 
 /// Where a replica keeps a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaFile {
-    /// Empty for a disk that was given by its path.
+    /// The name of the storage; empty for a disk that was given by its path.
     pub storage: String,
     pub path: String,
     pub bytes: u64,
@@ -214,7 +218,7 @@ pub struct Settings {
     pub rpo_ms: u64,
     pub bytes_per_s: u64,
     pub journal_s: u64,
-    /// 0 for a fifth of the disks, but at least 1 GiB.
+    /// The size limit of the journal. 0 means a fifth of the disks' size, but at least 1 GiB.
     pub journal_bytes: u64,
     pub freeze_interval_s: u64,
 }
@@ -254,18 +258,18 @@ impl Settings {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Automatic {
     pub witness: ClusterId,
-    /// How long after the end of that lease they are certainly stopped.
+    /// How long after the site lease has expired the owner's VMs are certain to be stopped.
     pub fence_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Prepared {
     pub attempt: u64,
-    /// A `ReplicaPoint`.
+    /// An encoded `ReplicaPoint`.
     pub point: Encoded,
 }
 
-/// What the other site has committed; see `ReplicationView` in `site_link.proto`.
+/// The other site's committed state of a replication; see `ReplicationView` in `site_link.proto`.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct PeerView {
     pub generation: u64,

@@ -6,9 +6,10 @@
 //! witness        grants |---- EXPIRY_MS ----| votes |------------ fence_ms ------------| the replica fails over
 //! ```
 //!
-//! The owner needs a lease from only one of the two. It counts from before its request, and they count from after
-//! it, so no two clocks are compared. All times are milliseconds of one leader's monotonic clock. A leader answers
-//! only after a quorum has confirmed it, so its successor is safe if it assumes an answer at its own beginning.
+//! The owner needs a lease from either the replica or the witness. The owner measures the lease from before its
+//! request, and the grantor from after it, so no two clocks are compared. All times are milliseconds of one leader's
+//! monotonic clock. A leader grants a lease only after a quorum has confirmed its leadership, so a new leader is safe
+//! if it assumes that a lease was granted at its own election.
 //!
 //! A vote is final. The replica completes the failover even if the owner returns, because the witness will never
 //! again grant the owner's generation.
@@ -19,7 +20,7 @@ use super::Vote;
 
 /// How long a site lease lasts for its holder.
 pub const LEASE_MS: u64 = 10_000;
-/// How long it lasts for the site that gave it.
+/// How long a site lease lasts for the site that granted it, allowing for clock drift.
 pub const EXPIRY_MS: u64 = with_drift(LEASE_MS);
 
 /// Long enough for a clock that is a tenth slower to advance by `ms`.
@@ -35,7 +36,7 @@ pub struct SiteLease {
 }
 
 impl SiteLease {
-    /// Takes the answer to a request that was made at `asked_at`.
+    /// Extends the lease with the reply to a request that was sent at `asked_at`.
     pub fn extend(&mut self, generation: u64, asked_at: u64, lease_ms: u64) {
         let until = asked_at.saturating_add(lease_ms.min(LEASE_MS));
         if lease_ms > 0 && (generation, until) > (self.generation, self.until) {
@@ -48,7 +49,7 @@ impl SiteLease {
     }
 }
 
-/// What the replica's leader knows of the owner of one generation.
+/// The replica site's view of the owner of one generation, kept by its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standby {
     promised_at: u64,
@@ -61,7 +62,7 @@ impl Standby {
         Self { promised_at: now, voted_at: None, has_failed: false }
     }
 
-    /// Answers the owner: for how long this site will not fail over.
+    /// Answers the owner's lease request: returns for how long this site promises not to fail over.
     pub fn promise(&mut self, now: u64) -> u64 {
         if self.voted_at.is_some() {
             return 0;
@@ -75,8 +76,8 @@ impl Standby {
         now >= self.promised_at.saturating_add(EXPIRY_MS)
     }
 
-    /// The witness has voted for this site, which ends the promises. After a failover that has failed, the vote
-    /// counts only while the owner is silent: otherwise each new attempt would pause the owner's VMs again.
+    /// Records that the witness has voted for this site, which then makes no more promises. After a failed failover,
+    /// the vote counts only while the owner is silent: otherwise each new attempt would pause the owner's VMs again.
     pub fn note_vote(&mut self, now: u64) {
         if !self.has_failed || self.is_owner_silent(now) {
             self.voted_at.get_or_insert(now);
@@ -89,13 +90,13 @@ impl Standby {
         Some(lease_end.saturating_add(with_drift(fence_ms)))
     }
 
-    /// This site cannot fail over, so it lets the owner run again.
+    /// Abandons a failover that this site cannot complete, so that the owner may run its VMs again.
     pub fn give_up(&mut self) {
         (self.voted_at, self.has_failed) = (None, true);
     }
 }
 
-/// The witness's answer to a claim.
+/// The witness's answer to a site that claims a generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WitnessDecision {
     Refuse,
@@ -104,11 +105,11 @@ pub enum WitnessDecision {
     Commit,
 }
 
-/// What the witness's leader knows of one replication.
+/// The witness's record of its lease grants for one replication, kept by its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grants {
     granted_at: u64,
-    /// The highest generation that it has proposed. That vote may be committed at any moment.
+    /// The highest generation for which this leader has proposed a vote. That vote may be committed at any moment.
     proposed: u64,
 }
 
@@ -136,7 +137,8 @@ impl Grants {
             self.granted_at = self.granted_at.max(now);
             return WitnessDecision::Grant;
         }
-        // An owner that has never claimed its generation may not be in automatic mode, and would not stop.
+        // A takeover must follow a generation that the owner has claimed here. An owner that never did may not be in
+        // automatic mode, and would not stop its VMs.
         let follows =
             vote.is_some_and(|vote| vote.owner == claim.peer) && claim.generation - 1 == voted;
         if is_takeover && !(follows && now >= self.granted_at.saturating_add(EXPIRY_MS)) {

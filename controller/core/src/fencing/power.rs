@@ -47,9 +47,10 @@ pub struct FenceDeviceStatus {
     pub device: String,
     /// The host is being powered off.
     pub is_switching: bool,
-    /// The time and the result of its latest status: whether the host has power, or the error.
+    /// The time and the result of the device's latest status query: whether the host has power, or the error.
     pub said: Option<(u64, Result<bool, String>)>,
-    /// When it first reported *off* for a host that was online. Cleared when it reports *on* for an online host.
+    /// When the device first reported *off* for a host that was online. Cleared when it reports *on* for an online
+    /// host.
     denied_at: Option<u64>,
     /// `said` is the result of a test, not of a fencing attempt.
     is_from_test: bool,
@@ -157,7 +158,7 @@ impl Holders {
         self.0.insert(vm, Holder { runner: runner.clone(), quiet });
     }
 
-    /// A takeover has got the locks, so powering the old runner's host off would gain nothing for this VM.
+    /// Forgets a VM whose takeover has acquired the locks: powering off the old runner's host would no longer help it.
     pub fn forget(&mut self, vm: VmId) {
         self.0.remove(&vm);
     }
@@ -186,9 +187,9 @@ impl Holders {
 /// A successful reply from a fence agent during a power-off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SwitchAnswer {
-    /// It reports that it has powered off the host.
+    /// The fence agent reports that it has powered off the host.
     Off,
-    /// The result of its `status` action.
+    /// The result of the fence agent's `status` action.
     Status { is_on: bool },
 }
 
@@ -199,7 +200,7 @@ pub enum SwitchStep {
     /// Ask for the status again after a delay, because a host takes time to power off.
     AskAgain,
     Proven,
-    /// It reported that it powered off the host, but its status is still on.
+    /// The fence agent reported that it powered off the host, but the status is still *on*.
     StillOn,
 }
 
@@ -214,7 +215,8 @@ pub fn switch_step(answer: SwitchAnswer, after_ms: u64, confirm_ms: u64) -> Swit
     }
 }
 
-/// The hosts to power off now, each with the boot that a VM waits for. Empty on a controller that has never led.
+/// The hosts to power off now, each with the boot whose end a failover is waiting for. Empty on a controller that has
+/// never led.
 pub fn to_switch_off(
     state: &State,
     observed: &Observed,

@@ -22,23 +22,23 @@ const STOP_MS: u64 = 500;
 /// The time for a write that passed the server's permission check just before the runner was shut out.
 const IN_FLIGHT_MS: u64 = 250;
 
-/// The method that a node has reported for one storage.
+/// The fencing method that a node has reported for one storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StorageMethod {
     pub path: String,
-    /// None until the storage has been probed. Locks apply meanwhile.
+    /// `None` until the storage has been probed. Until then, fencing relies on locks.
     pub method: Option<FencingMethod>,
     pub reason: String,
 }
 
 impl StorageMethod {
-    /// Whether a failover need not wait for the server's lease.
+    /// Whether the method can shut a runner out, so that a failover need not wait for the storage server's lease.
     pub fn shuts_out(&self) -> bool {
         self.method.is_some_and(|method| method != FencingMethod::Locks)
     }
 }
 
-/// The methods in each node's last renewal; only in the leader's memory.
+/// The fencing methods that each node reported in its last renewal. They are kept only in the leader's memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Methods {
     storages: BTreeMap<NodeId, Vec<StorageMethod>>,
@@ -64,7 +64,7 @@ impl Methods {
         self.storages(node).iter().find(|storage| storage.path == path)
     }
 
-    /// The method of the VM's VMM on that node. An older VMM reports none, and has only locks.
+    /// The fencing method of the VM's VMM on that node. An older VMM reports none, and relies on locks.
     pub fn method_of(&self, node: NodeId, vm: VmId) -> FencingMethod {
         self.vms.get(&node).and_then(|vms| vms.get(&vm)).copied().unwrap_or(FencingMethod::Locks)
     }
@@ -78,7 +78,7 @@ pub struct Terms {
     pub may_shut_out: bool,
 }
 
-/// The terms for the next attempt to run a VM.
+/// The fencing parameters for the next attempt to run a VM.
 pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: u64) -> Terms {
     // An older controller could become the leader, and would not wait for the promise.
     if state.version < version::STORAGE_FENCING {
@@ -87,9 +87,9 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
     let may_shut_out = match &vm.place {
         Place::Runner(_) => false,
         Place::Revoked(old) if state.holds_failover(vm.id, old) => false,
-        // A node that is only cut off hands its VMs over with their memory.
+        // Do not shut out a node that is only cut off from the controllers: it hands its VMs over with their memory.
         Place::Revoked(old) => !has_heartbeat(state, observed, old, now),
-        // Watching a sealer that still holds the claim would only keep the guest stopped for longer.
+        // Do not try to shut out a sealer whose VMM is still reported: watching its claim would only add downtime.
         Place::Sealed { sealer: Some(sealer), .. } if vm.coming_back().is_none() => {
             !is_reported(state, observed, vm.id, sealer)
         }
@@ -112,14 +112,15 @@ fn has_heartbeat(state: &State, observed: &Observed, old: &Runner, now: u64) -> 
         || observed.witness.beat_of(old.node, old.boot_id, now).is_some()
 }
 
-/// Whether a runner's node is online in the same boot, and still has its VMM.
+/// Whether a runner's node is online in the same boot, and still reports the runner's VMM.
 fn is_reported(state: &State, observed: &Observed, vm: VmId, runner: &Runner) -> bool {
     let node = state.nodes.get(&runner.node);
     node.is_some_and(|node| node.is_online() && node.boot_id == Some(runner.boot_id))
         && observed.report(runner.node, vm, runner.epoch).is_some()
 }
 
-/// The nodes that have not reported that a runner can be shut out of the default storage. Empty if no node has.
+/// The nodes that have not reported that they can shut a runner out of the default storage. Empty if no node has
+/// reported that it can.
 pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<NodeId> {
     let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
     let shuts_out = |node: &NodeId| {
@@ -159,7 +160,7 @@ pub fn commit_at(
     stopped_at(promise, timing.lease_ms, observed.silent_since(old.node, leading_since), now)
 }
 
-/// The least time from a node's last contact to the fence proof, if the storage can shut it out.
+/// The shortest time from a node's last contact to the fence proof, if the storage can shut the node out.
 pub fn expected_ms(timing: &Timing) -> u64 {
     let promise = PausePromise { pause_ms: pause_ms(timing), beyond_lease_ms: 0 };
     let held_at = timing.suspect_after_ms.saturating_add(promise.pause_ms.into());

@@ -23,7 +23,7 @@ use crate::state::{Liveness, Node, State};
 /// How long a node's storage heartbeat must fail before the node counts as without storage. A node that is cut off from
 /// the controllers waits equally long before it hands its VMs over.
 const LOST_MS: u64 = 30_000;
-/// A node whose last heartbeat is younger than this has the storage back.
+/// A node whose last heartbeat is younger than this has regained access to the storage.
 const RECOVERED_AGE_MS: u64 = 5_000;
 /// A heartbeat that has not advanced for this long has stopped. Nodes write one each second.
 const STOPPED_MS: u64 = 10_000;
@@ -90,7 +90,7 @@ pub struct HeartbeatProgress {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct OwnReport {
     report: AccessReport,
-    /// Since when all its reports have shown working storage.
+    /// Since when all of the node's reports have shown working storage.
     well_since: Option<u64>,
 }
 
@@ -113,27 +113,28 @@ impl Witness {
         let before = self.own.get(&from).and_then(|own| own.well_since);
         let well_since = (report.silent_ms < RECOVERED_AGE_MS).then(|| before.unwrap_or(now));
         self.own.insert(from, OwnReport { report, well_since });
-        // What was read in an earlier outage says nothing about the next one.
+        // The sender is reachable, so forget its watched heartbeat: readings from one outage say nothing about the
+        // next.
         self.others.remove(&from);
         for beat in beats {
             let known = self.others.get(&beat.node).copied();
             let first = HeartbeatProgress { last: beat, advances: 0, advanced_at: now };
-            let heard = match known.filter(|known| known.last.boot_id == beat.boot_id) {
+            let progress = match known.filter(|known| known.last.boot_id == beat.boot_id) {
                 Some(known) if beat.count > known.last.count => {
                     HeartbeatProgress { advances: known.advances + 1, ..first }
                 }
                 Some(known) => known,
                 None => first,
             };
-            self.others.insert(beat.node, heard);
+            self.others.insert(beat.node, progress);
         }
     }
 
     /// The latest heartbeat of a node in this boot, if it is still advancing.
     pub fn beat_of(&self, node: NodeId, boot_id: BootId, now: u64) -> Option<&Beat> {
-        let heard = self.others.get(&node).filter(|heard| heard.last.boot_id == boot_id)?;
-        let advances = heard.advances >= ADVANCES_MIN;
-        (advances && now.saturating_sub(heard.advanced_at) < STOPPED_MS).then_some(&heard.last)
+        let progress = self.others.get(&node).filter(|progress| progress.last.boot_id == boot_id)?;
+        let advances = progress.advances >= ADVANCES_MIN;
+        (advances && now.saturating_sub(progress.advanced_at) < STOPPED_MS).then_some(&progress.last)
     }
 
     fn is_without(&self, node: &Node, for_ms: u64) -> bool {
@@ -148,7 +149,7 @@ impl Witness {
     }
 }
 
-/// The silent nodes whose heartbeats a node is asked to read: each is watched by the next online ones.
+/// The unreachable nodes whose heartbeats the node `asked` must read. Each is watched by the next few online nodes.
 pub fn to_watch(state: &State, asked: NodeId) -> Vec<NodeId> {
     let silent = state.nodes.values().filter(|node| is_silent(node));
     let watched = silent.filter(|silent| {
@@ -209,19 +210,19 @@ pub(crate) fn access_updates(
 }
 
 impl Node {
-    /// Why no VM may be placed on it, if its storage is the reason.
+    /// The storage problem that excludes this node from placement, if any.
     pub fn storage_refusal(&self) -> Option<&str> {
         let access = self.access.as_ref()?;
         let failed = access.trial.as_ref().and_then(|trial| trial.as_ref().err());
         access.lost.as_ref().or(failed).map(String::as_str)
     }
 
-    /// Whether it is unreachable, but known to write its storage heartbeat.
+    /// Whether the node is unreachable, but known to write its storage heartbeat.
     pub(crate) fn is_cut_off(&self) -> bool {
         is_silent(self) && self.access.as_ref().is_some_and(|access| access.beats)
     }
 
-    /// Whether it is online and cannot reach the storage.
+    /// Whether the node is online and cannot reach the storage.
     pub(crate) fn has_lost_storage(&self) -> bool {
         self.access.as_ref().is_some_and(|access| access.lost.is_some())
     }
@@ -283,7 +284,7 @@ impl StorageAccess {
             }
             AccessUpdate::Tried(found) => {
                 let found = found.map(cut).map_err(cut);
-                let told = match &found {
+                let event = match &found {
                     Ok(text) => (false, format!("passed the shared-storage check: {text}")),
                     Err(text) => (
                         true,
@@ -293,7 +294,7 @@ impl StorageAccess {
                     ),
                 };
                 self.trial = Some(found);
-                told
+                event
             }
         })
     }

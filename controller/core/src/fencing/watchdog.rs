@@ -42,7 +42,7 @@ pub struct LeaderTiming {
     /// `None` if this controller's timing settings allow no watchdog proof.
     pub timing: Option<WatchdogTiming>,
     pub lease_ms: u64,
-    /// When this leadership began, by the clock of `heard_at`.
+    /// When this controller became leader, on the same clock as `NodeReport::heard_at`.
     pub leading_since: u64,
 }
 
@@ -82,7 +82,7 @@ pub fn watchdog(state: &State, observed: &Observed, old: &Runner, now: u64) -> P
 }
 
 impl LeaderTiming {
-    /// W for a node with this bound, or why there is none.
+    /// The time until the watchdog proof exists (W) for a node with this bound, or why there is no proof.
     fn wait_ms(&self, bound: WatchdogBound) -> Result<u64, String> {
         let Some(timing) = self.timing else {
             return Err("the controllers' timing settings do not allow watchdog fencing: add a \
@@ -129,7 +129,7 @@ pub struct ProofAvailability {
     pub proof: &'static str,
     /// The arbiter of the VMs to which the proof applies.
     pub arbiter: Arbiter,
-    /// From the node's last sign of life to the proof, if that is known and there is one.
+    /// The time from the node's last sign of life to the proof; `None` if it is unknown or there is no proof.
     pub after_ms: Option<u64>,
     /// When the proof becomes available, or why it does not.
     pub text: String,
@@ -138,7 +138,7 @@ pub struct ProofAvailability {
 /// The [`ProofAvailability::proof`] of a fence device.
 pub const BY_POWER: &str = "power";
 
-/// Which proofs a node can yield by itself, and after how long.
+/// The fence proofs that are available for a node without an operator, and how long each takes.
 pub fn yields(observed: &Observed, node: &Node, timing: &Timing) -> Vec<ProofAvailability> {
     let storage = ProofAvailability {
         proof: "storage",
@@ -214,7 +214,7 @@ fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Proof
 pub(crate) fn repeats(node: &Node, said: &NodeWatchdog) -> bool {
     match node.watchdog.as_ref().filter(|known| known.boot_id == said.boot_id) {
         Some(known) => known.promise == said.promise,
-        // No committed promise is equivalent to a report of no watchdog.
+        // If no promise is committed, a report that the node has no watchdog is no change.
         None => said.promise.is_err(),
     }
 }

@@ -12,7 +12,7 @@ use crate::placement::topology::positions;
 use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token};
 use crate::version::BY_ID;
 
-/// Used and expired tokens are forgotten this long after they expired, milliseconds.
+/// How long after its expiry a join token is forgotten, whether it was used or not.
 const TOKEN_MEMORY_MS: u64 = 24 * 3_600 * 1_000;
 
 /// How many ended boots of a node are remembered.
@@ -111,7 +111,8 @@ impl State {
             MemberRole::Agent => {
                 let node = Node::joining(NodeId(id), name, address, ports.agent);
                 self.nodes.insert(node.id, node);
-                // The host may have been labelled as a controller.
+                // Rebuild the positions, because the host may have got its site and rack labels while it was only a
+                // controller.
                 self.index.positions = positions(self);
             }
         }

@@ -1,10 +1,10 @@
 //! The capabilities of the software on a node, and which of them a VM needs.
 //!
-//! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of
-//! them in advance. A name that begins with [`STATE_PREFIX`] stands for something that this VMM writes into state
-//! files, so a VM that has run there can be migrated to or restored on only a node with the same name. A boot needs
-//! none of these, unless the VM's disks are still being restored from a backup. The needs of its hardware are in
-//! [`crate::vm::hardware::needs`].
+//! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of them
+//! in advance. A name that begins with [`STATE_PREFIX`] stands for something that the VMM writes into state files, so a
+//! VM that has run there can be migrated to or restored on only a node that reports the same capability. A boot needs
+//! none of these, unless the VM's disks are still being restored from a backup. The requirements of a VM's hardware are
+//! in [`crate::vm::hardware::needs`].
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ impl Vm {
     pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
         let has_memory = self.resumes(migrating);
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
-        // An older VMM would take the missing blocks for zeros.
+        // An older VMM would read the blocks that are not restored yet as zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
         // `needs` contains `PAUSED_START` only once the migration has begun.
         let is_paused = self.paused && self.place.runner().is_some();
@@ -29,7 +29,7 @@ impl Vm {
         lacking.map(String::as_str).or(for_pause).filter(|_| has_memory).or(for_restore)
     }
 
-    /// Whether its guest resumes on the node that is being chosen, instead of booting there.
+    /// Whether the VM's guest will resume on its next node, instead of booting there.
     pub(crate) fn resumes(&self, migrating: bool) -> bool {
         match self.place {
             Place::Runner(_) => migrating,
@@ -38,7 +38,7 @@ impl Vm {
         }
     }
 
-    /// Whether its memory comes from the migration of a paused VM, so that the VMM that loads it must not run the
+    /// Whether the VM's memory comes from the migration of a paused VM, so that the VMM that loads it must not run the
     /// guest.
     pub fn stays_paused(&self) -> bool {
         self.paused && self.needs.contains(PAUSED_START)

@@ -11,8 +11,9 @@
 //! under the lease protocol, and only then does a report count. The report is recorded before the node is committed as
 //! online, so that the planner never sees an online node without a report.
 //!
-//! Pure: the shell calls [`Contact::next`], does what it returns, and calls it again. The shell owns the record,
-//! which lives as long as the message. If the leader dies midway, the agent retries with the next leader.
+//! This module does no I/O: the caller (the *shell*) calls [`Contact::next`], does what it returns, and calls it again.
+//! The shell keeps the [`Contact`] until it has answered the message. If the leader dies midway, the agent retries with
+//! the next leader.
 
 use bellwether_types::{BootId, Epoch, NodeId, VmId};
 
@@ -22,7 +23,7 @@ use crate::observe::{NodeReport, Observed, VmReport};
 use crate::reconcile;
 use crate::state::{Liveness, State};
 
-/// The shell's next action.
+/// The next action for the caller of [`Contact::next`].
 // The size does not matter: there is one value at a time, and it lives only as long as the message.
 #[allow(clippy::large_enum_variant)]
 #[derive(Clone, PartialEq, Debug)]
@@ -66,7 +67,7 @@ enum Stage {
     Settled { term: u64 },
 }
 
-/// One message of one agent.
+/// The progress of processing one message from an agent.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Contact {
     message: Message,
@@ -95,7 +96,7 @@ impl Contact {
         Self { promise: Some(promise), ..self }
     }
 
-    /// A quorum has said, since the message came in, that this controller leads in `term`.
+    /// Records that a quorum has confirmed, after the message arrived, that this controller leads in `term`.
     pub fn confirmed(&mut self, term: u64) {
         self.stage = Stage::Confirmed { term };
     }
@@ -148,14 +149,15 @@ impl Contact {
         }
     }
 
-    /// The boot that a registration would replace without naming it.
+    /// The node's current boot, if this registration would replace that boot without naming it in `replaces`.
     fn unnamed(&self, state: &State) -> Option<BootId> {
         let Message::Register(new) = &self.message else { return None };
         let known = state.nodes.get(&new.node)?.boot_id?;
         (known != new.boot_id && new.replaces != Some(known)).then_some(known)
     }
 
-    /// Whether a later boot has registered since the one that registers: two hosts use one identity.
+    /// Whether the registering boot has already been replaced by a later one, which means that two hosts use one
+    /// identity.
     fn has_ended(&self, state: &State) -> bool {
         let Message::Register(new) = &self.message else { return false };
         state.nodes.get(&new.node).is_some_and(|node| node.past_boots.contains(&new.boot_id))

@@ -105,7 +105,7 @@ pub fn reading_ms(state: &State, task: &Task) -> u64 {
     vm.map_or(0, |vm| vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB)).max(transfer_ms)
 }
 
-/// Whether the runner writes the state file that a task waits for, by its agent's last report.
+/// Whether the agent's last report shows that the runner is still writing the state file that the task waits for.
 fn is_sealing(state: &State, observed: &Observed, task: &Task) -> bool {
     let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Seal(_)));
     let runner = vm.and_then(|vm| Some((vm, vm.place.runner()?)));

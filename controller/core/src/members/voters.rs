@@ -49,7 +49,7 @@ pub(crate) fn voter_on(state: &State, observed: &Observed, node: NodeId) -> Opti
     observed.voters.0.contains_key(&member.id).then_some(member.id)
 }
 
-/// Whether too few controllers would be left without this host and those that are being switched off.
+/// Whether this host's controller is needed for quorum, given the other hosts that are being powered off.
 pub(crate) fn need(state: &State, observed: &Observed, node: NodeId) -> bool {
     let Some(own) = voter_on(state, observed, node) else { return false };
     let going = observed.fence_devices.iter().filter(|(_, switch)| switch.is_switching);

@@ -34,7 +34,7 @@ impl State {
         let text = format!("network {name} was created, of kind {}", network.kind());
         self.catalog.networks.insert(name, network);
         self.assign_node_addresses();
-        // VMs may be on an existing bridge already.
+        // If the network is an existing bridge, VMs may already have NICs on it.
         for id in Vec::from_iter(self.vms.keys().copied()) {
             self.attach(id);
         }
@@ -199,14 +199,15 @@ impl State {
         overlays.for_each(|overlay| overlay.assign_nodes(&nodes));
     }
 
-    /// Brings a VM's attachments, and what depends on them, up to date with its NICs.
+    /// Updates a VM's network attachments, and the settings that depend on them, to match its NICs.
     pub(crate) fn attach(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return self.drop_forwards(id, &[]) };
         if self.catalog.networks.is_empty() && vm.profile.firewalls.is_empty() {
             return;
         }
         let (mut attachments, _) = self.attachments_for(vm);
-        // A checkpoint's guest resumes with the addresses that it had, and must get its rules back.
+        // Keep the attachments of NICs in checkpoints: a reverted guest resumes with its old addresses, and needs its
+        // rules again.
         let past = past_nics(vm);
         let may_return = |it: &&Attachment| {
             let network = self.catalog.networks.get(&it.network);
@@ -288,7 +289,8 @@ impl State {
         attachments
     }
 
-    /// Subnets do not overlap, so an address identifies its network.
+    /// Finds an unused address in a network. Subnets do not overlap, so it need not check which network an address is
+    /// on.
     fn free_address(&self, overlay: &Overlay, new: &[Attachment]) -> Option<Ipv4Addr> {
         let all = self.vms.values().flat_map(|vm| &vm.profile.attachments).chain(new);
         let used: BTreeSet<Ipv4Addr> = all.filter_map(|attachment| attachment.address).collect();

@@ -21,14 +21,15 @@ use crate::command::{Change, Rejection};
 use crate::state::{Liveness, Node, State, Vm};
 use crate::storage::catalog::CatalogChange;
 
-/// Moving a gateway breaks the connections through it, so it waits for longer than a failover does.
+/// How long a gateway's node must be unreachable before the gateway moves. A move breaks the connections through it, so
+/// this is longer than the wait for a failover.
 const GATEWAY_GRACE_MS: u64 = 5_000;
 /// The most addresses at the top of a subnet that are kept for nodes.
 const NODE_ADDRESSES_MAX: u32 = 32;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Network {
-    /// `apply` sets it for a network with an overlay.
+    /// The name of the bridge. For a network with an overlay, `apply` chooses it.
     pub bridge: String,
     pub vlan: u16,
     /// `None` for an existing bridge.
@@ -147,7 +148,8 @@ impl Overlay {
 }
 
 impl State {
-    /// Whether the VM may run only on a node that manages networks. A named bridge without rules needs none.
+    /// Whether the VM may run only on a node that manages networks. A `bridge` network without firewall rules does not
+    /// require that.
     pub fn needs_networks(&self, vm: &Vm) -> bool {
         let mut networks =
             vm.profile.attachments.iter().filter_map(|it| self.catalog.networks.get(&it.network));

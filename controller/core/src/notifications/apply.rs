@@ -8,7 +8,8 @@ use crate::command::Outcome;
 use crate::state::{Level, State};
 
 const ERROR_CHARS_MAX: usize = 1_000;
-/// The warning about a target is itself sent. Without this pause, two unreliable targets could keep each other busy.
+/// The shortest interval between warnings about a failing target. Such a warning is itself sent as a notification, so
+/// without this limit two unreliable targets could keep each other busy.
 const WARNING_INTERVAL_MS: u64 = 3_600_000;
 
 impl State {

@@ -83,12 +83,13 @@ pub struct EventFilter {
 pub struct Delivery {
     /// No event up to this number remains to be delivered.
     pub cursor: u64,
-    /// The total of events that left the log undelivered. `dropped_reported` is how many the target knows about.
+    /// The number of events that left the log undelivered. `dropped_reported` is how many of them the target was told
+    /// about.
     pub dropped: u64,
     pub dropped_reported: u64,
     /// When the last batch was accepted; 0 if none was.
     pub sent_at: u64,
-    /// The first failure since then.
+    /// The first failure since `sent_at`.
     pub error: Option<String>,
     /// When a failure last raised an event.
     pub warned_at: Option<u64>,
@@ -115,7 +116,7 @@ pub enum NotificationChange {
         name: String,
         error: String,
     },
-    /// Raises an event, unless the last one about this controller said the same.
+    /// Raises an event that a controller is lost or is back, unless the last event about it said the same.
     NoteController {
         id: u64,
         is_reachable: bool,
@@ -156,8 +157,8 @@ impl Target {
 }
 
 impl Channel {
-    /// Fills in empty secrets from `old`, if the server stays the same. `origin` gives the server of a URL; lists show
-    /// only that, so it also stands for the old URL.
+    /// Fills in empty secrets from `old`, if the server stays the same. `origin` returns the server part of a URL.
+    /// Listings show only that part, so a URL that consists of it also stands for the old URL.
     pub fn keep_secrets(&mut self, old: &Self, origin: impl Fn(&str) -> String) {
         match (self, old) {
             (Self::Webhook(new), Self::Webhook(old)) => {

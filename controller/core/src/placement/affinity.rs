@@ -100,12 +100,12 @@ impl State {
 }
 
 impl Vm {
-    /// Whether a node is among its possible owners.
+    /// Whether a node is among the VM's possible owners.
     pub fn may_run_on(&self, node: NodeId) -> bool {
         self.spec.may_run_on(node)
     }
 
-    /// The node of its runner.
+    /// The node of the VM's runner, if it has one.
     pub fn runs_on(&self) -> Option<NodeId> {
         self.place.runner().map(|runner| runner.node)
     }

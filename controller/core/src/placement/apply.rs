@@ -66,7 +66,8 @@ impl State {
         Ok(if outcome == Outcome::Unchanged { Outcome::Done } else { outcome })
     }
 
-    /// Updates the origins and the followers after a command about a VM, which had the task `before`.
+    /// Updates the pending returns and affinity followers after a command about a VM. `before` is the task that the VM
+    /// had before the command.
     pub(crate) fn settle_moves(&mut self, at: u64, id: VmId, before: Option<TaskId>) {
         if self.version < version::MAINTENANCE {
             return;

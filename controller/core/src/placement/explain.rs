@@ -20,7 +20,7 @@ pub fn nodes_for(state: &State, vm: &Vm) -> Vec<(NodeId, Result<Free, Reason>)> 
     planner::judge(state, &request)
 }
 
-/// Where the planner would put a VM if it had to leave its node now, or start; and why.
+/// Explains which node the planner would choose if the VM had to leave its node now, or had to start.
 pub fn next_place(state: &State, id: VmId) -> Option<String> {
     let vm = state.vms.get(&id)?;
     let tried = BTreeSet::new();

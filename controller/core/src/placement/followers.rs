@@ -11,9 +11,10 @@ use crate::state::{Desired, Level, State};
 use crate::tasks::task::{Task, TaskKind};
 
 impl State {
-    /// `migration` is the VM's migration that the command has ended, if any.
+    /// Updates the followers after a command about a VM. `migration` is the VM's migration that the command ended, if
+    /// any.
     pub(crate) fn settle_followers(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
-        // A follower that is sent to another node leads its group there.
+        // A follower that is sent to a different node stops following, and leads its group to that node instead.
         if let Some(node) = self.vms.get(&id).and_then(|vm| destination(self, vm))
             && self.placement.followers.get(&id).is_some_and(|follower| follower.node != node)
         {

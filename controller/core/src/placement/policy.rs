@@ -23,13 +23,13 @@ pub struct Policy {
     /// 0 for the default; see [`Policy::balance_threshold`].
     pub balance_threshold_percent: u32,
     pub host_shutdown: HostShutdown,
-    /// The path of a migration whose request names none.
+    /// Whether a migration goes through storage or over the network, unless its request chooses.
     pub migrate_via: Via,
     /// Where destinations listen for migrations over the network; `None` for the nodes' own addresses.
     pub migration_network: Option<Cidr>,
 }
 
-/// What happens to the VMs of a host that is shut down without a drain.
+/// The policy for the VMs of a host that is shut down without a drain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum HostShutdown {
     #[default]

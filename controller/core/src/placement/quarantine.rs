@@ -16,7 +16,7 @@ use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
 impl State {
-    /// Counts that a node was lost, and puts it into quarantine if that was too often.
+    /// Records the loss of a node, and quarantines the node if it has been lost too often.
     pub(crate) fn count_loss(&mut self, at: u64, id: NodeId) {
         let settings = self.settings;
         let limit = usize::try_from(settings.quarantine_exits).unwrap_or(usize::MAX);

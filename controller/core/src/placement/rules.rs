@@ -53,7 +53,7 @@ impl State {
         if next.spec != vm.spec {
             next.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         }
-        let news = next != *vm;
+        let is_changed = next != *vm;
         let text = match next.spec.name == vm.spec.name {
             true => format!("the rules of VM {} were changed", vm.spec.name),
             false => format!("VM {} was renamed to {}", vm.spec.name, next.spec.name),
@@ -63,12 +63,12 @@ impl State {
             self.rename_replicated_vm(id, &next.spec.name);
         }
         self.vms.insert(id, next);
-        if news {
+        if is_changed {
             self.event(at, Level::Info, EventSubject::vm(id), text);
         }
         match changes {
             Some(changes) => self.change_hardware(at, id, changes),
-            None if news => {}
+            None if is_changed => {}
             None => return Ok(Outcome::Unchanged),
         }
         Ok(Outcome::Done)

@@ -28,7 +28,7 @@ impl Rule {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     pub rule: Rule,
-    /// Empty for the possible owners.
+    /// The name of the group; empty if the violated rule is the list of possible owners.
     pub group: String,
     pub strength: Strength,
 }
@@ -102,8 +102,8 @@ impl State {
         }
     }
 
-    /// What the cluster does about a violation, or what an operator can do. `detailed` also plans the migration,
-    /// which costs more and can name any node or VM.
+    /// Describes how the cluster or an operator can fix a violation. With `detailed` it also plans the migration, which
+    /// costs more, and the text can then name any node or VM.
     pub fn remedy_for(&self, vm: &Vm, violation: &Violation, detailed: bool, now: u64) -> String {
         let name = &vm.spec.name;
         let to = if violation.rule == Rule::Affinity { " --to NODE" } else { "" };

@@ -10,7 +10,7 @@ use crate::command::Outcome;
 use crate::state::{Level, State};
 use crate::text::list_some;
 
-/// With more VMs of one pool than this, a change is one event that names only a few.
+/// If a change affects more VMs of one pool than this, a single event reports it and names only a few of them.
 const SINGLE_EVENTS_MAX: usize = 10;
 const NAMED_MAX: usize = 3;
 

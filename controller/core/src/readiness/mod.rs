@@ -44,7 +44,7 @@ pub enum Protection {
 impl Protection {
     pub const ALL: [Self; 3] = [Self::Failover, Self::Backup, Self::Replication];
 
-    /// What a VM does when the protection is needed, as in "VM web is not ready to …".
+    /// The action that this protection stands for, worded to complete "VM web is not ready to …".
     pub const fn action(self) -> &'static str {
         match self {
             Self::Failover => "fail over",
@@ -57,7 +57,7 @@ impl Protection {
 /// Whether one protection of one VM would work. The texts are for an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Status {
-    /// It is not configured, or does not apply.
+    /// The protection is not configured, or does not apply.
     Off(String),
     Ready(String),
     NotReady(String),
@@ -97,7 +97,7 @@ pub struct Readiness {
     pub findings: Shared<BTreeMap<VmId, BTreeMap<NodeId, String>>>,
     /// The protections whose failure an event has announced.
     pub announced: Shared<BTreeSet<(VmId, Protection)>>,
-    /// Set only in the copy of a forecast, where no attempt can prove a finding wrong. It is not stored.
+    /// True only in a forecast's copy of the state, which treats the findings as final. It is not stored.
     pub are_findings_certain: bool,
 }
 
@@ -130,12 +130,13 @@ pub enum ReadinessChange {
     },
 }
 
-/// What the leader has observed of a node's host, as far as its loss is concerned.
+/// The leader's observations of a host that determine what its loss would mean.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Host {
-    /// The controllers that would remain, if it runs a voting one.
+    /// The quorum that would remain without the host, if it runs a voting controller.
     pub quorum_without: Option<Quorum>,
-    /// The time from its loss to a fence proof for VMs under the `lease` arbiter, if a power cut would leave one.
+    /// The time from the host's loss to a fence proof for VMs under the `lease` arbiter; `None` if there would be no
+    /// proof after a power cut.
     pub fence_proof_ms: Option<u64>,
 }
 

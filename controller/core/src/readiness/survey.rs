@@ -17,7 +17,7 @@ use crate::version;
 const RETEST_MS_MIN: u64 = 20_000;
 /// In a large cluster each VM is tested less often, so that there are about 25 tests a second.
 const RETEST_MS_PER_VM: u64 = 40;
-/// A result is out of date after this many intervals between tests.
+/// A result is out of date once it is older than this many test intervals.
 const RETESTS_MISSED_MAX: u64 = 3;
 const PROBLEM_CHARS_MAX: usize = 400;
 
@@ -39,11 +39,11 @@ pub enum ProbeResult {
 /// Where one VM would restart.
 #[derive(PartialEq, Debug)]
 struct Plan {
-    /// The node that it runs on.
+    /// The node that the VM runs on.
     from: NodeId,
     /// See [`fingerprint`].
     fingerprint: u64,
-    /// The node that would take it and that node's current boot, or why there is none.
+    /// The node that would take the VM, with that node's current boot, or why no node would.
     to: Result<(NodeId, Option<BootId>), String>,
     /// When all the nodes that matter for the VM were last tested.
     tested_at: u64,
@@ -138,10 +138,10 @@ impl Survey {
         retest_ms(state.vms.len())
     }
 
-    /// Adds the tests that a visit needs. Results from before `since` are not used.
+    /// Adds the tests that the plan for one node's loss needs. Results from before `since` are not reused.
     pub fn add_probes(&self, state: &State, visit: &mut NodeLossPlan, since: u64, now: u64) {
         let is_online = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_online());
-        // A finding holds up drains, so it is tested again sooner than the rest of a large cluster.
+        // A failed test can block drains, so in a large cluster it is repeated sooner than the tests that passed.
         let findings = &state.readiness.findings;
         let failed_since = since.max(now.saturating_sub(retest_ms(findings.len())));
         for (vm, plan) in &mut visit.plans {
@@ -158,7 +158,7 @@ impl Survey {
         }
     }
 
-    /// Records the results of a visit's tests. After the returned command is committed, the plans may differ.
+    /// Records the test results for one node's loss. After the returned command is committed, the plans may differ.
     pub fn record(
         &mut self,
         state: &State,
@@ -177,7 +177,7 @@ impl Survey {
             self.changes += u64::from(!is_same);
             self.known.insert(vm, (plan, result));
         }
-        let news = results.iter().filter_map(|(&Probe { vm, node }, result)| {
+        let updates = results.iter().filter_map(|(&Probe { vm, node }, result)| {
             let problem = match result {
                 ProbeResult::Passed => None,
                 ProbeResult::Failed(problem) => Some(shorten(problem, PROBLEM_CHARS_MAX)),
@@ -186,12 +186,12 @@ impl Survey {
             let is_new = state.readiness.finding(vm, node) != problem.as_deref();
             is_new.then_some(Finding { vm, node, problem })
         });
-        let findings = Vec::from_iter(news.take(BATCH_MAX));
+        let findings = Vec::from_iter(updates.take(BATCH_MAX));
         let is_due = !findings.is_empty() && state.version >= version::READINESS;
         is_due.then_some(ReadinessChange::NoteFindings { findings })
     }
 
-    /// Counts the plans and results that differed from the ones before.
+    /// A counter that rises whenever a plan or a result changes.
     pub fn changes(&self) -> u64 {
         self.changes
     }
@@ -200,7 +200,7 @@ impl Survey {
         self.known.get(&vm).is_some_and(|(plan, _)| plan.tested_at >= since)
     }
 
-    /// Forgets the VMs that no visit has seen for a while.
+    /// Forgets the VMs whose plans are out of date.
     pub fn prune(&mut self, state: &State, now: u64) {
         self.known.retain(|_, (plan, _)| !plan.is_out_of_date(state, now));
     }
@@ -270,7 +270,7 @@ fn retest_ms(vms: usize) -> u64 {
     RETEST_MS_MIN.max(vms as u64 * RETEST_MS_PER_VM)
 }
 
-/// The VMs of its own node that a VM starts after, directly or through each other.
+/// The start dependencies of a VM, direct or indirect, that run on the same node.
 fn displaced_dependencies<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Vm> {
     let (mut found, mut open) = (BTreeMap::new(), Vec::from_iter(&vm.rules.start_after));
     while let Some(id) = open.pop() {
@@ -289,7 +289,8 @@ pub(super) fn why_off(vm: &Vm) -> Option<&'static str> {
     (vm.desired != Desired::Running).then_some("it is not running")
 }
 
-/// What prevents a failover wherever the VM would go. It is cheap, so it is checked for every answer.
+/// The reason why a VM could not fail over to any node, if there is one. This check is cheap, so it is repeated for
+/// every status query.
 fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Option<String> {
     if state.is_recovering() {
         return Some("the cluster is recovering from a lost quorum".into());

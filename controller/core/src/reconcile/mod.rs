@@ -20,8 +20,8 @@ use crate::tasks::task::{Step, TaskKind, TaskRequest};
 pub(crate) use moves::why_not_enforced;
 pub(crate) use moves::{too_fast, why_it_stays};
 
-/// How long a report may take to catch up with a commit, milliseconds: a VM is taken for gone only
-/// if a report that came in this long after its last change does not show it alive.
+/// How long an agent's reports may lag behind a commit. A VMM counts as gone only if it is missing from a report that
+/// arrived at least this long after the VM's last change.
 const REPORT_LAG_MS: u64 = 2_000;
 
 /// The commands that bring the observed state to the desired one. `leading_since` is when this leader was elected: it
@@ -58,8 +58,8 @@ pub fn plan(
     changes
 }
 
-/// The VMs that may need a task: all that are not where they are to be, that lost their runner, or
-/// that a report misses. Every other one is left alone, however many there are.
+/// The VMs that may need a task: those that are not in their desired state, whose runner is lost or has lost its
+/// storage, or that are missing from a report. No other VM is examined, so a round stays cheap in a large cluster.
 fn candidates(state: &State, observed: &Observed) -> BTreeSet<VmId> {
     let lost = state.index.runners().filter(|(node, boot)| is_lost_boot(state, *node, *boot));
     let lost = lost.flat_map(|(node, _)| state.vms_of(node).map(|vm| vm.id));
@@ -68,7 +68,7 @@ fn candidates(state: &State, observed: &Observed) -> BTreeSet<VmId> {
     lost.chain(without).chain(state.index.unsettled()).chain(observed.missing()).collect()
 }
 
-/// A task that a VM needs, and what asks for it.
+/// A task that a VM needs, and the reason for it.
 struct Need {
     kind: TaskKind,
     because: String,
@@ -85,23 +85,25 @@ fn begin(vm: &Vm, need: Need, node: Option<NodeId>) -> Change {
     Change::Begin { request, because: need.because }
 }
 
-/// Says what keeps a guest, or that nothing does any more, if that was not said. The last word of a dead node is
-/// about a guest that runs elsewhere by now.
+/// The command that records why a VMM has paused its guest, or that the guest runs again, unless that is recorded
+/// already. Reports from other nodes than the runner's are ignored: a dead node's last report can describe a guest that
+/// runs elsewhere by now.
 fn held(state: &State, node: NodeId, id: VmId, why: Option<&str>) -> Option<Change> {
     let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
     let vm = state.vms.get(&id).filter(|vm| vm.task.is_none()).filter(runs_there)?;
     (vm.held_for() != why).then(|| Change::GuestHeld { vm: id, node, why: why.map(str::to_owned) })
 }
 
-/// The end of a quarantine whose time has passed.
+/// The command that lifts a node's quarantine, if it has expired.
 fn served(state: &State, node: &Node, now: u64) -> Option<Change> {
     let until = node.quarantined_until?;
-    // Another leader's clock may have written it: longer than the longest is over, too.
+    // Another leader's clock may have written `until`, so a remaining time above the configured period also counts as
+    // expired.
     let over = until <= now || until - now > state.settings.quarantine_s * 1_000;
     over.then(|| Change::LiftQuarantine { node: node.id, by: Actor::Cluster.into() })
 }
 
-/// Whether a node is still as silent as when a plan wanted to call it unknown.
+/// Whether a node is still silent for long enough to be marked as unknown. Used to recheck a planned `NodeUnknown`.
 pub fn is_silent(
     state: &State,
     observed: &Observed,
@@ -114,7 +116,7 @@ pub fn is_silent(
     node.is_some_and(|node| silence(observed, timing, leading_since, now, node).is_some())
 }
 
-/// A node that was silent for too long becomes unknown: never dead.
+/// The command that marks a node as unknown if it has been silent for too long. Silence never proves that it is dead.
 fn silence(
     observed: &Observed,
     timing: &Timing,
@@ -124,12 +126,12 @@ fn silence(
 ) -> Option<Change> {
     let boot_id = node.boot_id.filter(|_| node.liveness == Liveness::Online)?;
     let reported = observed.nodes.get(&node.id).map_or(0, |report| report.heard_at);
-    let heard = reported.max(leading_since);
-    let silent = now.saturating_sub(heard) > timing.suspect_after_ms;
+    let last_seen = reported.max(leading_since);
+    let silent = now.saturating_sub(last_seen) > timing.suspect_after_ms;
     silent.then_some(Change::NodeUnknown { node: node.id, boot_id })
 }
 
-/// The task that a VM needs, if any; nothing is in the way of one.
+/// The task that a VM needs, if any. The VM must have no task that would block a new one.
 fn needed(
     state: &State,
     observed: &Observed,
@@ -141,7 +143,7 @@ fn needed(
         Place::Runner(runner) if state.awaits_runner(vm.id, runner) => None,
         Place::Runner(runner) => match is_lost(state, runner) {
             true => Some(Need::new(TaskKind::Failover, loss(state, runner))),
-            // What the guest has not on its disk by now it will not have either.
+            // The guest cannot write to its disks from this node any more, so waiting would save no data.
             false
                 if has_lost_storage(state, runner)
                     && vm.desired == Desired::Running
@@ -150,7 +152,7 @@ fn needed(
                 let node = state.node_name(runner.node);
                 Some(Need::new(TaskKind::Failover, format!("{node} cannot reach shared storage")))
             }
-            // A stop was under way when the node was lost for a while.
+            // A stop was interrupted because the node was unreachable for a while.
             false if vm.desired == Desired::Stopped => {
                 Some(Need::new(TaskKind::Stop, "it should be stopped, but is running"))
             }
@@ -174,7 +176,7 @@ fn needed(
     }
 }
 
-/// How a runner was lost, in words.
+/// Describes how a runner was lost, for messages.
 fn loss(state: &State, runner: &Runner) -> String {
     let name = state.node_name(runner.node);
     match state.nodes.get(&runner.node).map(|node| &node.liveness) {
@@ -190,7 +192,7 @@ fn loss(state: &State, runner: &Runner) -> String {
     }
 }
 
-/// The runner's node is not heard from, is fenced, or has rebooted since.
+/// Whether the runner's node is unreachable, is fenced, or has rebooted since the runner started.
 pub(crate) fn is_lost(state: &State, runner: &Runner) -> bool {
     is_lost_boot(state, runner.node, runner.boot_id)
 }
@@ -204,9 +206,9 @@ fn is_lost_boot(state: &State, node: NodeId, boot_id: BootId) -> bool {
     node.is_none_or(|node| !node.is_online() || node.boot_id != Some(boot_id))
 }
 
-/// The agent is there and says that the runner is not.
+/// Whether the agent reports that the runner's VMM has exited, or no longer reports it as running.
 fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now: u64) -> bool {
-    // The last change may carry another leader's clock; this leader's own beginning never does.
+    // `changed_at` may come from another leader's clock, whereas `leading_since` always comes from this leader's.
     let changed_at = match is_from_another_clock(vm.changed_at, now) {
         true => leading_since,
         false => vm.changed_at.max(leading_since),
@@ -222,7 +224,7 @@ fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now:
     }
 }
 
-/// The VMs that a node may run now, for the answer to its lease request.
+/// The VMs that a node may run now, to send in the reply to its lease renewal.
 pub fn grants(state: &State, node: NodeId, boot_id: BootId) -> Vec<(VmId, Epoch)> {
     if state.is_recovering() {
         return Vec::new();
@@ -231,7 +233,7 @@ pub fn grants(state: &State, node: NodeId, boot_id: BootId) -> Vec<(VmId, Epoch)
     runs.map(|(vm, run)| (vm, run.epoch)).collect()
 }
 
-/// An incarnation that nobody counts on: left over from an abandoned attempt or a lost node.
+/// A VMM that the state does not expect, left over from an abandoned attempt or a lost node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Stray {
     pub node: NodeId,
@@ -239,9 +241,9 @@ pub struct Stray {
     pub epoch: Epoch,
 }
 
-/// Incarnations that agents report and that the state has no place for. Releasing one is always
-/// safe: nothing allows it to run. The state must be at least as new as the reports: a leader asks
-/// only after it has applied everything that was committed before its term.
+/// The VMMs that agents report, but that the state does not expect. Releasing one is always safe, because nothing
+/// allows it to run. The state must be at least as new as the reports, so a leader calls this only after it has applied
+/// everything that was committed before its term.
 pub fn strays(state: &State, observed: &Observed) -> Vec<Stray> {
     let surplus = observed.surplus().map(|(node, vm, epoch)| Stray { node, vm, epoch });
     let still = |stray: &Stray| {
@@ -260,7 +262,7 @@ pub fn strays_of(state: &State, observed: &Observed, node: NodeId, vm: VmId) -> 
     stray.filter(|stray| !is_expected(state, node, vm, stray.epoch)).collect()
 }
 
-/// Whether the state has a place for an incarnation.
+/// Whether the state expects a VMM with this VM and epoch on the node.
 pub(crate) fn is_expected(state: &State, node: NodeId, vm: VmId, epoch: Epoch) -> bool {
     let Some(vm) = state.vms.get(&vm) else {
         return false;
@@ -275,7 +277,7 @@ pub(crate) fn is_expected(state: &State, node: NodeId, vm: VmId, epoch: Epoch) -
     let attempted = task
         .and_then(|task| task.step.attempt())
         .is_some_and(|attempt| attempt.node == node && attempt.epoch == epoch);
-    // A source that lets go under a running task is that task's business.
+    // A VMM that the VM's task is releasing is not a stray: the task handles it.
     let letting_go = task.is_some_and(|task| match &task.step {
         Step::Activate { from: Some(from), .. } | Step::Resume { from, .. } => here(from),
         Step::Release(runner) => here(runner),

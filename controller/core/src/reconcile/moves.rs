@@ -19,7 +19,7 @@ use crate::tasks::task::TaskKind;
 
 pub(crate) use enforce::why_not_enforced;
 
-/// How long automatic migrations skip a guest after its dirty rate made one give up.
+/// How long automatic migrations skip a VM after a migration was abandoned because of the guest's dirty rate.
 const BUSY_GUEST_BACKOFF_MS: u64 = 600_000;
 
 /// The migrations to begin now, a few at a time for each node that VMs leave or return to.
@@ -55,7 +55,7 @@ pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
     changes
 }
 
-/// What an operator must change before a VM can leave its node.
+/// The reason why a VM cannot leave its node until an operator changes something, if there is one.
 fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
     let name = &vm.spec.name;
     if state.is_pinned_by_pause(vm) {
@@ -97,7 +97,7 @@ fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
 /// memory, so the next one is delayed.
 fn is_too_busy(vm: &Vm, now: u64) -> bool {
     let known = vm.dirtying.as_ref().filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
-    // Another leader's clock may have written it.
+    // Use `abs_diff`, because another leader's clock may have written the time of the measurement.
     known.is_some_and(|known| {
         known.permyriad() >= ALL && now.abs_diff(known.at) < BUSY_GUEST_BACKOFF_MS
     })
@@ -117,7 +117,7 @@ struct Round<'a> {
     state: &'a State,
     now: u64,
     planner: Planner<'a>,
-    /// Migrations under way from each node, and to each node that was named for one.
+    /// For each node, the number of migrations in progress that leave it or that name it as their destination.
     moving: BTreeMap<NodeId, usize>,
     parallel: usize,
     /// The VMs whose migration this round begins.
@@ -192,7 +192,8 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// The planner's choice. If a VM cannot join the rest of its hard affinity group, any node for all of them.
+    /// Chooses a destination with the planner. If the VM cannot join the rest of its hard affinity group, falls back to
+    /// any node that can take the whole group.
     fn anywhere(&self, vm: &Vm) -> Result<Target, NoNode> {
         let none = match self.choose(vm, None) {
             Ok(choice) => return Ok(Target { node: choice.node, is_named: false }),
@@ -213,7 +214,8 @@ impl<'a> Round<'a> {
         begin(vm, Need::new(TaskKind::Migrate, because), wanted)
     }
 
-    /// Whether a VM and its hard affinity group can migrate now, and its node has a free slot.
+    /// Whether a VM and its hard affinity group can migrate now, and its node is below the limit of parallel
+    /// migrations.
     fn may_begin(&self, vm: &Vm) -> bool {
         vm.runs_on().is_some_and(|node| !self.is_busy(node)) && self.group_may_move(vm)
     }
@@ -251,7 +253,7 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Where a migration is planned to go. Unless it is named, the planner chooses again when the task has begun.
+/// The planned destination of a migration. Unless `is_named` is set, the planner chooses again once the task has begun.
 #[derive(Clone, Copy)]
 struct Target {
     node: NodeId,

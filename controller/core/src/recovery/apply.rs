@@ -27,8 +27,8 @@ impl State {
         self.next_member + MEMBER_MARGIN
     }
 
-    /// Makes this the first state of a cluster whose only controller is `sole`. It is no command: the result is
-    /// written as a snapshot while no controller runs.
+    /// Turns this state into the first state of a cluster whose only controller is `sole`. This is not a Raft command:
+    /// the result is written as a snapshot while no controller runs.
     pub fn begin_recovery(&mut self, at: u64, sole: Member, term: u64) {
         self.version = self.version.max(crate::version::MAINTENANCE);
         self.next_member = self.restored_member_id() + 1;
@@ -71,9 +71,9 @@ impl State {
         self.event(at, Level::Warn, EventSubject::default(), text);
     }
 
-    /// Cluster tasks may have got further than the state says, so none continues by itself.
+    /// Ends the cluster tasks. They may have got further than the old state shows, so none may continue by itself.
     fn end_cluster_work(&mut self, at: u64) {
-        // Except a rotation of the CA: members may depend on the new one already.
+        // A CA rotation is not ended, because members may already depend on the new CA.
         let ends = |task: &&ClusterTask| task.kind != ClusterTaskKind::RotateCa;
         let active: Vec<_> = self.active_cluster_tasks().filter(ends).map(|task| task.id).collect();
         (self.maintenance, self.placement) = Default::default();
@@ -149,7 +149,8 @@ impl State {
 
     fn settle_recovered(&mut self, at: u64, verdict: ReconstructedVm) -> Outcome {
         let mut vm = match (self.vms.get(&verdict.vm), &verdict.spec) {
-            // After the recovery a failover may have overtaken the survey.
+            // Once the recovery has ended, a failover may have changed the VM's place since the survey. The verdict is
+            // then ignored.
             (Some(vm), _) if self.is_recovering() || vm.place == verdict.place => vm.clone(),
             (None, Some(spec)) => {
                 Vm::new(verdict.vm, self.adoptable(verdict.vm, spec), VmRules::default(), at)
@@ -226,7 +227,8 @@ impl State {
         self.recovery.kept_checkpoints.extend(unknown.map(|task| (vm.id, *task)));
     }
 
-    /// Makes sure that only an ordinary proof fences a runner whose node has not answered.
+    /// Prepares the record of a runner's node that has not answered, so that only a genuine fence proof can fence the
+    /// runner.
     fn expect_runner(&mut self, at: u64, runner: &Runner) {
         if !self.nodes.contains_key(&runner.node) {
             self.readmit(at, runner.node, placeholder_name(runner.node));
@@ -234,7 +236,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&runner.node).filter(|it| !it.is_online()) else {
             return;
         };
-        // The recorded boot may be the earlier of the two, and would pass for the proof of a reboot.
+        // The node's recorded boot may be older than the runner's, and the mismatch would be mistaken for proof of a
+        // reboot.
         if node.boot_id != Some(runner.boot_id) && !node.past_boots.contains(&runner.boot_id) {
             node.boot_id = None;
         }
@@ -248,7 +251,7 @@ impl State {
         };
         let place = self.vms.get(&id).map(|vm| &vm.place);
         if matches!(place, Some(Place::Revoked(_))) {
-            // It may have left again since.
+            // The VM may have moved back to the other site since, so do not restart it.
             self.vms.entry(id).and_modify(|vm| vm.desired = Desired::Stopped);
         }
         self.dr.replications.remove(&it.id);

@@ -8,7 +8,7 @@ use super::survey::{Incarnation, Moved};
 use crate::state::{Runner, Vm};
 use crate::storage::disk_move::{DiskMove, MoveVerb};
 
-/// The disk move whose decision the runner may be waiting for. It deletes no file.
+/// The unfinished disk move for which the runner may be awaiting a decision. The returned move deletes no file.
 pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option<DiskMove> {
     let recorded = vm.profile.disk_move.as_ref();
     let Some((runner, it)) = vmm.filter(|(_, it)| it.spec.is_some()) else {
@@ -51,7 +51,7 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
 
 /// The specification after the disk moves that the state does not know, if there are any, and a note that names them.
 pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
-    // A source that is attached beside its target was attached again after the disk move.
+    // If both the source and the target of a disk move are attached, the source was attached again after the move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));
     let is_new = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
     let next = |path: &Path| {

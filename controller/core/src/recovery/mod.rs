@@ -34,7 +34,7 @@ pub use survey::{
 /// How many epochs of one VM the lost controllers may have issued without leaving a trace. A failover that is retried
 /// uses about one per second. A LUN reservation has 32 bits for the epoch.
 pub const EPOCH_MARGIN: u64 = 1_000_000;
-/// The same for the numbers of tasks, members and networks.
+/// The corresponding margins for the numbers of tasks, members and networks.
 pub const TASK_MARGIN: u64 = 1_000_000;
 pub const MEMBER_MARGIN: u64 = 1_000;
 pub const NETWORK_MARGIN: u32 = 100;
@@ -47,7 +47,7 @@ pub struct Recovery {
     pub key: Option<Secret>,
     /// When the last backup under this key was written to the storage; 0 for never.
     pub backup_at: u64,
-    /// Why the attempts since then have failed.
+    /// Why the backup attempts since `backup_at` have failed.
     pub backup_error: Option<String>,
     /// The Raft term with which the last recovery began; 0 if there was none. Every lower term is shut out.
     pub term: u64,
@@ -63,7 +63,7 @@ pub struct Recovery {
     pub spared: BTreeSet<VmId>,
     /// Checkpoints on the storage that the state does not know. They are not removed.
     pub kept_checkpoints: BTreeSet<(VmId, TaskId)>,
-    /// What the last recovery found.
+    /// A summary of what the last recovery found.
     pub summary: String,
 }
 
@@ -81,7 +81,8 @@ pub enum RecoveryChange {
     Surveyed {
         nodes: BTreeSet<NodeId>,
         spared: BTreeSet<VmId>,
-        /// VMs of replications whose claims show that they may have run at this site, and whose verdicts do not.
+        /// The replicated VMs that may have run at this site according to their claims, although their
+        /// `ReconstructedVm` does not show that.
         arrived: BTreeSet<VmId>,
         next_task: u64,
         summary: String,
@@ -97,14 +98,15 @@ pub struct ReconstructedVm {
     pub desired: Desired,
     pub paused: bool,
     pub arbiter: Arbiter,
-    /// Its hardware according to its agent or to the recorded disk moves, if the state differs or lacks the VM.
+    /// The VM's hardware according to its agent or to the recorded disk moves, if the state differs or lacks the VM.
     pub spec: Option<VmSpec>,
     pub disk_move: Option<DiskMove>,
-    /// It is recorded as running, but may have been stopped or given other disks since. Only an operator restarts it.
+    /// The VM is recorded as running, but may have been stopped or given other disks since. Only an operator restarts
+    /// it.
     pub halts: bool,
-    /// It was claimed under an epoch of which the state did not know the outcome.
+    /// The VM's claim has an epoch whose outcome the old state did not know, so a guest may have run since.
     pub has_run: bool,
-    /// The tasks whose checkpoints of it are on the storage.
+    /// The VM's checkpoints on the storage, by the task that took each.
     pub checkpoints: BTreeSet<TaskId>,
     /// The text of an event; empty if the state was right.
     pub note: String,
@@ -150,7 +152,8 @@ impl State {
         self.recovery.kept_checkpoints.range(of_vm).map(|(_, task)| *task)
     }
 
-    /// Refuses what would act on an outdated state. Members can still join, and users log in.
+    /// Refuses commands that would act on an outdated state during a recovery. Members can still join, and users can
+    /// log in.
     pub(crate) fn check_recovered(&self, change: &Change) -> Result<(), Rejection> {
         let is_harmless = || {
             matches!(

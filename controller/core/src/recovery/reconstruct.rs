@@ -128,7 +128,7 @@ impl<'a> Evidence<'a> {
 
     fn judge(&self, vm: &Vm) -> ReconstructedVm {
         let vmm = self.last_vmm();
-        let (place, desired, news) = vmm
+        let (place, desired, note) = vmm
             .map(|(runner, it)| self.by_vmm(vm, runner, it))
             .or_else(|| self.by_state_file(vm))
             .unwrap_or_else(|| self.by_last_runner(vm));
@@ -140,7 +140,7 @@ impl<'a> Evidence<'a> {
         let is_sealed = matches!(place, Place::Sealed { .. });
         let halts = vmm.is_none() && desired == Desired::Running && !is_sealed;
         let notes = [
-            (!news.is_empty()).then(|| news.replace("NODE", &holder)),
+            (!note.is_empty()).then(|| note.replace("NODE", &holder)),
             hardware_news,
             halts.then(|| "is restarted only by `bell vm start`".to_owned()),
         ];
@@ -226,8 +226,8 @@ impl<'a> Evidence<'a> {
         // State that was sent over the network is in no file. The failover has its sealer resume it.
         match (it.state, it.sealed.clone().filter(|file| is_valid(file) && !file.is_direct())) {
             (VmState::Running | VmState::Paused, _) => {
-                let news = if is_known { "" } else { "was found running on NODE" };
-                (Place::Runner(runner.clone()), desired, news)
+                let note = if is_known { "" } else { "was found running on NODE" };
+                (Place::Runner(runner.clone()), desired, note)
             }
             (VmState::Saved, Some(file)) => {
                 let desired = if vm.desired == Desired::Running { desired } else { Desired::Saved };
@@ -256,18 +256,19 @@ impl<'a> Evidence<'a> {
                 Place::Stopped | Place::Sealed { .. } => self.horizon(vm),
             };
             if file.epoch >= oldest {
-                let news = "was found saved; check its disks, then run `bell vm restore`";
-                return Some((sealed(&file), Desired::Saved, news));
+                let note = "was found saved; check its disks, then run `bell vm restore`";
+                return Some((sealed(&file), Desired::Saved, note));
             }
         }
         let file = recorded.filter(|_| matches!(vm.place, Place::Sealed { .. }))?;
-        // The file of a checkpoint gets this name only when the disks are reverted.
+        // A checkpoint's state file gets this name only when the disks are reverted, so during a revert it may be
+        // missing.
         let is_there = exists(file) || vm.coming_back().is_some();
         (is_there && self.claim.is_some() && !self.was_claimed_since(vm))
             .then(|| (sealed(file), saved_unless_running(vm), ""))
     }
 
-    /// The file that the claim names, unless a later VMM holds the claim and cannot be asked.
+    /// The state file that the claim names, unless a later VMM holds the claim and cannot be asked.
     fn handed_over(&self) -> Option<StateFileRef> {
         let (claim, cluster) = (self.claim?, self.state.cluster.as_ref()?);
         let handover = claim.handover?;
@@ -278,7 +279,7 @@ impl<'a> Evidence<'a> {
     }
 
     fn by_last_runner(&self, vm: &Vm) -> Finding {
-        let stopped = |news| (Place::Stopped, Desired::Stopped, news);
+        let stopped = |note| (Place::Stopped, Desired::Stopped, note);
         let recorded = match &vm.place {
             Place::Runner(runner) | Place::Revoked(runner) => Some(runner),
             Place::Stopped | Place::Sealed { .. } => None,
@@ -296,7 +297,7 @@ impl<'a> Evidence<'a> {
                 _ => (Place::Stopped, vm.desired, ""),
             };
         };
-        let revoked = |desired, news| (Place::Revoked(last.clone()), desired, news);
+        let revoked = |desired, note| (Place::Revoked(last.clone()), desired, note);
         let node = self.survey.nodes.get(&last.node);
         let floor =
             node.filter(|it| it.boot_id == last.boot_id).and_then(|it| it.floors.get(&vm.id));
@@ -304,9 +305,9 @@ impl<'a> Evidence<'a> {
         if is_deleted {
             revoked(Desired::Stopped, DELETED)
         } else if vm.coming_back().is_some() {
-            let news =
+            let note =
                 "may have partly reverted disks; restore its checkpoint again before it starts";
-            revoked(Desired::Stopped, news)
+            revoked(Desired::Stopped, note)
         } else if vm.place == Place::Revoked(last.clone()) {
             revoked(vm.desired, "")
         } else if floor.is_some_and(|floor| *floor >= last.epoch) {
@@ -323,7 +324,7 @@ impl<'a> Evidence<'a> {
         self.state.tasks.get(&vm.task?)
     }
 
-    /// The lowest epoch of which the state does not know whether a guest ran under it.
+    /// The lowest epoch for which the old state does not know whether a guest ran under it.
     fn horizon(&self, vm: &Vm) -> Epoch {
         let attempt = self.task(vm).and_then(|task| task.step.attempt());
         attempt.map_or(vm.epoch.next(), |attempt| attempt.epoch)

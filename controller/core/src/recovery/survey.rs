@@ -13,13 +13,14 @@ use crate::observe::NodeReport;
 use crate::state::{Liveness, Runner, State};
 use crate::storage::disk_move::{MoveVerb, Relocation};
 
-/// After this many leases every agent that reaches the storage has read that the lost controllers are shut out, and
-/// every pause promise to them has run out.
+/// After this many lease periods, every agent that reaches the storage has read that the lost controllers are shut out,
+/// and every pause promise to them has run out.
 const SHUT_OUT_LEASES: u64 = 2;
-/// After this many leases the recovery continues without the nodes that have not answered.
+/// After this many lease periods, the recovery continues without the nodes that have not answered.
 const NODES_LEASES_MAX: u64 = 5;
 
-/// The nodes are asked first and the storage last, so that a claim is never older than a node's answer.
+/// The evidence for a recovery. The nodes are asked first and the storage last, so that a claim is never older than a
+/// node's answer.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct Survey {
     pub nodes: BTreeMap<NodeId, NodeSurvey>,
@@ -31,30 +32,30 @@ pub struct Survey {
 pub struct NodeSurvey {
     pub boot_id: BootId,
     pub incarnations: BTreeMap<VmId, Incarnation>,
-    /// The highest epoch that this boot has released of each VM.
+    /// For each VM, the highest epoch that the node has released in this boot.
     pub floors: BTreeMap<VmId, Epoch>,
-    /// The highest task number that it has stored.
+    /// The highest task number that the agent has stored.
     pub last_task: u64,
 }
 
-/// One VMM.
+/// One VMM, as its agent reports it in the survey.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Incarnation {
     pub epoch: Epoch,
     pub state: VmState,
     pub reason: String,
-    /// It was told to run its guest.
+    /// The VMM was told to run its guest.
     pub may_have_run: bool,
-    /// Its state file, if the guest has not resumed since.
+    /// The state file that the VMM sealed, if the guest has not resumed since.
     pub sealed: Option<StateFileRef>,
     pub arbiter: Option<Arbiter>,
-    /// None if an agent of an earlier release has started it.
+    /// `None` if an agent of an earlier release started the VMM.
     pub spec: Option<VmSpec>,
     /// The last command of a disk move that has not ended.
     pub moving: Option<(Relocation, MoveVerb)>,
 }
 
-/// What is in the directories `claims` and `state`.
+/// The contents of the directories `claims` and `state` on the shared storage.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct StorageSurvey {
     pub claims: BTreeMap<VmId, ClaimSeen>,
@@ -66,7 +67,7 @@ pub struct StorageSurvey {
 /// A disk move that was committed.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Moved {
-    /// The VM's epoch when it began. A state with a higher one knows the disk move.
+    /// The VM's epoch when the disk move began. A state in which the VM has a higher epoch already includes the move.
     pub epoch: Epoch,
     pub disk: Relocation,
 }

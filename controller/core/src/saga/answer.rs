@@ -3,7 +3,7 @@
 
 use crate::tasks::task::{Retry, StepEvent};
 
-/// What an error says about the command that caused it.
+/// The meaning of an agent's error for the command that caused it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
     /// The outcome is unknown: the command may have been executed, or may still be.
@@ -19,9 +19,9 @@ pub enum Kind {
 /// Why a command has no result that advances the task.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
-    /// It was not carried out.
+    /// The command was not executed.
     Refused { error: String, retry: Retry },
-    /// It may have been carried out, and must be sent again.
+    /// The command may have been executed, and must be sent again.
     Unknown(String),
 }
 

@@ -18,7 +18,7 @@ impl Transition<'_> {
             return next;
         }
         match event {
-            // It was planned just before failover was suspended.
+            // This choice was planned just before failover was suspended.
             StepEvent::Chosen { .. } if matches!(&self.vm.place, Place::Revoked(old) if self.state.holds_failover(self.vm.id, old)) => {
                 Next::Ignore
             }
@@ -75,7 +75,7 @@ impl Transition<'_> {
         if self.task.kind.only_removes() {
             return Next::Later(reason);
         }
-        // After every node has been tried, all of them are tried again.
+        // Forget which nodes have failed, so that the next round tries all of them again.
         self.task.tried.clear();
         let named = self.task.wanted.is_some();
         if self.task.kind == TaskKind::Migrate {

@@ -118,18 +118,18 @@ pub use self::unresumed::held_with;
 pub enum Action {
     /// The result is known without any command to an agent.
     Advance(StepEvent),
-    /// Nothing to do before this time, or before something is reported.
+    /// Do nothing until this time, or until an agent's report arrives.
     Wait {
         until: u64,
     },
     Prepare(Attempt),
     TakeOver(Attempt),
-    /// Write memory on the runner while the guest runs, and load it at the attempt.
+    /// The runner writes its memory while the guest runs. In a migration, the destination prefetches it.
     PreCopy {
         source: Runner,
         load_at: Option<Attempt>,
     },
-    /// Seal on the runner; then load at the attempt while the seal is being committed.
+    /// The runner seals the VM. In a migration, the destination then loads the file while the seal is being committed.
     Seal {
         source: Runner,
         load_at: Option<Attempt>,
@@ -150,9 +150,9 @@ pub enum Action {
         sealed: Epoch,
         file: StateFileRef,
     },
-    /// Release an attempt, and ignore the reply.
+    /// Release an attempt's VMM, and ignore the reply.
     Abandon(Attempt),
-    /// Release a runner; its answer is the proof.
+    /// Release a runner; its agent's reply is the fence proof.
     Release(Attempt),
     AskGuest(Runner),
     Purge(NodeId),
@@ -160,7 +160,7 @@ pub enum Action {
     Checkpoint(Runner),
     /// End the runner's pre-copy or checkpoint, and remove its files.
     Cancel(Runner),
-    /// Have the attempt take the locks, and revert the disks to the checkpoint that this task took.
+    /// The attempt's VMM takes the locks, and reverts the disks to the checkpoint that the given task took.
     Revert {
         attempt: Attempt,
         checkpoint: TaskId,
@@ -203,7 +203,8 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::Activate { attempt, from, file } => {
             Action::Activate { attempt: *attempt, release: from.clone(), file: file.clone() }
         }
-        // The executor that committed this step continues it without calling this function. Any other adopts it.
+        // The executor that committed this step continues without calling this function. So the caller is another
+        // executor, which must adopt the step.
         Step::Resume { .. } => Action::Advance(StepEvent::Adopted),
         Step::Reap { attempt, .. } => Action::Release(*attempt),
         Step::ClaimBack { source, sealed, file, .. } => {
@@ -231,13 +232,13 @@ fn lost_runner<'a>(state: &State, vm: &'a Vm) -> Option<&'a Runner> {
     }
 }
 
-/// Whether the state already determines what follows a step whose command is in flight: its node is lost, or the step
-/// has passed. Waiting for the connection to break would only cost time; the command's effect is established as after
-/// any lost reply.
+/// Whether the executor can stop waiting for the reply to a step's command, because the node is lost or the task has
+/// moved on. Waiting for the connection to break would only cost time. The command's effect is then established as
+/// after any lost reply.
 pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -> bool {
     let Some(current) = state.tasks.get(&task.id) else { return true };
     match current.step_no.cmp(&task.step_no) {
-        // The step was proposed after one whose commit is still in progress.
+        // The executor is ahead of the state, because the previous step is still being committed.
         Ordering::Less => false,
         Ordering::Greater => true,
         Ordering::Equal if is_stranded(state, current) => true,
@@ -279,7 +280,7 @@ fn choose(state: &State, observed: &Observed, task: &Task, vm: &Vm, now: u64) ->
     }
 }
 
-/// The node that removes a VM's files: one that reaches the storage, and after a failure another one.
+/// Chooses the node that removes a VM's files: one that reaches the storage and, after a failure, a different one.
 fn remover(state: &State, task: &Task) -> Option<NodeId> {
     let online = state.nodes.values().filter(|node| node.is_online());
     let doubts = |node: &&Node| (node.storage_refusal().is_some(), task.tried.contains(&node.id));
@@ -294,7 +295,7 @@ pub(crate) fn needs_node(state: &State, observed: &Observed, task: &Task, vm: &V
         && !is_about_proof(state, observed, task, vm)
 }
 
-/// Whether the old runner has to be dealt with before a node is of any use.
+/// Whether the task must deal with the old runner first, so that choosing a node would be premature.
 fn is_about_proof(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
     match (&vm.place, &task.proof) {
         // The time does not matter here: waiting for a proof and having one give the same answer.
@@ -350,11 +351,12 @@ fn prove(
     }
     match &node.liveness {
         Liveness::Fenced { proof } => Some(Action::Advance(StepEvent::Proven(proof.clone()))),
-        // Its VMs may differ from what a recovered state says.
+        // After a recovery, wait for the node's survey: its VMs may differ from what the recovered state says.
         Liveness::Online if state.recovery.unsurveyed.contains(&node.id) => {
             Some(Action::Wait { until: u64::MAX })
         }
-        // Its guest is blocked on a storage that other nodes can reach. Release it here, and restart it elsewhere.
+        // The guest is blocked on a storage that other nodes can reach. Release it on this node, and restart it
+        // elsewhere.
         Liveness::Online if node.has_lost_storage() => {
             Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
@@ -407,7 +409,7 @@ fn await_proof(
     }
 }
 
-/// Waits for a proof that is expected. Records the reason first, unless the VM has one.
+/// Waits until an expected fence proof is due. First records the reason for the wait, unless the VM already shows one.
 fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
     match vm.pending.is_some() {
         true => Action::Wait { until },
@@ -432,7 +434,7 @@ fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Ru
         Seen::Alive | Seen::Waiting | Seen::Ended | Seen::Absent => {
             Action::Release(Attempt { node: old.node, epoch: old.epoch })
         }
-        // It has registered and has not reported this VM yet: its next report will tell.
+        // The node has registered but has not reported this VM yet, so wait for its next report.
         Seen::Unsure | Seen::NoReport => Action::Wait { until: u64::MAX },
     }
 }
@@ -509,7 +511,8 @@ fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
 
 fn ask_guest(observed: &Observed, vm: &Vm) -> Action {
     match vm.place.runner() {
-        // Its node was cut off and sealed it. The guest cannot receive the request until it has resumed.
+        // The runner's node was cut off, and sealed the VM. The guest cannot receive the shutdown request until it has
+        // resumed.
         Some(runner) if reported(observed, vm, runner) == Some(VmState::Saved) => {
             Action::Advance(StepEvent::RunnerLost { node: runner.node })
         }
@@ -531,9 +534,9 @@ pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
     }
 }
 
-/// The event for a task that has waited at its step for `waited_ms` by this leader's clock; none to keep waiting. A
-/// guest's timeout is the difference of two timestamps of one leader, so a new leader, whose clock may differ, grants
-/// the full timeout again.
+/// The timeout event for a task that has waited at its step for `waited_ms` by this leader's clock; `None` to keep
+/// waiting. A guest's timeout is the difference of two timestamps of one leader, so a new leader, whose clock may
+/// differ, grants the full timeout again.
 pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match task.step {
@@ -599,8 +602,8 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
         // The failover then reinstates a guest that kept running, or recovers the state of one that is sealed.
         (Step::Seal(_), Place::Runner(runner)) => Some(StepEvent::RunnerLost { node: runner.node }),
         (Step::AskGuest, _) => Some(StepEvent::TimedOut),
-        // Keep retrying these. For example, a hotplugged disk that the state does not record would be missing from the
-        // VM's next VMM.
+        // Keep retrying these steps. For example, a hotplugged disk that the state does not record would be missing
+        // from the VM's next VMM.
         (
             Step::Choose
             | Step::Seal(_)

@@ -25,7 +25,7 @@ impl Transition<'_> {
         if file.epoch != old.epoch {
             return Next::Ignore;
         }
-        // A stop came first. The node releases the VM next, and the memory is not needed.
+        // The VM was stopped meanwhile, so its memory is not needed. The node releases the VM next.
         if self.vm.desired != Desired::Running {
             return Next::Step(Step::Choose);
         }
@@ -57,8 +57,8 @@ impl Transition<'_> {
         Some(self.claim_back(&sealer, file, error))
     }
 
-    /// The attempt holds the locks, and the claim names a state file that the old runner sealed. From here on the task
-    /// is a restore, by this attempt or by any other.
+    /// Handles a takeover that finds, in the claim, a state file that the old runner sealed. From here on the task is a
+    /// restore, by this attempt or by any other.
     pub(crate) fn handed_over(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         // Ignore a file of another runner. A VM that is not to run does not need its memory.
@@ -79,8 +79,8 @@ impl Transition<'_> {
         Next::Step(Step::Load(attempt))
     }
 
-    /// The attempt holds the locks, and the old runner was lost before it resumed the guest, so the state file is still
-    /// current.
+    /// Handles a takeover that finds that the old runner was lost before it resumed the guest, so that the state file
+    /// is still current.
     pub(crate) fn unresumed(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         if self.vm.desired != Desired::Running {
@@ -170,8 +170,9 @@ impl Transition<'_> {
         }
     }
 
-    /// A failover tries only once to load a file that nobody resumed. Perhaps no remaining node can load it, and the VM
-    /// must not wait for one: its old runner is proven gone, so it boots as after any other loss.
+    /// Discards a state file that a failover could not load, and boots the VM instead. The load is tried only once:
+    /// perhaps no remaining node can load the file, and the VM must not wait for one, since its old runner is proven
+    /// gone.
     fn boot_instead(&mut self, attempt: Attempt, error: String) -> Next {
         self.say(format!("{error}; the saved memory is discarded"));
         self.vm.place = Place::Stopped;
@@ -204,7 +205,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Records the path that the memory has really taken.
+    /// Records whether the memory really went through storage or over the network.
     fn note_seal(&mut self, file: &StateFileRef) {
         let (asked, used) = (self.task.via, Via::of(file));
         if (asked, used) == (Via::Network, Via::Storage) {

@@ -132,7 +132,8 @@ impl Transition<'_> {
         Next::Step(Step::Activate { attempt, from, file })
     }
 
-    /// This site has lost its right to run the VM since the attempt began. The task waits for a node again.
+    /// Abandons an attempt because this site has lost its right to run the VM meanwhile. The task waits for a node
+    /// again.
     fn await_ownership(&mut self, attempt: Attempt, why: &str) -> Next {
         if let (Place::Revoked(_), Some(proof)) = (&self.vm.place, &self.task.proof) {
             self.vm.last_proof = Some(proof.clone());
@@ -157,7 +158,7 @@ impl Transition<'_> {
         }
     }
 
-    /// The attempt holds the locks, and the old runner left nothing but its disks.
+    /// Handles a takeover that has acquired the locks, and found no saved memory of the old runner.
     pub(crate) fn held(&mut self, attempt: Attempt) -> Next {
         let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
         self.say_proof(&proof);
@@ -196,7 +197,7 @@ impl Transition<'_> {
         }
     }
 
-    /// An attempt that never ran is undone; then another node is tried, or the task fails.
+    /// Abandons an attempt whose guest never ran. Then another node is tried, or the task fails.
     pub(crate) fn attempt_failed(&mut self, attempt: Attempt, event: StepEvent) -> Next {
         let StepEvent::Failed { error, retry } = event else {
             return Next::Ignore;
@@ -237,8 +238,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Revocation in the middle of a task: the node of the runner is lost, the task ends, and the
-    /// reconciler starts a failover.
+    /// Handles the loss of the runner's node in the middle of a task. The runner is revoked, the task ends, and the
+    /// reconciler begins a failover.
     fn runner_lost(&mut self, node: NodeId) -> Next {
         let name = self.state.node_name(node);
         match &self.vm.place {
@@ -283,7 +284,7 @@ impl Transition<'_> {
         Next::Later(error)
     }
 
-    /// The attempt is proven gone, and it may have run: its memory is lost, as after a crash.
+    /// Handles the release of an attempt whose guest may have run. The memory is lost, as after a crash.
     fn reaped(&mut self, attempt: Attempt, error: String, event: StepEvent) -> Next {
         match event {
             StepEvent::Released { proof, .. } => {
@@ -305,7 +306,7 @@ impl Transition<'_> {
             (StepEvent::GuestEnded, None) => {
                 Next::Done(format!("VM {} is stopped", self.vm.spec.name))
             }
-            // A host that shuts down cannot wait any longer.
+            // The guest did not shut down in time, and the shutdown of its host or cluster cannot wait any longer.
             (StepEvent::TimedOut | StepEvent::Failed { .. }, Some(runner))
                 if self.state.guest_timeout_ms(self.vm.id).is_some() =>
             {

@@ -1,5 +1,5 @@
-//! What a failover without a fence proof, and a migration without its destination, do while failover is suspended
-//! ([`crate::fencing::ha`]).
+//! The actions, while failover is suspended ([`crate::fencing::ha`]), of a failover that has no fence proof and of a
+//! migration that has lost its destination.
 
 use super::{Action, ask_living, asks_claim_first};
 use crate::legacy::{STRANDED, SUSPENDED};
@@ -27,7 +27,8 @@ pub(super) fn hold(
     Some(wait_because(vm, SUSPENDED.into()))
 }
 
-/// Whether a migration has made its destination the runner, and that is unreachable and is not failed over.
+/// Whether a migration is stuck: its destination is already the runner, is unreachable, and is not failed over because
+/// of a suspension.
 pub(crate) fn is_stranded(state: &State, task: &Task) -> bool {
     let runner = state.vms.get(&task.vm).and_then(|vm| vm.place.runner());
     task.kind == TaskKind::Migrate
@@ -35,7 +36,7 @@ pub(crate) fn is_stranded(state: &State, task: &Task) -> bool {
         && runner.is_some_and(|runner| state.awaits_runner(task.vm, runner))
 }
 
-/// What a VM waits for while its task cannot continue.
+/// The kind of wait to record for a VM whose task cannot continue.
 pub(super) fn wait_of(state: &State, task: &Task, vm: &Vm) -> Wait {
     match &vm.place {
         Place::Revoked(old) if task.step == Step::Choose && state.holds_failover(vm.id, old) => {

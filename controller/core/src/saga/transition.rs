@@ -30,7 +30,7 @@ pub(crate) enum Next {
     Later(String),
     Done(String),
     Failed(String),
-    /// The VM is gone from the state, and the task with it.
+    /// The task has deleted its VM, which is removed from the state.
     Deleted,
     /// The event does not match the step, because it arrived late.
     Ignore,
@@ -106,29 +106,29 @@ impl State {
         let (id, vm_id) = (task.id, vm.id);
         task.step_no += 1;
         task.retry_at = 0;
-        let mut news = None;
+        let mut event = None;
         match next {
             Next::Ignore => return,
             Next::Step(step) => task.step = step,
             Next::Later(reason) => {
                 task.retry_at = at + backoff_ms(task.failures.max(1));
-                news =
+                event =
                     (vm.pending.as_ref() != Some(&reason)).then(|| (Level::Warn, reason.clone()));
                 task.say(at, &reason);
                 let wait = super::suspended::wait_of(self, &task, &vm);
                 vm.set_pending(self.version, wait, reason);
             }
             Next::Done(text) => {
-                news = Some((Level::Info, text.clone()));
+                event = Some((Level::Info, text.clone()));
                 end(at, &mut task, &mut vm, Ok(()), text);
             }
             Next::Failed(text) if task.is_cancelled => {
                 let what = format!("{} of VM {} was {text}", task.kind.noun(), vm.spec.name);
-                news = Some((Level::Info, what.clone()));
+                event = Some((Level::Info, what.clone()));
                 end(at, &mut task, &mut vm, Err(text), what);
             }
             Next::Failed(text) => {
-                news = Some((Level::Error, text.clone()));
+                event = Some((Level::Error, text.clone()));
                 end(at, &mut task, &mut vm, Err(text.clone()), text);
                 if task.kind == TaskKind::Migrate {
                     // A drain or a failback retries, but only after a delay.
@@ -148,7 +148,7 @@ impl State {
         let ended = task.outcome.is_some();
         self.tasks.insert(id, task);
         self.vms.insert(vm_id, vm);
-        if let Some((level, text)) = news {
+        if let Some((level, text)) = event {
             self.event(at, level, EventSubject::task(vm_id, id), text);
         }
         if ended {

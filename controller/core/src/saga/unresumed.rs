@@ -37,7 +37,7 @@ fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a Stat
     })
 }
 
-/// The result of a takeover whose claim says that no guest has run since `file` was sealed. That alone does not make
+/// The event for a takeover whose claim says that no guest has run since `file` was sealed. That alone does not make
 /// the file current: an operator may have discarded the VM's memory since.
 pub fn held_with(state: &State, vm: VmId, file: StateFileRef) -> StepEvent {
     let promised = state.vms.get(&vm).and_then(|vm| match &vm.place {

@@ -17,7 +17,8 @@ pub struct Dirtying {
 }
 
 impl Dirtying {
-    /// `None` if nothing was measured, as when an agent or VMM without pre-copy writes all memory in the seal.
+    /// Reads the dirty rate from a task's measurements. `None` if it was not measured, as when an agent or VMM without
+    /// pre-copy writes all memory in the seal.
     pub fn measured(measures: &Measures, at: u64) -> Option<Self> {
         let bytes_per_s = *measures.get("dirty_bytes_per_s")?;
         let bandwidth_bytes_per_s =

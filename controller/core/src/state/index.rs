@@ -44,7 +44,8 @@ pub(crate) struct Members {
     pub hard: u32,
 }
 
-/// The fields of a running VM that each lease renewal reads. The entries of one node are adjacent, unlike its VMs.
+/// The fields of a running VM that each lease renewal reads. They are copied into the index, where the entries of one
+/// node are adjacent, whereas its VMs are scattered over the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Run {
     pub boot_id: BootId,
@@ -73,7 +74,7 @@ pub struct Index {
     /// Like `disks`, with the files of checkpoints.
     referrers: BTreeSet<(PathKey, VmId)>,
     loads: BTreeMap<NodeId, NodeLoad>,
-    /// Of the labelled nodes. It is rebuilt when a label changes, and when a node joins or is removed.
+    /// The site and rack of each labelled node. Rebuilt when a label changes, and when a node joins or is removed.
     pub(crate) positions: BTreeMap<NodeId, Position>,
     runs: BTreeMap<(NodeId, VmId), Run>,
     groups: BTreeMap<String, BTreeMap<NodeId, Members>>,
@@ -327,7 +328,7 @@ impl Index {
         self.positions.get(&node).copied().unwrap_or_default()
     }
 
-    /// The loads of all nodes that have any, by their numbers.
+    /// The load of each node that has any, in the order of the node IDs.
     pub(crate) fn loads(&self) -> impl Iterator<Item = (NodeId, NodeLoad)> {
         self.loads.iter().map(|(node, load)| (*node, *load))
     }
@@ -341,7 +342,7 @@ impl Index {
         self.runs.get(&(node, vm)).copied()
     }
 
-    /// The members of a group, node by node.
+    /// How many members of an anti-affinity group each node has.
     pub(crate) fn members(&self, group: &str) -> Option<&BTreeMap<NodeId, Members>> {
         self.groups.get(group)
     }
@@ -384,7 +385,8 @@ impl Index {
     }
 }
 
-/// The nodes that are not empty because of this VM. A migration can return to its source until it has ended.
+/// The nodes that this VM keeps from being empty. They include a migration's source, to which the VM can return until
+/// the migration has ended.
 fn held_by(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = NodeId> + use<> {
     let at = match &vm.place {
         Place::Runner(runner) => Some(runner.node),

@@ -60,7 +60,7 @@ pub struct State {
     pub cluster: Option<Cluster>,
     pub controllers: BTreeMap<u64, Member>,
     pub nodes: BTreeMap<NodeId, Node>,
-    /// By the hash of the token's secret.
+    /// The join tokens, by the hash of their secret.
     pub tokens: BTreeMap<[u8; 32], Token>,
     pub vms: BTreeMap<VmId, Vm>,
     pub tasks: BTreeMap<TaskId, Task>,
@@ -161,9 +161,9 @@ pub struct Token {
     pub role: MemberRole,
     pub expires_at: u64,
     pub used_by: Option<String>,
-    /// It admits its host in either role, whatever `role` is.
+    /// Whether the token admits its host both as a node and as a controller, whatever `role` is.
     pub for_host: bool,
-    /// The node that has used it, and whose host may still join as a controller.
+    /// The node that has used the token, and whose host may still use it to join as a controller.
     pub kept_for: Option<NodeId>,
     /// The hash of the secret with which that controller proves that it is on the node's host.
     pub host_secret_hash: Option<[u8; 32]>,
@@ -172,14 +172,14 @@ pub struct Token {
 /// A node's replicated liveness. The time-limited leases are only in the leader's memory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Liveness {
-    /// It has a certificate and has not registered yet.
+    /// The node has a certificate, but has not registered yet.
     Joining,
     Online,
     /// Unreachable. It may still be running its VMs.
     Unknown {
         since: u64,
     },
-    /// A proof says that nothing runs there any more.
+    /// A fence proof shows that no VM runs on the node any more.
     Fenced {
         proof: FenceProof,
     },
@@ -192,25 +192,25 @@ pub struct Node {
     pub address: String,
     pub agent_port: u16,
     pub liveness: Liveness,
-    /// Whether it is being drained or is in maintenance.
+    /// Whether the node is being drained or is in maintenance.
     pub cordoned: bool,
     pub boot_id: Option<BootId>,
-    /// Its earlier boots, the newest last. A late message from one of them proves nothing.
+    /// The node's earlier boots, the newest last. A late message from one of them proves nothing.
     pub past_boots: Vec<BootId>,
     pub memory_mib: u64,
     pub vcpus: u32,
     pub version: String,
-    /// The times at which it became unreachable within the quarantine window, the newest last.
+    /// The times at which the node became unreachable within the quarantine window, the newest last.
     pub losses: Vec<u64>,
-    /// If it was lost too often, the time until which no VM is placed on it.
+    /// The end of the node's quarantine, if it was lost too often. No VM is placed on it until then.
     pub quarantined_until: Option<u64>,
-    /// The watchdog promise of its fencer.
+    /// The watchdog promise of the node's fencer.
     pub watchdog: Option<NodeWatchdog>,
-    /// The status of its access to the shared storage, in its current boot.
+    /// The status of the node's access to the shared storage, in its current boot.
     pub access: Option<StorageAccess>,
-    /// The CPU features that it can offer to guests.
+    /// The CPU features that the node can offer to guests.
     pub processor: Option<Processor>,
-    /// What its agent and its installed VMM can do; see [`crate::members::capabilities`].
+    /// The capabilities of the node's agent and installed VMM; see [`crate::members::capabilities`].
     pub capabilities: BTreeSet<String>,
 }
 
@@ -254,7 +254,7 @@ impl Node {
         self.liveness == Liveness::Online
     }
 
-    /// Whether VMs may be placed on it.
+    /// Whether VMs may be placed on this node.
     pub(crate) fn is_usable(&self) -> bool {
         self.is_online() && !self.cordoned && self.quarantined_until.is_none()
     }
@@ -286,7 +286,7 @@ pub struct Runner {
     pub boot_id: BootId,
 }
 
-/// Who may run a VM now. This is the record on which invariant 1 rests.
+/// Which node, if any, may run a VM now. This record is the basis of invariant 1: a VM never runs twice.
 ///
 /// ```text
 ///              Start                      Seal committed
@@ -302,10 +302,10 @@ pub struct Runner {
 /// An operator can discard the memory in the file, which leads from Sealed to Stopped.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Place {
-    /// Nobody may run it, and no memory is kept.
+    /// No node may run the VM, and no memory is kept.
     Stopped,
     Runner(Runner),
-    /// Nobody may run it; its memory is in the file. `sealer` may still hold the locks.
+    /// No node may run the VM, and its memory is in `file`. `sealer`, which wrote the file, may still hold the locks.
     Sealed {
         file: StateFileRef,
         sealer: Option<Runner>,
@@ -333,10 +333,10 @@ impl Place {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Vm {
     pub id: VmId,
-    /// Its current specification; see [`crate::vm::hardware`].
+    /// The VM's current specification; see [`crate::vm::hardware`].
     pub spec: VmSpec,
     pub desired: Desired,
-    /// The administrator paused it.
+    /// Whether an administrator has paused the VM.
     pub paused: bool,
     /// The highest epoch ever given out for this VM.
     pub epoch: Epoch,
@@ -344,40 +344,40 @@ pub struct Vm {
     /// The task that owns this VM; no other may touch it.
     pub task: Option<TaskId>,
     pub last_proof: Option<FenceProof>,
-    /// Why it is not running although it should.
+    /// Why the VM is not running although it should be.
     pub pending: Option<String>,
-    /// What `pending` is about, from cluster version 3 on. It means nothing while that is `None`.
+    /// The reason in `pending` as an enum, from cluster version 3 on. It is meaningless while `pending` is `None`.
     pub wait: Option<Wait>,
-    /// The number of failed starts and crashes since it last ran for a while.
+    /// The number of failed starts and crashes since the VM last ran for a while.
     pub failures: u32,
     /// No automatic start before this time.
     pub retry_at: u64,
     pub changed_at: u64,
     pub rules: VmRules,
-    /// The times of its automatic restarts within the period of its restart limit, the newest last.
+    /// The times of the VM's automatic restarts within the period of its restart limit, the newest last.
     pub restarts: Vec<u64>,
-    /// Why the cluster has stopped restarting it. A start by an operator clears this.
+    /// Why the cluster has stopped restarting the VM. A start by an operator clears this.
     pub halted: Option<String>,
-    /// The decision that placed it on its node.
+    /// The decision that placed the VM on its node.
     pub placed: Option<Placed>,
-    /// What decides whether it keeps running when its node has lost its lease.
+    /// The arbiter, which decides whether the VM keeps running when its node has lost its lease.
     pub arbiter: Arbiter,
-    /// The dirty page rate that its last pre-copy measured.
+    /// The dirty rate that the VM's last pre-copy measured.
     pub dirtying: Option<Dirtying>,
-    /// Hardware changes that are pending until it is off.
+    /// Hardware changes that are pending until the VM is off.
     pub changes: Vec<HardwareChange>,
-    /// The CPU that its guest has seen, while the guest runs or its memory is kept.
+    /// The CPU features that the guest has seen. Set while the guest runs or its memory is saved.
     pub shown: Option<Processor>,
     /// The CPU that a guest would see if it booted in the attempt under way.
     pub to_show: Option<Processor>,
     /// Its checkpoints, the oldest first, including one that is being taken.
     pub checkpoints: Vec<Checkpoint>,
-    /// Its specification from before a checkpoint restore, while that restore has written no disk and so can
+    /// The VM's specification from before a checkpoint restore. Set while that restore has written no disk, and so can
     /// still be undone.
     pub untouched: Option<VmSpec>,
     /// The placement under way. It becomes `placed` if the VM arrives.
     pub to_place: Option<Placed>,
-    /// The capabilities that a node needs to resume its memory.
+    /// The capabilities that a node needs to resume the VM's memory.
     pub needs: BTreeSet<String>,
     pub profile: Profile,
 }
@@ -440,7 +440,7 @@ impl Vm {
         }
     }
 
-    /// Its dirty page rate as a part of the storage's bandwidth, in ten-thousandths.
+    /// The VM's dirty rate, in ten-thousandths of the storage bandwidth.
     pub fn dirty_permyriad(&self) -> u64 {
         self.dirtying.as_ref().map_or(0, Dirtying::permyriad)
     }
@@ -462,8 +462,8 @@ impl Vm {
         }
     }
 
-    /// Whether the planner placed it on a node other than its most preferred one, and its rules ask for failback.
-    /// A VM whose node an operator chose stays.
+    /// Whether the planner placed the VM on a node other than its most preferred one, and its rules ask for failback. A
+    /// VM whose node an operator chose stays.
     pub(crate) fn is_away(&self) -> bool {
         let by_planner = || self.placed.as_ref().is_some_and(|it| !it.is_operators_choice());
         let Some(runner) = self.place.runner() else { return false };
@@ -500,15 +500,15 @@ pub struct Event {
     pub seq: u64,
     pub at: u64,
     pub level: Level,
-    /// The name that its VM had then.
+    /// The VM's name at the time of the event.
     pub vm: Option<String>,
     /// Set from cluster version 3 on.
     pub vm_id: Option<VmId>,
     pub node: Option<String>,
     pub task: Option<TaskId>,
     pub text: String,
-    /// The beginning of `text`, if the rest can describe controllers, repositories or other sites. The users of a
-    /// pool see only this.
+    /// The beginning of `text`, set if the rest may describe controllers, repositories or other sites. The users of a
+    /// pool see only this part.
     pub summary: Option<String>,
     /// The pool that its VM or disk was in; empty for none.
     pub pool: String,
@@ -547,7 +547,7 @@ impl State {
         self.vms.get(&id).map_or_else(|| id.to_string(), |vm| vm.spec.name.clone())
     }
 
-    /// VMs that this node alone may run.
+    /// The VMs whose runner is on this node.
     pub fn vms_of(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         self.index.runs(node).filter_map(|(id, _)| self.vms.get(&id))
     }

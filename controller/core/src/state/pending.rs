@@ -3,14 +3,14 @@
 use super::Vm;
 use crate::{legacy, version};
 
-/// The fact that [`Vm::pending`] describes.
+/// The machine-readable form of the reason in [`Vm::pending`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// Its VMM has paused the guest, and reports this reason.
+    /// The VMM has paused the guest, and reports this reason.
     Paused(String),
-    /// Its failover has begun, and waits for the end of a suspension.
+    /// The VM's failover has begun, and waits for the end of a suspension.
     Suspension,
-    /// Its migration waits for an unreachable destination, which is not failed over.
+    /// The VM's migration waits for an unreachable destination, which is not failed over.
     Destination,
     Other,
 }
@@ -21,7 +21,7 @@ impl Vm {
         self.wait = (cluster_version >= version::FACTS).then_some(wait);
     }
 
-    /// Clears [`Vm::pending`] if the VM waits for this.
+    /// Clears [`Vm::pending`] if the VM is waiting for the reason `ended`.
     pub(crate) fn end_wait(&mut self, ended: &Wait) {
         self.pending.take_if(|text| match &self.wait {
             Some(wait) => wait == ended,

@@ -1,10 +1,11 @@
-//! Who has requested a task.
+//! The requester of a task.
 
 use std::fmt;
 
 use crate::legacy;
 
-/// Commands, snapshots and the API's `requested_by` hold it as a string, which `Display` writes and `From` reads.
+/// The requester of a task. Commands, snapshots and the API's `requested_by` hold it as a string, which `Display`
+/// writes and `From` reads.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Actor {
     /// The cluster itself. Its tasks are exempt from admission checks, and are retried indefinitely.

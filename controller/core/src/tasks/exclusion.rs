@@ -1,4 +1,4 @@
-//! The one table of which work excludes which other work on the same target.
+//! The table of which long-running operations conflict when they have the same target.
 //!
 //! A change of a VM's state, such as a start or a stop, never waits for such work. The work fails or starts again
 //! instead, because it commits its result only if the VM's disks have not changed.
@@ -11,7 +11,7 @@ use crate::TaskKind;
 use crate::command::Rejection;
 use crate::state::State;
 
-/// What new work does about running work.
+/// The effect of conflicting running work on new work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
     Refused,
@@ -32,8 +32,9 @@ const REPLACES_DISKS: &[Operation] =
 const DELETES_BACKUPS: &[Operation] = &[Operation::Prune, Operation::DeleteBackup];
 const USES_PLAN: &[Operation] = &[Operation::RecoveryPlan, Operation::DeletePlan];
 
-/// New work, running work, and the rule. Pairs that are not listed run side by side. A failover is in no row, because
-/// nothing may hold it up. Work that is to create a VM or a checkpoint excludes all other work with that name.
+/// The conflicts, as rows of (new operations, running operations, rule). Pairs that are not listed run concurrently. A
+/// failover is in no row, because nothing may delay it. Work that creates a VM or a checkpoint also excludes all other
+/// work with that name.
 const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (READS_DISKS, REPLACES_DISKS, Rule::Refused),
     (REPLACES_DISKS, READS_DISKS, Rule::Refused),
@@ -51,7 +52,8 @@ const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (USES_PLAN, USES_PLAN, Rule::Refused),
     (DELETES_BACKUPS, DELETES_BACKUPS, Rule::Waits),
 ];
-/// These wait for the task of one of their VMs. That task refuses the rest, as it refuses another change of the VM.
+/// The operations that wait while one of their VMs has a task, such as a migration. The table does not make any other
+/// operation wait: the VM's task refuses it, like any other change of the VM.
 const WAIT_FOR_VM_TASKS: &[Operation] = &[Operation::Backup, Operation::Switchover];
 
 fn rule(new: Operation, running: Running) -> Option<Rule> {
@@ -61,17 +63,17 @@ fn rule(new: Operation, running: Running) -> Option<Rule> {
     TABLE.iter().find(|row| row.0.contains(&new) && row.1.contains(&running)).map(|row| row.2)
 }
 
-/// A task that is in the way.
+/// A task that blocks new work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Obstacle {
     pub task: TaskId,
-    /// The key of its work; empty for the task of a VM.
+    /// The `Work::key` of the blocking task; empty for the task of a VM.
     pub key: String,
     /// Such as "VM web is busy with task 7 (migrate)".
     pub text: String,
 }
 
-/// `what` is in use by a task, whose number is 0 if the replicated state does not have it.
+/// Formats the message that `what` is in use by a task. The task's number is 0 if it is not in the replicated state.
 fn busy_with(what: &str, task: TaskId, subject: &str) -> String {
     match task.0 {
         0 => format!("{what} is busy with other work ({subject})"),
@@ -79,7 +81,7 @@ fn busy_with(what: &str, task: TaskId, subject: &str) -> String {
     }
 }
 
-/// Adds to a refusal what the user can do about the task in the way.
+/// Appends to an error message what the user can do about the blocking task.
 pub fn with_remedy(text: &str, task: TaskId) -> String {
     match task.0 {
         0 => format!("{text}; wait for that, or see `bell task list`"),
@@ -90,7 +92,8 @@ pub fn with_remedy(text: &str, task: TaskId) -> String {
 }
 
 impl State {
-    /// The first task for which the table has this rule. `local` is the work that only the leader knows of.
+    /// Finds the first running task that conflicts with `work` under the rule `wanted`. `local` is the work that is
+    /// only in the leader's memory.
     pub fn obstacle<'a>(
         &'a self,
         (work, wanted): (&Work, Rule),
@@ -99,7 +102,7 @@ impl State {
         let applies = |running| rule(work.operation, running) == Some(wanted);
         let of_work = |task: &ClusterTask| {
             let other = task.work.as_ref().filter(|it| it.key != work.key)?;
-            // From then on a restore only watches its VM.
+            // Once a restore has committed, it only watches its VM, and blocks nothing.
             let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
             let excludes = |target: &&Target| match target {
                 Target::NewVm(_) => wanted == Rule::Refused,
@@ -115,7 +118,8 @@ impl State {
         let of_vm = |id| {
             let task = self.tasks.get(&self.vms.get(&id)?.task?)?;
             let text = self.busy_text(&self.vm_name(id), task.id);
-            // A start can wait for capacity for days, and touches no disk meanwhile.
+            // A backup need not wait for a start that has no node yet, which can take days and touches no disk
+            // meanwhile.
             let is_idle = work.operation == Operation::Backup && self.waits_while_off(id);
             (!is_idle).then_some(Obstacle { task: task.id, key: String::new(), text })
         };
@@ -143,19 +147,20 @@ impl State {
         })
     }
 
-    /// Says that a VM is busy with one of its own tasks.
+    /// Formats the message that a VM is busy with one of its own tasks.
     pub fn busy_text(&self, vm: &str, task: TaskId) -> String {
         let (task, subject) = self.task_to_name(task);
         busy_with(&format!("VM {vm}"), task, subject)
     }
 
-    /// The same as a refusal.
+    /// Like [`Self::busy_text`], as a rejection.
     pub fn busy(&self, vm: &str, task: TaskId) -> Rejection {
         let (text, (id, _)) = (self.busy_text(vm, task), self.task_to_name(task));
         Rejection::conflict(format!("{text}; wait for it with `bell task show {id}`"))
     }
 
-    /// The task of a VM as its user knows it: a switchover, and not the save that is a part of it.
+    /// The task to name in a message about a VM's task. For a save that is part of a switchover, this is the
+    /// switchover.
     fn task_to_name(&self, id: TaskId) -> (TaskId, &str) {
         let Some(task) = self.tasks.get(&id) else { return (id, "a task") };
         let is_outer = |outer: &&ClusterTask| {
@@ -168,7 +173,8 @@ impl State {
         })
     }
 
-    /// What the users of these VMs may read of a task. They do not see one that is outside their pool.
+    /// The description of a task that the users of these VMs may see. For work outside their pool, it is only the name
+    /// of the operation.
     fn subject_for<'a>(
         &self,
         vms: impl IntoIterator<Item = VmId>,
@@ -180,7 +186,7 @@ impl State {
         work.map_or(&task.subject, |work| work.operation.as_str())
     }
 
-    /// Completes a sentence about a volume that is not complete yet.
+    /// The end of an error message about a volume: "is still being created", with the task and the remedy.
     pub fn being_created(&self, path: &str) -> String {
         let task =
             self.tasks_using(Target::Volume(path.into())).next().map_or(TaskId(0), |it| it.id);
@@ -211,7 +217,8 @@ impl State {
     }
 }
 
-/// Any number of backups and restores can use one repository or one backup.
+/// Whether `work` needs exclusive use of a target. Any number of backups and restores can share a repository or a
+/// backup.
 fn is_exclusive(work: &Work, target: &Target) -> bool {
     match target {
         Target::Vm(_) | Target::Replication(_) | Target::Plan(_) => true,

@@ -19,12 +19,12 @@ pub enum TaskKind {
     Migrate,
     Save,
     Restore,
-    /// Brings a VM back whose node was lost.
+    /// Restarts or recovers a VM whose node was lost.
     Failover,
     /// Records that a guest ended by itself.
     Settle,
     Delete,
-    /// Gives the memory of a saved VM up: it is stopped at once, and its state file goes.
+    /// Discards a saved VM's memory. The VM counts as stopped at once, and the task removes its state file.
     Discard,
     /// A save whose file is compressed.
     SavePacked,
@@ -74,20 +74,20 @@ impl TaskKind {
         matches!(self, Self::Save | Self::SavePacked)
     }
 
-    /// Whether all that it does outside is to remove files from the storage.
+    /// Whether the task's only external effect is to remove files from the storage.
     pub const fn only_removes(self) -> bool {
         matches!(self, Self::Delete | Self::Discard | Self::DeleteCheckpoint)
     }
 }
 
-/// What is asked of a new task.
+/// A request to begin a task.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TaskRequest {
     pub vm: VmId,
     pub kind: TaskKind,
     /// The node that the administrator named.
     pub node: Option<NodeId>,
-    /// An [`Actor`] as it is stored.
+    /// The requester: an [`Actor`] in its string form.
     pub by: String,
 }
 
@@ -97,14 +97,14 @@ impl TaskRequest {
     }
 }
 
-/// One try to bring a VM up: a node and the epoch made for this try alone.
+/// One attempt to run a VM: a node, and an epoch that is issued for this attempt alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attempt {
     pub node: NodeId,
     pub epoch: Epoch,
 }
 
-/// Where a task stands. The drawing is in [`crate::saga`].
+/// The current step of a task. The diagram is in [`crate::saga`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Find a node, or first a proof that the old runner is gone.
@@ -112,17 +112,18 @@ pub enum Step {
     Prepare(Attempt),
     /// The attempt's VMM takes the locks that the lost runner held: that is the fence proof.
     TakeOver(Attempt),
-    /// The runner seals its state; in a migration the destination is prepared.
+    /// The runner seals its state. In a migration, the attempt is the prepared destination.
     Seal(Option<Attempt>),
-    /// The destination reads the sealed file, all but the memory's content.
+    /// The destination reads the sealed file, except for the contents of memory.
     Load(Attempt),
-    /// The state says that the attempt runs the VM; `from` still has to be released.
+    /// The attempt is committed as the runner, and starts the guest. `from`, the previous runner, still has to be
+    /// released.
     Activate {
         attempt: Attempt,
         from: Option<Runner>,
         file: Option<StateFileRef>,
     },
-    /// It may run after all, so it must be proven gone before another try.
+    /// The attempt's guest may be running despite an error, so it must be proven gone before the next attempt.
     Reap {
         attempt: Attempt,
         error: String,
@@ -144,9 +145,9 @@ pub enum Step {
     AwaitGuest {
         until: u64,
     },
-    /// The VMM ends; the reply is the proof.
+    /// The runner's VMM is ended; the agent's reply is the fence proof.
     Release(Runner),
-    /// Files on the storage go: the state files, and with a VM that is deleted its claim.
+    /// This node removes the VM's state files from the storage, and also its claim if the VM is being deleted.
     Purge(NodeId),
     /// The runner writes memory while its guest runs; in a migration the destination prefetches it.
     PreCopy(Option<Attempt>),
@@ -157,16 +158,16 @@ pub enum Step {
     },
     /// The runner pauses briefly, and copies the disks as they were at that instant.
     Checkpoint,
-    /// The attempt, which holds the locks, makes the disks as they were at a checkpoint.
+    /// The attempt takes the locks, and reverts the disks to a checkpoint.
     BringBack(Attempt),
-    /// The runner copies a disk while its guest runs, and then holds that disk's requests.
+    /// The runner copies a disk while its guest runs, and then holds back the guest's I/O to that disk.
     CopyDisk,
     /// The runner is told to switch to the copy, or to drop it.
     SettleDisk {
         switch: bool,
     },
-    /// The state says that the attempt runs the VM, and it reads the sealed file. In this step only the leader of
-    /// `term`, which committed it, sends commands, so it knows whether the attempt was told to run. Any other leader
+    /// The attempt is committed as the runner, and is reading the sealed file. In this step only the leader of `term`,
+    /// which committed it, sends commands, so that leader knows whether the attempt was told to run. Any other leader
     /// changes the step to `Activate` first.
     Resume {
         attempt: Attempt,
@@ -178,12 +179,12 @@ pub enum Step {
     Cancel(String),
 }
 
-/// What comes after an abandoned attempt.
+/// The task's next move after an abandoned attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Then {
     Retry,
     Fail,
-    /// The proof was all that was wanted.
+    /// The task is done, because it needed only the fence proof.
     Done,
 }
 
@@ -215,12 +216,12 @@ impl Step {
         }
     }
 
-    /// Whether it is a claim that the leader of this term has committed.
+    /// Whether this is a `Resume` step that the leader of the term `leader` has committed.
     pub fn is_claim_of(&self, leader: u64) -> bool {
         matches!(self, Self::Resume { term, .. } if *term == leader)
     }
 
-    /// The attempt under way: it uses memory on its node, and its VMM is no stray.
+    /// The attempt in progress. It uses memory on its node, and its VMM does not count as a stray.
     pub fn attempt(&self) -> Option<Attempt> {
         match self {
             Self::Prepare(attempt)
@@ -256,14 +257,14 @@ pub enum StepEvent {
     NoNode {
         reason: String,
     },
-    /// The old runner is proven gone without a lock.
+    /// The old runner is proven gone, by a fence proof that needs no lock.
     Proven(FenceProof),
-    /// The node was only silent: its VMM runs on under the same epoch.
+    /// The node was only unreachable: its VMM keeps running under the same epoch.
     Reinstated,
     Prepared,
     /// Every lock of the VM is held by the attempt.
     Held,
-    /// Somebody else holds a lock: the old runner lives.
+    /// Another process holds one of the VM's locks, so the old runner may be alive.
     Busy {
         holder: String,
     },
@@ -284,13 +285,13 @@ pub enum StepEvent {
         proof: FenceProof,
         reason: String,
     },
-    /// The guest was asked to shut down, and has until then.
+    /// The guest was asked to shut down, and must do so by `until`.
     Asked {
         until: u64,
     },
     GuestEnded,
     Purged,
-    /// The step could not be done, and it is known that it was not.
+    /// The step has failed, and is known not to have been carried out.
     Failed {
         error: String,
         retry: Retry,
@@ -301,52 +302,52 @@ pub enum StepEvent {
     },
     /// The deadline of the step has passed.
     TimedOut,
-    /// The planner has chosen, for this reason.
+    /// The planner has chosen a node, and gives its reason.
     Placed {
         node: NodeId,
         why: String,
     },
-    /// Every lock of the VM is held by the attempt, and the claim says that the old runner has sealed the VM in this
-    /// file and released it.
+    /// The attempt holds all locks of the VM, and the claim says that the old runner sealed the VM in this file and
+    /// released it.
     HeldWithState {
         file: StateFileRef,
     },
-    /// The guest can be stopped: what is left to write is small, or will not get smaller.
+    /// The pre-copy is done, and the guest can be paused: the remaining dirty memory is small, or is not shrinking.
     PreCopied {
         measures: Measures,
     },
-    /// What the runner's machine has now, and why it has not got the rest.
+    /// The result of a hotplug: the devices that the VMM has now, and why the other changes failed.
     Plugged {
         has: Plugged,
         problems: Vec<String>,
     },
     /// All files of a checkpoint are complete.
     Kept {
-        /// Memory and devices, under the name by which a restore knows them.
+        /// The state file with memory and devices, under the name that a restore uses.
         file: StateFileRef,
-        /// What all files take.
+        /// The total size of the checkpoint's files.
         bytes: u64,
         measures: Measures,
     },
-    /// The disks are as they were at the checkpoint.
+    /// The disks have been reverted to the checkpoint.
     BroughtBack,
-    /// This attempt has written none of them, and cannot.
+    /// The revert has failed, and this attempt has written to none of the disks.
     NotBroughtBack {
         error: String,
         retry: Retry,
     },
-    /// The runner has sealed it, and the attempt, which reads the file meanwhile, may run it.
+    /// The runner has sealed the VM, and the destination, which is already reading the file, becomes the runner.
     SealedFor {
         file: StateFileRef,
-        /// Of the leader that says so.
+        /// The Raft term of the leader that proposes this event.
         term: u64,
         measures: Measures,
     },
-    /// Somebody else than who committed the step `Resume` carries it on, or nobody knows whether the attempt was
-    /// told to run.
+    /// The step `Resume` is continued by another executor than the one that committed it, or it is unknown whether the
+    /// attempt was told to run.
     Adopted,
-    /// Every lock of the VM is held by the attempt, and the claim says that no guest has run since this file was
-    /// sealed, from which the old runner was to resume.
+    /// The attempt holds all locks of the VM. The old runner was about to resume from this file, and the claim says
+    /// that no guest has run since it was sealed.
     HeldUnresumed {
         file: StateFileRef,
     },
@@ -360,15 +361,15 @@ pub enum StepEvent {
     DiskSettled,
 }
 
-/// Whether another node could do better.
+/// Whether a failed step could succeed on another node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retry {
     OtherNode,
-    /// The fault goes with the VM or its file: no node can do it.
+    /// The fault lies with the VM or its state file, so every node would fail.
     Never,
 }
 
-/// Measured parts of a task: microseconds, or bytes where the name says so.
+/// A task's measurements by name: in microseconds, or in bytes where the name says so.
 pub type Measures = BTreeMap<String, u64>;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -379,9 +380,10 @@ pub struct Task {
     pub vm_name: String,
     pub by: Actor,
     pub step: Step,
-    /// Raised with every step, so that a result of an earlier step cannot be taken for this one's.
+    /// Incremented with every step, so that a late result of an earlier step is not mistaken for that of the current
+    /// one.
     pub step_no: u32,
-    /// Not before this time.
+    /// The task is not retried before this time.
     pub retry_at: u64,
     pub wanted: Option<NodeId>,
     pub tried: BTreeSet<NodeId>,
@@ -399,17 +401,17 @@ pub struct Task {
     pub log: Vec<(u64, String)>,
     /// The pool that its VM was in; empty for none.
     pub pool: String,
-    /// It has ended, or is cleaning up, because it was cancelled, and not because something failed.
+    /// Whether the task has ended, or is cleaning up, because it was cancelled rather than because something failed.
     pub is_cancelled: bool,
-    /// The path of a migration: the one to try, and after the seal the one that was used.
+    /// The route of a migration's memory: the one to try and, after the seal, the one that was used.
     pub via: Via,
-    /// Why the VMM that it has released exited. Set from cluster version 3 on; see [`Task::exit_reason`].
+    /// Why the VMM that this task released has exited. Set from cluster version 3 on; see [`Task::exit_reason`].
     pub exit: Option<VmmReason>,
-    /// A sentence for each disk that it has moved. Set from cluster version 3 on.
+    /// A sentence for each disk that this task has moved. Set from cluster version 3 on.
     pub results: Vec<String>,
 }
 
-/// How many lines a task's log keeps; a task that is retried for ever must not grow for ever.
+/// How many lines a task's log keeps, so that the log of a task that is retried indefinitely stays bounded.
 const LOG_MAX: usize = 64;
 
 impl Task {
@@ -422,22 +424,23 @@ impl Task {
         self.exit.or_else(|| crate::legacy::exit_reason(&self.log.last()?.1))
     }
 
-    /// Whether it waits for a node or a proof, with nothing under way anywhere.
+    /// Whether the task is waiting for a node or a fence proof, with nothing in progress on any node.
     pub fn is_waiting(&self) -> bool {
         self.step == Step::Choose && !self.kind.only_removes()
     }
 
-    /// Whether whatever is to be done with its VM can be done meanwhile: it only removes what nobody needs.
+    /// Whether this task yields to any new task of its VM, because it only removes files that are no longer needed.
     pub(crate) fn gives_way(&self) -> bool {
         matches!(self.kind, TaskKind::Discard | TaskKind::DeleteCheckpoint)
     }
 
-    /// Whether another one may begin before it has ended: what is left to do, that one does as well.
+    /// Whether a new task of this kind may replace this one before it has ended. The new task then covers the remaining
+    /// work.
     pub(crate) fn gives_way_to(&self, kind: TaskKind) -> bool {
         match self.kind {
             _ if self.gives_way() => true,
             TaskKind::Checkpoint | TaskKind::MoveDisk => kind == TaskKind::Stop,
-            // Also the last step of a failover or a restore, whose guest runs by then.
+            // `Plug` is also the last step of a failover or a restore, whose guest is running by then.
             _ => matches!(self.step, Step::Plug { .. }) && kind == TaskKind::Stop,
         }
     }

@@ -5,8 +5,8 @@
 //!     \\------ CancelTask marks it; the work cleans up and ends ------/ refused
 //! ```
 //!
-//! A step records a value and applies a command in one commit, and only once. The next leader runs the stored request
-//! again, and finds in the steps what is done. Work without a stored request fails with its leader.
+//! A step records a value and applies a command in one commit, and only once. A new leader runs the stored request
+//! again, and skips the steps that are recorded. Work without a stored request fails when its leader is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +19,12 @@ use crate::state::State;
 /// The step whose value is the result of the work.
 pub const RESULT: &str = "result";
 
-/// How much work can be under way, besides work that moves VMs between sites.
+/// The most operations that can run at once, not counting those that move VMs between sites.
 pub const RUNNING_MAX: usize = 256;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// Cluster version 2 records no more than that the work copies disks.
+    /// An operation recorded at cluster version 2, which stores only that the work copies disks.
     #[default]
     Copy,
     Create,
@@ -48,7 +48,8 @@ pub enum Operation {
     Reboot,
     Import,
     Export,
-    /// These take one commit, and are never tasks. They exist for the table of exclusions.
+    /// The operations from here on take one commit, and never become tasks. They exist only for the table in
+    /// `exclusion.rs`.
     DeleteCheckpoint,
     DeletePlan,
     DeleteVm,
@@ -85,12 +86,12 @@ impl Operation {
         }
     }
 
-    /// Whether it can move VMs between sites, which no limit may hold up.
+    /// Whether the operation can move VMs between sites, and so is exempt from limits.
     pub const fn moves_vms(self) -> bool {
         matches!(self, Self::Switchover | Self::SiteFailover | Self::RecoveryPlan)
     }
 
-    /// Whether it is a task at cluster version 2 already. Its kind in the API is then `copy`.
+    /// Whether the operation was already a task at cluster version 2. Its kind in the API is then `copy`.
     pub const fn is_copy(self) -> bool {
         use Operation as Is;
         matches!(
@@ -108,17 +109,17 @@ impl Operation {
     }
 }
 
-/// What work uses. The leader cleans up nothing that is a target of running work.
+/// A resource that work uses. The leader cleans up nothing that is a target of running work.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Target {
     Vm(VmId),
-    /// The name of a VM that it is to create.
+    /// The name of a VM that the work will create.
     NewVm(String),
     /// The path of a volume that is being created.
     Volume(String),
-    /// The name of a checkpoint that it takes of its VM.
+    /// The name of a checkpoint that the work takes of its VM.
     Checkpoint(String),
-    /// By the ID of the repository.
+    /// The ID of a backup repository.
     Repository(String),
     /// The ID of a backup that is being read.
     Backup(String),
@@ -129,36 +130,36 @@ pub enum Target {
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Work {
-    /// A UUID, by which the leader knows the work before it has a number.
+    /// A UUID that identifies the work on the leader before it has a task number.
     pub key: String,
     /// The permission that the request needed. Cancelling it needs the same.
     pub permission: String,
-    /// Who has asked to cancel it. The task ends when the work has cleaned up.
+    /// The user who has asked to cancel the work. The task ends when the work has cleaned up.
     pub cancelled_by: Option<String>,
     pub operation: Operation,
     pub targets: BTreeSet<Target>,
-    /// A policy or a schedule has begun it.
+    /// Whether a policy or a schedule began the work.
     pub is_automatic: bool,
-    /// Until it ends, if it outlives its leader.
+    /// The request, if a new leader can resume the work. Cleared when the work ends.
     pub request: Option<StoredRequest>,
-    /// Until it ends, the value of each step by its name.
+    /// The value of each completed step, by its name. Cleared when the work ends.
     pub steps: BTreeMap<String, Vec<u8>>,
-    /// It can no longer be cancelled.
+    /// Whether the work has taken its irreversible step, and so can no longer be cancelled.
     pub is_committed: bool,
-    /// Once it has ended, an encoded `TaskProgress`.
+    /// An encoded `TaskProgress`, set when the work has ended.
     pub result: Vec<u8>,
 }
 
-/// What the next leader needs to continue.
+/// The data that a new leader needs to resume the work.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct StoredRequest {
     /// The encoded request, with IDs in place of names.
     pub message: Vec<u8>,
-    /// Those of the caller, when the work began.
+    /// The caller's rights when the work began.
     pub rights: Rights,
 }
 
-/// A request can hold a guest's secrets.
+/// Written by hand to omit the request's contents, which can hold a guest's secrets.
 impl std::fmt::Debug for StoredRequest {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("StoredRequest").finish_non_exhaustive()
@@ -169,9 +170,9 @@ impl std::fmt::Debug for StoredRequest {
 pub struct WorkStep {
     pub name: String,
     pub value: Vec<u8>,
-    /// What the work uses from now on.
+    /// The resources that the work uses from this step on.
     pub targets: BTreeSet<Target>,
-    /// It cannot be undone, so it is refused after a cancellation, and no cancellation follows it.
+    /// Whether the step is irreversible. Such a step is refused after a cancellation, and prevents any later one.
     pub is_final: bool,
 }
 
@@ -184,11 +185,12 @@ pub enum WorkChange {
         pool: String,
         work: Work,
     },
-    /// A new leader runs it again.
+    /// Records that a new leader is running the work again.
     Resume {
         task: TaskId,
     },
-    /// The last three are for cluster version 3. A failure raises an event, unless it `is_reported` already.
+    /// Ends the work. The last three fields need cluster version 3. A failure raises an event, unless `is_reported`
+    /// says that one was raised already.
     End {
         task: TaskId,
         outcome: Result<(), String>,
@@ -209,7 +211,7 @@ impl Work {
         self.targets.iter().filter_map(|it| if let Target::Vm(id) = it { Some(*id) } else { None })
     }
 
-    /// The part that cluster version 2 knows.
+    /// A copy with only the fields that cluster version 2 knows.
     pub fn for_version_2(&self) -> Self {
         Self { key: self.key.clone(), permission: self.permission.clone(), ..Self::default() }
     }

@@ -84,7 +84,7 @@ fn the_last_node_to_regain_storage_keeps_its_vms() {
     say(&mut model, &[(1, 64_000), (2, 400), (3, 400)]);
     model.settle(LOST - 1);
     assert_eq!(model.place(vm).runner().unwrap().node, node);
-    // It remains the only node without storage.
+    // The VM's node is still the only one without storage, so the VM fails over.
     model.settle(4);
     assert_ne!(model.place(vm).runner().unwrap().node, node);
 }

@@ -74,7 +74,7 @@ fn events(model: &Model, level: Level, text: &str) -> usize {
     model.state.events.iter().filter(|it| it.level == level && it.text.contains(text)).count()
 }
 
-/// One new disk, which is still to be filled.
+/// A replacement with one new disk whose restore is unfinished.
 fn replacement(path: &str) -> Replacement {
     let files = [(path.to_owned(), "disk-0".to_owned())].into();
     Replacement {
@@ -95,7 +95,7 @@ fn replacement(path: &str) -> Replacement {
     }
 }
 
-/// A stopped VM whose one disk lacks blocks, and the path of that disk.
+/// Creates a stopped VM whose one disk is still being restored. Returns the VM and the path of that disk.
 fn restoring(model: &mut Model) -> (VmId, String) {
     let (vm, disk) = (model.create("web"), add_volume(model, VolumeKind::Disk, "new"));
     let replaced = BackupChange::ReplaceDisks { vm, replacement: replacement(&disk) };

@@ -10,7 +10,7 @@ use crate::state::Dirtying;
 use crate::tasks::task::TaskRequest;
 use crate::{TaskKind, Timing, version};
 
-/// VMs by their node, their memory, and their CPU use in percent of a node.
+/// A test cluster whose VMs are each given by their node, their memory, and their CPU use in percent of a node.
 struct Cluster {
     model: Model,
     vms: Vec<(VmId, u64)>,

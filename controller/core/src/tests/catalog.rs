@@ -78,7 +78,7 @@ pub(super) fn provision(
     (id, model.apply(Change::Provision { id, spec, rules, arbiter, profile, volumes, copied }))
 }
 
-/// Three nodes, of which these manage networks, and a network with two addresses for VMs.
+/// A cluster of three nodes, of which `managers` manage networks, and a network with two addresses for VMs.
 pub(super) fn with_network(managers: &[u64]) -> Model {
     let mut model = Model::new(3);
     for node in managers.iter().copied().map(NodeId) {

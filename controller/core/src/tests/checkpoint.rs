@@ -19,7 +19,7 @@ fn refused(outcome: Outcome, kind: RejectionKind, word: &str) {
     assert!(why.kind == kind && why.text.contains(word), "{why:?}");
 }
 
-/// A VM that runs and has a checkpoint, and what its memory was then.
+/// Creates a running VM with a checkpoint. Also returns the identity of its memory at the checkpoint.
 fn kept(name: &str) -> (Model, VmId, u64) {
     let (mut model, vm, _) = running();
     let memory = model.memory(vm).unwrap();
@@ -89,7 +89,7 @@ fn invalid_or_destructive_checkpoint_requests_are_refused() {
 
 #[test]
 fn an_interrupted_checkpoint_leaves_no_record() {
-    // Its node dies.
+    // The VM's node dies during the checkpoint.
     let (mut model, vm, node) = running();
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
     until(&mut model, vm, "checkpoint");
@@ -148,7 +148,7 @@ fn a_vm_never_runs_on_partly_reverted_disks() {
     for kind in [TaskKind::Start, TaskKind::Discard] {
         assert!(matches!(model.begin(vm, kind), Outcome::Rejected(_)), "{kind:?}");
     }
-    // No node can take it, and the operator gives up.
+    // No node can take the VM, and the operator gives up.
     for node in [1, 2, 3].map(NodeId) {
         model.apply(Change::Cordon { node, cordoned: true });
     }
@@ -168,7 +168,7 @@ fn a_vm_never_runs_on_partly_reverted_disks() {
     assert_eq!(model.memory(vm), Some(memory));
 }
 
-/// Once its disks are reverted, it is a saved VM like any other.
+/// Once its disks are reverted, the VM is a saved VM like any other.
 #[test]
 fn a_vm_can_boot_from_fully_reverted_disks() {
     let (mut model, vm, memory) = kept("a");

@@ -153,7 +153,7 @@ fn a_checkpoint_of_the_disks_reverts_the_nvram_that_the_vm_has_now() {
     let [old, new] = ["old", "new"].map(|name| volume(VolumeKind::Nvram, name));
     let [of_disk, of_nvram] = ["a", "b"].map(|name| volume(VolumeKind::Snapshot, name));
     let copies = [(disk.clone(), of_disk.clone()), (old, of_nvram.clone())].into();
-    // As a restore with `--replace` leaves it.
+    // Set up the state that a restore with `--replace` leaves.
     let it = model.state.vms.get_mut(&vm).unwrap();
     it.profile.checkpoints.push(DiskCheckpoint {
         name: "c".into(),

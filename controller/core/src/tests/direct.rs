@@ -15,7 +15,7 @@ fn migrate(model: &mut Model, vm: VmId, via: Via) -> Outcome {
     model.apply(Change::Placement(PlacementChange::Migrate { request, via }))
 }
 
-/// A migration over the network whose seal is ordered.
+/// A migration over the network that has reached the step `Seal`.
 struct Sealing {
     model: Model,
     vm: VmId,

@@ -78,9 +78,9 @@ fn a_forecast_shows_that_a_high_dirty_rate_slows_or_prevents_migration() {
         let patch = VmPatch { pre_copy: Some(how), ..VmPatch::default() };
         model.apply(Change::SetVm { vm, patch });
         let scenario = Scenario::Drain([node].into());
-        let told =
+        let predicted =
             forecast(&model.state, &Timing::default(), &Pace::default(), scenario, model.now);
-        told.moves.first().map(|one| (one.at_ms, one.outage_ms))
+        predicted.moves.first().map(|one| (one.at_ms, one.outage_ms))
     };
     let (calm, busy) = (moved(0, PreCopy::Finish).unwrap(), moved(75, PreCopy::Finish).unwrap());
     let longer = busy.0 - calm.0;
@@ -94,8 +94,8 @@ fn a_forecast_shows_that_a_high_dirty_rate_slows_or_prevents_migration() {
     assert_eq!(moved(whole, PreCopy::GiveUp), None);
 }
 
-/// Each attempt writes all of its memory to the storage, so it must not be repeated every few seconds (simulation seed
-/// 165).
+/// Each attempt writes all of the guest's memory to the storage, so it must not be repeated every few seconds
+/// (simulation seed 165).
 #[test]
 fn a_drain_skips_a_guest_with_too_high_a_dirty_rate_and_records_why() {
     let mut model = Model::new(2);

@@ -70,7 +70,7 @@ fn a_failed_purge_is_retried_on_each_node_in_turn() {
     assert_eq!(model.state.vms[&vm].pending, None);
 }
 
-/// The start removes what the discard has not removed yet, as every start does.
+/// Every start removes old state files, including any that the discard has not removed yet.
 #[test]
 fn a_start_or_a_delete_does_not_wait_for_the_removal() {
     for kind in [TaskKind::Start, TaskKind::Delete] {

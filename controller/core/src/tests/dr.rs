@@ -205,7 +205,7 @@ fn failover(generation: u64) -> DrChange {
     }
 }
 
-/// A VM as it arrives at the site where its disk has this path; with its memory if it is sealed.
+/// The `Install` for a VM that arrives at the site where its disk is `disk`. It includes the memory of a sealed VM.
 fn arriving(vm: &Vm, disk: &str) -> Install {
     let mut spec = vm.spec.clone();
     spec.disks[0].path = disk.into();
@@ -242,7 +242,7 @@ fn arriving(vm: &Vm, disk: &str) -> Install {
     }
 }
 
-/// A whole warm switchover.
+/// Runs a whole warm switchover.
 fn switch(from: &mut Model, to: &mut Model, vm: VmId, [old_disk, new_disk]: [&str; 2]) {
     let (generation, attempt) = (from.replication().generation, from.seal_for_switchover(vm));
     let new = arriving(&from.state.vms[&vm], new_disk);
@@ -257,7 +257,7 @@ fn switch(from: &mut Model, to: &mut Model, vm: VmId, [old_disk, new_disk]: [&st
     from.leave(vm, old_disk);
 }
 
-/// `b` fails over while `a` knows nothing.
+/// Site `b` fails the VM over without the knowledge of site `a`.
 fn take_over(a: &Model, b: &mut Model, vm: VmId) {
     b.promote();
     b.arrive(Install { memory: None, ..arriving(&a.state.vms[&vm], DISK_AT_B) });

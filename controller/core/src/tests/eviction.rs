@@ -24,8 +24,8 @@ fn report(model: &mut Model, node: u64, client: u64, can_evict: bool) {
     let boot_id = model.state.nodes[&NodeId(node)].boot_id.unwrap();
     let report = CephReport { boot_id, fsid: "f".into(), clients: vec![client], can_evict };
     model.observed.evictions.record_report(NodeId(node), Some(report));
-    let news = model.observed.evictions.client_updates(&model.state);
-    commit(model, news);
+    let updates = model.observed.evictions.client_updates(&model.state);
+    commit(model, updates);
 }
 
 fn commit(model: &mut Model, changes: Vec<Change>) {

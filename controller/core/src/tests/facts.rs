@@ -1,4 +1,5 @@
-//! Decisions follow recorded facts. Only at a released cluster version do they follow the text, as that release does.
+//! Decisions follow the recorded facts, not the message texts. Only at the cluster version of an earlier release do
+//! they follow the text, as that release does.
 
 use bellwether_types::{Arbiter, FenceProof, NodeId, VmId, VmmReason};
 

@@ -129,8 +129,8 @@ fn without_an_armed_hardware_watchdog_only_an_operator_gives_a_proof() {
 fn a_watchdog_that_the_waiting_time_does_not_cover_proves_nothing() {
     let slow = WatchdogBound { watchdog_ms: 30_000, ..BOUND };
     let (mut model, vm, node) = running(Arbiter::Lease, &Ok(slow));
-    let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
-    let watchdog = told.iter().find(|it| it.proof == "watchdog").unwrap();
+    let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
+    let watchdog = proofs.iter().find(|it| it.proof == "watchdog").unwrap();
     assert!(watchdog.after_ms.is_none() && watchdog.text.contains("W >= (1+d)"), "{watchdog:?}");
     model.power_off(node);
     model.settle(400);
@@ -139,7 +139,7 @@ fn a_watchdog_that_the_waiting_time_does_not_cover_proves_nothing() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
 }
 
-/// The node keeps petting its watchdog for such a VM, with or without a lease.
+/// A node keeps petting its watchdog for a VM under the storage arbiter, with or without a lease.
 #[test]
 fn time_proves_nothing_about_a_vm_under_the_storage_arbiter() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Ok(BOUND));
@@ -208,7 +208,7 @@ fn a_withdrawn_watchdog_promise_is_ignored_if_it_arrives_late() {
             }
         };
         let (older, newer) = match is_on_its_way {
-            // The commit of the older one begins first, but completes after that of the newer one.
+            // The commit of the older renewal begins first, but completes after that of the newer one.
             true => {
                 let older = taken(&mut model, now + 1, Ok(BOUND));
                 assert!(older.is_some());
@@ -287,13 +287,13 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     assert_ne!(model.place(vm).runner().unwrap().node, node);
 }
 
-/// Its guests keep running meanwhile, and an agent that crashed is back after a second or two.
+/// The guests keep running during an agent's restart, and an agent that crashed is back after a second or two.
 #[test]
 fn a_host_whose_agent_restarts_keeps_its_power() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
-    let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
-    let after_ms = told.iter().find(|it| it.proof == "power").unwrap().after_ms.unwrap();
+    let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
+    let after_ms = proofs.iter().find(|it| it.proof == "power").unwrap().after_ms.unwrap();
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(8);
     assert!(matches!(model.place(vm), Place::Revoked(_)));
@@ -327,8 +327,8 @@ fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
     with_switches(&mut model);
     let failed = (model.now, Err("no route to host".to_owned()));
     model.observed.fence_devices.get_mut(&node).unwrap().said = Some(failed);
-    let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
-    let power = told.iter().find(|it| it.proof == "power").unwrap();
+    let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
+    let power = proofs.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("no route to host"), "{power:?}");
     model.power_off(node);
     model.settle(80);
@@ -346,7 +346,7 @@ fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
 }
 
-/// As when a host was replaced, and the settings still name the old one's BMC.
+/// This happens when a host was replaced, and the settings still name the old host's BMC.
 #[test]
 fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
@@ -359,8 +359,8 @@ fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on(
     // Only the first such status returns true.
     assert!(record_report(&mut model, false) && !record_report(&mut model, false));
     model.settle(4);
-    let told = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
-    let power = told.iter().find(|it| it.proof == "power").unwrap();
+    let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
+    let power = proofs.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("another host"), "{power:?}");
     // A status for an unreachable host changes nothing: somebody may have powered on the other host.
     model.hosts.get_mut(&node).unwrap().agent = false;
@@ -395,11 +395,11 @@ fn a_fence_device_that_reports_off_for_a_host_that_just_died_is_used() {
 
 #[test]
 fn only_an_off_status_after_the_power_off_is_a_proof() {
-    let said = |is_on, after_ms| switch_step(SwitchAnswer::Status { is_on }, after_ms, 5_000);
+    let step_for = |is_on, after_ms| switch_step(SwitchAnswer::Status { is_on }, after_ms, 5_000);
     assert_eq!(switch_step(SwitchAnswer::Off, 0, 5_000), SwitchStep::AskStatus);
-    assert_eq!(said(false, 9_000), SwitchStep::Proven);
-    assert_eq!(said(true, 4_999), SwitchStep::AskAgain);
-    assert_eq!(said(true, 5_000), SwitchStep::StillOn);
+    assert_eq!(step_for(false, 9_000), SwitchStep::Proven);
+    assert_eq!(step_for(true, 4_999), SwitchStep::AskAgain);
+    assert_eq!(step_for(true, 5_000), SwitchStep::StillOn);
 }
 
 /// Puts a controller on each node's host, and sets which of them the leader can reach.
@@ -430,7 +430,7 @@ fn a_host_whose_controller_is_needed_for_quorum_is_not_powered_off() {
     assert_eq!(wanted(&model), [node]);
 }
 
-/// As when a faulty update ends all agents at once.
+/// This happens when a faulty update ends all agents at once.
 #[test]
 fn only_one_of_three_hosts_with_controllers_is_powered_off() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
@@ -512,7 +512,7 @@ fn fall_silent(model: &mut Model, node: NodeId) {
     (host.agent, host.storage) = (false, false);
 }
 
-/// Their guests are healthy.
+/// VMMs that still write their claims have healthy guests.
 #[test]
 fn a_host_whose_vms_write_their_claims_keeps_its_power_without_an_agent() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));

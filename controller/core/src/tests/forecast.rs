@@ -34,13 +34,13 @@ fn busy(nodes: u64, vms: usize) -> (Model, Vec<VmId>) {
 fn the_forecast_of_a_node_loss_matches_the_actual_failover() {
     let (mut model, vms) = busy(4, 13);
     let before = model.state.clone();
-    let told = of(&model, Scenario::NodesDown(nodes(&[1, 2])));
+    let result = of(&model, Scenario::NodesDown(nodes(&[1, 2])));
     assert_eq!(model.state, before, "asking changes nothing");
-    assert!(told.finished && told.stuck.is_empty(), "{told:?}");
+    assert!(result.finished && result.stuck.is_empty(), "{result:?}");
     let lost: usize = [1, 2].iter().map(|n| model.state.vms_of(NodeId(*n)).count()).sum();
-    assert_eq!(told.moves.len(), lost);
+    assert_eq!(result.moves.len(), lost);
     // The downtime is the detection timeout, then the prepare, the takeover and the start, each with its commit.
-    for one in &told.moves {
+    for one in &result.moves {
         assert!((1_500..2_500).contains(&one.outage_ms), "{one:?}");
     }
     model.power_off(NodeId(1));
@@ -48,34 +48,34 @@ fn the_forecast_of_a_node_loss_matches_the_actual_failover() {
     model.settle(20);
     for vm in vms {
         let name = &model.state.vms[&vm].spec.name;
-        let moved = told.moves.iter().find(|one| one.vm == *name).map(|one| one.to);
+        let moved = result.moves.iter().find(|one| one.vm == *name).map(|one| one.to);
         let expected = moved.or(before.vms[&vm].place.runner().map(|runner| runner.node));
         assert_eq!(model.place(vm).runner().map(|runner| runner.node), expected, "{name}");
     }
-    let unknown = told.nodes.iter().filter(|node| node.phase == "unknown").count();
+    let unknown = result.nodes.iter().filter(|node| node.phase == "unknown").count();
     assert_eq!(unknown, 2);
 }
 
 #[test]
 fn vms_that_fit_nowhere_are_listed_with_the_reason() {
     let (model, _) = busy(2, 14);
-    let told = of(&model, Scenario::NodesDown(nodes(&[2])));
-    // Each node has 8 vCPUs: 1 of 7 is free.
-    assert_eq!((told.moves.len(), told.stuck.len()), (1, 6));
-    assert!(told.stuck[0].reason.contains("n1 (0 vCPUs free, 1 needed)"), "{told:?}");
-    let left = told.nodes.iter().find(|node| node.node == NodeId(1)).unwrap();
+    let result = of(&model, Scenario::NodesDown(nodes(&[2])));
+    // Each node has 8 vCPUs, so only 1 of the 7 lost VMs fits on the remaining node.
+    assert_eq!((result.moves.len(), result.stuck.len()), (1, 6));
+    assert!(result.stuck[0].reason.contains("n1 (0 vCPUs free, 1 needed)"), "{result:?}");
+    let left = result.nodes.iter().find(|node| node.node == NodeId(1)).unwrap();
     assert_eq!((left.before.vcpus, left.after.vcpus), (1, 0));
 }
 
 #[test]
 fn a_drain_forecast_respects_the_limit_of_parallel_migrations() {
     let (model, _) = busy(3, 12);
-    let told = of(&model, Scenario::Drain(nodes(&[3])));
-    assert_eq!(told.moves.len(), 4);
-    assert!(told.moves.iter().all(|one| one.kind == TaskKind::Migrate && one.outage_ms < 1_000));
+    let result = of(&model, Scenario::Drain(nodes(&[3])));
+    assert_eq!(result.moves.len(), 4);
+    assert!(result.moves.iter().all(|one| one.kind == TaskKind::Migrate && one.outage_ms < 1_000));
     // Two at a time: the third begins when one of the first two has come up.
-    assert!(told.moves[2].at_ms > told.moves[1].at_ms, "{told:?}");
-    let drained = told.nodes.iter().find(|node| node.node == NodeId(3)).unwrap();
+    assert!(result.moves[2].at_ms > result.moves[1].at_ms, "{result:?}");
+    let drained = result.nodes.iter().find(|node| node.node == NodeId(3)).unwrap();
     assert_eq!((drained.phase, drained.after.vms), ("maintenance", 0));
 }
 
@@ -113,10 +113,10 @@ fn a_migration_dry_run_matches_the_actual_migration() {
         migration(&model.state, &Timing::default(), &Pace::default(), request, None, model.now)
     };
     let before = model.state.clone();
-    let told = plan(&model, None);
+    let result = plan(&model, None);
     assert_eq!(model.state, before, "asking changes nothing");
-    let effort = told.effort.unwrap();
-    assert!(told.refusals.is_empty() && effort.converges, "{told:?}");
+    let effort = result.effort.unwrap();
+    assert!(result.refusals.is_empty() && effort.converges, "{result:?}");
     assert_eq!((effort.rounds, effort.bytes, effort.dirtying), (1, 256 << 20, None));
     let here = model.place(vm).runner().unwrap().node;
     assert!(plan(&model, Some(here)).refusals[0].contains("already"));
@@ -128,12 +128,12 @@ fn a_migration_dry_run_matches_the_actual_migration() {
         ("bandwidth_bytes_per_s", 1_000 << 20),
     ];
     move_with(&mut model, vm, &measures);
-    assert_eq!(model.place(vm).runner().unwrap().node, told.to.unwrap());
+    assert_eq!(model.place(vm).runner().unwrap().node, result.to.unwrap());
 
     let patch = VmPatch { pre_copy: Some(PreCopy::GiveUp), ..VmPatch::default() };
     model.apply(Change::SetVm { vm, patch });
-    let told = plan(&model, None);
-    assert!(told.effort.unwrap().bytes >= 256 << 20, "{told:?}");
+    let result = plan(&model, None);
+    assert!(result.effort.unwrap().bytes >= 256 << 20, "{result:?}");
     model.apply(Change::SetPaused { vm, paused: true });
     assert!(plan(&model, None).refusals[0].contains("bell vm resume"));
 }
@@ -178,13 +178,13 @@ fn a_vm_that_is_to_be_added_is_placed_or_refused() {
     let add = |spec: &bellwether_types::vm::VmSpec| {
         Scenario::AddVm(Box::new((spec.clone(), VmRules::default(), <_>::default())))
     };
-    let told = of(&model, add(&spec));
-    assert_eq!((told.moves[0].vm.as_str(), told.moves[0].from), ("new", None));
+    let result = of(&model, add(&spec));
+    assert_eq!((result.moves[0].vm.as_str(), result.moves[0].from), ("new", None));
     let patch = ClusterPatch { reserve_nodes: Some(1), ..ClusterPatch::default() };
     model.apply(Change::SetCluster { patch });
     spec.vcpus = 6;
-    let told = of(&model, add(&spec));
-    assert!(told.refused.unwrap().contains("loss of 1 node"));
+    let result = of(&model, add(&spec));
+    assert!(result.refused.unwrap().contains("loss of 1 node"));
 }
 
 #[test]
@@ -195,9 +195,9 @@ fn a_forecast_applies_placement_rules() {
         let patch = VmPatch { anti_affinity, ..VmPatch::default() };
         model.apply(Change::SetVm { vm: *vm, patch });
     }
-    let told = of(&model, Scenario::NodesDown(nodes(&[1])));
-    assert_eq!(told.stuck.len(), 1);
-    assert!(told.stuck[0].reason.contains("group web"), "{told:?}");
+    let result = of(&model, Scenario::NodesDown(nodes(&[1])));
+    assert_eq!(result.stuck.len(), 1);
+    assert!(result.stuck[0].reason.contains("group web"), "{result:?}");
 }
 
 #[test]
@@ -247,11 +247,11 @@ fn a_drain_forecast_lists_the_vms_that_cannot_leave_with_reasons() {
     let patch = VmPatch { possible_owners: Some(nodes(&[1])), ..VmPatch::default() };
     model.apply(Change::SetVm { vm: pinned, patch });
     model.apply(Change::SetPaused { vm: paused, paused: true });
-    let told = of(&model, Scenario::Drain(nodes(&[1])));
-    assert_eq!((told.moves.len(), told.stuck.len()), (1, 2), "{told:?}");
-    assert_eq!(told.moves[0].vm, model.state.vm_name(free));
+    let result = of(&model, Scenario::Drain(nodes(&[1])));
+    assert_eq!((result.moves.len(), result.stuck.len()), (1, 2), "{result:?}");
+    assert_eq!(result.moves[0].vm, model.state.vm_name(free));
     for (vm, rule) in [(pinned, "possible owners"), (paused, "bell vm resume")] {
-        let stays = told.stuck.iter().find(|it| it.vm == model.state.vm_name(vm)).unwrap();
+        let stays = result.stuck.iter().find(|it| it.vm == model.state.vm_name(vm)).unwrap();
         assert!(
             stays.reason.starts_with("keeps running on n1: ") && stays.reason.contains(rule),
             "{stays:?}"

@@ -1,4 +1,4 @@
-//! What a suspension of failover withholds, and how it ends.
+//! The actions that a suspension of failover prevents, and how a suspension ends.
 
 use bellwether_types::{Arbiter, NodeId, TaskId, VmId};
 
@@ -218,7 +218,7 @@ fn a_forecast_names_the_vms_that_would_not_fail_over() {
     let (mut model, vm, node) = cluster(Arbiter::Storage);
     suspend(&mut model, Some(vm), MINUTE_MS);
     let down = Scenario::NodesDown([node].into());
-    let told = forecast(&model.state, &Timing::default(), &Pace::default(), down, model.now);
-    let stuck = Vec::from_iter(told.stuck.iter().map(|it| (it.reason.as_str(), it.before)));
-    assert_eq!((told.moves.len(), stuck), (0, vec![(SUSPENDED, false)]));
+    let result = forecast(&model.state, &Timing::default(), &Pace::default(), down, model.now);
+    let stuck = Vec::from_iter(result.stuck.iter().map(|it| (it.reason.as_str(), it.before)));
+    assert_eq!((result.moves.len(), stuck), (0, vec![(SUSPENDED, false)]));
 }

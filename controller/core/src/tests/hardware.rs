@@ -42,8 +42,8 @@ fn a_vm_that_is_off_changes_at_once() {
     assert_eq!(reconfigure(&mut model, vm, larger()), Outcome::Done);
     assert_eq!((memory(&model, vm), model.state.vms[&vm].changes.len()), (512, 0));
     assert_eq!(reconfigure(&mut model, vm, larger()), Outcome::Unchanged);
-    let said = &model.state.events.back().unwrap().text;
-    assert_eq!(said, "VM web was reconfigured: 512 MiB of memory, 2 vCPUs");
+    let message = &model.state.events.back().unwrap().text;
+    assert_eq!(message, "VM web was reconfigured: 512 MiB of memory, 2 vCPUs");
 }
 
 /// The model refuses to load memory into a VMM whose hardware differs from that of the VMM that saved it.
@@ -125,8 +125,8 @@ fn a_running_vm_hotplugs_disks_and_defers_other_changes() {
     model.settle(2);
     assert_eq!(disks(&model, vm), ["/a", "/b"]);
     assert_eq!(model.state.vms[&vm].changes, [HardwareChange::Vcpus(4)]);
-    let said = &model.state.events.back().unwrap().text;
-    assert_eq!(said, "VM web was reconfigured: add disk /a, add disk /b");
+    let message = &model.state.events.back().unwrap().text;
+    assert_eq!(message, "VM web was reconfigured: add disk /a, add disk /b");
     model.begin(vm, TaskKind::Migrate);
     model.settle(4);
     assert_eq!(model.devices(vm).disks.len(), 2);
@@ -148,9 +148,9 @@ fn a_failed_unplug_stays_pending_and_can_be_retried() {
     reconfigure_now(&mut model, vm, away());
     model.settle(2);
     assert_eq!(disks(&model, vm), ["/a"]);
-    let said = &model.state.events.back().unwrap().text;
+    let message = &model.state.events.back().unwrap().text;
     assert_eq!(
-        said,
+        message,
         "VM web has changes pending until its next stop: remove disk /a (hotplug failed: it clings)"
     );
     // Adding the disk again cancels the pending removal.
@@ -194,7 +194,7 @@ fn a_stop_replaces_a_hotplug_task_and_applies_its_changes() {
     assert!(matches!(model.begin(vm, TaskKind::Stop), Outcome::Task(_)));
     model.settle(3);
     assert_eq!((model.place(vm), disks(&model, vm)), (&Place::Stopped, vec!["/a".into()]));
-    // A VM that is off has it at once, and there is nothing to plug.
+    // A VM that is off gets the disk at once, without a hotplug.
     let more = vec![HardwareChange::AddDisk(DiskSpec::raw("/b"))];
     assert_eq!(reconfigure_now(&mut model, vm, more), Outcome::Done);
     assert_eq!(disks(&model, vm).len(), 2);
@@ -223,7 +223,7 @@ fn a_stop_replaces_a_failover_that_only_queries_devices() {
 fn a_changed_specification_is_validated_like_a_new_vm() {
     let mut model = Model::new(1);
     let (web, db) = (started(&mut model, "web"), model.create("db"));
-    for (change, said) in [
+    for (change, expected) in [
         (HardwareChange::MemoryMib(3), "multiple of 2"),
         (HardwareChange::MemoryMib(1 << 20), "the largest node"),
         (HardwareChange::Vcpus(0), "0 vCPUs"),
@@ -232,7 +232,7 @@ fn a_changed_specification_is_validated_like_a_new_vm() {
         (HardwareChange::SetNic(NicSpec::on("br0")), "by its MAC address"),
     ] {
         let text = refused(reconfigure(&mut model, web, vec![change])).text;
-        assert!(text.contains(said), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
     // A disk whose addition is pending also belongs to its VM.
     let disk = || vec![HardwareChange::AddDisk(DiskSpec::raw("/d"))];

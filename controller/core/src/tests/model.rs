@@ -29,7 +29,7 @@ pub enum Phase {
     Locked,
     Loaded,
     Running,
-    /// Its memory is being written. The guest is paused, or is about to be.
+    /// The VMM is writing its memory. The guest is paused, or is about to be.
     Sealing,
     Sealed,
     Ended,
@@ -38,11 +38,11 @@ pub enum Phase {
 #[derive(Clone, Debug)]
 pub struct Incarnation {
     pub phase: Phase,
-    /// The state file that it was loaded from.
+    /// The epoch of the state file that the VMM loaded.
     from: Option<Epoch>,
-    /// It was sealed before it ended, and its agent remembers the file.
+    /// The VMM sealed the VM before it ended, and its agent remembers the file.
     kept: bool,
-    /// Which boot of the guest its memory comes from; 0 before it has any.
+    /// The identity of the VMM's memory: the boot of the guest that it comes from; 0 before it has any.
     pub memory: u64,
 }
 
@@ -51,12 +51,12 @@ pub struct Incarnation {
 pub struct Host {
     pub boot: BootId,
     pub up: bool,
-    /// The agent process; VMMs outlive it.
+    /// Whether the agent process runs. VMMs outlive it.
     pub agent: bool,
     pub connected: bool,
     /// Whether its agent port is reachable. If not, the node renews its lease but answers no command.
     pub orders: bool,
-    /// Its VMMs write their claims.
+    /// Whether the host reaches the storage, so that its VMMs write their claims.
     pub storage: bool,
     pub vmms: BTreeMap<(VmId, Epoch), Incarnation>,
     floors: BTreeMap<VmId, Epoch>,
@@ -66,13 +66,13 @@ pub struct Host {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Delivery {
     Done,
-    /// Carried out, and the answer is lost.
+    /// The command is executed, but the reply is lost.
     AnswerLost,
-    /// Never arrived.
+    /// The command never arrives.
     Lost,
-    /// A seal has begun when the answer is lost; anything else is carried out without an answer.
+    /// No reply arrives. A seal has only begun by then, whereas any other command is executed completely.
     Slow,
-    /// The agent could not do it.
+    /// The agent reports that it could not execute the command.
     Refused,
 }
 
@@ -80,12 +80,12 @@ pub struct Model {
     pub state: State,
     pub observed: Observed,
     pub hosts: BTreeMap<NodeId, Host>,
-    /// Who holds the locks of each VM, and the epoch in its claim.
+    /// The holder of each VM's locks. `claims` has the epoch in each VM's claim.
     locks: BTreeMap<VmId, (NodeId, Epoch)>,
     claims: BTreeMap<VmId, Epoch>,
     /// The epoch of the sealed state that each VM's claim records as handed over.
     handovers: BTreeMap<VmId, Epoch>,
-    /// State files by VM and sealing epoch, with their memory; and those from which a guest ran.
+    /// The memory in each state file, by VM and sealing epoch. `resumed` lists the files from which a guest has run.
     files: BTreeMap<(VmId, Epoch), u64>,
     resumed: BTreeSet<(VmId, Epoch)>,
     /// The contents of each checkpoint, by its task: the guest's memory, and its hardware.
@@ -96,7 +96,7 @@ pub struct Model {
     pub keeps_locks: bool,
     /// Whether guests refuse to release devices on a hot-unplug.
     pub clinging: bool,
-    /// How many of eight requests are about checkpoints.
+    /// How many out of every eight random requests are about checkpoints.
     pub keeping: u64,
     /// The last epoch under which each guest ran, which identifies the contents of its disks.
     ran: BTreeMap<VmId, Epoch>,
@@ -409,7 +409,8 @@ impl Model {
         }))
     }
 
-    /// An agent says that a guest has not run only if it has not; a release is never refused.
+    /// Whether an agent could refuse this command. It says that a guest has not run only if that is true, and never
+    /// refuses a release.
     fn may_refuse(&self, vm: VmId, action: &Action) -> bool {
         let not_run = |at: &Attempt, epoch: Epoch| {
             let vmm = self.hosts[&at.node].vmms.get(&(vm, epoch));
@@ -540,7 +541,7 @@ impl Model {
         }
     }
 
-    /// Takes claim and locks, as the storage allows.
+    /// Takes the VM's claim and locks if the storage allows it.
     fn lock(&mut self, vm: VmId, attempt: Attempt) -> bool {
         let free = self.locks.get(&vm).is_none_or(|held| *held == (attempt.node, attempt.epoch));
         let newer = self.claims.get(&vm).is_some_and(|epoch| *epoch > attempt.epoch);
@@ -568,7 +569,7 @@ impl Model {
         let [Some(here), Some(there)] = made else { return Err(Miss::Refused) };
         assert_eq!(here.0, there.0, "a guest would resume with other hardware");
         (vmm.phase, vmm.from, vmm.memory) = (Phase::Loaded, Some(file.epoch), memory);
-        // The machine gets the devices that the guest knows.
+        // The VMM gets the devices that the loaded guest knows.
         self.made.insert((vm, attempt.epoch), there);
         Ok(StepEvent::Loaded { measures: Measures::new() })
     }
@@ -579,7 +580,7 @@ impl Model {
         let vmm = self.host(attempt.node).vmms.get(&key).cloned();
         match vmm {
             Some(vmm) if vmm.phase == Phase::Running => return done,
-            // Whether it ran before it ended is not known.
+            // It is unknown whether the guest ran before its VMM ended.
             None => return Ok(StepEvent::TimedOut),
             Some(vmm) if vmm.phase == Phase::Ended => return Ok(StepEvent::TimedOut),
             Some(_) => {}
@@ -646,7 +647,7 @@ impl Model {
         Ok(StepEvent::BroughtBack)
     }
 
-    /// Stops the guest, unless it has another epoch by now.
+    /// Begins a seal by pausing the guest, unless the VM has another epoch by now.
     fn begin_seal(&mut self, vm: VmId, node: NodeId, epoch: Epoch) {
         let vmm = self.host(node).vmms.get_mut(&(vm, epoch));
         if let Some(vmm) = vmm.filter(|vmm| vmm.phase == Phase::Running) {
@@ -654,7 +655,7 @@ impl Model {
         }
     }
 
-    /// Idempotent, even for a VMM that was sealed and has ended since.
+    /// Seals a VM. This is idempotent, even for a VMM that was sealed and has ended since.
     fn seal(&mut self, vm: VmId, node: NodeId, epoch: Epoch) -> Result<StepEvent, Miss> {
         self.begin_seal(vm, node, epoch);
         self.end_seal(node, vm, epoch, true);
@@ -791,7 +792,7 @@ impl Model {
         }
     }
 
-    /// The VMM process dies: its locks go with it.
+    /// Kills a VMM process, which releases its locks.
     pub fn kill_vmm(&mut self, node: NodeId, vm: VmId, epoch: Epoch) {
         if let Some(vmm) = self.host(node).vmms.get_mut(&(vm, epoch)) {
             vmm.kept |= vmm.phase == Phase::Sealed;
@@ -816,7 +817,7 @@ impl Model {
         }
     }
 
-    /// The storage gives up the locks that a dead host has left.
+    /// Makes the storage release the locks that a dead host has left.
     pub fn revoke(&mut self, node: NodeId) {
         self.locks.retain(|_, (holder, _)| *holder != node);
     }
@@ -829,7 +830,7 @@ impl Model {
         }
     }
 
-    /// Which boot of the guest the running incarnation has the memory of.
+    /// The identity of the running guest's memory: the boot that it comes from.
     pub fn memory(&self, vm: VmId) -> Option<u64> {
         let (node, epoch) = self.running(vm).first().copied()?;
         Some(self.hosts[&node].vmms[&(vm, epoch)].memory)

@@ -186,7 +186,7 @@ fn firmware_is_needed_to_boot_but_not_to_migrate() {
     model.settle(40);
     let pending = model.state.vms[&vm].pending.clone().unwrap_or_default();
     assert!(pending.contains("n1 (has no UEFI firmware; install the package ovmf"), "{pending}");
-    // Proving that its runner is gone needs no such node.
+    // The fence proof for the VM's runner does not need a node that supports its hardware.
     let mut stopped = model.state.vms[&vm].clone();
     assert!(matches!(stopped.place, Place::Revoked(_)));
     stopped.desired = crate::Desired::Stopped;

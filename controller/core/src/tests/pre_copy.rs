@@ -142,7 +142,7 @@ fn the_answer_of_a_node_that_is_lost_is_not_waited_for() {
     assert!(is_overtaken(&model, &task), "it has passed");
 }
 
-/// No guest runs on that node, so waiting for it would only keep the VM down.
+/// No guest runs on the attempt's node, so waiting for that node would only keep the VM down.
 #[test]
 fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
     let (mut model, vm, node) = running();
@@ -161,8 +161,8 @@ fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
     assert!(matches!(next, Action::Advance(StepEvent::Failed { .. })), "{next:?}");
 }
 
-/// Without a backoff it would be retried every five seconds indefinitely (simulation seed 1903: a disk that does not
-/// sync).
+/// Without a backoff the migration would be retried every five seconds indefinitely (simulation seed 1903: a disk that
+/// does not sync).
 #[test]
 fn a_migration_that_keeps_failing_backs_off() {
     let (mut model, vm, node) = running();

@@ -37,7 +37,7 @@ impl Tested {
         Self { model, survey, host, vm, home, others: others.try_into().unwrap() }
     }
 
-    /// Repeats all tests, which fail on these nodes. Returns how many there were.
+    /// Repeats all readiness tests, making them fail on the `failing` nodes. Returns the number of tests.
     fn test(&mut self, failing: &[NodeId]) -> usize {
         self.model.now += 1;
         let (since, mut count) = (self.model.now, 0);
@@ -94,8 +94,8 @@ fn a_vm_whose_disk_no_other_node_has_is_not_ready_and_the_forecast_agrees() {
     let mut it = Tested::new();
     it.test(&it.others.clone());
     it.assert_not_ready(it.vm, NO_DISK);
-    let told = it.what_if();
-    assert!(told.moves.is_empty() && told.stuck[0].reason.contains(NO_DISK), "{told:?}");
+    let result = it.what_if();
+    assert!(result.moves.is_empty() && result.stuck[0].reason.contains(NO_DISK), "{result:?}");
     it.test(&[]);
     assert!(it.status(it.vm).is_ready() && it.model.state.readiness.findings.is_empty());
 }
@@ -210,8 +210,8 @@ fn the_forecast_counts_on_a_fence_proof_exactly_if_there_would_be_one() {
         forecast(&model.state, &Timing::default(), &pace, Scenario::NodesDown(lost), model.now)
     };
     assert_eq!(what_if(None).stuck.len(), 1);
-    let told = what_if(Some(9_000));
-    assert!(told.stuck.is_empty() && told.moves[0].outage_ms >= 9_000, "{told:?}");
+    let result = what_if(Some(9_000));
+    assert!(result.stuck.is_empty() && result.moves[0].outage_ms >= 9_000, "{result:?}");
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub struct Case {
 }
 
 impl Case {
-    /// The state says that the VM runs.
+    /// A case whose old state says that the VM is running.
     fn new() -> Self {
         Self::after(|_, _| {})
     }
@@ -87,7 +87,7 @@ impl Case {
         (vm.place.clone(), vm.desired)
     }
 
-    /// The VM's node does not answer, and the claim is as recorded.
+    /// A case in which the VM's node does not answer, and the claim matches the old state.
     fn silent() -> Self {
         let mut case = Self::new();
         let (vm, recorded) = (case.vm, case.recorded.clone());

@@ -77,7 +77,7 @@ fn refusal(outcome: Outcome) -> String {
     }
 }
 
-/// What a member has on its disk.
+/// The trusted CAs and the certificate that a member has on its disk.
 #[derive(Clone, PartialEq, Debug)]
 struct Files {
     trusted: Vec<String>,
@@ -90,7 +90,8 @@ impl Files {
     }
 }
 
-/// A leader that reaches some members, and may crash before it commits, or commit much later.
+/// Simulates one pass of a leader that reaches only some members, and may crash before it commits, or commit much
+/// later.
 fn round(
     state: &State,
     files: &mut BTreeMap<MemberId, Files>,
@@ -202,8 +203,8 @@ fn paired_sites_follow_each_others_rotations() {
     confirm(&mut state, &everybody());
     assert_eq!(state.site_pin_update(id, "", OLD), None);
     assert!(refusal(finish(&mut state, false)).contains("site west"));
-    let news = state.site_pin_update(id, "next", NEW).unwrap();
-    apply(&mut state, news);
+    let update = state.site_pin_update(id, "next", NEW).unwrap();
+    apply(&mut state, update);
     assert_eq!(state.dr.sites[&id].ca_pin, "next");
     assert_eq!(state.site_pin_update(id, "next", NEW), None);
     assert!(matches!(finish(&mut state, false), Outcome::Task(_)));

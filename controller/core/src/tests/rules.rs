@@ -59,7 +59,7 @@ fn rejection(outcome: Outcome) -> crate::Rejection {
 }
 
 /// The number of events of this level that contain `text`.
-fn said(model: &Model, level: Level, text: &str) -> usize {
+fn count_events(model: &Model, level: Level, text: &str) -> usize {
     model.state.events.iter().filter(|e| e.level == level && e.text.contains(text)).count()
 }
 
@@ -157,7 +157,7 @@ fn a_stored_decision_for_a_named_node_is_recognised() {
     assert!(!vm.is_away());
 }
 
-/// The VM's task fails before anything has happened to its guest.
+/// Fails the VM's task before anything has happened to its guest.
 fn refused(model: &mut Model, vm: VmId) {
     let task = model.state.vms[&vm].task.unwrap();
     while model.state.tasks[&task].step.name() == "choose" {
@@ -181,7 +181,8 @@ fn a_vm_still_fails_back_after_an_operators_failed_migration() {
     assert_eq!(node_of(&model, vm), 3);
 }
 
-/// Neither a failed drain nor a false alarm hands the choice of its node back to the cluster.
+/// Neither a failed drain nor a node that is wrongly thought lost lets the cluster override the operator's choice of
+/// node.
 #[test]
 fn an_operators_placement_survives_a_failed_drain_and_a_false_alarm() {
     for is_drained in [true, false] {
@@ -219,7 +220,7 @@ fn soft_anti_affinity_is_a_preference_and_hard_a_requirement() {
     assert_eq!(node_of(&model, insists), 0, "hard does not");
     let pending = model.state.vms[&insists].pending.clone().unwrap();
     assert!(pending.contains("group web"), "{pending}");
-    // Its rule is changed while it waits.
+    // The VM's rule is changed while it waits for a node.
     set(&mut model, insists, apart("db", Strength::Hard));
     model.settle(8);
     assert_ne!(node_of(&model, insists), 0);
@@ -248,7 +249,8 @@ fn a_vm_starts_after_the_one_that_it_needs() {
     assert_eq!(refused.kind, RejectionKind::Conflict);
 }
 
-/// Both are lost with their node, and come up in order, although the later one is more important.
+/// Two VMs are lost with their node. They restart in dependency order, although the dependent one has the higher
+/// priority.
 #[test]
 fn a_failover_keeps_the_order_of_starts() {
     let mut model = Model::new(2);
@@ -298,7 +300,7 @@ fn a_vm_at_its_restart_limit_waits_for_an_operator() {
         (model.place(vm), model.state.vms[&vm].desired),
         (&Place::Stopped, Desired::Stopped)
     );
-    assert_eq!(said(&model, Level::Error, "restarted 2 times within 3600 s"), 1);
+    assert_eq!(count_events(&model, Level::Error, "restarted 2 times within 3600 s"), 1);
     model.begin(vm, TaskKind::Start);
     model.settle(4);
     assert_eq!((model.running(vm).len(), &model.state.vms[&vm].halted), (1, &None));
@@ -337,7 +339,7 @@ fn a_node_that_is_lost_repeatedly_is_quarantined_for_a_while() {
     // At most a quarter of the nodes are quarantined.
     (0..3).for_each(|_| lose(&mut model, 2));
     assert_eq!(model.state.nodes[&NodeId(2)].quarantined_until, None);
-    assert_eq!(said(&model, Level::Error, "a quarter of the nodes"), 1);
+    assert_eq!(count_events(&model, Level::Error, "a quarter of the nodes"), 1);
     model.now += 3_600_000;
     model.settle(4);
     assert_eq!(model.state.nodes[&NodeId(1)].quarantined_until, None);
@@ -353,7 +355,7 @@ fn lifting_a_quarantine_resets_the_count_of_losses() {
     model.apply(Change::LiftQuarantine { node: NodeId(1), by: "kim".into() });
     lose(&mut model, 1);
     assert_eq!(model.state.nodes[&NodeId(1)].quarantined_until, None);
-    assert_eq!(said(&model, Level::Info, "kim ended the quarantine"), 1);
+    assert_eq!(count_events(&model, Level::Info, "kim ended the quarantine"), 1);
 }
 
 #[test]
@@ -366,7 +368,7 @@ fn losses_outside_the_window_cause_no_quarantine() {
     assert_eq!(model.state.nodes[&NodeId(1)].quarantined_until, None);
 }
 
-/// Three nodes with room for 16 VMs each (8 by vCPUs): the loss of one leaves room for 16.
+/// Each of three nodes has capacity for 8 VMs by its vCPUs, so 16 VMs fit after the loss of one node.
 #[test]
 fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
     let mut model = Model::new(3);
@@ -379,8 +381,8 @@ fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
     }
     let refused = rejection(model.begin(vms[16], TaskKind::Start));
     assert_eq!(refused.kind, RejectionKind::Conflict);
-    for said in ["loss of 1 node", "need 4352 MiB and 17 vCPUs", "have 8192 MiB and 16 vCPUs"] {
-        assert!(refused.text.contains(said), "{refused}");
+    for part in ["loss of 1 node", "need 4352 MiB and 17 vCPUs", "have 8192 MiB and 16 vCPUs"] {
+        assert!(refused.text.contains(part), "{refused}");
     }
     // A VM that waits for a start dependency is checked too, and is accepted if there is capacity.
     set(&mut model, vms[16], after(&[vms[15]]));
@@ -392,7 +394,7 @@ fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
     set(&mut model, vms[16], after(&[]));
     model.begin(vms[15], TaskKind::Start);
     model.settle(2);
-    // A failover may use it: that is what it is for.
+    // A failover may use the reserve: that is what it is for.
     model.power_off(NodeId(1));
     model.settle(60);
     assert!(vms[..16].iter().all(|vm| model.running(*vm).len() == 1));
@@ -416,7 +418,7 @@ fn rules_that_name_unknown_nodes_or_vms_are_rejected() {
 #[test]
 fn concurrent_placements_do_not_overcommit_a_node() {
     let mut model = Model::new(3);
-    // Eight vCPUs a node: three VMs of five do not fit in pairs.
+    // Each node has eight vCPUs, so no two of these three VMs with five vCPUs fit on one node.
     let vms: Vec<VmId> = ["a", "b", "c"].iter().map(|name| model.create_of(name, 256, 5)).collect();
     let tasks: Vec<_> = vms.iter().map(|vm| model.begin(*vm, TaskKind::Start)).collect();
     let events: Vec<_> = tasks

@@ -1,4 +1,4 @@
-//! What happens to one VM in common operational situations.
+//! Common operational scenarios with a single VM.
 
 use bellwether_types::{FenceProof, NodeId, VmState};
 
@@ -206,13 +206,13 @@ fn a_drained_node_becomes_empty_and_gets_nothing() {
     }
     model.settle(20);
     assert_eq!(model.running(vm).len(), 1, "nowhere to go: it stays");
-    let told = |model: &Model| -> Vec<String> {
+    let stay_events = |model: &Model| -> Vec<String> {
         let about = model.state.events.iter().filter(|event| event.text.contains("stays on"));
         about.map(|event| event.text.clone()).collect()
     };
     let here = model.place(vm).runner().unwrap().node;
     let name = model.state.node_name(here);
-    let events = told(&model);
+    let events = stay_events(&model);
     assert_eq!(events.len(), 1, "one event only: {events:?}");
     assert!(events[0].contains(&format!("stays on {name}, which is draining: ")), "{events:?}");
     assert!(events[0].contains("(draining or in maintenance)"), "{events:?}");
@@ -221,7 +221,7 @@ fn a_drained_node_becomes_empty_and_gets_nothing() {
     model.apply(Change::SetPaused { vm, paused: true });
     model.apply(Change::Cordon { node: here, cordoned: true });
     model.settle(4);
-    let events = told(&model);
+    let events = stay_events(&model);
     assert!(events.len() == 2 && events[1].contains("it is paused; resume it"), "{events:?}");
 }
 
@@ -229,24 +229,24 @@ fn a_drained_node_becomes_empty_and_gets_nothing() {
 #[test]
 fn a_pause_for_a_disk_error_is_reported_until_the_guest_resumes() {
     let (mut model, vm, node) = running();
-    let told = |model: &mut Model, state, reason: &str| {
+    let report = |model: &mut Model, state, reason: &str| {
         let mut report = model.observed.nodes[&node].clone();
         report.nonce += 1;
         (report.vms[0].state, report.vms[0].reason) = (state, reason.into());
         let before = model.state.next_event;
         model.observed.take(node, report, &model.state);
         (0..3).for_each(|_| model.plan());
-        let news = model.state.events.iter().filter(|event| event.seq >= before);
-        news.map(|event| event.text.clone()).collect::<Vec<_>>()
+        let raised = model.state.events.iter().filter(|event| event.seq >= before);
+        raised.map(|event| event.text.clone()).collect::<Vec<_>>()
     };
-    let events = told(&mut model, VmState::Paused, "disk-error: no space");
+    let events = report(&mut model, VmState::Paused, "disk-error: no space");
     assert!(events.len() == 1 && events[0].contains("disk-error: no space; fix"), "{events:?}");
     assert_eq!(model.state.vms[&vm].pending.as_deref(), Some("paused: disk-error: no space"));
-    assert_eq!(told(&mut model, VmState::Paused, "disk-error: no space"), [""; 0]);
-    let events = told(&mut model, VmState::Running, "");
+    assert_eq!(report(&mut model, VmState::Paused, "disk-error: no space"), [""; 0]);
+    let events = report(&mut model, VmState::Running, "");
     assert!(events.len() == 1 && events[0].ends_with("is running again"), "{events:?}");
     assert_eq!(model.state.vms[&vm].pending, None);
-    assert_eq!(told(&mut model, VmState::Paused, "administrator"), [""; 0]);
+    assert_eq!(report(&mut model, VmState::Paused, "administrator"), [""; 0]);
 }
 
 /// A dead node's last report stays for as long as the leader leads. Committing it in each round would start the next
@@ -369,8 +369,8 @@ fn a_late_registration_of_an_ended_boot_is_no_proof() {
     assert_eq!(model.running(vm).len(), 1);
 }
 
-/// The cluster never knew this boot, so it is not among the ended ones. It must still not displace the live boot
-/// (simulation seed 536).
+/// The cluster never knew the late registration's boot, so that is not among the node's past boots. It must still not
+/// displace the live boot (simulation seed 536).
 #[test]
 fn a_late_registration_of_an_unknown_boot_does_not_replace_the_live_one() {
     let (mut model, _, node) = running();

@@ -254,7 +254,7 @@ fn a_seal_reply_after_a_stop_starts_nothing() {
     assert_eq!((model.place(vm), model.running(vm).len()), (&Place::Stopped, 0));
 }
 
-/// The failover must not ask such a node for a release indefinitely.
+/// The failover must not keep sending a release to a node that renews its lease but answers no command.
 #[test]
 fn a_node_that_answers_no_command_is_taken_over_by_the_lock() {
     let (mut model, vm, node) = running();
@@ -300,7 +300,7 @@ fn an_unanswered_seal_or_shutdown_times_out() {
     }
 }
 
-/// A VM whose node was cut off and is revoked.
+/// A VM whose runner was revoked because its node is cut off.
 fn revoked_alive() -> (Model, VmId, NodeId, u64) {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm).unwrap();
@@ -440,7 +440,7 @@ fn a_stopped_vm_is_not_resumed_from_its_handover() {
     assert!(model.running(vm).is_empty());
 }
 
-/// A shutdown must not keep asking such a guest (simulation seed 35).
+/// A shutdown must not keep asking a guest that was sealed for a handover (simulation seed 35).
 #[test]
 fn the_shutdown_of_a_handed_over_guest_fails_and_the_guest_resumes() {
     let (mut model, vm, node) = running();

@@ -266,7 +266,8 @@ fn a_leaving_host_migrates_what_it_can_and_parks_the_rest() {
     }
 }
 
-/// Plans at a time after the announcement of n2, and returns the VM's task. No task advances meanwhile.
+/// Runs a planning round `after_ms` after n2 announced its shutdown, and returns the VM's task. No task advances
+/// meanwhile.
 fn task_after(model: &mut Model, vm: VmId, after_ms: u64) -> (TaskKind, &'static str) {
     model.now = model.state.shutdown.leaving[&N2].since + after_ms;
     [N1, N2, NodeId(3)].into_iter().for_each(|node| model.report(node));

@@ -176,7 +176,7 @@ fn without_quorum_no_vm_fails_over() {
     for name in ["a", "b"] {
         start_in_group(&mut model, name, VmPatch::default());
     }
-    let told = forecast::without_quorum(&model.state, &BTreeSet::from([NodeId(1)]));
-    let stuck: Vec<&str> = told.stuck.iter().map(|it| it.vm.as_str()).collect();
-    assert_eq!((told.moves.len(), stuck), (0, vec!["a"]));
+    let result = forecast::without_quorum(&model.state, &BTreeSet::from([NodeId(1)]));
+    let stuck: Vec<&str> = result.stuck.iter().map(|it| it.vm.as_str()).collect();
+    assert_eq!((result.moves.len(), stuck), (0, vec!["a"]));
 }

@@ -11,7 +11,7 @@ use crate::legacy::PAUSED;
 use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
 use crate::tasks::task::{Measures, Step, Task, TaskKind, TaskRequest};
 
-/// Why a task does not begin: there is nothing to do, or there is a reason against it.
+/// Why a task does not begin: there is nothing to do, or the request is rejected.
 enum Refusal {
     Nothing,
     Because(String),
@@ -182,7 +182,7 @@ impl State {
         }
         let name = &vm.spec.name;
         let (level, text) = match &why {
-            // Every other pause ends by itself.
+            // Only a pause for an I/O or disk error needs an operator; every other pause ends by itself.
             Some(why)
                 if matches!(VmmReason::of(why), VmmReason::IoError | VmmReason::DiskError) =>
             {
@@ -284,7 +284,7 @@ impl State {
         task.ended_at = at;
     }
 
-    /// Cancels a task that only waits for a node or a proof in favour of a stop or a delete. Any other task makes the
+    /// Lets a stop or a delete cancel a task that is only waiting for a node or a fence proof. Any other task makes the
     /// request fail as busy. Returns the request's outcome, or `None` if the new task may begin.
     fn cancel_waiting_task(
         &mut self,
@@ -307,8 +307,8 @@ impl State {
             TaskKind::Discard => matches!(vm.place, Place::Sealed { .. }),
             _ => false,
         };
-        // A stop of a VM whose runner is lost need not wait for the failover to be idle: its current step only leads to
-        // the proof.
+        // If the runner is revoked, a stop is accepted at any step of the failover. Up to this point the failover has
+        // only worked towards the fence proof, which the stop needs too.
         let lost = matches!(vm.place, Place::Revoked(_)) && request.kind == TaskKind::Stop;
         let gives_way = |task: &&mut Task| ends_it && (task.is_waiting() || lost);
         let Some(task) = self.tasks.get_mut(&id).filter(gives_way) else {
@@ -425,7 +425,7 @@ impl State {
     }
 }
 
-/// Where a task of this kind begins, given where the VM is.
+/// The first step of a new task, which depends on the task's kind and the VM's `Place`.
 fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Refusal> {
     let name = &vm.spec.name;
     let because = |text: String| Err(Refusal::Because(text));
@@ -468,7 +468,7 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
             false => Ok(crate::saga::stop_for(vm, request.kind, None)),
         },
         (kind, Place::Sealed { .. }) if kind.is_save() => Err(Refusal::Nothing),
-        // It was planned just before failover was suspended.
+        // This failover was planned just before failover was suspended.
         (TaskKind::Failover, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => {
             Err(Refusal::Nothing)
         }

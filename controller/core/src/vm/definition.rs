@@ -7,8 +7,8 @@
 //!       the record in a backup or a replica
 //! ```
 //!
-//! Every pattern here names all fields, so that a new one does not compile until it has been decided on. The table
-//! "What copies keep" in `docs/reference/vm-specification.md` shows the decisions.
+//! Every destructuring pattern here names all fields, so that a new field does not compile until someone has decided
+//! whether copies keep it. The table "What copies keep" in `docs/reference/vm-specification.md` shows the decisions.
 
 use core::net::Ipv4Addr;
 use std::collections::BTreeMap;
@@ -26,11 +26,11 @@ use crate::state::{State, Vm};
 /// Why a VM is made from a definition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// Another VM beside its source.
+    /// A new VM that exists alongside its source.
     Clone,
-    /// The same guest again, from a backup.
+    /// The same VM, restored from a backup.
     Restore,
-    /// Another VM, from a backup.
+    /// A new VM, restored from a backup.
     RestoreAs,
     /// The same VM at the other site.
     Replica,
@@ -62,9 +62,9 @@ pub struct Definition {
 /// A NIC's settings outside the VM's specification.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NicSettings {
-    /// The address that the guest knows, even if the specification leaves it to the VM's ID.
+    /// The MAC address that the guest knows, even if the specification derives it from the VM's ID.
     pub mac: Mac,
-    /// Empty if it is on no named network.
+    /// The NIC's named network; empty for none.
     pub network: String,
     pub address: Option<Ipv4Addr>,
     pub firewall: Vec<FirewallRule>,
@@ -84,21 +84,21 @@ impl Definition {
         #[rustfmt::skip]
         let Vm {
             id, spec, rules, arbiter, changes, profile,
-            // Where and how it runs.
+            // Runtime state: where and how the VM runs.
             desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
             changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _,
-            // These belong to its memory and its checkpoints.
+            // These fields describe the VM's memory and checkpoints.
             shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
         } = vm;
         #[rustfmt::skip]
         let Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            // Read for each NIC.
+            // These fields are read separately, for each NIC.
             attachments: _, firewalls: _,
-            // These belong to its files in this cluster.
+            // These fields describe the VM's files in this cluster.
             checkpoints: _, reverting: _, checkpoint_reserve_bytes: _, last_backups: _, backup_error: _, restoring: _,
             disk_move: _,
-            // These only record which events were raised.
+            // These fields only record which events were raised.
             heartbeat_lost: _, thaw_overdue: _,
         } = profile;
         let nic = |mac: Mac| NicSettings {
@@ -156,7 +156,7 @@ impl Definition {
             cpu_weight,
             cpu_limit_percent,
             nics,
-            // Only one VM can have a port, and no site opens ports at another.
+            // A forwarded port can belong to only one VM, and no site may open ports at another.
             forwards: only_if(purpose == Purpose::Restore, forwards),
             quarantine,
             // In another cluster, or at another time, the name may be that of someone else's pool.
@@ -164,7 +164,7 @@ impl Definition {
         }
     }
 
-    /// A VM that has never run, and the ports to forward once it exists.
+    /// Builds a new VM from the definition. Also returns the ports to forward once the VM exists.
     pub fn into_vm(self, id: VmId) -> (Vm, Vec<Forward>) {
         #[rustfmt::skip]
         let Self {
@@ -198,7 +198,7 @@ impl Vm {
         #[rustfmt::skip]
         let VmSpec {
             name, possible_owners, priority, restart,
-            // The guest's memory depends on these.
+            // These fields keep their earlier values, because the guest's memory depends on them.
             vcpus: _, memory_mib: _, kernel: _, initrd: _, cmdline: _, disks: _, nics: _, options: _,
         } = self.spec.clone();
         VmSpec { name, possible_owners, priority, restart, ..then.clone() }
@@ -206,8 +206,8 @@ impl Vm {
 }
 
 impl HardwareChange {
-    /// Whether it can stay pending at another site. A change that names a file or a bridge of this site cannot, nor can
-    /// one that may need an NVRAM disk.
+    /// Whether this pending change stays valid at another site. A change that names a file or a bridge of this site
+    /// does not, nor does one that may need an NVRAM disk.
     pub fn is_portable(&self) -> bool {
         match self {
             Self::MemoryMib(_) | Self::Vcpus(_) | Self::Cmdline(_) | Self::Cpu(_) => true,
@@ -216,7 +216,7 @@ impl HardwareChange {
             Self::Kernel(_) | Self::Initrd(_) | Self::AddNic(_) | Self::SetNic(_) => false,
             Self::AddDisk(_) | Self::SetDisk(_) | Self::RemoveDisk(_) => false,
             Self::Firmware(_) | Self::Tpm(_) => false,
-            // It is never pending.
+            // A balloon target applies at once, so it is never pending.
             Self::MemoryTarget(_) => false,
         }
     }

@@ -14,8 +14,8 @@ pub fn handed_over(storage: &Path, vm: VmId, handover: &Handover) -> StateFileRe
     StateFileRef { path, hash, epoch, bytes }
 }
 
-/// The file under a second name, with an epoch that was issued only for it. A command to remove older files, which may
-/// be in flight, then does not match it.
+/// Returns the file under a second name, with an epoch that was issued only for that name. A command to remove older
+/// files, which may be in flight, then does not match it.
 pub(crate) fn renamed(file: StateFileRef, vm: VmId, epoch: Epoch, generation: u64) -> StateFileRef {
     let path = file.path.with_file_name(name(vm, epoch, generation));
     StateFileRef { path, ..file }

@@ -1,4 +1,4 @@
-//! The newest part of the audit log, and the idempotency keys. Both are shared between copies of the state.
+//! The newest part of the audit log, and the idempotency keys. Clones of the state share both instead of copying them.
 
 pub(crate) mod apply;
 
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bellwether_types::audit::{Entry, Hash};
 
-/// How much of the log the state keeps. Older entries are only in the controllers' files.
+/// The most audit entries, and bytes of them, that the state keeps. Older entries are only in the controllers' files.
 pub const ENTRIES_MAX: u64 = 100_000;
 pub const LOG_BYTES_MAX: usize = 16 << 20;
 pub const ENTRY_BYTES_MAX: usize = 48 << 10;
@@ -15,7 +15,7 @@ pub const ENTRY_BYTES_MAX: usize = 48 << 10;
 const SEGMENT_LEN: u64 = 256;
 
 pub const KEY_LIFE_MS: u64 = 24 * 60 * 60 * 1000;
-/// The size of all keys with their replies. A key counts as at least [`KEY_BYTES_MIN`].
+/// The limit on the total size of all idempotency keys and their replies. A key counts as at least [`KEY_BYTES_MIN`].
 pub const KEYS_BYTES_MAX: usize = 16 << 20;
 pub const KEY_BYTES_MIN: usize = 1 << 10;
 pub const REPLY_BYTES_MAX: usize = 64 << 10;
@@ -32,7 +32,7 @@ pub struct AuditChange {
     /// The expected number of the log's newest entry. A mismatch rejects the change, so the leader knows which numbers
     /// the new entries get.
     pub after: u64,
-    /// Their numbers and hashes are assigned when the change is applied.
+    /// The entries to append. Their numbers and hashes are assigned when the change is applied.
     pub entries: Vec<Entry>,
     pub keys: Vec<KeyChange>,
 }
@@ -41,7 +41,7 @@ pub struct AuditChange {
 pub enum KeyChange {
     /// Adds a key, or replaces the one with the same ID.
     Put { caller: String, key: Key },
-    /// Removes the key that was added at that time, because its request did not start.
+    /// Removes the key that was added at `at_ms`, because its request did not start.
     Free { caller: String, id: Hash, at_ms: u64 },
 }
 
@@ -61,7 +61,7 @@ pub enum KeyAnswer {
     Unknown,
     /// The encoded reply, or the last message of a stream.
     Reply(Vec<u8>),
-    /// It succeeded, but the reply held a secret or was too large.
+    /// The request succeeded, but its reply is not stored because it held a secret or was too large.
     Withheld,
     /// The request failed with this gRPC status code.
     Failed { code: u32, message: String },
@@ -134,7 +134,7 @@ pub struct Keys(BTreeMap<String, Arc<CallerKeys>>);
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct CallerKeys {
-    /// The oldest first.
+    /// The caller's keys, the oldest first.
     keys: VecDeque<Arc<Key>>,
     bytes: usize,
 }

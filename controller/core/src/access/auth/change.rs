@@ -12,7 +12,7 @@ pub struct PasswordProof {
     pub totp_step: Option<u64>,
 }
 
-/// A `key` is the hash of a session's or a token's secret.
+/// A change to authentication data. Each `key` field is the hash of a session's or a token's secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AuthChange {
     CreateUser {

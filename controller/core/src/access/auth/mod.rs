@@ -37,19 +37,19 @@ pub const TOKEN_MS_MAX: u64 = 3653 * DAY_MS;
 const TOKEN_WARNING_MS: u64 = 14 * DAY_MS;
 /// An expired token stays listed this long, so that its owner can see why a script fails.
 pub const EXPIRED_TOKEN_KEPT_MS: u64 = 30 * DAY_MS;
-/// The limit of known certificates, and separately of revoked names.
+/// The most known certificates, and also the most revoked names.
 pub const CERTIFICATES_MAX: usize = 1024;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Auth {
-    /// By name, in lower case.
+    /// The local users, by lower-case name.
     pub users: Shared<BTreeMap<String, User>>,
     /// The custom roles, by name.
     pub roles: Shared<BTreeMap<String, CustomRole>>,
     pub grants: Shared<BTreeSet<Grant>>,
-    /// By the hash of their secret.
+    /// The sessions, by the hash of their secret.
     pub sessions: Shared<BTreeMap<String, Session>>,
-    /// By the hash of their secret.
+    /// The API tokens, by the hash of their secret.
     pub tokens: Shared<BTreeMap<String, ApiToken>>,
     /// The administrator certificates that have been used, by serial number.
     pub certificates: Shared<BTreeMap<String, AdminCertificate>>,
@@ -155,11 +155,12 @@ pub struct ApiToken {
     pub role: String,
     pub pool: Option<String>,
     pub created_by: String,
-    /// The local user or `USER@DIRECTORY` whose current rights limit it. It is deleted with the user or directory.
+    /// The local user or `USER@DIRECTORY` whose current rights limit the token. The token is deleted with that user or
+    /// directory.
     pub owner: Option<String>,
     /// The owner's directory groups at their last login.
     pub groups: Vec<String>,
-    /// The certificate whose revocation deletes it.
+    /// The certificate whose revocation deletes this token.
     pub certificate: Option<CertificateId>,
     /// The permissions that its creator had in the token's scope. The token gains no others when its role grows.
     pub ceiling: BTreeSet<String>,
@@ -190,7 +191,7 @@ pub struct AdminCertificate {
 /// The revocation of all certificates that had been issued to one administrator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RevokedName {
-    /// It covers the certificates whose validity starts at this time or earlier.
+    /// The revocation covers the certificates whose validity starts at this time or earlier.
     pub not_before_ms: u64,
     pub revoked_ms: u64,
 }

@@ -21,12 +21,12 @@ macro_rules! permissions {
                 match self { $(Self::$variant => $description,)* }
             }
 
-            /// The lowest built-in role that has it.
+            /// The least privileged built-in role that has this permission.
             const fn least_role(self) -> BuiltInRole {
                 match self { $(Self::$variant => BuiltInRole::$least,)* }
             }
 
-            /// Whether it has an effect when it is granted on a pool.
+            /// Whether this permission has an effect when it is granted on a pool.
             pub const fn is_pooled(self) -> bool {
                 match self { $(Self::$variant => matches!(Reach::$scope, Reach::Pool),)* }
             }
@@ -106,7 +106,7 @@ impl BuiltInRole {
     }
 }
 
-/// What a caller may do.
+/// A caller's permissions, on the cluster and on pools.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Rights {
     pub cluster: BTreeSet<Permission>,

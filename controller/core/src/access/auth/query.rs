@@ -1,4 +1,4 @@
-//! Who may do what, computed from the current state.
+//! Computes callers' permissions from the current state.
 
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ impl Auth {
         rights
     }
 
-    /// A token with the hash of its secret.
+    /// Looks up an API token by name. Returns the hash of its secret, and the token.
     pub fn token_named(&self, name: &str) -> Option<(&String, &ApiToken)> {
         self.tokens.iter().find(|(_, token)| token.name == name)
     }
@@ -105,8 +105,8 @@ impl Auth {
 }
 
 impl ApiToken {
-    /// Whether to announce its expiry now. A token that lives less than a day is not meant to be replaced, and gets no
-    /// warning.
+    /// Whether to announce this token's expiry now. A token that lives less than a day is not meant to be replaced, and
+    /// gets no warning.
     pub fn needs_expiry_event(&self, now_ms: u64) -> bool {
         let lifetime_ms = self.expires_ms.saturating_sub(self.created_at_ms);
         let left_ms = self.expires_ms.saturating_sub(now_ms);

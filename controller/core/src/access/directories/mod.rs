@@ -72,7 +72,7 @@ impl fmt::Debug for ServerSecret {
 }
 
 impl ServerSecret {
-    /// Takes the old value if this one is empty.
+    /// Keeps the value of `old` if this secret is empty.
     pub(crate) fn inherit(&mut self, old: &Self) {
         if self.value.is_empty() {
             self.clone_from(old);
@@ -193,7 +193,7 @@ pub(crate) fn check_ca(pem: &str) -> Result<(), Rejection> {
     }
 }
 
-/// The error does not quote the text, which may be a secret.
+/// Checks a setting's length and characters. The error does not quote the text, which may be a secret.
 pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
     match text.len() <= SETTING_BYTES_MAX && !text.contains(needs_escape) {
         true => Ok(()),

@@ -15,9 +15,9 @@ use crate::vm::profile::apply::no_vm;
 use crate::vm::profile::check_text;
 
 const POOLS_MAX: usize = 1_000;
-/// The most networks, the most images and the most storages of one pool.
+/// The most networks that one pool can be granted. The same limit applies to its images and to its storages.
 const GRANTED_MAX: usize = 256;
-/// Short enough to fit into the names of the pool's anti-affinity groups, which begin with the pool's name.
+/// The longest pool name. It must fit into the names of the pool's anti-affinity groups, which begin with it.
 const NAME_LEN_MAX: usize = 40;
 
 impl State {
@@ -75,7 +75,7 @@ impl State {
                 volume.name
             )));
         }
-        // Exports stay until they expire, in no pool.
+        // The pool's exports are kept until they expire, but no longer belong to any pool.
         for path in Vec::from_iter(exports.into_iter().map(|(path, _)| path.clone())) {
             self.edit_volume(&path, |volume| volume.pool.clear());
         }
@@ -139,7 +139,7 @@ impl State {
         growth.into_iter().try_for_each(|(pool, growth)| self.check_quota(pool, growth))
     }
 
-    /// Checks a pool's quota for those of these volumes that it does not count yet.
+    /// Checks that a pool's quota allows adding these volumes. Volumes that the pool already counts are skipped.
     pub(crate) fn check_joining_quota(
         &self,
         pool: &str,

@@ -23,7 +23,7 @@ use crate::vm::hardware::HardwareChange;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Pools {
-    /// By name.
+    /// The pools, by name.
     pub all: BTreeMap<String, Pool>,
 }
 
@@ -58,7 +58,7 @@ impl Pool {
         self.storages.contains(name) || (self.storages.is_empty() && name == DEFAULT_STORAGE)
     }
 
-    /// The storage of a new disk that names none.
+    /// The storage for a new disk whose request names no storage.
     pub fn first_storage(&self) -> &str {
         let other = self.storages.first().filter(|_| !self.has_storage(DEFAULT_STORAGE));
         other.map_or(DEFAULT_STORAGE, String::as_str)
@@ -97,7 +97,7 @@ impl Amounts {
         }
     }
 
-    /// Each amount with its name and as text.
+    /// Each resource's name, its amount, and that amount formatted for messages.
     fn parts(self) -> [(&'static str, u64, String); 4] {
         [
             ("VMs", self.vms, self.vms.to_string()),
@@ -123,7 +123,7 @@ pub enum PoolChange {
         vm: VmId,
         pool: String,
     },
-    /// Sets [`Volume::peak_bytes`]: before a disk is grown, and back again if that has failed.
+    /// Sets [`Volume::peak_bytes`], to reserve quota before a disk is grown, or to release it if growing has failed.
     Reserve {
         path: String,
         bytes: u64,
@@ -159,7 +159,7 @@ impl Vm {
         Amounts { vms: 1, vcpus: vcpus.into(), memory_mib, disk_bytes }
     }
 
-    /// Whether it has this disk now or after its pending changes. Checkpoints do not count.
+    /// Whether the VM has this disk now or after its pending changes. Checkpoints do not count.
     fn has_disk_at(&self, path: &Path) -> bool {
         self.all_disks().any(|disk| disk.path == path)
     }

@@ -6,8 +6,8 @@
 //!   replica:       AddVms ---- a point with the VMs is durable ---> Joined
 //! ```
 //!
-//! A failover takes the VMs that have joined at the replica, and its view names them. So the old owner knows which of
-//! its joining VMs it has to stop, and which are its own again.
+//! A failover takes over the VMs that have joined at the replica, and the replica's `PeerView` lists them. So the old
+//! owner knows which of its joining VMs it has to stop, and which it keeps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,7 +97,8 @@ impl Update<'_> {
         warn(text)
     }
 
-    /// Refuses a failover to a point with these `vms` if it lacks a member, which could then never be installed.
+    /// Refuses a failover to a recovery point whose `vms` lack a member of the group, because that member could then
+    /// never be installed.
     pub(super) fn check_members(&self, vms: &BTreeSet<VmId>) -> Result<(), Rejection> {
         let lacking = BTreeSet::from_iter(self.replication.joined().filter(|vm| !vms.contains(vm)));
         match vms.is_empty() || lacking.is_empty() {
@@ -109,7 +110,7 @@ impl Update<'_> {
         }
     }
 
-    /// Names members for a message.
+    /// Formats the names of these members of the group for a message.
     pub(super) fn list(&self, vms: &BTreeSet<VmId>) -> String {
         let members = vms.iter().filter_map(|id| self.replication.vms.get(id));
         Vec::from_iter(members.map(|vm| format!("VM {}", vm.name))).join(", ")

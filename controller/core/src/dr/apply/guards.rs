@@ -1,4 +1,4 @@
-//! What a replication forbids its VMs, and the invariants of disaster recovery.
+//! Checks that refuse operations on replicated VMs, and the invariants of disaster recovery.
 
 use bellwether_types::{Arbiter, VmId};
 
@@ -29,7 +29,8 @@ impl State {
         let name = &vm.spec.name;
         match request.kind {
             TaskKind::Start | TaskKind::Restore => {
-                // The cluster's own start waits for the bar to lift, and the VM shows the reason meanwhile.
+                // A start that the cluster requested is not refused: it waits until this site may run the VM, and the
+                // VM shows the reason meanwhile.
                 let may_wait = request.actor() == Actor::Cluster
                     && (vm.desired == Desired::Running || replication.may_run(vm.id));
                 match self.barred_in(vm, Some(request.kind)).filter(|_| !may_wait) {
@@ -99,7 +100,7 @@ impl State {
         if !it.joining.iter().all(|vm| it.vms.contains_key(vm)) {
             return Some("waits for the first copy of a VM that it does not have");
         }
-        // Only in these roles can a VM still be on its way to a stop.
+        // Only in these roles can a VM still be stopping.
         let is_stopping = is_removing || matches!(it.role, Role::Leaving { .. });
         it.vms.keys().find_map(|vm| {
             let place = self.vms.get(vm).map(|vm| &vm.place);

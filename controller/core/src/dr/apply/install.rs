@@ -66,7 +66,7 @@ impl Update<'_> {
 }
 
 impl State {
-    /// A VM that no node has room for is installed all the same, and waits like any other.
+    /// Creates a VM from its replica. If no node has capacity for it, it is still created, and waits like any other VM.
     pub(super) fn install(
         &mut self,
         at: u64,
@@ -110,13 +110,13 @@ impl State {
         if !starts {
             return Ok(Outcome::Done);
         }
-        // The guest of a switchover is paused, so this does not wait for the reconciler.
+        // In a switchover the guest is paused, so begin its task now instead of waiting for the reconciler.
         let request = TaskRequest { vm: vm_id, kind, node: None, by: Actor::Cluster.into() };
         let because = format!("it has arrived from site {site}");
         Ok(self.begin_task(at, request, Some(because)).unwrap_or(Outcome::Done))
     }
 
-    /// The checked record of a VM that arrives.
+    /// Builds and validates the record of a VM that arrives from the other site.
     fn arriving_vm(
         &self,
         at: u64,
@@ -144,7 +144,7 @@ impl State {
         rules
             .start_after
             .retain(|vm| self.vms.contains_key(vm) || replication.vms.contains_key(vm));
-        // An older point may be from before the witness was set.
+        // Automatic failover needs the lease arbiter, but the recovery point may predate the setting of the witness.
         let arbiter = replication.automatic.map_or(arbiter, |_| bellwether_types::Arbiter::Lease);
         if replication.automatic.is_some() {
             changes.retain(|change| !matches!(change, HardwareChange::Arbiter(_)));
@@ -152,10 +152,10 @@ impl State {
         let mut vm = Vm { arbiter, epoch, changes, ..Vm::new(id, spec, rules, at) };
         vm.profile = self.arriving_profile(id, profile);
         if let Some(kept) = kept {
-            // A new epoch, so that no copy of the old disks that is under way counts.
+            // A new epoch invalidates any copy of the old disks that is in progress.
             vm.epoch = vm.epoch.max(kept.epoch.next());
             (vm.task, vm.placed, vm.dirtying) = (kept.task, kept.placed.clone(), kept.dirtying);
-            // Version 2 deleted a checkpoint if the other site had replaced one of its disks.
+            // At cluster version 2, a checkpoint is dropped if the other site has replaced one of its disks.
             let keeps_all = self.version >= version::BY_ID;
             let stays = |it: &&Checkpoint| (keeps_all && it.taken.is_some()) || still_fits(it, &vm);
             vm.checkpoints = kept.checkpoints.iter().filter(stays).cloned().collect();
@@ -184,14 +184,14 @@ impl State {
         }
         self.check_disks_free(&vm.spec)?;
         self.check_addresses(vm)?;
-        // It may wait for a VM of its group that is installed after it.
+        // Skip start dependencies on unknown VMs: they may be members of the group that are installed later.
         let mut rules = vm.rules.clone();
         rules.start_after.retain(|other| *other == vm.id || self.vms.contains_key(other));
         self.check_rules(vm.id, name, &rules)
     }
 
-    /// Backups, checkpoints and the pool belong to this site. A NIC keeps the address that it had here unless it is
-    /// given one, and gets a free one if that is taken.
+    /// Builds the profile of an arriving VM. Its backups, checkpoints and pool stay as this site recorded them. A NIC
+    /// keeps its earlier address at this site unless `given` has one, and gets a free address if that is taken.
     fn arriving_profile(&self, id: VmId, given: Profile) -> Profile {
         let kept = self.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default();
         let wanted = given.attachments.into_iter().chain(kept.attachments);
@@ -226,7 +226,8 @@ impl State {
         Ok(())
     }
 
-    /// A known volume only gets its new size. A name that is taken gets a number, so as not to hold up a recovery.
+    /// Records a replica's files as managed volumes. A known volume only gets its new size. A name that is taken gets a
+    /// numeric suffix, so that it does not block a recovery.
     fn adopt_volumes(&mut self, at: u64, volumes: BTreeMap<String, Volume>) {
         for (path, volume) in volumes {
             let mut name = volume.name.clone();

@@ -10,9 +10,10 @@ use crate::command::Rejection;
 use crate::dr::{ReplicaVm, VMS_MAX};
 use crate::storage::catalog::{VOLUME_BYTES_MAX, check_name};
 
-/// The highest generation, attempt or epoch that another site may name. Counting on from it never overflows.
+/// The highest generation, attempt or epoch that another site may send. It is low enough that later increments never
+/// overflow.
 pub(super) const COUNTER_MAX: u64 = 1 << 62;
-/// Of one VM, with removed disks that the journal still needs.
+/// The most files of one replicated VM, including removed disks that the journal still needs.
 const FILES_MAX: usize = 256;
 const NETWORKS_MAX: usize = 64;
 const FILE_NAME_BYTES_MAX: usize = 128;
@@ -66,7 +67,8 @@ pub(super) fn check_id(id: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Bad tracking tokens must not hold up a change of owner. Without tokens, the disks are compared completely.
+/// Returns the change-tracking tokens, or none if they are invalid: bad tokens must not block a change of owner.
+/// Without tokens, the disks are compared completely.
 pub(super) fn valid_tokens(tokens: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let is_valid = tokens.len() <= VMS_MAX * FILES_MAX
         && tokens.iter().all(|(file, token)| file.len().max(token.len()) <= TOKEN_BYTES_MAX);

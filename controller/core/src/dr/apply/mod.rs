@@ -16,12 +16,12 @@ use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
-/// The event of a change to a replication, if it has one.
+/// The result of a change to a replication: the event to log, if any.
 type Updated = Result<Option<(Level, String)>, Rejection>;
 
-/// A change to one replication. It is made on a copy, which a refusal drops.
+/// A change to one replication. It is made on a copy, which is dropped if the change is refused.
 struct Update<'a> {
-    /// As it was before the change.
+    /// The state before the change.
     state: &'a State,
     replication: Replication,
     /// The names of the replication and of the other site, for messages.
@@ -41,7 +41,7 @@ impl Update<'_> {
         }
     }
 
-    /// The refusal of an action that the role does not allow.
+    /// The error for an action that this site's role in the replication does not allow.
     fn wrong_role(&self, action: &str) -> Rejection {
         let Self { name, site, .. } = self;
         let why = match self.replication.role {
@@ -174,12 +174,12 @@ impl State {
         let old = self.replication(id)?;
         let (name, site) = (old.name.clone(), self.site_name(old.peer));
         let mut update = Update { state: self, replication: old.clone(), name, site };
-        let news = change(&mut update)?;
+        let event = change(&mut update)?;
         let new = update.replication;
         if new == *old {
             return Ok(Outcome::Unchanged);
         }
-        if let Some((level, text)) = news {
+        if let Some((level, text)) = event {
             self.event(at, level, about(&new), text);
         }
         if let Some(old) = self.dr.replications.get(id) {
@@ -191,7 +191,7 @@ impl State {
     }
 }
 
-/// The events of a single VM's replication are listed with that VM.
+/// The subject of a replication's events: its VM, if it has only one.
 fn about(replication: &Replication) -> EventSubject<'static> {
     let vm = replication.vms.keys().next().copied().filter(|_| replication.vms.len() == 1);
     EventSubject { vm, ..EventSubject::default() }

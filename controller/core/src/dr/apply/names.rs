@@ -1,4 +1,4 @@
-//! Keeps plans and replications with their VMs when those are renamed.
+//! Keeps recovery plans and replications attached to the right VMs when VMs are renamed.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use crate::state::State;
 use crate::version;
 
 impl State {
-    /// Records which VM each name of a plan means now. A name that means none is looked up when the plan runs.
+    /// Resolves each VM name in a plan to its current ID. A name that matches no VM is looked up when the plan runs.
     pub(super) fn bound(&self, plan: Plan) -> Plan {
         let bind = |name: &str| Some((name.to_owned(), self.find_replicated_vm(name).ok()?.1));
         let mut vms = BTreeMap::from_iter(plan.vm_names().filter_map(bind));
-        // An address has the plain name, which is unique only among the plan's VMs.
+        // Addresses are keyed by the VM name without its site, which is unique only among the plan's VMs.
         for name in plan.addressed_names() {
             let is_it = |id: &VmId| self.replicated_name(*id) == Some(name);
             let found = vms.values().copied().find(is_it);
@@ -22,7 +22,8 @@ impl State {
         Plan { vms, ..plan }
     }
 
-    /// Migrates to cluster version 3. Until then, an owner and its plans have kept the first name of a renamed VM.
+    /// Upgrades the state to cluster version 3. Below that version, the owner site and its plans keep the original name
+    /// of a renamed VM.
     pub(crate) fn bind_replicated_names(&mut self) {
         let plans = std::mem::take(&mut self.dr.plans).into_iter();
         self.dr.plans = plans.map(|(name, plan)| (name, self.bound(plan))).collect();
@@ -35,8 +36,8 @@ impl State {
         }
     }
 
-    /// A replication that is named after its only VM takes the new name too, if that is free. The replica learns both
-    /// names from the owner's stream.
+    /// Renames a VM in its replication. A replication that is named after its only VM takes the new name too, if that
+    /// is free. The replica learns both names from the owner's stream.
     pub(crate) fn rename_replicated_vm(&mut self, vm: VmId, name: &str) {
         let owned = self.replication_of(vm).filter(|it| it.may_run(vm));
         let Some(mut replication) = owned.filter(|_| self.version >= version::BY_ID).cloned()

@@ -1,4 +1,4 @@
-//! Doubts, confirms, takes and loses the ownership of a replication.
+//! Changes to this site's ownership of a replication: marking it as unconfirmed, and confirming, taking or losing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::state::{Level, State, Vm};
 use crate::vm::profile::Quarantine;
 
 impl Replication {
-    /// Begins a generation, and forgets what held only for the last one.
+    /// Begins a generation, and clears the fields that applied only to the previous one.
     pub(super) fn enter(&mut self, generation: u64, role: Role) {
         (self.generation, self.role) = (generation, role);
         (self.is_announced, self.is_unconfirmed, self.is_rpo_missed) = (true, false, false);
@@ -32,9 +32,10 @@ impl State {
     pub(super) fn doubt(&mut self, at: u64) -> Applied {
         let mut count = 0;
         for it in self.dr.replications.values_mut() {
-            // A refusal makes a site that has surrendered the owner again, and may be older than a failover.
+            // Include `Surrendered`: a refusal by the other site would make this site the owner again, although that
+            // refusal may predate a failover.
             let may_own = it.owns() || matches!(it.role, Role::Surrendered { .. });
-            // Before the announcement, the other site has nothing to fail over to.
+            // Until the replication is announced, the other site has no replica to fail over to.
             if may_own && it.is_announced && !it.is_unconfirmed {
                 it.is_unconfirmed = true;
                 count += 1;
@@ -82,7 +83,8 @@ impl Update<'_> {
                     "site {site} refused the switchover of {name}, which stays here: {why}"
                 ))
             }
-            // After a failover, the other site knows its tokens only once it has reverted its replica.
+            // After a failover, the other site has its change-tracking tokens only once it has reverted its replica, so
+            // they can arrive late.
             Role::Leaving { base_tokens, .. } if is_current && base_tokens.is_empty() => {
                 *base_tokens = valid_tokens(view.base_tokens);
                 Ok(None)
@@ -101,7 +103,7 @@ impl Update<'_> {
         let is_accepted =
             view.by_attempt == replication.attempt && generation == replication.generation + 1;
         let base_tokens = valid_tokens(view.base_tokens);
-        let (role, news) = match replication.role {
+        let (role, event) = match replication.role {
             Role::Removing { .. } => return Ok(None),
             Role::Replica => (Role::Replica, Ok(None)),
             Role::Leaving { unreplicated, .. } => {
@@ -124,7 +126,7 @@ impl Update<'_> {
         };
         replication.joining.retain(|vm| !view.vms.contains(vm));
         replication.enter(generation, role);
-        news
+        event
     }
 
     pub(super) fn fail_over(
@@ -140,7 +142,7 @@ impl Update<'_> {
             return Ok(None);
         }
         self.check_generation(generation)?;
-        // The point that was chosen first could not be restored.
+        // A repeated failover chooses another recovery point, because the first could not be restored.
         if let Role::Arriving { number: chosen, point: None, quarantines: known, .. } =
             &mut self.replication.role
         {
@@ -164,7 +166,8 @@ impl Update<'_> {
         let generation = it.next_generation();
         self.replication.enter(generation, role);
         self.replication.to_resume = to_resume;
-        // No VM is installed, but the other site may have taken the surrender and have disks of its own.
+        // A site that had surrendered installs no VM, so record its disks here: the other site may have accepted the
+        // surrender, and have disks of its own.
         if self.replication.role == Role::Owner {
             for (id, member) in &mut self.replication.vms {
                 let disks = self.state.vms.get(id).map(|vm| vm.spec.disks.clone());
@@ -185,7 +188,7 @@ impl Update<'_> {
             Role::Leaving { .. } if is_at_rest => {}
             _ => return Err(self.wrong_role("make a replica of")),
         }
-        // The disks are here already, so the quota cannot refuse them.
+        // Skip the quota check, because the disks are at this site already.
         self.replace_files(vms)?;
         self.replication.role = Role::Replica;
         info(format!("this site now keeps the replica of {} for site {}", self.name, self.site))

@@ -10,14 +10,14 @@ use crate::version;
 
 const PLANS_MAX: usize = 256;
 const TESTS_MAX: usize = 256;
-/// The most VMs and networks of one test.
+/// The most VMs and networks of one test failover.
 const TEST_PARTS_MAX: usize = 4_096;
 
 impl State {
     pub(super) fn set_plan(&mut self, at: u64, name: String, definition: Encoded) -> Applied {
         check_name("plan", &name)?;
         check_encoded("recovery plan", &definition)?;
-        // The past times of a new drill schedule were not missed.
+        // Start the drill schedule now, so that its earlier times do not count as missed.
         let mut plan = Plan { definition, drilled_at: at, vms: <_>::default() };
         if self.version >= version::BY_ID {
             plan = self.bound(plan);
@@ -55,7 +55,7 @@ impl State {
         check_encoded("report", &new.report)?;
         let what = if is_drill { "drill" } else { "run" };
         let subject = format!("{what} {} of recovery plan {}", new.number, new.plan);
-        let news = match (new.has_ended, error) {
+        let event = match (new.has_ended, error) {
             (false, _) => None,
             (true, "") => Some((Level::Info, format!("{subject} has ended"))),
             (true, error) => Some((Level::Error, format!("{subject} failed: {}", reason(error)))),
@@ -82,7 +82,7 @@ impl State {
                 self.dr.reports.push_back(new);
             }
         }
-        if let Some((level, text)) = news {
+        if let Some((level, text)) = event {
             self.event(at, level, EventSubject::default(), text);
         }
         Ok(Outcome::Done)

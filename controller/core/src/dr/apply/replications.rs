@@ -15,7 +15,7 @@ use crate::storage::catalog::check_name;
 use crate::tasks::task::TaskKind;
 use crate::vm::hardware;
 
-/// For each site, so that one cannot use up the replications of the others.
+/// The most replications per paired site. The limit is per site, so that one site cannot exhaust it for the others.
 const REPLICATIONS_MAX: usize = 4_096;
 
 impl State {
@@ -95,7 +95,8 @@ impl State {
         vm.check_not_restoring("replicate")
     }
 
-    /// Another site must not get hold of a VM by naming its ID. The refusal says nothing about that VM.
+    /// Refuses a VM ID from another site that is already in use here, so that the site cannot take over a VM by naming
+    /// its ID. The error reveals nothing about that VM.
     pub(super) fn check_foreign(&self, id: VmId, name: &str) -> Result<(), Rejection> {
         if self.vms.contains_key(&id) || self.replication_of(id).is_some() {
             let text = format!(
@@ -127,7 +128,8 @@ impl State {
         Ok(())
     }
 
-    /// A replica that does not grow is accepted even above a quota that was lowered.
+    /// Checks a replica against its site's quota. One that does not grow is accepted even if the quota was lowered
+    /// below the current usage.
     pub(super) fn check_site_quota(&self, new: &Replication) -> Result<(), Rejection> {
         let site = self.paired(new.peer)?;
         let before = self.dr.replications.get(&new.id).map_or(0, |old| self.used_bytes(old));
@@ -176,7 +178,7 @@ impl State {
 
 impl Update<'_> {
     pub(super) fn announced(&mut self) -> Updated {
-        // The other site does the seeding.
+        // The other site seeds the replica, so this site no longer needs the repository's name.
         if !std::mem::replace(&mut self.replication.is_announced, true) {
             self.replication.seed_repository.clear();
         }
@@ -306,7 +308,8 @@ impl Update<'_> {
         replication.role = Role::Removing { keeps_vms };
         (replication.is_unconfirmed, replication.automatic, replication.prepared) =
             (false, None, None);
-        // The files that stay listed are deleted. Disks that a VM has had at this site are not among them.
+        // The files that remain listed will be deleted, so remove the disks that a VM has used at this site from the
+        // list.
         let is_disk = |path: &str| {
             state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
         };

@@ -17,7 +17,7 @@ const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 260;
 const KEY_BYTES_MAX: usize = 2_048;
 const MAPPINGS_MAX: usize = 256;
-/// For each site, so that one cannot use up the votes of the others.
+/// The most witness votes per site. The limit is per site, so that one site cannot exhaust it for the others.
 const VOTES_MAX: usize = 4_096;
 
 impl State {
@@ -44,7 +44,8 @@ impl State {
         self.done(at, "an invitation for one site was created".into())
     }
 
-    /// One that a paired site has used stays, so that this site can repeat an interrupted pairing.
+    /// Drops expired invitations. One that a paired site has used is kept, so that site can repeat an interrupted
+    /// pairing.
     fn drop_old_invitations(&mut self, at: u64) {
         let sites = &self.dr.sites;
         let is_paired = |key: &Vec<u8>| sites.values().any(|site| site.public_key == *key);
@@ -55,7 +56,7 @@ impl State {
 
     pub(super) fn pair(&mut self, at: u64, mut site: Site, hash: Option<[u8; 32]>) -> Applied {
         let old = self.dr.sites.get(&site.id);
-        // Whether an operator of this cluster has given the name.
+        // Whether an operator of this cluster chose the site's name.
         let mut is_named = true;
         if let Some(hash) = &hash {
             let invitation = self.open_invitation(at, hash, &site)?;
@@ -180,7 +181,7 @@ impl State {
         }
         let dr = &mut self.dr;
         dr.sites.remove(&id);
-        // A vote counts for as long as either of its sites can ask.
+        // Keep a vote for as long as either of its two sites is paired with this witness.
         dr.votes
             .retain(|_, it| dr.sites.contains_key(&it.owner) || dr.sites.contains_key(&it.peer));
         self.done(at, format!("site {site} was removed"))

@@ -1,5 +1,5 @@
-//! The steps of a switchover at both sites. The target answers each attempt once and for all, so the source can rely
-//! on a refusal however late the other commands of that attempt arrive.
+//! The steps of a switchover at both sites. The target's answer to an attempt is final, so the source can rely on a
+//! refusal however late the other commands of that attempt arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,7 +111,7 @@ impl Update<'_> {
         objection: Option<String>,
     ) -> Updated {
         check_counter("attempt", attempt)?;
-        // The view of a later generation is the answer.
+        // This site is already at a later generation, which the source learns from the `PeerView` in the reply.
         if generation < self.replication.generation {
             return Ok(None);
         }

@@ -29,7 +29,7 @@ use crate::version;
 pub const CLIENTS_MAX: usize = 16;
 /// The most clients that one renewal may report. The remaining slots hold those of earlier boots and mounts.
 pub const REPORTED_MAX: usize = 8;
-/// Two storage heartbeats.
+/// The shortest time for which a node must be seen to write nothing before it is evicted: two storage heartbeats.
 const QUIET_MIN_MS: u64 = 2_000;
 /// The delay before another attempt grows by this, up to the maximum.
 const RETRY_STEP_MS: u64 = 500;
@@ -40,7 +40,7 @@ const RETRY_MAX_MS: u64 = 5_000;
 pub struct CephClient {
     pub node: NodeId,
     pub boot_id: BootId,
-    /// The Ceph cluster.
+    /// The ID of the Ceph cluster.
     pub fsid: String,
     pub id: u64,
 }
@@ -55,7 +55,7 @@ impl CephClient {
 pub enum CephChange {
     Mounted(CephClient),
     Evicted(CephClient),
-    /// It was unmounted, or Ceph evicted it by itself.
+    /// The client was unmounted, or Ceph evicted it by itself.
     Gone(CephClient),
 }
 
@@ -75,9 +75,9 @@ pub struct Eviction {
     pub boot_id: BootId,
     pub fsid: String,
     pub clients: Vec<u64>,
-    /// The node that carries it out.
+    /// The node that performs the eviction.
     pub by: NodeId,
-    /// None if the host has rebooted.
+    /// The check that the host is silent, made before the eviction; `None` if the host has rebooted.
     pub watch: Option<Watch>,
 }
 
@@ -89,7 +89,8 @@ pub struct Watch {
 }
 
 impl Eviction {
-    /// What to commit once `evicted` are blocklisted, and the others were found to have no session.
+    /// The commands to commit once the clients in `evicted` are blocklisted, and the others were found to have no
+    /// session.
     pub fn changes(&self, evicted: &[u64]) -> Vec<Change> {
         let change = |id: &u64| {
             let (node, boot_id, fsid) = (self.node, self.boot_id, self.fsid.clone());

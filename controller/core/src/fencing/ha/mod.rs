@@ -54,7 +54,8 @@ impl Suspension {
         self.until.saturating_sub(now.max(self.since))
     }
 
-    /// Whether it has expired. A leader whose clock is far behind cannot tell how long it has lasted, and ends it.
+    /// Whether the suspension has expired. A leader whose clock is far behind cannot tell how long it has lasted, and
+    /// treats it as expired.
     fn is_over(&self, now: u64) -> bool {
         self.until <= now || is_from_another_clock(self.since, now)
     }
@@ -67,12 +68,12 @@ pub struct Ha {
 }
 
 impl Ha {
-    /// The suspension of exactly this VM, or of the cluster.
+    /// This VM's own suspension or, with `None`, the cluster's.
     pub fn get(&self, vm: Option<VmId>) -> Option<&Suspension> {
         vm.map_or(self.cluster.as_ref(), |vm| self.vms.get(&vm))
     }
 
-    /// The suspension that covers a VM for longest.
+    /// The VM's own suspension or the cluster's, whichever ends later.
     pub fn covering(&self, vm: VmId) -> Option<&Suspension> {
         self.cluster.iter().chain(self.vms.get(&vm)).max_by_key(|it| it.until)
     }
@@ -84,7 +85,7 @@ impl Ha {
     }
 }
 
-/// Without `vm`, a change is about the cluster.
+/// A change to a suspension. If `vm` is `None`, it applies to the whole cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HaChange {
     Suspend {
@@ -96,14 +97,14 @@ pub enum HaChange {
         vm: Option<VmId>,
         by: String,
     },
-    /// Ignored if the suspension has been given another end meanwhile.
+    /// Ends an expired suspension. Ignored if its end time has been changed meanwhile.
     Expire {
         vm: Option<VmId>,
         until: u64,
     },
 }
 
-/// How long an isolated agent must not hand its VMs over. Every reply to a renewal repeats it.
+/// For how long an agent that becomes isolated must not hand its VMs over. It is sent with every reply to a renewal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HandoverHold {
     pub all_ms: u64,
@@ -131,15 +132,15 @@ impl State {
         replication.vms.keys().any(|vm| self.failover_suspended(*vm, now))
     }
 
-    /// Whether the failover from this runner has to wait. It does until the end of the suspension is committed,
-    /// so the planner and the task's executor agree without a clock.
+    /// Whether a suspension delays the failover from this runner. The delay lasts until the end of the suspension is
+    /// committed, so the planner and the task's executor agree without a clock.
     pub(crate) fn holds_failover(&self, vm: VmId, runner: &Runner) -> bool {
         let is_waiting = |node: &crate::Node| !matches!(node.liveness, Liveness::Fenced { .. });
         (self.is_shut_down() || self.ha.covering(vm).is_some())
             && self.nodes.get(&runner.node).is_some_and(is_waiting)
     }
 
-    /// Whether the runner's node is unreachable, and the runner keeps the VM all the same.
+    /// Whether the runner's node is unreachable, but the runner keeps the VM because failover is suspended.
     pub(crate) fn awaits_runner(&self, vm: VmId, runner: &Runner) -> bool {
         let is_silent = |node: &crate::Node| {
             matches!(node.liveness, Liveness::Unknown { .. })
@@ -148,7 +149,7 @@ impl State {
         self.holds_failover(vm, runner) && self.nodes.get(&runner.node).is_some_and(is_silent)
     }
 
-    /// Whether an unreachable node is left alone: fencing is suspended, or the failover of all its VMs is.
+    /// Whether an unreachable node must not be evicted, because fencing is suspended or the failover of all its VMs is.
     pub(crate) fn withholds_eviction(&self, node: NodeId, now: u64) -> bool {
         let has_only_suspended = || {
             let mut suspended = self.vms_of(node).map(|vm| self.failover_suspended(vm.id, now));
@@ -158,7 +159,8 @@ impl State {
         self.fencing_suspended(now) || has_only_suspended()
     }
 
-    /// The rest of a sentence that begins with "failover", and the command that ends the suspension.
+    /// Describes a suspension. Returns text to append to the word "failover", and the `bell` command that ends the
+    /// suspension.
     pub fn describe_suspension(
         &self,
         vm: Option<VmId>,

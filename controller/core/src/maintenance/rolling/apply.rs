@@ -1,4 +1,4 @@
-//! The transitions of a rolling maintenance; [`crate::maintenance::rolling`] has the drawing.
+//! The transitions of a rolling maintenance; [`crate::maintenance::rolling`] has the diagram.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::command::{Outcome, Rejection};
 use crate::state::State;
 use crate::tasks::cluster_task::ClusterTaskKind;
 
-/// How many VMs that did not return are named for one host.
+/// How many VMs that did not return to a host after its maintenance are listed by name.
 const NOT_RETURNED_MAX: usize = 8;
 
 impl State {
@@ -151,7 +151,7 @@ impl State {
         it.drained = it.drained.filter(|_| step != HostStep::Return || !is_ours);
         self.maintenance = Some(it);
         if step == HostStep::Return && is_ours {
-            // It fails only for a node that was removed, which the step then skips.
+            // Resuming fails only for a node that was removed, which the step then skips.
             let _removed = self.resume_node(at, id, true);
         }
     }
@@ -199,7 +199,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Called before a node is resumed. It is refused while the host may be about to reboot.
+    /// Called before a node is resumed. Refuses the resume while the maintenance may be about to reboot the host.
     pub(crate) fn release_from_maintenance(&mut self, node: NodeId) -> Result<(), Rejection> {
         let holds = |it: &&Maintenance| {
             it.host() == Some(node) && (HostStep::Drain..=HostStep::Validate).contains(&it.step)

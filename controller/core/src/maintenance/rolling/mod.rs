@@ -26,7 +26,7 @@ pub use self::plan::{HostPlan, check_capacity, check_quorum, order, plan_hosts};
 pub const STEP_TIMEOUT_MS: u64 = 1_800_000;
 pub const STEP_TIMEOUTS_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 
-/// What is done on each host.
+/// The work to do on each host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostWork {
     /// The name of a command in each host's `agent.toml`.
@@ -89,7 +89,8 @@ impl HostStep {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Maintenance {
     pub task: TaskId,
-    /// Distinguishes it from another task with the same number, which can exist after a restore from a backup.
+    /// The start time. It distinguishes this task from another with the same number, which can exist after a restore
+    /// from a backup.
     pub begun_at: u64,
     pub work: HostWork,
     /// The hosts that are not done, the current one first. Never empty.

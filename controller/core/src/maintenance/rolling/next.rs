@@ -14,7 +14,7 @@ use crate::tasks::task::TaskKind;
 pub struct Controllers {
     pub leader: u64,
     pub voters: Voters,
-    /// The voter on each node's host that has one.
+    /// For each node whose host runs a voting controller, the ID of that controller.
     pub by_node: BTreeMap<NodeId, u64>,
 }
 
@@ -35,7 +35,7 @@ impl Controllers {
 pub enum Action {
     /// The step is done.
     Pass,
-    /// It is not done yet, for this reason.
+    /// The step is not done yet, for this reason.
     Wait(String),
     Fail(String),
     /// The step is done if [`super::check_capacity`] passes, which is too slow for the leader's loop.
@@ -48,7 +48,7 @@ pub enum Action {
         command: String,
         boot_id: BootId,
     },
-    /// The same for the reboot command. The step is done only when the node has another boot.
+    /// Starts the reboot command, or asks for its result. The step is done only when the node has a new boot ID.
     Reboot {
         boot_id: BootId,
     },
@@ -69,7 +69,7 @@ pub fn next_action(state: &State, maintenance: &Maintenance, controllers: &Contr
     step(state, maintenance, controllers, node).unwrap_or_else(Action::Wait)
 }
 
-/// The action, or what the step waits for.
+/// The action for the current step, or the reason why the step must wait.
 fn step(
     state: &State,
     maintenance: &Maintenance,
@@ -89,7 +89,7 @@ fn step(
             check_quorum(state, controllers, node.id).map(|()| Action::CheckCapacity)
         }
         HostStep::MoveLeadership => move_leadership(maintenance, controllers, node.id),
-        // A drain can take long, and the controllers may have changed meanwhile.
+        // Repeat the checks: a drain can take long, and the controllers may have changed meanwhile.
         HostStep::Drain => is_ready().map(|()| Action::Pass),
         HostStep::Run => Ok(match maintenance.work.command.clone() {
             Some(command) => Action::Run { command, boot_id },

@@ -17,7 +17,7 @@ use crate::state::State;
 pub struct HostPlan {
     /// The VMs that migrate away and back.
     pub vms: usize,
-    /// The drain and the return together.
+    /// The total duration of the drain and of the VMs' return.
     pub migration_ms: u64,
     /// The longest downtime of a guest in one migration.
     pub downtime_ms: u64,
@@ -25,8 +25,8 @@ pub struct HostPlan {
     pub obstacle: Option<String>,
 }
 
-/// Drained hosts come first, because they need no capacity, beginning with the one that a failed maintenance left.
-/// The leader's host comes last, so that the leadership moves only once.
+/// Orders the hosts for maintenance. Drained hosts come first, because they need no capacity, beginning with the one
+/// that a failed maintenance left drained. The leader's host comes last, so that the leadership moves only once.
 pub fn order(state: &State, nodes: &BTreeSet<NodeId>, controllers: &Controllers) -> Vec<NodeId> {
     let mut hosts: Vec<NodeId> = nodes.iter().copied().collect();
     hosts.sort_by_key(|id| {
@@ -103,21 +103,21 @@ fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan
         return HostPlan::default();
     }
     let drain = Scenario::Drain([node].into());
-    let told = forecast(state, timing, &Pace::measured(state), drain, now);
-    let away = || told.moves.iter().filter(|it| it.from == Some(node));
+    let predicted = forecast(state, timing, &Pace::measured(state), drain, now);
+    let away = || predicted.moves.iter().filter(|it| it.from == Some(node));
     HostPlan {
         vms: away().count(),
         migration_ms: 2 * away().map(|it| it.at_ms).max().unwrap_or(0),
         downtime_ms: away().map(|it| it.outage_ms).max().unwrap_or(0),
-        obstacle: obstacle(state, node, &told),
+        obstacle: obstacle(state, node, &predicted),
     }
 }
 
-fn obstacle(state: &State, node: NodeId, told: &Forecast) -> Option<String> {
+fn obstacle(state: &State, node: NodeId, drain: &Forecast) -> Option<String> {
     let here: BTreeSet<&str> = state.vms_of(node).map(|vm| vm.spec.name.as_str()).collect();
     // A drain that outlasts the forecast leaves VMs behind too, but nothing is wrong with them.
-    let mut stuck = told.stuck.iter().filter(|it| told.finished && here.contains(it.vm.as_str()));
-    let Some(first) = stuck.next() else { return told.refused.clone() };
+    let mut stuck = drain.stuck.iter().filter(|it| drain.finished && here.contains(it.vm.as_str()));
+    let Some(first) = stuck.next() else { return drain.refused.clone() };
     let others = match stuck.count() {
         0 => String::new(),
         count => format!(" (and {count} more)"),

@@ -60,7 +60,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Keeps a parked VM down after the shutdown if an operator asks to stop or save it, even if it is down already.
+    /// Cancels the later restart of a parked VM if an operator asks to stop or save it, even if the VM is down already.
     pub(crate) fn keep_down(
         &mut self,
         at: u64,
@@ -86,7 +86,8 @@ impl State {
             .map(|it| it.task)
     }
 
-    /// A repeated shutdown keeps the VMs of the first, and tries again with those that still run.
+    /// Begins a cluster shutdown. A repeated shutdown keeps the VMs that the first one parked, and tries again to take
+    /// down those that still run.
     fn shut_cluster_down(
         &mut self,
         at: u64,
@@ -135,7 +136,7 @@ impl State {
         let is_parking =
             |it: &&Parked| task.is_some() && it.stage.task(vm) == task.map(|it| it.kind);
         let stage = known.filter(is_parking).filter(|it| it.stage != ParkStage::Starting);
-        // A power-off by an earlier shutdown has overwritten `desired`.
+        // Check the earlier record too, because a power-off by an earlier shutdown overwrites `desired`.
         let is_wanted = vm.desired == Desired::Running || known.is_some_and(|it| it.returns);
         Parked {
             vm: vm.id,
@@ -294,7 +295,7 @@ impl State {
         if self.is_leaving(id) && node.cordoned {
             return Ok(Outcome::Unchanged);
         }
-        // The mark of an earlier boot may not have been removed yet.
+        // The node may still have a `Leaving` mark from an earlier boot.
         let is_drained = self.shutdown.leaving.get(&id).map_or(node.cordoned, |it| it.is_drained);
         let name = node.name.clone();
         self.event(at, Level::Info, EventSubject::node(&name), format!("{name} is shutting down"));
@@ -316,7 +317,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// A drain that is requested while the host shuts down outlasts the reboot.
+    /// Records an explicit drain or resume of a node whose host is shutting down. Such a drain outlasts the reboot.
     pub(crate) fn note_drain(&mut self, node: NodeId, is_drained: bool) {
         self.shutdown.leaving.entry(node).and_modify(|it| it.is_drained = is_drained);
     }

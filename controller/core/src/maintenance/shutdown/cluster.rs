@@ -20,13 +20,13 @@ const LOST_NODE_MS: u64 = 15_000;
 /// How long a start waits for a VM that is pending, before it reports the reason.
 const PENDING_MS: u64 = 30_000;
 
-/// What to do about one VM.
+/// The next action for one VM.
 enum VmAction {
-    /// Nothing for now.
+    /// Do nothing for now.
     Wait,
-    /// A task works on it, and counts against its node's limit.
+    /// A task is working on the VM, and counts against the node's limit of parallel tasks.
     Busy,
-    /// Another task is in the way.
+    /// Cancel this task, which blocks the VM's next step.
     Cancel(TaskId),
     Enter(ParkStage),
 }

@@ -14,20 +14,20 @@ use crate::tasks::actor::Actor;
 use crate::tasks::cancel::{can_interrupt, yields_to_shutdown};
 use crate::tasks::task::{Task, TaskKind};
 
-/// No VM leaves for this long after a host's announcement. Hosts that shut down together announce it within that
-/// time, and so do not migrate their VMs to each other.
+/// How long after a host announces its shutdown no VM migrates off it. Hosts that shut down together announce it within
+/// that time, and so do not migrate their VMs to each other.
 const SETTLE_MS: u64 = 3_000;
 /// A host that is still up this long after its timeout is not shutting down.
 const OVERDUE_MS: u64 = 120_000;
 /// A VM is parked after this many failed migrations.
 const MIGRATIONS_MAX: usize = 2;
 
-/// What a host that shuts down waits for.
+/// Whether a host that is shutting down may proceed, or what it must wait for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Departure {
     /// The host may shut down now, for this reason.
     Free(&'static str),
-    /// It has to be marked as leaving first.
+    /// The host must first be marked as leaving.
     Unannounced,
     /// The host waits for its own VMs, and for VMs on other hosts that cannot be taken down without its controller.
     Waiting { own: usize, others: usize },
@@ -72,13 +72,13 @@ fn is_settling(mark: &Leaving, now: u64) -> bool {
     !mark.is_drained && !has_passed(mark.since, SETTLE_MS, now)
 }
 
-/// The marks of the nodes that are still up, and that no operator has resumed.
+/// The `Leaving` marks of the nodes that are still up, and that no operator has resumed.
 fn leaving(state: &State) -> impl Iterator<Item = &Leaving> {
     let is_up = |node: &Node| node.is_online() && node.cordoned && state.is_leaving(node.id);
     state.shutdown.leaving.values().filter(move |it| state.nodes.get(&it.node).is_some_and(is_up))
 }
 
-/// Removes the marks that no longer apply.
+/// The commands that remove the `Leaving` marks of hosts that have rebooted, or did not shut down after all.
 pub(super) fn returns(state: &State, now: u64) -> Vec<ShutdownChange> {
     let is_back = |mark: &&Leaving| {
         let is_overdue = has_passed(mark.since, mark.timeout_ms + OVERDUE_MS, now);
@@ -101,7 +101,8 @@ pub(super) fn cancellations(state: &State, now: u64) -> Vec<Change> {
 fn is_too_slow(state: &State, mark: &Leaving, task: &Task, vm: &Vm, now: u64) -> bool {
     match task.kind {
         TaskKind::MoveDisk => yields_to_shutdown(task, vm),
-        // A shutdown of the guest follows, unless it is paused or the save began too late for that.
+        // Cancel a slow save, so that the guest is shut down instead. That is not possible if the guest is paused, or
+        // if the save began too late for it.
         TaskKind::Save if task.by == Actor::Cluster && state.shutdown.cluster.is_none() => {
             mark.is_too_late_to_save(now)
                 && !mark.is_too_late_to_save(task.created_at)

@@ -19,8 +19,8 @@
 //!                            Done or Failed -- start --> Waiting --> Starting --> Done or Failed
 //! ```
 //!
-//! A host that shuts down is marked as [`Leaving`] and cordoned, so the drain migrates its VMs. The others are parked,
-//! and start again as soon as a node can take them. The mark goes when the host has rebooted.
+//! A host that shuts down is marked as [`Leaving`] and cordoned, so the drain migrates its VMs. VMs that cannot migrate
+//! are parked, and start again as soon as a node can take them. The mark is removed when the host has rebooted.
 
 pub(crate) mod apply;
 mod cluster;
@@ -53,7 +53,8 @@ pub struct Shutdown {
     /// Present from the beginning of a cluster shutdown to the end of the start.
     pub cluster: Option<ClusterShutdown>,
     pub leaving: BTreeMap<NodeId, Leaving>,
-    /// With `cluster`, the VMs that it works on; otherwise those that could not leave a host.
+    /// The parked VMs: all VMs of the cluster shutdown if there is one, and otherwise those that could not migrate off
+    /// a leaving host.
     pub parked: BTreeMap<VmId, Parked>,
 }
 
@@ -65,7 +66,7 @@ pub struct ClusterShutdown {
     pub mode: ShutdownMode,
     pub guest_timeout_ms: u64,
     pub node_timeout_ms: u64,
-    /// Who requested the task, and when.
+    /// The requester of the task; `since` is the time of the request.
     pub by: String,
     pub since: u64,
 }
@@ -97,7 +98,7 @@ pub enum ShutdownMode {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leaving {
     pub node: NodeId,
-    /// The mark counts only in this boot.
+    /// The boot in which the host announced its shutdown. The record applies only to this boot.
     pub boot_id: BootId,
     pub since: u64,
     /// How long the host waits for its VMs.
@@ -107,7 +108,7 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// The second half of the timeout is left for parking.
+    /// Whether half of the timeout has passed. The second half is reserved for parking the remaining VMs.
     fn is_too_late_to_migrate(&self, now: u64) -> bool {
         has_passed(self.since, self.timeout_ms / 2, now)
     }
@@ -126,7 +127,7 @@ impl Leaving {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Parked {
     pub vm: VmId,
-    /// Where it ran; none if it was waiting for a node.
+    /// The node on which the VM ran; `None` if it was waiting for a node.
     pub node: Option<NodeId>,
     /// Whether to start it again. False if an operator was already stopping or saving it, or has asked for that since.
     pub returns: bool,
@@ -178,8 +179,8 @@ pub enum ShutdownChange {
     Stop { mode: ShutdownMode, guest_timeout_ms: u64, by: String },
     /// `bell cluster start`.
     Start { node_timeout_ms: u64, by: String },
-    /// Takes a VM to a stage, and begins the task of that stage. Ignored unless `task` is the cluster's shutdown or
-    /// start; it is none for a VM of a leaving host.
+    /// Moves a VM to a stage, and begins the task of that stage. Ignored unless `task` is the cluster's current
+    /// shutdown or start. For a VM of a leaving host, `task` is `None`.
     Step { task: Option<TaskId>, vm: VmId, stage: ParkStage },
     /// Ends a shutdown or start that has dealt with every VM.
     Finish { task: TaskId },
@@ -210,7 +211,7 @@ impl State {
         self.shutdown.leaving.get(&node).is_some_and(|it| Some(it.boot_id) == boot_id)
     }
 
-    /// Whether the shutdown keeps a task from giving its VM a runner. A migration under way may end.
+    /// Whether a cluster shutdown forbids this task to give its VM a runner. A migration in progress may still finish.
     pub(crate) fn is_kept_down(&self, vm: &Vm, kind: Option<TaskKind>) -> bool {
         let is_migrating = || kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();
         self.is_shut_down() && vm.place.runner().is_none() && !is_migrating()
@@ -251,7 +252,7 @@ pub(crate) fn plan(state: &State, now: u64) -> Vec<Change> {
     changes
 }
 
-/// Whether a period is over. Another leader's clock may have written `since`.
+/// Whether `period_ms` has passed. `since` may be in the future if another leader's clock wrote it.
 fn has_passed(since: u64, period_ms: u64, now: u64) -> bool {
     now.abs_diff(since) >= period_ms
 }

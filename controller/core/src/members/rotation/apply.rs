@@ -78,7 +78,7 @@ impl State {
         let Some(rotation) = &mut self.authorities.rotation else { return };
         rotation.phase = phase;
         rotation.noted.clear();
-        // `Ready` has the same target as `Issue`.
+        // Going from `Issue` to `Ready` changes none of the members' files: both phases have the same target.
         if phase == Phase::Ready {
             self.authorities.pin.clone_from(&rotation.new.pin);
         } else {
@@ -89,7 +89,7 @@ impl State {
         self.note_cluster_task(at, task, phase.as_str(), text);
     }
 
-    /// Ends the phase, or names the members that hold it up.
+    /// Ends the current phase, or logs the members that have not confirmed it.
     fn advance_rotation(&mut self, at: u64) {
         let missing = names(&self.rotation_waits_for());
         let Some(rotation) = &mut self.authorities.rotation else { return };
@@ -119,7 +119,8 @@ impl State {
     fn end_rotation(&mut self, at: u64) {
         let Some(rotation) = self.authorities.rotation.take() else { return };
         if rotation.phase == Phase::Retire {
-            // A revocation must continue to cover the renewals.
+            // Forget the old CA's certificates, except revoked ones: a revocation must continue to cover their
+            // renewals.
             let certificates = &mut self.auth.certificates;
             certificates
                 .retain(|serial, it| it.revoked_ms.is_some() || rotation.has_issued(serial));

@@ -35,7 +35,7 @@ pub struct Authorities {
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Authority {
     pub pin: String,
-    /// Its certificate and its key.
+    /// The CA's certificate and private key.
     pub pem: ServerSecret,
 }
 
@@ -79,7 +79,7 @@ pub struct Rotation {
 
 /// The CAs that every member's files must contain in a phase.
 pub struct Target<'a> {
-    /// The oldest first.
+    /// The CAs to trust, the oldest first.
     pub trusted: Vec<&'a Authority>,
     /// The CA that must have issued the member's certificate; `None` if either will do.
     pub issuer: Option<&'a Authority>,
@@ -118,7 +118,8 @@ pub enum IdentityChange {
         new: Authority,
         by: String,
     },
-    /// These members have the target of `phase`. All others were tried, and have not answered or have failed.
+    /// These members' files match the target of `phase`. All other members were tried, and have not answered or have
+    /// failed.
     Confirm {
         task: TaskId,
         phase: RotationPhase,
@@ -165,7 +166,7 @@ pub fn confirmation(
     };
     let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
     let is_needed = match state.rotation_waits_for().is_empty() {
-        // The last member that was missing has been removed.
+        // No member is missing, because the last one that had not confirmed was removed from the cluster.
         true => rotation.phase != RotationPhase::Ready,
         false => {
             !controllers.is_empty()
@@ -191,7 +192,7 @@ impl State {
     /// The valid administrator identities that have been used, but never with a certificate of the new CA.
     pub fn administrators_of_old_ca(&self, now_ms: u64) -> BTreeSet<&str> {
         let Some(rotation) = &self.authorities.rotation else { return BTreeSet::new() };
-        // All renewals of one identity have the same name and start.
+        // All renewals of one identity have the same name and the same start of validity.
         fn identity(it: &AdminCertificate) -> (&str, u64) {
             (&it.name, it.not_before_ms)
         }

@@ -22,7 +22,8 @@ struct Average {
     at: u64,
 }
 
-/// The averages follow a VM to its new node, so a migration affects the loads at once and is not planned twice.
+/// The average loads of all VMs. An average follows its VM to a new node, so a migration affects the nodes' loads at
+/// once and is not planned twice.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Loads {
     /// Each host's number of CPUs, and when its last measurement expires.
@@ -56,7 +57,7 @@ impl Loads {
         self.hosts.retain(|_, (_, until)| now <= *until);
     }
 
-    /// The CPUs of a host that has answered recently.
+    /// The number of CPUs of a host, if its last measurement is still valid.
     pub(super) fn cpus(&self, node: NodeId, now: u64) -> Option<u32> {
         self.hosts.get(&node).filter(|(_, until)| now <= *until).map(|(cpus, _)| *cpus)
     }

@@ -32,7 +32,7 @@ pub const MOVES_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// An operator asks: there is no cool-down, and one measurement is enough.
+    /// An operator requested the plan: there is no cool-down, and one measurement is enough.
     Requested,
     Automatic,
 }
@@ -47,7 +47,7 @@ pub struct Load {
 #[derive(Clone, PartialEq, Debug)]
 pub struct NodeBalance {
     pub node: NodeId,
-    /// Before and after the plan, or why the node takes no part.
+    /// The node's load before and after the plan, or why the node is excluded from balancing.
     pub load: Result<(Load, Load), &'static str>,
 }
 
@@ -108,7 +108,8 @@ impl Plan {
 }
 
 impl Move {
-    /// The task is the cluster's own even if an operator asked, because the operator did not choose the node.
+    /// The command that begins this migration. The task counts as the cluster's own even if an operator asked for
+    /// balancing, because the operator did not choose the node.
     pub fn begin(&self, asked_by: Option<&str>) -> Change {
         let (vm, node) = (self.vm, Some(self.to));
         let request = TaskRequest { vm, kind: TaskKind::Migrate, node, by: Actor::Cluster.into() };

@@ -45,7 +45,7 @@ fn is_maintenance(task: &crate::tasks::cluster_task::ClusterTask) -> bool {
 /// Whether a VM may be migrated at all. `measured_ms` is the length of its history.
 pub(super) fn may_move(state: &State, vm: &Vm, mode: Mode, measured_ms: u64, now: u64) -> bool {
     let is_idle = vm.task.is_none() && vm.desired == Desired::Running && !vm.paused;
-    // Balance is not worth the long downtime of a guest that is paused for most of its copy.
+    // Skip a guest that would be paused for most of its migration: balancing is not worth that downtime.
     let is_live = vm.rules.pre_copy != PreCopy::Never && vm.dirty_permyriad() < ALL;
     let is_settled =
         mode == Mode::Requested || (measured_ms >= SMOOTHING_MS && has_rested(vm, now));
@@ -64,7 +64,7 @@ fn has_rested(vm: &Vm, now: u64) -> bool {
     times.all(|at| now.abs_diff(at) >= COOL_DOWN_MS)
 }
 
-/// Whether another member of its affinity groups runs. Such a group stays where it is.
+/// Whether another member of the VM's affinity groups is running. The balancer does not migrate such a group.
 fn has_partner(state: &State, vm: &Vm) -> bool {
     let runs = |others: Vec<&Vm>| others.iter().any(|other| other.runs_on().is_some());
     !vm.profile.affinity.is_empty() && (runs(state.grouped_with(vm)) || runs(state.bound_to(vm)))
@@ -73,7 +73,7 @@ fn has_partner(state: &State, vm: &Vm) -> bool {
 /// Checks the rules that need no planner: the possible and the preferred owners.
 pub(super) fn may_go(vm: &Vm, from: NodeId, to: NodeId) -> bool {
     let rules = &vm.rules;
-    // Failback would migrate it again from any node but its first choice.
+    // With failback, only the most preferred owner will do: from any other node the VM would be migrated again.
     let worst = if rules.failback == Failback::Never { rules.preference(from) } else { 0 };
     vm.may_run_on(to) && rules.preference(to) <= worst
 }

@@ -15,7 +15,7 @@ const RESOURCES: [usize; 2] = [0, 1];
 const NAMES: [&str; 2] = ["CPU", "memory"];
 /// A migration must narrow the difference between its two nodes by at least this many percentage points.
 const NARROWING_MIN: f64 = 1.0;
-/// No migration makes a node the fuller of the two and loads it beyond this percentage.
+/// A migration must not load its destination beyond this percentage if that also makes it fuller than the source.
 const FULL: f64 = 90.0;
 /// The most candidates that one plan checks with the planner.
 const TRIES_MAX: usize = 2_000;
@@ -31,7 +31,7 @@ struct Host<'a> {
     movable: Vec<(&'a Vm, Amounts)>,
 }
 
-/// The indexes are those of `Search::hosts`, and of the source's `movable`.
+/// A possible migration. Its indexes refer to `Search::hosts`, and to the source's `movable`.
 struct Candidate {
     gain: f64,
     vm: usize,
@@ -46,7 +46,7 @@ pub(super) struct Search<'a> {
     /// The total capacity of all hosts.
     total: Amounts,
     threshold: f64,
-    /// Sources that had no move for a resource.
+    /// The pairs of source host and resource for which no migration was found.
     stuck: BTreeSet<(usize, usize)>,
     tries: usize,
 }
@@ -173,7 +173,7 @@ impl<'a> Search<'a> {
     fn candidates(&self, from: usize, resource: usize) -> Vec<Candidate> {
         let (source, mut found) = (&self.hosts[from], Vec::new());
         for (to, target) in self.hosts.iter().enumerate() {
-            // Idle nodes that are fully allocated would use up the tries.
+            // Check the free capacity first, or idle but fully allocated nodes would use up `TRIES_MAX`.
             let free = planner::free(&self.draft, target.node);
             let fits =
                 |vm: &Vm| reserved_mib(&vm.spec) <= free.memory_mib && vm.spec.vcpus <= free.vcpus;
@@ -188,11 +188,11 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// By how much a move lowers the sum of the squared loads, if it is worth a migration.
+    /// By how much a migration lowers the sum of the squared loads; `None` if it is not worthwhile.
     fn gain(&self, from: &Host<'_>, to: &Host<'_>, resource: usize, usage: Amounts) -> Option<f64> {
         let gap = |moved: f64| from.percent(resource, -moved) - to.percent(resource, moved);
         let (before, after) = (gap(0.0), gap(usage[resource]));
-        // A move that mostly swaps the nodes' roles would be undone by the next small change.
+        // A migration that mostly reverses the imbalance would be undone after the next small change in load.
         if before <= self.threshold || before - after < NARROWING_MIN || after < -before / 2.0 {
             return None;
         }

@@ -28,7 +28,7 @@ pub struct Plan {
 /// The predicted cost of a migration.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct MigrationCost {
-    /// Memory can be written faster than the guest changes it.
+    /// Whether memory can be copied faster than the guest changes it.
     pub converges: bool,
     /// The number of pre-copy rounds. `bytes` is their total size.
     pub rounds: u32,
@@ -42,7 +42,8 @@ pub struct MigrationCost {
     pub is_bandwidth_assumed: bool,
     /// The guest's current dirty rate, which takes precedence over the rate in `dirtying`.
     pub sampled: Option<DirtyRate>,
-    /// The measurements of its last pre-copy. Without these and without a sample, the dirty rate is taken to be zero.
+    /// The measurements of the VM's last pre-copy. Without these and without a sample, the dirty rate is taken to be
+    /// zero.
     pub dirtying: Option<Dirtying>,
     /// How much the guest's vCPUs are throttled beforehand, in percent of the time.
     pub slowed_percent: u8,
@@ -115,8 +116,8 @@ fn effort(
     }
 }
 
-/// Pages that a guest has never touched are not copied. Only a sample tells how many there are: an earlier
-/// copy does not, since the guest may have filled its memory meanwhile.
+/// The amount of memory to copy. Pages that a guest has never touched are not copied. Only a sample tells how many
+/// there are: an earlier pre-copy does not, since the guest may have filled its memory meanwhile.
 fn memory_bytes(vm: &Vm, sampled: Option<DirtyRate>) -> u64 {
     let all = vm.spec.memory_mib << 20;
     sampled.and_then(|now| now.in_use_bytes).map_or(all, |bytes| bytes.min(all))

@@ -46,9 +46,9 @@ pub struct Forecast {
     /// VMs that should run and do not, and VMs that cannot leave a node that is drained.
     pub stuck: Vec<Stuck>,
     pub nodes: Vec<NodeAfter>,
-    /// The events of the copy, in order.
+    /// The events that the simulated cluster raised, in order.
     pub events: Vec<(u64, String)>,
-    /// When nothing was left to do.
+    /// The time at which the cluster has settled.
     pub ends_ms: u64,
     /// False if the forecast reached its limit before the cluster had settled.
     pub finished: bool,
@@ -62,7 +62,7 @@ pub struct Move {
     pub kind: TaskKind,
     pub from: Option<NodeId>,
     pub to: NodeId,
-    /// When its guest starts to run there. The guest's boot after a failover is not included.
+    /// When the guest starts to run on its new node. The guest's boot time after a failover is not included.
     pub at_ms: u64,
     /// The guest's downtime.
     pub outage_ms: u64,
@@ -73,9 +73,9 @@ pub struct Move {
 pub struct Stuck {
     pub vm: String,
     pub reason: String,
-    /// It was not running before the scenario either.
+    /// The VM was not running before the scenario either.
     pub before: bool,
-    /// It cannot leave the drained node, and keeps running there.
+    /// The VM cannot leave the drained node, and keeps running there.
     pub keeps_running: bool,
 }
 
@@ -155,8 +155,8 @@ fn node_after(before: &State, after: &State, id: NodeId) -> Option<NodeAfter> {
     })
 }
 
-/// The VMs that still run on a drained node in the end, each with what keeps it there. Released clients
-/// recognise them by the first words of the reason.
+/// The VMs that still run on a drained node at the end, each with the reason. Clients of earlier releases recognise
+/// these VMs by the first words of the reason.
 fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
     let running = after.vms_of(node).filter(|vm| after.is_up(vm.id));
     let mut staying: Vec<Stuck> = running

@@ -16,15 +16,15 @@ pub struct Pace {
     pub bandwidth_bytes_per_s: u64,
     /// True if no pre-copy has measured the bandwidth.
     pub is_bandwidth_assumed: bool,
-    /// The throughput of a migration that its destination limits; none if most migrations were not limited.
+    /// The throughput of migrations that are limited by their destination; `None` if most migrations were not.
     pub destination_bytes_per_s: Option<u64>,
     pub load_ms: u64,
-    /// From the locks to the first instruction.
+    /// From taking the locks to the guest's first instruction.
     pub activate_ms: u64,
     pub release_ms: u64,
     /// How long a guest takes to shut down.
     pub shutdown_ms: u64,
-    /// The commit that each step ends with.
+    /// The Raft commit that ends each step.
     pub commit_ms: u64,
     /// From the loss of the nodes until a watchdog or fence device proves that they are off, if one does.
     pub fence_proof_ms: Option<u64>,

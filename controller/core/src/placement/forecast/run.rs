@@ -160,7 +160,7 @@ impl<'a> Run<'a> {
         self.pace.fence_proof_ms.map(|ms| self.start + ms)
     }
 
-    /// Gives the nodes that the scenario has lost their fence proof, when it is due.
+    /// Gives the nodes that are down in the scenario their fence proof, once it is due.
     fn fence(&mut self) {
         if self.fenced_at().is_none_or(|at| self.now < at) {
             return;
@@ -347,8 +347,8 @@ impl<'a> Run<'a> {
         let later = |at: &u64| *at > self.now && !is_due(*at, self.now);
         let pauses = tasks.chain(vms).filter(later);
         let silent = self.dead.iter().filter_map(|id| {
-            let heard = self.observed.nodes.get(id).map_or(self.start, |report| report.heard_at);
-            let suspected = heard.max(self.start) + self.timing.suspect_after_ms + 1;
+            let last_seen = self.observed.nodes.get(id).map_or(self.start, |report| report.heard_at);
+            let suspected = last_seen.max(self.start) + self.timing.suspect_after_ms + 1;
             self.state.nodes.get(id)?.is_online().then_some(suspected.max(self.now + 1))
         });
         let fenced = self.fenced_at().filter(|at| *at > self.now);

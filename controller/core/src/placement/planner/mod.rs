@@ -56,12 +56,12 @@ pub struct PlacementRequest<'a> {
     pub tried: &'a BTreeSet<NodeId>,
     /// The node that the VM is leaving.
     pub leaving: Option<NodeId>,
-    /// The task's own reservation must not count against it.
+    /// The task that needs the node. The capacity that it has already reserved counts as free.
     pub task: Option<TaskId>,
 }
 
 impl<'a> PlacementRequest<'a> {
-    /// The wish of a task that needs a node for its VM.
+    /// The request for a task that needs a node for its VM.
     pub fn of(task: &'a Task, vm: &'a Vm) -> Self {
         let leaving = match task.kind {
             TaskKind::Migrate => vm.runs_on(),
@@ -77,7 +77,7 @@ pub struct Free {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub vms: usize,
-    /// Its guests' measured dirty rates, in ten-thousandths of the storage bandwidth.
+    /// The sum of its guests' measured dirty rates, in ten-thousandths of the storage bandwidth.
     pub dirty_permyriad: u64,
 }
 
@@ -136,7 +136,7 @@ pub struct Planner<'a> {
     going: BTreeMap<VmId, NodeId>,
     /// Nodes whose loss is being planned for.
     assumed_lost: BTreeSet<NodeId>,
-    /// True for a prediction, in which no attempt can prove a failed readiness test wrong.
+    /// True for a forecast, which treats a failed readiness test as final, because no real attempt can disprove it.
     are_findings_certain: bool,
 }
 
@@ -170,12 +170,12 @@ struct Demand<'a> {
     avoided: Option<&'a BTreeSet<NodeId>>,
     /// The node whose load includes the VM already.
     reserved_on: Option<NodeId>,
-    /// The nodes on which it failed its readiness test.
+    /// The nodes on which the VM failed its readiness test.
     findings: Option<&'a BTreeMap<NodeId, String>>,
     are_findings_certain: bool,
 }
 
-/// Lower is better.
+/// A node's rank for one VM. Lower is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Rank {
     has_finding: bool,
@@ -194,7 +194,7 @@ struct Rank {
 struct Ballot {
     best: Option<(Rank, usize)>,
     next: Option<(Rank, usize)>,
-    /// All rejected nodes until one is eligible, and from then on only as many as a decision names.
+    /// The rejected nodes. All are recorded until an eligible node is found, and after that at most `NAMED_MAX`.
     refused: Vec<(String, Reason)>,
     refused_count: usize,
 }
@@ -363,7 +363,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// How many VMs of a VM's groups are on a node, in its rack and in its site.
+    /// How many VMs of this VM's anti-affinity groups are on a node, in its rack and in its site.
     pub fn neighbours_on(&self, vm: &Vm, node: NodeId) -> Crowding {
         let near = self.neighbours(vm);
         let on_node = near.get(&node).map_or(0, |near| near.others);
@@ -385,7 +385,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Where the other members of a VM's groups are.
+    /// Where the other members of a VM's anti-affinity groups are.
     fn neighbours<'v>(&self, vm: &'v Vm) -> Neighbours<'v> {
         let mut near = Neighbours::new();
         if vm.rules.anti_affinity.is_empty() {

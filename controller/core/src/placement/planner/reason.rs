@@ -76,9 +76,9 @@ impl fmt::Display for Reason {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NoNode {
     pub vm: String,
-    /// Why this site may not run it; see [`crate::State::barred`].
+    /// Why this site may not run the VM; see [`crate::State::barred`].
     pub barred: Option<String>,
-    /// A VM that must run first. The nodes are then not the problem.
+    /// A start dependency that is not running yet. If this is set, the nodes are not the problem.
     pub waits_for: Option<String>,
     pub reasons: Vec<(String, Reason)>,
 }
@@ -108,7 +108,7 @@ impl NoNode {
         self.barred.is_none() && self.waits_for.is_none() && self.reasons.is_empty()
     }
 
-    /// The reasons alone.
+    /// The reasons as text, without the rest of the error message.
     pub fn why(&self) -> String {
         if let Some(why) = &self.barred {
             return why.clone();
@@ -146,17 +146,17 @@ fn list_reasons(reasons: &[(String, Reason)], total: usize) -> String {
 pub struct Choice {
     pub node: NodeId,
     pub name: String,
-    /// Its free capacity before this placement.
+    /// The node's free capacity before this placement.
     pub free: Free,
-    /// Its memory in MiB and its vCPUs.
+    /// The node's total memory in MiB, and its vCPUs.
     pub total: (u64, u32),
-    /// Its place among the preferred owners, from 0.
+    /// The node's position among the VM's preferred owners, from 0.
     pub preference: Option<usize>,
-    /// VMs of the VM's own anti-affinity groups there.
+    /// How many VMs of this VM's anti-affinity groups are on or near the node.
     pub neighbours: Crowding,
     /// How the VM's affinity groups affected the choice: empty, or sentences with a leading space.
     pub affinity: String,
-    /// Its labels, if the VM has an anti-affinity group and the cluster has labelled nodes.
+    /// The node's labels, if the VM has an anti-affinity group and the cluster has labelled nodes.
     pub spread_to: Option<Labels>,
     pub next_best: Option<String>,
     /// The number of other eligible nodes.

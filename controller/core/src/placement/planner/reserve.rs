@@ -30,7 +30,7 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
     check(&Loss { state, newcomer: vm, home })
 }
 
-/// Whether the reserve would hold with `vm` on `home`. The state must count the VM on no node.
+/// Whether the failover reserve would hold with `vm` on the node `home`. `state` must not count the VM on any node.
 pub(crate) fn keeps_reserve(state: &State, vm: &Vm, home: NodeId) -> bool {
     check(&Loss { state, newcomer: vm, home }).is_ok()
 }
@@ -57,7 +57,7 @@ fn check(loss: &Loss<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The loss for which capacity is reserved.
+/// The kind of failure for which capacity is reserved.
 #[derive(Clone, Copy)]
 enum Reserve {
     Nodes(usize),
@@ -82,7 +82,7 @@ impl fmt::Display for Reserve {
 struct Loss<'a> {
     state: &'a State,
     newcomer: &'a Vm,
-    /// Where the newcomer would run.
+    /// The node on which the new VM would run.
     home: NodeId,
 }
 
@@ -102,7 +102,7 @@ impl<'a> Loss<'a> {
         vec![heaviest(&used), heaviest(&|node| node.memory_mib)]
     }
 
-    /// Finds a new node for each VM of the lost ones. The error is the first VM that fits nowhere.
+    /// Finds a new node for each VM on the lost nodes. The error is the first VM that fits nowhere.
     fn survives(&self, lost: &BTreeSet<NodeId>) -> Result<(), &'a Vm> {
         let displaced = self.displaced(lost);
         if self.fits_for_certain(lost, &displaced) {
@@ -188,7 +188,7 @@ impl<'a> Loss<'a> {
         )
     }
 
-    /// The memory and vCPUs that all running VMs need, the newcomer included.
+    /// The memory and vCPUs that all running VMs and the new VM need.
     fn wanted(&self) -> (u64, u64) {
         let loads: BTreeMap<_, _> = self.state.index.loads().collect();
         let memory = loads.values().map(|load| load.memory_mib).sum::<u64>();

@@ -27,7 +27,7 @@ pub(super) struct AffinityPeers<'a> {
 struct AffinityMember<'a> {
     vm: &'a Vm,
     anchor: Option<NodeId>,
-    /// Whether the VM that is being placed must go to the anchor.
+    /// Whether the VM that is being placed must go to the node of this member.
     pins: bool,
     demand: Demand<'a>,
 }
@@ -35,13 +35,13 @@ struct AffinityMember<'a> {
 /// How well a node suits a VM's affinity groups. Lower is better.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Fit {
-    /// 0 if it can take all of the hard group, 1 if it can take the members that should run, otherwise 2.
+    /// 0 if the node can take all of the hard group, 1 if it can take the members that should run, otherwise 2.
     pub hard: u8,
     /// How many members of the soft groups the node has, and whether it lacks capacity for those that have no node.
     pub soft: (Reverse<usize>, bool),
 }
 
-/// The node that a VM's task is bringing it to.
+/// The node on which a VM's task is trying to run the VM.
 pub(crate) fn destination(state: &State, vm: &Vm) -> Option<NodeId> {
     match &state.tasks.get(&vm.task?)?.step {
         Step::Abandon { .. } | Step::Reap { .. } | Step::ClaimBack { .. } => None,
@@ -60,7 +60,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Reserves capacity for a VM that has affinity groups, unless it has some on that node already.
+    /// Reserves capacity for a VM that has affinity groups, unless the node's load already includes the VM.
     pub(super) fn take_member(&mut self, node: NodeId, vm: &'a Vm) {
         if !self.has_room_on(vm, node) {
             self.reserve(node, vm);
@@ -94,12 +94,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Where a VM is on its way to, by this round or an earlier one.
+    /// The node to which this planning round or an earlier one is sending a VM.
     fn heading(&self, vm: &Vm) -> Option<NodeId> {
         self.going.get(&vm.id).copied().or_else(|| destination(self.state, vm))
     }
 
-    /// The node of its runner, unless that is lost.
+    /// The node of a VM's runner, unless that runner is lost.
     pub(super) fn running_on(&self, vm: &Vm) -> Option<NodeId> {
         let runner = vm.place.runner().filter(|runner| !is_lost(self.state, runner))?;
         Some(runner.node).filter(|node| !self.assumed_lost.contains(node))
@@ -109,7 +109,7 @@ impl<'a> Planner<'a> {
         if request.vm.profile.affinity.is_empty() {
             return AffinityPeers::default();
         }
-        // A migration to a named node takes the group with it, wherever that runs.
+        // A migration to an explicitly named node takes the group along, wherever the other members run.
         let leads = request.leaving.is_some() && request.wanted.is_some();
         let stays = |node: &NodeId| {
             request.leaving != Some(*node)
@@ -150,7 +150,7 @@ impl<'a> Planner<'a> {
             && self.fit(candidate, &request, &self.together(&request)).is_ok()
     }
 
-    /// Judges a node that can take the VM itself.
+    /// Rates how well a node that can take the VM itself suits the VM's affinity groups.
     pub(super) fn fit(
         &self,
         candidate: &Candidate<'_>,

@@ -35,7 +35,8 @@ impl State {
         Ok(outcome)
     }
 
-    /// A VM whose hard affinity group has already left keeps migrating, so that the group ends up on one node.
+    /// Cancels the migrations of a node's drain. A VM whose hard affinity group has already left keeps migrating, so
+    /// that the group ends up on one node.
     fn cancel_drain(&mut self, at: u64, node: NodeId) {
         let drains = |task: &&Task| {
             (task.kind, task.source, &task.by) == (TaskKind::Migrate, Some(node), &Actor::Cluster)
@@ -48,7 +49,8 @@ impl State {
         }
     }
 
-    /// `migration` is the VM's migration that the command has ended, if any.
+    /// Updates the pending returns after a command about a VM. `migration` is the VM's migration that the command
+    /// ended, if any.
     pub(crate) fn settle_returns(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
         let Some(vm) = self.vms.get(&id).filter(|vm| vm.desired == Desired::Running) else {
             if !self.vms.contains_key(&id) {
@@ -123,7 +125,7 @@ impl State {
             return false;
         }
         self.forget_origins(|other, origin| (other, origin) == (vm, node));
-        // A recovery may have found it there.
+        // The VM may be on that node already, if a recovery from a lost quorum found it there.
         if self.vms.get(&vm).is_some_and(|vm| vm.runs_on() == Some(node)) {
             return true;
         }

@@ -29,7 +29,7 @@ use crate::vm::hardware::HardwareChange;
 pub struct Placement {
     /// The nodes that each VM was drained from, the earliest first.
     pub origins: BTreeMap<VmId, Vec<Origin>>,
-    /// Kept until the node is drained again or the VM is deleted.
+    /// The returns that were given up. Each is kept until the node is drained again or the VM is deleted.
     pub not_returned: Vec<NotReturned>,
     /// When a node was last resumed or a VM last returned; 0 if there are no origins.
     pub progress_at: u64,
@@ -39,7 +39,7 @@ pub struct Placement {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
     pub node: NodeId,
-    /// Failed migrations back to it.
+    /// The number of failed migrations back to this node.
     pub failures: u32,
 }
 
@@ -55,7 +55,7 @@ pub struct NotReturned {
 pub struct Follower {
     pub leader: VmId,
     pub node: NodeId,
-    /// When the leader or another follower last made progress.
+    /// When the VM that leads the group, or another follower, last made progress.
     pub since: u64,
     /// Failed migrations to the node.
     pub failures: u32,
@@ -70,7 +70,7 @@ pub enum PlacementChange {
         node: NodeId,
         return_vms: bool,
     },
-    /// The VM no longer returns to the node, or follows its group there.
+    /// Abandons the VM's return to the node, or its attempt to follow its affinity group there.
     GiveUp {
         vm: VmId,
         node: NodeId,

@@ -64,7 +64,8 @@ fn hard(rule: Rule, group: &str) -> Violation {
 }
 
 impl<'a> Round<'a> {
-    /// Possible owners come before anti-affinity, because a VM that must leave anyway may correct both.
+    /// Begins the migrations that correct violations. Possible owners are enforced before anti-affinity, because a VM
+    /// that must leave its node anyway may correct both.
     pub(super) fn enforce(&mut self) -> Vec<Change> {
         let mut changes = Vec::new();
         let state = self.state;
@@ -122,8 +123,9 @@ impl<'a> Round<'a> {
         members.into_iter().find_map(|vm| self.leave(vm, hard(Rule::AntiAffinity, group)))
     }
 
-    /// Brings a group together on the node that has most of it; the others follow the first one. Among equals the
-    /// node of the latest arrival wins, so that a migration is not undone because another one has failed.
+    /// Reunites a split affinity group on the node that has most of its members. One VM is migrated, and the others
+    /// follow it. On a tie, the node of the latest arrival wins, so that a migration is not undone because another one
+    /// has failed.
     fn gather(&self, group: &str) -> Option<Correction<'a>> {
         let state = self.state;
         let first = state.index.rules.members(group).find_map(|id| state.vms.get(&id))?;

@@ -16,7 +16,8 @@ use crate::state::{Desired, State, Vm};
 const BLOCKED_TIMEOUT_MS: u64 = 180_000;
 
 impl<'a> Round<'a> {
-    /// A follower begins when its leader has arrived, so that a failure of the leader leaves the group together.
+    /// Begins the migrations of followers. Each waits until the VM that leads its group has arrived, so that the group
+    /// stays together if that first migration fails.
     pub(super) fn followers(&mut self) -> Vec<Change> {
         let state = self.state;
         let follow = |(id, follower): (&VmId, &Follower)| {
@@ -24,7 +25,8 @@ impl<'a> Round<'a> {
             if destination(state, leader).is_some() || destination(state, vm).is_some() {
                 return None;
             }
-            // Until an operator acts, it would keep the rest of its group from moving again.
+            // Give up on a follower that waits for a stopped VM. Otherwise it would keep the rest of its group from
+            // migrating again until an operator acts.
             if let Some(stopped) = stopped_dependency(state, vm) {
                 let why = format!("its start waits for VM {}, which is stopped", stopped.spec.name);
                 let change = PlacementChange::GiveUp { vm: *id, node: follower.node, why };

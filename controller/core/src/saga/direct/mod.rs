@@ -23,8 +23,8 @@ use crate::command::Rejection;
 use crate::config::Timing;
 use crate::state::{State, Vm};
 
-/// A destination that gives up waiting for the source's locks drops the memory that it has received, while the
-/// source may be about to exit. So it waits at least this long.
+/// The shortest wait for the source's locks in a migration over the network. A destination that gives up drops the
+/// memory that it has received, although the source may be about to exit.
 const LOCK_WAIT_MS_MIN: u64 = 10_000;
 
 /// How long a VMM waits for the VM's locks before it resumes from `file`, or boots.
@@ -35,7 +35,7 @@ pub fn lock_wait_ms(timing: &Timing, file: Option<&StateFileRef>) -> u64 {
     }
 }
 
-/// The path of a migration's memory.
+/// The route that a migration's memory takes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Via {
     #[default]
@@ -60,7 +60,7 @@ impl Via {
         if file.is_direct() { Self::Network } else { Self::Storage }
     }
 
-    /// Refuses a path that the VM cannot take.
+    /// Refuses a migration route that the VM's rules do not allow.
     pub fn check(self, vm: &Vm) -> Result<(), Rejection> {
         if self == Self::Storage || vm.rules.pre_copy != PreCopy::Never {
             return Ok(());
@@ -74,7 +74,7 @@ impl Via {
 }
 
 impl State {
-    /// The path of a migration whose request names none.
+    /// The route of a migration whose request does not choose one.
     pub fn default_via(&self, vm: &Vm) -> Via {
         match vm.rules.pre_copy {
             PreCopy::Never => Via::Storage,

@@ -130,7 +130,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that the default storage can move. State files name their disks, so no VM may have one.
+    /// Checks that the default storage can move. State files contain the paths of their disks, so no VM may have a
+    /// state file.
     pub fn check_default_movable(&self, to: &Path) -> Result<(), Rejection> {
         self.check_storage_path(to)?;
         let refuse = |why: String| {
@@ -297,8 +298,8 @@ impl State {
         }
     }
 
-    /// The volumes that are useless without a VM: its seeds, snapshots, kernels and NVRAM, and disks that still lack
-    /// blocks.
+    /// The volumes that are useless without this VM: its seeds, snapshots, kernels and NVRAM, and disks whose restore
+    /// is unfinished.
     pub(crate) fn dependent_volumes(&self, id: VmId) -> Vec<String> {
         let Some(vm) = self.vms.get(&id).filter(|_| !self.catalog.volumes.is_empty()) else {
             return Vec::new();

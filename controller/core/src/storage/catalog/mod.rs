@@ -35,19 +35,19 @@ pub(crate) const NAME_LEN_MAX: usize = 80;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
-    /// By name, without the default storage.
+    /// The storages by name, except the default storage.
     pub storages: BTreeMap<String, Storage>,
     /// The storages that an event has reported as nearly full.
     pub low_on_space: BTreeSet<String>,
-    /// By path.
+    /// The volumes, by path.
     pub volumes: BTreeMap<String, Volume>,
-    /// By name.
+    /// The networks, by name.
     pub networks: BTreeMap<String, Network>,
     /// The number of the newest network. Numbers are not reused.
     pub last_network: u32,
-    /// By path, the disks that have left a quarantined VM. A VM that gets one is quarantined too.
+    /// By path, the disks that were detached from a quarantined VM. A VM that gets one is quarantined too.
     pub quarantined: BTreeMap<String, Quarantine>,
-    /// By path, the disks that are deleted in the commit that deletes this VM.
+    /// Maps the path of a disk to a VM that is being deleted. The commit that deletes the VM also deletes the disk.
     pub purged_by: BTreeMap<String, VmId>,
 }
 
@@ -70,7 +70,7 @@ pub enum VolumeKind {
     Kernel,
     /// A VM's UEFI variables and TPM state. It is deleted when no VM has it.
     Nvram,
-    /// A file that an import converts. It is never complete, so it is deleted when its task ends.
+    /// An uploaded file that an import converts. It never becomes `Ready`, so it is deleted when its task ends.
     Upload,
     /// An OVA that waits for its download.
     Export,
@@ -126,13 +126,15 @@ pub struct Volume {
     pub bytes: u64,
     pub state: VolumeState,
     pub created_at: u64,
-    /// Where its contents came from, for display.
+    /// Where the volume's contents came from, for display.
     pub source: String,
-    /// Empty for none, as for every image.
+    /// The volume's pool; empty for none. Images are never in a pool.
     pub pool: String,
-    /// A larger size that it has had, and that a checkpoint can bring back, or one that it is about to get.
+    /// A larger size that the volume may reach: an earlier size that a checkpoint can restore, or the size that it is
+    /// being grown to.
     pub peak_bytes: u64,
-    /// An export that holds a file which is not a managed disk. Reading it needs the permission for host paths.
+    /// Whether this is an export that contains a host file other than a managed disk. Reading it then needs the
+    /// permission for host paths.
     pub is_from_host: bool,
     /// The VM that an export was made from.
     pub exported_vm: Option<VmId>,
@@ -167,7 +169,7 @@ pub enum CatalogChange {
         to: PathBuf,
         since_event: u64,
     },
-    /// The path is new: it has a random part.
+    /// Records a volume before its file is created. The path has a random part, so it is never reused.
     AddVolume {
         path: String,
         volume: Volume,
@@ -213,7 +215,7 @@ pub enum CatalogChange {
     },
 }
 
-/// Whether a storage counts as nearly full. One that does must gain some space before it no longer does.
+/// Whether a storage counts as nearly full. With hysteresis: it does below 10% free space, and until 15% is free again.
 pub fn is_low(was_low: bool, free_bytes: u64, total_bytes: u64) -> bool {
     free_bytes < total_bytes / 100 * if was_low { 15 } else { 10 }
 }

@@ -15,7 +15,8 @@ impl State {
         if request.kind != TaskKind::Delete {
             return Err(Rejection::invalid("only the deletion of a VM can delete its disks"));
         }
-        // Checkpoints refuse a plain deletion. This one takes them along, so the check must not see them.
+        // A plain deletion is refused if the VM has checkpoints. This one deletes them too, so hide them from that
+        // check.
         let (id, mut checkpoints) = (request.vm, (Vec::new(), Vec::new()));
         let mut swap = |state: &mut Self| {
             if let Some(vm) = state.vms.get_mut(&id) {
@@ -33,7 +34,8 @@ impl State {
         Ok(outcome)
     }
 
-    /// A disk that another VM has got meanwhile stays.
+    /// Deletes the disks that were marked for deletion with their VM. A disk that another VM has attached meanwhile is
+    /// kept.
     pub(crate) fn settle_purges(&mut self, at: u64) {
         for (path, id) in std::mem::take(&mut self.catalog.purged_by) {
             let Some(vm) = self.vms.get(&id) else {

@@ -71,7 +71,8 @@ impl State {
         }
     }
 
-    /// Completes the target and puts it into the specification, or does neither. The target takes the source's name.
+    /// Marks the target volume as complete and puts it into the VM's specification, atomically. The target takes the
+    /// source's name.
     fn switch_disk(
         &mut self,
         vm: &mut Vm,
@@ -115,7 +116,8 @@ impl State {
         self.describe_disk_move(vm, disk, kind.is_some())
     }
 
-    /// Describes a completed move. `was_managed` is about its source, whose record may be gone by now.
+    /// Describes a completed disk move. `was_managed` says whether the source was a managed disk, because its record
+    /// may be gone by now.
     pub fn describe_disk_move(&self, vm: &str, disk: &Relocation, was_managed: bool) -> String {
         let fate = match self.catalog.volumes.get(&disk.from) {
             Some(source) if source.state != VolumeState::Deleting => {
@@ -149,7 +151,7 @@ impl State {
             self.settle(at, task, vm, Next::Done("no disk is left to move".into()));
             return Ok(Outcome::Done);
         };
-        // These end the task with an error of their own.
+        // These two events end the task with their own error, so it no longer counts as cancelled.
         task.is_cancelled &= !matches!(event, StepEvent::GuestEnded | StepEvent::TimedOut);
         let next = match (task.step.clone(), event) {
             (_, StepEvent::GuestEnded) => {
@@ -188,7 +190,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The runner has closed the file that it no longer uses.
+    /// Handles the runner's confirmation that it has closed the file that it no longer uses.
     fn disk_settled(
         &mut self,
         at: u64,
@@ -241,7 +243,7 @@ impl State {
         }
     }
 
-    /// Aborts a move that has lost its task, and cleans up after one whose runner can no longer write.
+    /// Aborts a disk move that has lost its task, and cleans up after one whose runner can no longer write.
     pub(crate) fn settle_disk_move(&mut self, at: u64, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let Some(mut moving) = vm.profile.disk_move.take() else { return };

@@ -39,14 +39,14 @@ use crate::vm::hardware::HardwareChange;
 pub struct DiskMove {
     /// The epoch of the runner that copies.
     pub epoch: Epoch,
-    /// The first is being moved, and the others wait.
+    /// The remaining disks. The first is being moved, and the others wait.
     pub disks: Vec<Relocation>,
     pub keep_source: bool,
     /// 0 for no limit.
     pub bytes_per_s: u64,
     /// Whether the specification names the target of the first disk.
     pub is_switched: bool,
-    /// Why no further disk is switched.
+    /// Why the disk move has failed. Once this is set, no further disk is switched to its target.
     pub failure: Option<String>,
 }
 
@@ -98,16 +98,16 @@ impl DiskMove {
     }
 }
 
-/// What a task does in one of the steps of a move.
+/// The next action of a task in one of the steps of a disk move.
 pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action {
     let ended = Action::Advance(StepEvent::GuestEnded);
     let Some(moving) = &vm.profile.disk_move else { return ended };
     let Some((runner, disk)) = vm.place.runner().zip(moving.disks.first()) else { return ended };
-    // Its node was cut off and has sealed it. A failover resumes it.
+    // The runner's node was cut off, and has sealed the VM. A failover resumes it.
     if saga::reported(observed, vm, runner) == Some(VmState::Saved) {
         return Action::Advance(StepEvent::RunnerLost { node: runner.node });
     }
-    // Such a runner refuses to switch, and its VM gets no failover while it has a task.
+    // End the task: a runner without the storage refuses to switch, and its VM gets no failover while it has a task.
     if has_lost_storage(state, runner) {
         return Action::Advance(StepEvent::TimedOut);
     }
@@ -119,7 +119,7 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
     }
 }
 
-/// Whether the runner of a VM without a task is alive, and has yet to learn how a move has ended.
+/// Whether the runner of a VM without a task is alive, and has not been told the outcome of its disk move yet.
 pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bool {
     vm.place.runner().filter(|_| vm.profile.disk_move.is_some()).is_some_and(|runner| {
         observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive
@@ -127,7 +127,7 @@ pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bo
     })
 }
 
-/// Why a disk stays where it is whatever the state of its VM, with the remedy.
+/// Why a disk can never be moved, whatever the state of its VM, and the remedy.
 pub fn why_immovable(disk: &DiskSpec) -> Option<&'static str> {
     if disk.read_only {
         Some(
@@ -175,7 +175,7 @@ impl State {
         }
     }
 
-    /// Whether a move needs this file, as its source or its target.
+    /// Whether a disk move needs this file, as its source or its target.
     pub fn is_being_moved(&self, path: &str) -> bool {
         let vms = self.index.moving_disks().filter_map(|id| self.vms.get(&id));
         let mut disks = vms.filter_map(|vm| vm.profile.disk_move.as_ref()).flat_map(|it| &it.disks);
@@ -210,7 +210,7 @@ impl State {
         self.check_quota(&vm.profile.pool, Amounts::disk(kept.fold(0, u64::saturating_add)))
     }
 
-    /// Rejects a disk move if a record that it cannot update holds the paths of the VM's disks.
+    /// Rejects a disk move if the paths of the VM's disks are also stored in a record that the move cannot update.
     pub(crate) fn check_disks_can_change(&self, vm: &Vm) -> Result<(), Rejection> {
         vm.check_not_restoring("move a disk of")?;
         let records_follow = self.version >= version::BY_ID;

@@ -61,7 +61,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Otherwise a drain or the balancer would begin the cancelled migration again at once.
+    /// Delays automatic migrations of a VM, so that a drain or the balancer does not begin the cancelled migration
+    /// again at once.
     fn postpone_migration(&mut self, at: u64, id: TaskId) {
         let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
         if let Some(vm) = migration.and_then(|task| self.vms.get_mut(&task.vm)) {
@@ -69,9 +70,9 @@ impl State {
         }
     }
 
-    /// Handles a stop of a VM that is migrating. Before the seal the migration ends, and the stop may begin: it
-    /// ends the pre-copy with the VMM, and the destination's VMM is released as a stray. After that the migration
-    /// stops the VM as its last step, and is returned as the task to wait for.
+    /// Handles a stop of a VM that is migrating. Before the seal, the migration is cancelled and the stop may begin:
+    /// stopping the VMM ends the pre-copy, and the destination's VMM is released as a stray. After the seal, the
+    /// migration stops the VM as its last step, and is returned as the task to wait for.
     pub(crate) fn stop_migrating(
         &mut self,
         at: u64,
@@ -80,7 +81,7 @@ impl State {
         let applies = request.kind == TaskKind::Stop && self.version >= MAINTENANCE;
         let Some(vm) = self.vms.get(&request.vm).filter(|_| applies) else { return Ok(None) };
         let task = vm.task.and_then(|id| self.tasks.get(&id));
-        // Any stop cancels a task that waits for a node while its VM runs nowhere.
+        // Skip a migration that waits for a node while its VM runs nowhere: the ordinary stop cancels such a task.
         let is_in_the_way = |task: &&Task| {
             task.kind == TaskKind::Migrate && (vm.place.runner().is_some() || !task.is_waiting())
         };
@@ -102,14 +103,14 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// Whether this is a migration that a stop waits for.
+    /// Whether this task is a migration that must stop its VM at the end, because a stop was requested meanwhile.
     pub(crate) fn is_to_stop(&self) -> bool {
         self.task.kind == TaskKind::Migrate
             && self.vm.desired == Desired::Stopped
             && self.state.version >= MAINTENANCE
     }
 
-    /// Leads such a migration on to the stop, wherever it has left the VM.
+    /// Makes a migration for which [`Self::is_to_stop`] holds continue with the stop, wherever it has left the VM.
     pub(crate) fn stop_afterwards(&mut self, next: Next) -> Next {
         if self.vm.desired == Desired::Running {
             self.vm.desired = Desired::Stopped;

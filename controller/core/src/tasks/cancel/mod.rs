@@ -19,7 +19,7 @@ use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::actor::Actor;
 
 /// For how long the cluster does not migrate a VM by itself after an operator has cancelled its migration. A longer
-/// pause would be taken for a time from another leader's clock.
+/// delay would be mistaken for a timestamp from another leader's clock.
 pub(crate) const MIGRATION_PAUSE_MS: u64 = crate::saga::transition::BACKOFF_MS_MAX;
 
 /// The error with which a cancelled task ends. Clients recognise it by its first two words.
@@ -29,16 +29,16 @@ pub fn cancelled_by(who: &str) -> String {
 
 /// How a task is cancelled.
 pub(crate) enum Undo {
-    /// Nothing is under way on any node, so it ends at once.
+    /// Nothing is in progress on any node, so the task ends at once.
     End,
-    /// It is already cleaning up.
+    /// The task is already cleaning up.
     Nothing,
-    /// It cleans up in this step, and then fails with the step's error.
+    /// The task cleans up in this step, and then fails with the step's error.
     Through(Step),
 }
 
-/// How to cancel a task that is under way, or why that is refused and what to do instead. `error` is what it is to end
-/// with. Each kind of task has its rule here.
+/// Decides how to cancel a running task, or returns why that is refused and what to do instead. `error` is the error
+/// with which the task will end. Each kind of task has its rule here.
 pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, String> {
     match (task.kind, &task.step, &vm.place) {
         (TaskKind::Migrate, Step::Choose, Place::Runner(_)) => Ok(Undo::End),
@@ -109,7 +109,7 @@ fn why_not(task: &Task, vm: &Vm) -> String {
 }
 
 impl State {
-    /// What an operator should know after cancelling this task; empty if there is nothing.
+    /// A note for the operator who has cancelled this task; empty if there is nothing to say.
     pub fn cancel_note(&self, id: TaskId) -> String {
         let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
         let Some(task) = migration.filter(|task| task.by == Actor::Cluster) else {

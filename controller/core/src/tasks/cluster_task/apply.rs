@@ -49,7 +49,7 @@ impl State {
         self.close_cluster_task(at, id, outcome, false);
     }
 
-    /// The same for a task that ends because it was cancelled.
+    /// Like [`Self::end_cluster_task`], for a task that was cancelled.
     pub(crate) fn end_as_cancelled(&mut self, at: u64, id: TaskId, by: &str) {
         self.close_cluster_task(at, id, Err(cancelled_by(by)), true);
     }
@@ -120,7 +120,7 @@ impl State {
                 let (outcome, result) =
                     committed.map_or((outcome, result), |it| (Ok(()), it.clone()));
                 work.result = result;
-                // Cluster version 2 says it only in the error.
+                // At cluster version 2, only the error text shows a cancellation.
                 let asked = work.cancelled_by.as_deref().map(cancelled_by);
                 let is_cancelled = is_cancelled || asked.is_some_and(|error| outcome == Err(error));
                 if let Some(error) =
@@ -134,7 +134,7 @@ impl State {
         }
     }
 
-    /// Records a step, unless its command is refused.
+    /// Applies the command of a work step, and records the step unless that command is rejected.
     pub(crate) fn take_work_step(
         &mut self,
         at: u64,
@@ -160,7 +160,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// Asks the work to stop. It ends its task itself, because it may complete first.
+    /// Asks running work to stop. The task stays open until the work ends it, because the work may still complete.
     pub(crate) fn cancel_work(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         let Some(task) = self.cluster_tasks.get_mut(&id) else { return Ok(Outcome::Unchanged) };
         let Some(work) = task.work.as_mut().filter(|work| work.cancelled_by.is_none()) else {
@@ -233,7 +233,7 @@ impl State {
         }
     }
 
-    /// Forgets the oldest ended tasks of a class beyond the bound.
+    /// Drops the oldest ended tasks of one class beyond the limit; see [`class`].
     fn trim_cluster_tasks(&mut self, of: Option<bool>) {
         let counts = |task: &&ClusterTask| task.outcome.is_some() && class(task) == of;
         let surplus = self.cluster_tasks.values().rev().filter(counts).skip(ENDED_MAX);
@@ -243,7 +243,7 @@ impl State {
     }
 }
 
-/// Whether it is work, and then whether that is automatic.
+/// The class in which a task is counted: `None` if it is not `Work`, and otherwise whether the work is automatic.
 fn class(task: &ClusterTask) -> Option<bool> {
     task.work.as_ref().map(|work| work.is_automatic)
 }

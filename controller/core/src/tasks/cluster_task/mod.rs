@@ -1,6 +1,6 @@
 //! Tasks that are not about one VM. They share their numbers with the VMs' tasks, and are listed with them.
 //!
-//! A [`ClusterTask`] holds only what is shown. What it has to do next is in the state of the feature that runs it,
+//! A [`ClusterTask`] holds only the data that is displayed. Its progress is in the state of the feature that runs it,
 //! which calls `begin_cluster_task`, `note_cluster_task`, `end_cluster_task` and `reopen_cluster_task` in `apply`.
 
 pub(crate) mod apply;
@@ -11,8 +11,8 @@ use super::task::Task;
 use super::work::Work;
 use crate::state::State;
 
-/// How many ended cluster tasks are kept. Requested and automatic work are each counted apart, so that
-/// neither displaces the rest.
+/// How many ended cluster tasks are kept. Requested work, automatic work and other tasks each have this limit, so that
+/// none displaces the others.
 pub const ENDED_MAX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,7 +52,7 @@ impl ClusterTaskKind {
 pub struct ClusterTask {
     pub id: TaskId,
     pub kind: ClusterTaskKind,
-    /// What it works on, in a few words. Lists show it in place of a VM's name.
+    /// What the task works on, in a few words. Lists show this in place of a VM's name.
     pub subject: String,
     pub by: String,
     pub step: String,
@@ -64,7 +64,7 @@ pub struct ClusterTask {
     pub pool: String,
     /// Only for a task of the kind `Work`.
     pub work: Option<Work>,
-    /// It has failed because it was cancelled. Cluster version 2 does not record that.
+    /// Whether the task failed because it was cancelled. Cluster version 2 does not record that.
     pub is_cancelled: bool,
 }
 
@@ -87,20 +87,20 @@ impl ClusterTask {
         }
     }
 
-    /// Also for a task that has ended at cluster version 2, where only its error says so.
+    /// Whether the task was cancelled. For a task that ended at cluster version 2, this is read from its error text.
     pub fn was_cancelled(&self) -> bool {
         let error = self.outcome.as_ref().and_then(|it| it.as_ref().err());
         self.is_cancelled || error.is_some_and(|it| crate::legacy::was_cancelled(it))
     }
 
-    /// Its kind in the API.
+    /// The name of the task's kind in the API.
     pub fn kind_name(&self) -> &'static str {
         let operation = self.work.as_ref().map(|it| it.operation).filter(|it| !it.is_copy());
         operation.map_or(self.kind.as_str(), |it| it.as_str())
     }
 }
 
-/// A task of either sort.
+/// A VM's task or a cluster task.
 #[derive(Clone, Copy, Debug)]
 pub enum AnyTask<'a> {
     Vm(&'a Task),

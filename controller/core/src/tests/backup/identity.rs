@@ -1,4 +1,5 @@
-//! Policies, notification filters and the names of disks follow what they refer to.
+//! Backup policies, notification filters and disk names keep referring to the right VM or disk when it is renamed,
+//! deleted or restored.
 
 use super::*;
 use crate::access::directories::ServerSecret;
@@ -42,7 +43,7 @@ fn select(model: &mut Model, names: &[&str]) {
     assert_eq!(model.apply(Change::Notification(set)), Outcome::Done);
 }
 
-/// Whether the policy covers the VM. The target must get its events in the same cases.
+/// Whether the policy covers the VM. Also checks that the notification target gets the VM's events in the same cases.
 fn is_selected(model: &mut Model, vm: VmId) -> bool {
     let before = waiting(model);
     note_backup(model, vm, NAS, 1);

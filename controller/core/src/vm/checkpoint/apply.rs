@@ -158,7 +158,7 @@ impl State {
         }
     }
 
-    /// The commit deletes the checkpoint. The task only removes its files.
+    /// Deletes a checkpoint from the state at once, and begins a task that only removes its files.
     fn delete_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
         self.taken(request.vm, name)?;
         let (vm, vm_name) = (request.vm, self.vm_name(request.vm));
@@ -200,7 +200,7 @@ impl State {
         // restored could not be deleted either.
         let is_untouched = vm.untouched.is_some();
         let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
-        // The same holds for a VM whose revert to a checkpoint of its disks cannot be finished.
+        // Likewise, disk-only checkpoints do not block a delete while a revert to one of them is unfinished.
         let of_disks = vm.profile.checkpoints.iter().filter(|_| vm.profile.reverting.is_none());
         let kept = kept.map(|it| it.name.as_str()).chain(of_disks.map(|it| it.name.as_str()));
         let kept: Vec<_> = kept.collect();

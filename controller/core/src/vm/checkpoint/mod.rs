@@ -35,12 +35,12 @@ const NAME_CHARS_MAX: usize = 64;
 #[derive(Clone, PartialEq, Debug)]
 pub struct Checkpoint {
     pub name: String,
-    /// The task that takes it. Its files have this number.
+    /// The task that takes the checkpoint. The checkpoint's files are named with its number.
     pub task: TaskId,
     pub by: Actor,
     /// None until all its files are complete.
     pub taken: Option<Taken>,
-    /// The VM's disks are being reverted to it, and may be partly reverted.
+    /// Whether the VM's disks are being reverted to this checkpoint, and so may be partly reverted.
     pub is_coming_back: bool,
 }
 
@@ -58,7 +58,7 @@ pub struct Taken {
     pub shown: Option<Processor>,
     /// The capabilities that a node needs to resume it.
     pub needs: BTreeSet<String>,
-    /// The size of each of `spec.disks`, or 0 for one that is no volume. Empty before cluster version 3.
+    /// The size of each of `spec.disks`, or 0 for one that is not a managed volume. Empty before cluster version 3.
     pub disk_bytes: Vec<u64>,
 }
 

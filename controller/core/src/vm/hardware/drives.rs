@@ -24,7 +24,7 @@ pub fn is_cd(disk: &DiskSpec) -> bool {
     disk.options.bus == DiskBus::Cdrom
 }
 
-/// Whether the guest sees it as a hard disk.
+/// Whether the guest sees this disk as a hard disk.
 pub fn is_hard_disk(disk: &DiskSpec) -> bool {
     disk.options.bus.is_hard_disk()
 }
@@ -37,7 +37,7 @@ pub fn append(spec: &mut VmSpec, disk: DiskSpec) {
     put_disk(&mut spec.disks, disk);
 }
 
-/// Takes the CD out. It and the other disks keep their slots and serial numbers.
+/// Ejects the CD and returns it. The CD and the other disks keep their slots and serial numbers.
 pub fn take_cd(spec: &mut VmSpec) -> Option<DiskSpec> {
     let cd = named_disks(&spec.disks).into_iter().find(is_cd)?;
     remove_disk(&mut spec.disks, &cd.path);
@@ -82,7 +82,7 @@ impl Vm {
         let next = changed(self, &self.changes).spec;
         let inserted = next.disk_on(DiskBus::Cdrom).map(|cd| cd.path.as_path());
         if inserted == wanted {
-            // A hotplug that has failed is tried again.
+            // Repeat the pending CD changes, so that a failed hotplug is tried again.
             let is_about_cd = |change: &&HardwareChange| match change {
                 HardwareChange::RemoveDisk(path) => {
                     self.spec.disk_on(DiskBus::Cdrom).is_some_and(|cd| cd.path == *path)
@@ -92,7 +92,8 @@ impl Vm {
             let pending = self.changes.iter().filter(|_| self.place.runner().is_some());
             return pending.filter(is_about_cd).cloned().collect();
         }
-        // The CD that the guest still has is named as before, so that this only cancels its pending removal.
+        // If the guest still has this CD, reuse its slot and serial number, so that the change only cancels the pending
+        // removal.
         let insert = |path: &Path| {
             let known = named_disks(&self.spec.disks).into_iter().find(is_cd);
             known.filter(|cd| cd.path == path).unwrap_or_else(|| disk_on(DiskBus::Cdrom, path))

@@ -41,14 +41,14 @@ pub enum HardwareChange {
     Initrd(Option<PathBuf>),
     Cmdline(String),
     AddDisk(DiskSpec),
-    /// Other options for a disk, found by its path.
+    /// New options for a disk, identified by its path.
     SetDisk(DiskSpec),
     RemoveDisk(PathBuf),
     AddNic(NicSpec),
     /// New options for a NIC, identified by its MAC address.
     SetNic(NicSpec),
     RemoveNic(Mac),
-    /// The arbiter is not hardware, but it is equally fixed while the VM is up.
+    /// Sets the arbiter. It is not hardware, but it too cannot change while the VM is up.
     Arbiter(Arbiter),
     Cpu(CpuModel),
     /// Replaces all OEM strings.
@@ -122,7 +122,7 @@ impl HardwareChange {
         }
     }
 
-    /// Whether it is about hardware that only the machine type `pc-1` has.
+    /// Whether the change concerns hardware that only the machine type `pc-1` has.
     pub(crate) fn is_about_pc(&self) -> bool {
         match self {
             Self::Firmware(_) | Self::Display(_) | Self::BootOrder(_) => true,
@@ -132,12 +132,12 @@ impl HardwareChange {
         }
     }
 
-    /// Whether it applies at once, even to a running VM.
+    /// Whether the change applies at once, even to a running VM.
     pub(crate) fn is_immediate(&self) -> bool {
         matches!(self, Self::MemoryTarget(_))
     }
 
-    /// Whether it adds or removes a device that can be hotplugged.
+    /// Whether the change adds or removes a device that can be hotplugged.
     pub fn is_pluggable(&self, vm: &Vm) -> bool {
         let allows_it =
             |disk: &DiskSpec| matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Cdrom);
@@ -156,7 +156,7 @@ impl HardwareChange {
         }
     }
 
-    /// Whether a hotplug has applied it, given the devices that the VMM `has`.
+    /// Whether a hotplug has applied this change, given the devices that the VMM `has`.
     pub(crate) fn is_made(&self, vm: &Vm, has: &Plugged) -> bool {
         let is_there = match self {
             Self::AddDisk(disk) | Self::SetDisk(disk) => has.disks.contains(&disk.path),
@@ -170,8 +170,8 @@ impl HardwareChange {
         is_there && self.is_pluggable(vm)
     }
 
-    /// Whether it repeats the pending change `waiting`, apart from the serial number and the slot that were assigned to
-    /// that.
+    /// Whether this change repeats the pending change `waiting`, ignoring the serial number and the slot that `waiting`
+    /// was assigned.
     fn is_waiting(&self, waiting: &Self) -> bool {
         match (self, waiting) {
             (Self::AddDisk(disk), Self::AddDisk(known)) => {
@@ -334,7 +334,7 @@ fn has_disk(vm: &Vm, path: &Path) -> bool {
     vm.spec.disks.iter().any(|disk| disk.path == path)
 }
 
-/// What the guest reads as the serial number of each disk.
+/// The serial number of each disk, as the guest reads it.
 fn serials(disks: &[DiskSpec]) -> Vec<String> {
     disks.iter().enumerate().map(|(index, disk)| disk.serial_at(index)).collect()
 }
@@ -526,7 +526,7 @@ impl Vm {
         wanted.iter().filter(is_new).cloned().collect()
     }
 
-    /// The VM with those pending changes that it can get while it runs.
+    /// A copy of the VM with those pending changes applied that can be hotplugged.
     pub fn to_plug(&self) -> Self {
         let changes = self.changes.iter().filter(|change| change.is_pluggable(self));
         changed(self, &changes.cloned().collect::<Vec<_>>())
@@ -537,7 +537,7 @@ impl Vm {
         self.changes.iter().any(|change| change.is_pluggable(self))
     }
 
-    /// All disks that it has or will have, and those that it keeps if a checkpoint restore is undone.
+    /// All disks that the VM has or will have, and those that it keeps if a checkpoint restore is undone.
     pub(crate) fn all_disks(&self) -> impl Iterator<Item = &DiskSpec> {
         let coming = self.changes.iter().filter_map(HardwareChange::disk);
         let before = self.untouched.iter().flat_map(|spec| &spec.disks);

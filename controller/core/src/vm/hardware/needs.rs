@@ -1,4 +1,4 @@
-//! What a VM's hardware needs of a node: capabilities, and memory besides the guest's.
+//! The requirements of a VM's hardware on a node: capabilities, and memory besides the guest's.
 
 use std::fmt;
 
@@ -57,7 +57,8 @@ impl fmt::Display for Need {
     }
 }
 
-/// What a VM needs to boot, or else to resume. A guest's memory holds its firmware, so resuming needs none.
+/// The capabilities that a VM needs to boot or, if `boots` is false, to resume. Resuming needs no firmware, because
+/// that is in the guest's memory.
 pub fn needs(spec: &VmSpec, boots: bool) -> impl Iterator<Item = Need> + use<> {
     let hardware = &spec.options.hardware;
     let runs_firmware = boots && spec.kernel.is_none();
@@ -119,7 +120,8 @@ impl State {
         }
     }
 
-    /// For each node that could not boot some of the VMs that it may own: its name, and a sentence about one of them.
+    /// For each node that is a possible owner of VMs that it could not boot: the node's name, and a message about one
+    /// of those VMs.
     pub fn unmet_needs(&self) -> Vec<(String, String)> {
         let pcs = self.vms.values().map(|vm| &vm.spec).filter(|it| it.options.hardware.is_pc());
         let mut found = std::collections::BTreeMap::new();

@@ -34,8 +34,8 @@ impl State {
         if let Some(task) = vm.task.filter(|_| vm.place.runner().is_some()) {
             return Err(self.busy(&vm.spec.name, task));
         }
-        let news = vm.not_yet_pending(&hardware);
-        let changed = self.reconfigure(at, request.vm, name, patch, news)?;
+        let new_changes = vm.not_yet_pending(&hardware);
+        let changed = self.reconfigure(at, request.vm, name, patch, new_changes)?;
         match self.begin_task(at, request, None) {
             Ok(task @ Outcome::Task(_)) => Ok(task),
             // The VM has stopped meanwhile, so all changes are applied.
@@ -78,11 +78,11 @@ impl Transition<'_> {
         self.vm = hardware::changed(&self.vm, &made);
         let late: Vec<_> = left.iter().filter(|it| it.is_pluggable(&self.vm)).cloned().collect();
         self.vm.changes = left;
-        Next::Done(said(&self.task, &self.vm, &made, &late, &problems))
+        Next::Done(result_text(&self.task, &self.vm, &made, &late, &problems))
     }
 }
 
-fn said(
+fn result_text(
     task: &Task,
     vm: &Vm,
     made: &[HardwareChange],

@@ -11,14 +11,15 @@ use crate::state::{State, Vm};
 use crate::vm::checkpoint::Taken;
 
 impl State {
-    /// One line for each change. Pending changes count as made: the stop before the restore makes them.
+    /// Describes what a revert would change, one line for each change. Pending changes count as applied, because the
+    /// stop before the revert applies them.
     pub fn revert_changes(&self, vm: &Vm, checkpoint: &Taken) -> Vec<String> {
         let now = changed(vm, &vm.changes);
         let then = Vm { spec: vm.spec_of(&checkpoint.spec), ..now.clone() };
         [settings(&now.spec, &then.spec), disks(&now.spec, &then.spec), nics(&now, &then)].concat()
     }
 
-    /// The same without the OEM strings, which can hold secrets.
+    /// Like [`Self::revert_changes`], without the OEM strings, which can hold secrets.
     pub fn public_revert_changes(&self, vm: &Vm, checkpoint: &Taken) -> Vec<String> {
         let mut checkpoint = checkpoint.clone();
         checkpoint.spec.options.oem_strings = changed(vm, &vm.changes).spec.options.oem_strings;
@@ -73,7 +74,7 @@ fn nics(now: &Vm, then: &Vm) -> Vec<String> {
         nics.filter_map(|nic| Some((format!("NIC {}", nic.mac?), nic))).collect::<Vec<_>>()
     };
     let mut lines = devices(&named(now), &named(then), ["is removed", "is added again"]);
-    // Rules belong to a MAC address, so they do not pass to the NIC that takes another's place.
+    // Firewall rules belong to a MAC address, so they do not pass to a NIC that takes another's place.
     let (present, reverted) = (addresses(now), addresses(then));
     let has_rules = |mac: &&Mac| !now.profile.firewall(**mac).is_empty();
     for mac in present.iter().filter(|mac| !reverted.contains(mac)).filter(has_rules) {

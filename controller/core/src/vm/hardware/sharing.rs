@@ -85,7 +85,7 @@ impl State {
     }
 }
 
-/// The pairs of uses that have one file and of which at least one writes, each in the order of `uses`.
+/// The pairs of disk uses that share a file and of which at least one writes, each pair in the order of `uses`.
 /// `identities` holds the file identity that one node reported for each path; an empty one is unknown.
 pub fn conflicts<'a>(
     uses: &'a [DiskUse],
@@ -96,7 +96,7 @@ pub fn conflicts<'a>(
         by_file.entry(identity).or_default().push(used);
     }
     let mut pairs = Vec::new();
-    // Thousands of VMs may share a read-only image.
+    // Skip files that no VM writes, because thousands of VMs may share a read-only image.
     for users in by_file.values().filter(|users| users.iter().any(|it| !it.read_only)) {
         for (index, first) in users.iter().enumerate() {
             let clashes = |second: &&&DiskUse| {

@@ -18,7 +18,7 @@ use crate::vm::hardware::drives::is_hard_disk;
 use crate::vm::hardware::no_such_nic;
 
 impl State {
-    /// Creates the VM and completes its volumes, or does neither.
+    /// Creates the VM and marks its volumes as complete, atomically.
     pub(crate) fn provision(
         &mut self,
         at: u64,
@@ -34,7 +34,7 @@ impl State {
         self.with_finished(volumes, |state| state.create_vm(at, vm))
     }
 
-    /// Completes the volumes and makes a change that uses them, or does neither.
+    /// Marks the volumes as complete and makes a change that uses them, atomically.
     pub(crate) fn with_finished(
         &mut self,
         volumes: &Finished,
@@ -88,8 +88,8 @@ impl State {
             ProfileChange::NoteHeartbeat { lost } => {
                 profile.heartbeat_lost = lost;
                 level = if lost { Level::Warn } else { Level::Info };
-                let news = if lost { "has stopped answering" } else { "answers again" };
-                format!("the guest agent of VM {name} {news}")
+                let status = if lost { "has stopped answering" } else { "answers again" };
+                format!("the guest agent of VM {name} {status}")
             }
             ProfileChange::NoteThaw { overdue } => {
                 profile.thaw_overdue = overdue;
@@ -205,7 +205,8 @@ impl State {
 
     /// Each file that a revert to a checkpoint of the disks overwrites, with its copy.
     ///
-    /// An operator cannot attach an NVRAM disk again, so its copy goes to the one that the VM has now, if any.
+    /// An operator cannot attach an old NVRAM disk again, so its copy overwrites the VM's current NVRAM disk, if there
+    /// is one.
     pub fn revert_copies(&self, vm: &Vm, name: &str) -> Vec<(String, String)> {
         let copies = vm.profile.checkpoint(name).into_iter().flat_map(|it| it.copies.clone());
         let target = |(disk, copy): (String, String)| {
@@ -219,7 +220,7 @@ impl State {
         copies.filter_map(target).collect()
     }
 
-    /// A reverted disk has the size of its copy.
+    /// The sizes of the disks after a revert: each gets the size of its copy in the checkpoint.
     fn reverted_sizes(&self, vm: &Vm, name: &str) -> Result<Finished, Rejection> {
         if vm.profile.reverting.as_deref() != Some(name) {
             return Err(Rejection::conflict(format!(

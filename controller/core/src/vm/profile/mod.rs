@@ -15,15 +15,15 @@ use crate::command::Rejection;
 use crate::storage::catalog::Finished;
 use crate::storage::disk_move::DiskMove;
 
-/// The most tags, and the most values for the guest, of one VM.
+/// The most tags of one VM. The same limit applies to its key-value pairs for the guest.
 pub const PAIRS_MAX: usize = 64;
 const KEY_LEN_MAX: usize = 63;
 const TEXT_LEN_MAX: usize = 1_024;
-/// With a shorter timeout, a busy guest would be restarted.
+/// The shortest heartbeat timeout. With a shorter one, a busy guest would be restarted.
 const HEARTBEAT_RESTART_S_MIN: u32 = 15;
-/// The kernel's limit.
+/// The kernel's limit for a cgroup's CPU weight.
 const CPU_WEIGHT_MAX: u32 = 10_000;
-/// The limit also applies to the VMM's own threads, which must keep answering the agent.
+/// The lowest CPU limit. The limit also applies to the VMM's own threads, which must keep answering the agent.
 const CPU_LIMIT_PERCENT_MIN: u32 = 10;
 const CPU_LIMIT_PERCENT_MAX: u32 = 100_000;
 
@@ -35,27 +35,27 @@ pub struct Profile {
     pub values: BTreeMap<String, String>,
     /// Restart the VM when its guest agent has been silent for this long; 0 for never.
     pub heartbeat_restart_s: u32,
-    /// Whether the last event about its heartbeat said that it was lost.
+    /// Whether the last event about the guest agent's heartbeat reported it as lost.
     pub heartbeat_lost: bool,
     /// Its NICs that are on named networks, including those that are about to be added or are in a checkpoint.
     pub attachments: Vec<Attachment>,
     pub firewalls: Vec<(Mac, Vec<FirewallRule>)>,
     pub quarantine: Option<Quarantine>,
-    /// The oldest first.
+    /// The checkpoints that were taken while the VM was stopped, the oldest first.
     pub checkpoints: Vec<DiskCheckpoint>,
     /// The checkpoint that its disks are being reverted to. The VM cannot start meanwhile.
     pub reverting: Option<String>,
-    /// By the name of the repository.
+    /// The VM's last good backup in each repository, by the repository's name.
     pub last_backups: BTreeMap<String, LastBackup>,
     /// Why its last backup failed, if it did.
     pub backup_error: Option<String>,
     pub restoring: Option<Restoring>,
     pub disk_move: Option<DiskMove>,
-    /// Whether the last event about a thaw said that it was overdue.
+    /// Whether the last event about thawing the guest's file systems reported the thaw as overdue.
     pub thaw_overdue: bool,
     /// The name of its pool; empty for none.
     pub pool: String,
-    /// What the checkpoint that is being taken counts against the pool's quota, until its size is known.
+    /// The quota that is reserved in the VM's pool for the checkpoint that is being taken, until its size is known.
     pub checkpoint_reserve_bytes: u64,
     /// Its share of a busy node's CPU time, relative to other VMs; 0 for the default, which is 100.
     pub cpu_weight: u32,
@@ -107,7 +107,7 @@ pub enum ProfileChange {
     NoteHeartbeat {
         lost: bool,
     },
-    /// Sets the rules of one NIC, or of all.
+    /// Sets the firewall rules of one NIC, or of all.
     SetFirewall {
         mac: Option<Mac>,
         rules: Vec<FirewallRule>,
@@ -116,7 +116,7 @@ pub enum ProfileChange {
         quarantine: Option<Quarantine>,
         by: String,
     },
-    /// Refused if the VM has run since it had this epoch.
+    /// Records a checkpoint of a stopped VM. Refused if the VM has run since it had this epoch.
     AddCheckpoint {
         checkpoint: DiskCheckpoint,
         epoch: Epoch,
@@ -172,7 +172,7 @@ impl Profile {
         Ok(())
     }
 
-    /// Whether it has the tag `KEY` or `KEY=VALUE`.
+    /// Whether the VM has the tag `KEY` or `KEY=VALUE`.
     pub fn has_tag(&self, tag: &str) -> bool {
         match tag.split_once('=') {
             Some((key, value)) => self.tags.get(key).is_some_and(|it| it == value),
@@ -180,7 +180,7 @@ impl Profile {
         }
     }
 
-    /// Whether the VM is on a named network, or has rules of its own.
+    /// Whether the VM is on a named network, or has its own firewall rules or a quarantine.
     pub fn uses_networks(&self) -> bool {
         !self.attachments.is_empty() || !self.firewalls.is_empty() || self.quarantine.is_some()
     }

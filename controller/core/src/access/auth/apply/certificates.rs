@@ -76,7 +76,7 @@ impl Auth {
                 "the limit of {CERTIFICATES_MAX} revoked names is reached; revoke by serial number"
             )));
         }
-        // This also covers a certificate that was issued on a host whose clock is ahead.
+        // Also revoke every known certificate of this name, to cover one issued on a host whose clock is ahead.
         for certificate in self.certificates.values_mut().filter(|it| it.name == name) {
             certificate.revoked_ms.get_or_insert(at);
         }

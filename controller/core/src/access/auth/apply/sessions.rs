@@ -47,7 +47,8 @@ impl State {
 }
 
 impl Auth {
-    /// Records a local login, unless the account has changed since the leader checked it or the code has been used.
+    /// Records a local login. Fails if the account has changed since the leader checked the password, or if the TOTP
+    /// code has already been used.
     fn accept_proof(
         &mut self,
         at: u64,
@@ -68,11 +69,12 @@ impl Auth {
         Ok(())
     }
 
-    /// A login is the only time at which the cluster learns a directory user's groups.
+    /// Copies the groups of a login into the user's API tokens. A login is the only time at which the cluster learns a
+    /// directory user's groups.
     fn update_groups_of_tokens(&mut self, login: &Session) {
         let is_stale =
             |it: &ApiToken| it.owner.as_ref() == Some(&login.user) && it.groups != login.groups;
-        // A mutable borrow copies the shared table.
+        // Check first, because a mutable borrow copies the copy-on-write table.
         if self.tokens.values().any(is_stale) {
             for token in self.tokens.values_mut().filter(|token| is_stale(token)) {
                 token.groups.clone_from(&login.groups);
@@ -80,7 +82,7 @@ impl Auth {
         }
     }
 
-    /// Ends the selected session that expires first, if their number has reached `max`.
+    /// If at least `max` sessions match `select`, ends the one among them that expires first.
     fn end_oldest_session(&mut self, max: usize, select: impl Fn(&Session) -> bool) {
         let selected = || self.sessions.iter().filter(|(_, session)| select(session));
         if selected().count() < max {
