@@ -286,7 +286,7 @@ pub struct Runner {
     pub boot_id: BootId,
 }
 
-/// Which node, if any, may run a VM now. This record is the basis of invariant 1: a VM never runs twice.
+/// Which node, if any, may run a VM now. Invariant 1 (two VMMs never run one VM at once) rests on this record.
 ///
 /// ```text
 ///              Start                      Seal committed
