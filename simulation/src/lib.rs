@@ -14,13 +14,13 @@
 //! a hash over every event, the coverage, and the [`RunResult`]. The same scenario gives the same run, bit for bit.
 //!
 //! ```
-//! use bellwether_simulation::{Cluster, Event, Fault, Scenario, Timed, Verdict, run};
+//! use bellwether_simulation::{Cluster, Event, Fault, RunResult, Scenario, Timed, run};
 //!
 //! let mut scenario = Scenario::calm(Cluster::of(3, &["web"]));
 //! let fault = Fault::Power { node: 1, for_ms: 20_000 };
 //! scenario.events.push(Timed { at_ms: 5_000, event: Event::Fault(fault) });
 //! let result = run(&scenario);
-//! assert_eq!(result.verdict, Verdict::Held);
+//! assert_eq!(result.verdict, RunResult::Held);
 //! assert!(result.log.iter().any(|line| line.text.starts_with("failover of VM web begins")));
 //! ```
 //!

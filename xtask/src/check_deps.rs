@@ -16,7 +16,7 @@ use crate::source;
 ///
 /// - The pure crates (bellwether-core, bellwether-agent-core, bellwether-lifecycle, bellwether-converge,
 ///   bellwether-screen, bellwether-types, and the two crates of steps) depend only on what their allow-list names,
-///   and their source names no file system, network, clock or chance.
+///   and their source names no file system, network, clock or RNG.
 /// - Controllers and agents meet only in proto; the VMM, the data mover and replicas know nothing of clusters.
 /// - Only tests and benchmarks depend on crates below tests/.
 /// - Nothing below crates/ depends on a crate outside it, except proto.

@@ -23,7 +23,7 @@ const CORPUS_BYTES_MAX: usize = 200_000;
 pub struct Args {
     /// The name of a file in tests/fuzz/corpus [default: all, one after the other]
     target: Option<String>,
-    /// Run each target for so many minutes; 0 only updates the corpus
+    /// Run each target for this many minutes; 0 only updates the corpus
     #[arg(long, value_name = "N", default_value_t = 10)]
     minutes: u32,
     /// Keep each target's inputs in a directory below this one [default: target/debug/fuzz]

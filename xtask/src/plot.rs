@@ -24,7 +24,6 @@ const TOP: f64 = 40.0;
 const BOTTOM: f64 = 430.0;
 /// Lines are offset by this many pixels, so that their whiskers do not overlap.
 const SHIFT: f64 = 4.0;
-const GOALS_MS: [f64; 2] = [20.0, 50.0];
 /// The Okabe-Ito palette, which colour-blind readers can tell apart.
 const COLOURS: [&str; 6] = ["#0072b2", "#009e73", "#e69f00", "#d55e00", "#cc79a7", "#56b4e9"];
 const GRID: &str = "stroke='#dddddd'";
@@ -126,7 +125,7 @@ fn picture(all: &[Series]) -> Result<String> {
     sizes_mib.dedup();
     let times_ms = points().flat_map(|(_, downtime)| [downtime.p50_ms, downtime.p99_ms]);
     let x = Axis { values: around(sizes_mib.iter().copied()), pixels: (LEFT, RIGHT) };
-    let y = Axis { values: around(times_ms.chain(GOALS_MS)), pixels: (BOTTOM, TOP) };
+    let y = Axis { values: around(times_ms), pixels: (BOTTOM, TOP) };
     let mut svg = String::from(
         "<svg xmlns='http://www.w3.org/2000/svg' width='800' height='480' viewBox='0 0 800 480' \
          font-family='sans-serif' font-size='12'>\n<rect width='800' height='480' fill='white'/>\n",
@@ -160,11 +159,6 @@ fn grid(x: &Axis, y: &Axis, sizes_mib: &[f64]) -> String {
     for ms in ticks.map(f64::from).filter(|ms| (y.values.0..=y.values.1).contains(ms)) {
         svg += &line(&[(LEFT, y.at(ms)), (RIGHT, y.at(ms))], GRID);
         svg += &text((LEFT - 6.0, y.at(ms)), "end", &label(ms, "ms", (1e3, "s")));
-    }
-    for ms in GOALS_MS {
-        let dashed = "stroke='#555555' stroke-dasharray='6 4'";
-        svg += &line(&[(LEFT, y.at(ms)), (RIGHT, y.at(ms))], dashed);
-        svg += &text((RIGHT + 6.0, y.at(ms)), "start", &format!("goal: {ms} ms"));
     }
     svg + &line(&[(LEFT, TOP), (LEFT, BOTTOM), (RIGHT, BOTTOM)], "stroke='black'")
 }
@@ -233,7 +227,7 @@ mod tests {
         assert_eq!(medians, [1200.0, 12.0, 20.0]);
         let svg = picture(&all).unwrap();
         assert_eq!(svg.matches("<circle").count(), 5);
-        for words in ["10.75 GiB", "dirty fraction 0.5", "goal: 20 ms", ">1 s<"] {
+        for words in ["10.75 GiB", "dirty fraction 0.5", ">20 ms<", ">1 s<"] {
             assert!(svg.contains(words), "{words}: {svg}");
         }
     }

@@ -17,16 +17,16 @@ pub const PROGRAM: &str = "bellwether-simulate";
 /// Test openraft on our log store and network layer, under heavy fault injection.
 ///
 /// Controllers in one thread, under a paused clock, on disks in memory that lose what was not flushed.
-/// Each seed is a minute of virtual time; every acknowledged write has to be there, every read and
-/// write has to fit into the one order that the log is. openraft draws its election timeouts itself, so
-/// that a seed is one schedule of faults, not one run bit for bit.
+/// Each seed is a minute of virtual time; every acknowledged write has to be there, and reads and
+/// writes must be linearizable. openraft draws its election timeouts itself, so a seed repeats the faults, but not
+/// the exact run.
 #[derive(Parser)]
 #[command(no_binary_name = true, bin_name = "cargo xtask sim")]
 struct Openraft {
     /// Run this in place of the simulator
     #[arg(long, required = true)]
     openraft: bool,
-    /// Run for so many minutes
+    /// Run for this many minutes
     #[arg(long, value_name = "N", default_value_t = 5)]
     minutes: u64,
     /// Begin with this seed
