@@ -53,9 +53,10 @@ fn build(workspace: &Path, target: &str, output: &Path) -> Result<(), Box<dyn Er
         .args(["build", "--release", "--locked", "--offline", "--bin", "bellwether-guest"])
         .args(["--target", target])
         .status()?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(format!("cannot build the guest in {}: {status}", workspace.display()).into()),
+    if status.success() {
+        Ok(())
+    } else {
+        Err(format!("cannot build the guest in {}: {status}", workspace.display()).into())
     }
 }
 

@@ -420,9 +420,10 @@ fn out_of_time(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
 
 /// The failure when no controller could serve the request. Nothing was done.
 pub fn unreachable(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
-    let message = match reasons.is_empty() {
-        true => format!("cannot {what}: the context has no endpoints"),
-        false => format!("cannot {what}: no controller is available:"),
+    let message = if reasons.is_empty() {
+        format!("cannot {what}: the context has no endpoints")
+    } else {
+        format!("cannot {what}: no controller is available:")
     };
     Failure::new(Exit::Unreachable, message)
         .details(list(reasons))

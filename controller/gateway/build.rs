@@ -31,10 +31,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn find_files(directory: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => find_files(&path, found)?,
-            false => found.push(path),
-        }
+        if path.is_dir() { find_files(&path, found)? } else { found.push(path) }
     }
     Ok(())
 }

@@ -193,9 +193,10 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{}", error_report(&error));
-            match error.is::<bellwether_controller::Removed>() {
-                true => ExitCode::from(EXIT_REMOVED),
-                false => ExitCode::FAILURE,
+            if error.is::<bellwether_controller::Removed>() {
+                ExitCode::from(EXIT_REMOVED)
+            } else {
+                ExitCode::FAILURE
             }
         }
     }
@@ -283,7 +284,10 @@ mod tests {
         let missing = MemberError::NotAMember { data_dir: "/data".into() };
         let error = Err::<(), _>(missing).context("start").unwrap_err();
         let report = error_report(&error);
-        assert!(report.starts_with("bellwether-controller: start: /data holds no member"), "{report}");
+        assert!(
+            report.starts_with("bellwether-controller: start: /data holds no member"),
+            "{report}"
+        );
         assert!(report.contains("\nremedy: create the first controller with `bell cluster init`"));
         assert_eq!(error_report(&anyhow::anyhow!("x")), "bellwether-controller: x");
     }

@@ -107,9 +107,10 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     tasks.abort_all();
     controller.raft.shutdown().await.context("stop raft")?;
     ended?;
-    match is_removed(&controller) || shut_out::is_marked(data_dir) {
-        true => Err(Removed { data_dir: data_dir.to_owned() }.into()),
-        false => Ok(()),
+    if is_removed(&controller) || shut_out::is_marked(data_dir) {
+        Err(Removed { data_dir: data_dir.to_owned() }.into())
+    } else {
+        Ok(())
     }
 }
 
@@ -276,12 +277,11 @@ fn serve_join_port(
 fn refuse_removed(controller: Arc<Controller>) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let id = caller(&request)?.id;
-        match controller.was_removed(MemberRole::Controller, id) {
-            true => Err(shut_out::refusal()),
-            false => {
-                shut_out::check_for_notice(&controller, &request);
-                Ok(request)
-            }
+        if controller.was_removed(MemberRole::Controller, id) {
+            Err(shut_out::refusal())
+        } else {
+            shut_out::check_for_notice(&controller, &request);
+            Ok(request)
         }
     }
 }

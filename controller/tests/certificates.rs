@@ -54,7 +54,10 @@ fn a_second_administrator_has_an_identity_of_their_own() {
     assert_eq!((ada.role(), ada.identity().name.as_str()), (Role::Admin, "ada"));
     assert!(ada.ca().is_none(), "an administrator cannot issue certificates");
     let stdout = String::from_utf8(made.stdout).unwrap();
-    assert!(stdout.contains("bell context add lab --endpoint 127.0.0.1:7400 --identity"), "{stdout}");
+    assert!(
+        stdout.contains("bell context add lab --endpoint 127.0.0.1:7400 --identity"),
+        "{stdout}"
+    );
     let again = controller("admin-identity", &report.data_dir, &words);
     assert!(!again.status.success(), "it is not overwritten");
     let not_a_controller = controller("admin-identity", &to, &["--name", "eve", "--to", "eve"]);

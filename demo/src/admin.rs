@@ -178,16 +178,17 @@ impl Admin {
         let what = format!("VM {vm} to be {}", states.join(" or "));
         wait_for(&what, timeout, async || {
             let now = self.vm(vm).await?;
-            match now.task == 0 && states.contains(&now.state.as_str()) {
-                true => Ok(Some(now)),
-                false => Err(anyhow!(
+            if now.task == 0 && states.contains(&now.state.as_str()) {
+                Ok(Some(now))
+            } else {
+                Err(anyhow!(
                     "it is {} on `{}`, task {}, {} {}",
                     now.state,
                     now.node,
                     now.task,
                     now.reason,
                     now.pending
-                )),
+                ))
             }
         })
         .await
@@ -197,9 +198,10 @@ impl Admin {
         let what = format!("node {name} to be {phase}");
         wait_for(&what, timeout, async || {
             let node = self.node(name).await?;
-            match node.phase == phase {
-                true => Ok(Some(node)),
-                false => Err(anyhow!("it is {}: {}", node.phase, node.reason)),
+            if node.phase == phase {
+                Ok(Some(node))
+            } else {
+                Err(anyhow!("it is {}: {}", node.phase, node.reason))
             }
         })
         .await

@@ -99,7 +99,8 @@ impl Bell {
             );
         }
         let stderr_text = answer.err.to_lowercase();
-        let is_shown = |word: &&&str| word.split('|').any(|one| stderr_text.contains(&one.to_lowercase()));
+        let is_shown =
+            |word: &&&str| word.split('|').any(|one| stderr_text.contains(&one.to_lowercase()));
         match words.iter().find(|word| !is_shown(word)) {
             None => Ok(answer),
             Some(word) => bail!("`bell {line}` did not print `{word}`: {}", answer.err),

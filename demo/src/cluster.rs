@@ -72,10 +72,8 @@ impl Cluster {
         let reaper = Reaper::start(&binaries.demo, &root)?;
         binaries.unpack_guest(&root)?;
         let storage = Storage::create(&options.storage, &root)?;
-        let failpoints = match options.failpoints {
-            true => Some(Failpoints::create(root.join("fp"))?),
-            false => None,
-        };
+        let failpoints =
+            if options.failpoints { Some(Failpoints::create(root.join("fp"))?) } else { None };
         let setting = Setting {
             binaries: binaries.clone(),
             root: root.clone(),
@@ -89,9 +87,10 @@ impl Cluster {
                 .chain([format!("manage_networks = {}\n", options.manage_networks)])
                 .collect(),
             agent_wrapper: options.agent_wrapper.clone(),
-            clock_library: match options.wall_clocks {
-                true => Some(clock::build_library(&root)?),
-                false => None,
+            clock_library: if options.wall_clocks {
+                Some(clock::build_library(&root)?)
+            } else {
+                None
             },
         };
         let subnet = Subnet::choose(options.nodes)?;
@@ -397,9 +396,10 @@ impl Cluster {
         let root = self.root.clone();
         drop(self);
         let left = processes_of(&root);
-        match left.is_empty() && !root.exists() {
-            true => Ok(()),
-            false => bail!("left behind: {} and {left:?}", root.display()),
+        if left.is_empty() && !root.exists() {
+            Ok(())
+        } else {
+            bail!("left behind: {} and {left:?}", root.display())
         }
     }
 

@@ -291,9 +291,10 @@ impl Node {
 fn empty(dir: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => std::fs::remove_dir_all(entry.path())?,
-            false => std::fs::remove_file(entry.path())?,
+        if entry.file_type()?.is_dir() {
+            std::fs::remove_dir_all(entry.path())?
+        } else {
+            std::fs::remove_file(entry.path())?
         }
     }
     Ok(())
@@ -313,8 +314,9 @@ pub async fn join_with(
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(JOIN_TIME, command.output()).await;
     let output = output.context("the join timed out")?.context("start the join")?;
-    match output.status.success() {
-        true => Ok(()),
-        false => bail!("{}", String::from_utf8_lossy(&output.stderr).trim()),
+    if output.status.success() {
+        Ok(())
+    } else {
+        bail!("{}", String::from_utf8_lossy(&output.stderr).trim())
     }
 }

@@ -219,7 +219,8 @@ impl Shared {
                 tracing::info!(lease_s = lease.as_secs(), "using the NFS server's current lease");
             }
             if self.has_guest()
-                && let ServerContact::For(left) = silence.check(|contact| self.hold_if_silent(contact))
+                && let ServerContact::For(left) =
+                    silence.check(|contact| self.hold_if_silent(contact))
             {
                 pause = left.min(PERIOD);
             }

@@ -263,9 +263,10 @@ impl LeaseGuard {
                 }
                 _ => clock::boottime_ns() + EXPIRED_POLL.as_nanos() as u64,
             };
-            let promise_at = match self.gate.is_held(Hold::Promise) {
-                true => clock::boottime_ns() + EXPIRED_POLL.as_nanos() as u64,
-                false => self.promise_end_ns().unwrap_or(u64::MAX),
+            let promise_at = if self.gate.is_held(Hold::Promise) {
+                clock::boottime_ns() + EXPIRED_POLL.as_nanos() as u64
+            } else {
+                self.promise_end_ns().unwrap_or(u64::MAX)
             };
             if let Err(error) = self.sleep(timer, wake_at.min(promise_at)) {
                 // Without a timer, an expired lease would go unnoticed.

@@ -197,11 +197,12 @@ fn absent() -> io::Error {
 /// Validates an access to an area, and returns its offset on the disk.
 fn place(area: Area, offset: u64, bytes: usize) -> io::Result<u64> {
     let is_aligned = (offset | bytes as u64).is_multiple_of(BLOCK_BYTES as u64);
-    match is_aligned && offset.saturating_add(bytes as u64) <= AREA_BYTES {
-        true => Ok(area as u64 * AREA_BYTES + offset),
-        false => Err(io::Error::new(
+    if is_aligned && offset.saturating_add(bytes as u64) <= AREA_BYTES {
+        Ok(area as u64 * AREA_BYTES + offset)
+    } else {
+        Err(io::Error::new(
             ErrorKind::InvalidInput,
             format!("{bytes} bytes at {offset} are not whole blocks of an NVRAM area"),
-        )),
+        ))
     }
 }

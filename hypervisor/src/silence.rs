@@ -131,8 +131,9 @@ mod tests {
             assert!(silence.set_lease(Duration::from_secs(seconds)));
             assert_eq!(silence.check(|_| {}), ServerContact::TooLongAgo, "{seconds}");
         }
-        silence
-            .record_write(written_ns + 1, |contact| assert!(matches!(contact, ServerContact::For(_))));
+        silence.record_write(written_ns + 1, |contact| {
+            assert!(matches!(contact, ServerContact::For(_)))
+        });
     }
 
     #[test]

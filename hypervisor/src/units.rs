@@ -272,9 +272,10 @@ impl Plugs {
         let plugged = self.lock();
         let mut taken =
             plugged.disks.iter().map(|it| it.slot).chain(plugged.nics.iter().map(|it| it.slot));
-        match slot < slots && !taken.any(|taken| taken == first + slot) {
-            true => Ok(()),
-            false => Err(MachineError::SlotTaken { slot: first + slot }),
+        if slot < slots && !taken.any(|taken| taken == first + slot) {
+            Ok(())
+        } else {
+            Err(MachineError::SlotTaken { slot: first + slot })
         }
     }
 

@@ -132,9 +132,10 @@ impl Bench {
                 self.driver.put(slot, FLUSH, 0, 0);
             } else {
                 done += 1;
-                let is_over = match load.is_sequential {
-                    true => u64::from(done) + u64::from(load.at_once) > IMAGE / load.bytes,
-                    false => begun.elapsed() >= TURN,
+                let is_over = if load.is_sequential {
+                    u64::from(done) + u64::from(load.at_once) > IMAGE / load.bytes
+                } else {
+                    begun.elapsed() >= TURN
                 };
                 if !is_over {
                     self.put(slot, load);

@@ -69,9 +69,10 @@ impl State {
     }
 
     fn needs(&self, states: &[&str]) -> Result<(), Status> {
-        match states.contains(&self.state) {
-            true => Ok(()),
-            false => Err(Status::failed_precondition(format!("the VMM is {}", self.state))),
+        if states.contains(&self.state) {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition(format!("the VMM is {}", self.state)))
         }
     }
 

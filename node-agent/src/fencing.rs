@@ -117,7 +117,10 @@ mod tests {
         facts(true).write(&directory).unwrap();
         let page = LeasePage::create(&directory.join(GRANT_FILE)).unwrap();
         let reported = fencing.promise();
-        assert_eq!((reported.problem.as_str(), reported.watchdog_ms, reported.pet_ms), ("", 6_000, 1_000));
+        assert_eq!(
+            (reported.problem.as_str(), reported.watchdog_ms, reported.pet_ms),
+            ("", 6_000, 1_000)
+        );
         assert_eq!(reported.stop_ms, 900);
         let stamp = Stamp { boot_ns: 5_000_000_000, raw_ns: 0 };
         fencing.granted(3, stamp);

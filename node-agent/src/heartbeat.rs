@@ -156,9 +156,10 @@ impl HeartbeatTask {
             Some(pending) => pending,
             None => (clock::now(), self.begin(storage)),
         };
-        let readers = match self.node.session.is_in_touch() {
-            true => Readers::Watched(self.node.session.watched()),
-            false => Readers::All,
+        let readers = if self.node.session.is_in_touch() {
+            Readers::Watched(self.node.session.watched())
+        } else {
+            Readers::All
         };
         let dir = heartbeat_dir(storage);
         let (written, sight) = tokio::join!(
@@ -343,7 +344,9 @@ impl Peers {
         // Skip heartbeats that are damaged or could not be read.
         let seen = found.into_iter().filter_map(|found| found?.ok()?);
         match readers {
-            Readers::Watched(_) => PeerHeartbeats { pulse: None, beats: seen.map(to_beat).collect() },
+            Readers::Watched(_) => {
+                PeerHeartbeats { pulse: None, beats: seen.map(to_beat).collect() }
+            }
             Readers::All => {
                 PeerHeartbeats { pulse: seen.filter_map(|it| it.pulse).max(), beats: Vec::new() }
             }

@@ -120,11 +120,10 @@ impl CommandsService {
         command.args(["--description=Bellwether maintenance command", "--"]);
         command.arg(installed_agent()?).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(LAUNCH_TIMEOUT, command.output()).await??;
-        match output.status.success() {
-            true => Ok(()),
-            false => Err(io::Error::other(crate::wire::cut(
-                String::from_utf8_lossy(&output.stderr).trim(),
-            ))),
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(io::Error::other(crate::wire::cut(String::from_utf8_lossy(&output.stderr).trim())))
         }
     }
 }

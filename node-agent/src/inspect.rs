@@ -110,9 +110,10 @@ fn initrd_problem(spec: &VmSpec) -> Result<(), String> {
 fn fits_into_memory(file: &File, spec: &VmSpec) -> Result<(), String> {
     let bytes = file.metadata().map_err(|error| error.to_string())?.len();
     let (mib, memory_mib) = (bytes >> 20, spec.memory_mib);
-    match bytes > memory_mib << 20 {
-        true => Err(format!("is {mib} MiB and does not fit into {memory_mib} MiB of memory")),
-        false => Ok(()),
+    if bytes > memory_mib << 20 {
+        Err(format!("is {mib} MiB and does not fit into {memory_mib} MiB of memory"))
+    } else {
+        Ok(())
     }
 }
 
@@ -153,10 +154,7 @@ fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
     let (name, path) = (&spec.name, disk.path.display());
     let problem = |what: String| format!("VM {name}: disk `{path}`: {what}");
     let is_device = std::fs::metadata(&disk.path).is_ok_and(|it| it.file_type().is_block_device());
-    let file = match is_device {
-        true => open_device(disk),
-        false => open_file(&disk.path),
-    };
+    let file = if is_device { open_device(disk) } else { open_file(&disk.path) };
     let mut file = file.map_err(problem)?;
     if disk.format == DiskFormat::Qcow2 {
         return Qcow2::open(file).map(drop).map_err(|error| problem(error.to_string()));

@@ -47,9 +47,10 @@ impl Jail {
     }
 
     pub fn logged(self) -> Self {
-        match self.is_complete() {
-            true => tracing::info!("the jail is {self}"),
-            false => tracing::warn!("the jail is {self}"),
+        if self.is_complete() {
+            tracing::info!("the jail is {self}")
+        } else {
+            tracing::warn!("the jail is {self}")
         }
         self
     }

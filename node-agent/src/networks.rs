@@ -163,9 +163,10 @@ fn forward(wire: &v1::Forward) -> Result<Forward, String> {
 }
 
 fn filter(wire: &v1::NicFilter) -> Result<NicFilter, String> {
-    let policy = match wire.quarantined {
-        true => Policy::Quarantine(parse_all(&wire.allow)?),
-        false => Policy::Rules(parse_all(&wire.rules)?),
+    let policy = if wire.quarantined {
+        Policy::Quarantine(parse_all(&wire.allow)?)
+    } else {
+        Policy::Rules(parse_all(&wire.rules)?)
     };
     Ok(NicFilter { mac: parse(&wire.mac)?, policy })
 }

@@ -179,10 +179,7 @@ impl Registry {
             tracing::error!(vm_id = %vm, term, %error, "cannot persist the leader's term");
             Status::unavailable(format!("{error}; nothing was done, retry"))
         })?;
-        match term < seen {
-            true => Err(refuse(Refusal::OldTerm { vm, order, term, seen })),
-            false => Ok(()),
-        }
+        if term < seen { Err(refuse(Refusal::OldTerm { vm, order, term, seen })) } else { Ok(()) }
     }
 }
 
@@ -202,8 +199,5 @@ fn choose(one: Body, other: Body, floor: Epoch) -> (Body, Body) {
         let (record, lives) = (body.record(), body.process().is_some());
         Leftover { epoch: record.epoch, lives, may_have_run: record.may_have_run }.rank(floor)
     };
-    match rank(&one) >= rank(&other) {
-        true => (one, other),
-        false => (other, one),
-    }
+    if rank(&one) >= rank(&other) { (one, other) } else { (other, one) }
 }

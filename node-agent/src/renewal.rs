@@ -144,9 +144,10 @@ impl Renewal {
             // A test cuts this node off from the controllers by holding this failpoint.
             hold(&format!("agent.renew.{}", self.node.name)).await;
             self.follow_recovery();
-            let answer = match registered {
-                false => self.register().await,
-                true => self.renew().await.map(|register_again| !register_again),
+            let answer = if registered {
+                self.renew().await.map(|register_again| !register_again)
+            } else {
+                self.register().await
             };
             let has_renewed = registered && matches!(answer, Ok(true));
             let pause = match answer {

@@ -234,10 +234,7 @@ fn entries(dir: &Path, max: usize) -> Result<Vec<PathBuf>, RuntimeError> {
     let paths = read.take(max + 1).map(|entry| entry.map(|entry| entry.path()));
     let paths: Vec<_> = paths.collect::<io::Result<_>>().map_err(RuntimeError::io("read", dir))?;
     // Fail instead of truncating: a VMM that was left out would keep running unsupervised.
-    match paths.len() > max {
-        true => Err(RuntimeError::TooMany { path: dir.into() }),
-        false => Ok(paths),
-    }
+    if paths.len() > max { Err(RuntimeError::TooMany { path: dir.into() }) } else { Ok(paths) }
 }
 
 /// Reads at most the last `bytes_max` bytes of a file. The limit is needed because a VMM controls the file's size.

@@ -482,9 +482,10 @@ impl Agent for AgentService {
         let typed =
             tokio_stream::StreamExt::map_while(up, |message| Some(input(message.ok()?.data)));
         let input = stream::iter([input(hello.data)]).chain(typed);
-        let output = match hello.hvc0 {
-            true => vmm.client().virtio_console(input).await?,
-            false => vmm.client().console(input).await?,
+        let output = if hello.hvc0 {
+            vmm.client().virtio_console(input).await?
+        } else {
+            vmm.client().console(input).await?
         };
         let down = output.into_inner().map(|message| {
             message.map(|it| v1::ConsoleDown { data: it.data, dropped: it.dropped })

@@ -195,10 +195,8 @@ impl NodeSession {
 
     /// Creates the lease page of a VMM, or opens the one that an earlier agent left.
     pub fn add_page(&self, vm: VmId, path: &Path) -> Result<(), LeaseError> {
-        let page = match path.exists() {
-            true => LeasePage::open_for_grants(path),
-            false => LeasePage::create(path),
-        };
+        let page =
+            if path.exists() { LeasePage::open_for_grants(path) } else { LeasePage::create(path) };
         self.lock().pages.insert(vm, page?);
         Ok(())
     }

@@ -66,9 +66,10 @@ pub fn check_root(storage: &Path) -> Result<(), StorageError> {
         return Err(StorageError::Relative { path: storage.into() });
     }
     let missing = |source| StorageError::Missing { path: storage.into(), source };
-    match std::fs::metadata(storage).map_err(missing)?.is_dir() {
-        true => Ok(()),
-        false => Err(missing(io::ErrorKind::NotADirectory.into())),
+    if std::fs::metadata(storage).map_err(missing)?.is_dir() {
+        Ok(())
+    } else {
+        Err(missing(io::ErrorKind::NotADirectory.into()))
     }
 }
 
@@ -104,9 +105,10 @@ pub fn require_owner(storage: &Path, ours: ClusterId) -> Result<(), StorageError
 /// Refuses a file system whose locks do not exclude other nodes.
 pub fn require_arbiter(path: &Path) -> Result<(), StorageError> {
     let class = bellwether_claim::check_mount(path)?;
-    match class.is_arbiter() {
-        true => Ok(()),
-        false => Err(StorageError::NoArbiter { path: path.into(), class: format!("{class:?}") }),
+    if class.is_arbiter() {
+        Ok(())
+    } else {
+        Err(StorageError::NoArbiter { path: path.into(), class: format!("{class:?}") })
     }
 }
 

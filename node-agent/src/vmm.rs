@@ -207,9 +207,10 @@ pub async fn bounded<T>(
 fn classify(what: &'static str, status: Status) -> CallError {
     let unsent = status.source().is_some() || status.metadata().is_empty();
     let lost = unsent || status.code() == Code::Cancelled;
-    match lost {
-        true => CallError::Lost { what, detail: status.message().to_owned() },
-        false => CallError::Refused(status),
+    if lost {
+        CallError::Lost { what, detail: status.message().to_owned() }
+    } else {
+        CallError::Refused(status)
     }
 }
 

@@ -171,9 +171,10 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         }
     }
     let cursor = |state: &State| Some(state.notifications.targets.get(TARGET)?.delivery.cursor);
-    match cursor(after) < cursor(before) {
-        true => Err("delivered events are to be sent again".into()),
-        false => Ok(()),
+    if cursor(after) < cursor(before) {
+        Err("delivered events are to be sent again".into())
+    } else {
+        Ok(())
     }
 }
 

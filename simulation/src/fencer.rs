@@ -196,9 +196,10 @@ fn count(world: &Shared, node: NodeId, serial: u64, at: Nanos) {
         let (now, due) = (kernel.now(), armed.petted + armed.period);
         // A software watchdog does not fire while its host is frozen.
         let stands = !armed.hardware && kernel.is_frozen(HostId(node.0));
-        match now >= due && !stands {
-            true => fire(&there, node, kernel),
-            false => count(&there, node, serial, due.max(now + TICK)),
+        if now >= due && !stands {
+            fire(&there, node, kernel)
+        } else {
+            count(&there, node, serial, due.max(now + TICK))
         }
     });
 }

@@ -133,11 +133,10 @@ impl Linearizability {
 }
 
 fn check_order(index: u64, floor: u64) -> Checked {
-    match index > floor {
-        true => Ok(()),
-        false => {
-            Err(format!("entry {index} belongs to an operation that was called after {floor}"))
-        }
+    if index > floor {
+        Ok(())
+    } else {
+        Err(format!("entry {index} belongs to an operation that was called after {floor}"))
     }
 }
 

@@ -290,10 +290,11 @@ impl Responder {
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        match self.net.kernel.is_up(self.from) {
-            true => self.reply(Err(CallError::Lost)),
+        if self.net.kernel.is_up(self.from) {
+            self.reply(Err(CallError::Lost))
+        } else {
             // The host is down and cannot reset the connection, so the caller waits for the keep-alive timeout.
-            false => self.promise.take().into_iter().for_each(|lost| self.net.break_off(lost)),
+            self.promise.take().into_iter().for_each(|lost| self.net.break_off(lost))
         }
     }
 }

@@ -527,7 +527,9 @@ impl Oracle {
         let counted =
             known.filter(|known| known.boot_id == boot).map(|known| known.promise.is_ok());
         self.check(promise.is_ok() || counted != Some(true), || {
-            format!("4: node {node} got a grant on {promise:?}, and the state counts on its watchdog")
+            format!(
+                "4: node {node} got a grant on {promise:?}, and the state counts on its watchdog"
+            )
         });
     }
 
@@ -579,7 +581,9 @@ impl Oracle {
         let highest = self.terms.get(&(node, boot)).copied().unwrap_or(0);
         self.record_term(node, boot, term);
         self.check(term >= highest, || {
-            format!("1: node {node} executes {what} of term {term} after it has seen term {highest}")
+            format!(
+                "1: node {node} executes {what} of term {term} after it has seen term {highest}"
+            )
         });
         self.check(kept >= term, || {
             format!("1: node {node} accepts term {term}, but would accept an older one after an agent restart")
@@ -686,9 +690,10 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
             _ => fail("sealed without its runner's seal"),
         },
         (Revoked(old), Runner(new)) if matches!(event, Some(StepEvent::Sealed { .. })) => {
-            match new.node == old.node && new.boot_id == old.boot_id && new.epoch > old.epoch {
-                true => Ok(()),
-                false => fail("reclaimed by another node"),
+            if new.node == old.node && new.boot_id == old.boot_id && new.epoch > old.epoch {
+                Ok(())
+            } else {
+                fail("reclaimed by another node")
             }
         }
         (Revoked(_), Runner(new)) => match &after.last_proof {

@@ -44,10 +44,7 @@ impl Rng {
     }
 
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        match from.is_empty() {
-            true => None,
-            false => from.get(self.index(from.len())),
-        }
+        if from.is_empty() { None } else { from.get(self.index(from.len())) }
     }
 
     pub fn uuid(&mut self) -> uuid::Uuid {

@@ -77,9 +77,10 @@ pub fn minimise(scenario: &Scenario) -> Scenario {
             let mut fewer = events.clone();
             fewer.drain(at..(at + chunk).min(fewer.len()));
             let (still, go_on) = fails(&fewer);
-            match still {
-                true => (events, removed) = (fewer, true),
-                false => at += chunk,
+            if still {
+                (events, removed) = (fewer, true)
+            } else {
+                at += chunk
             }
             if !go_on {
                 return Scenario { events, ..scenario.clone() };

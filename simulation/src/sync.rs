@@ -38,9 +38,10 @@ impl Signal {
     /// Waits until the signal's version differs from `seen`.
     pub fn changed_since(&self, seen: u64) -> impl Future<Output = ()> + use<> {
         let signal = self.clone();
-        std::future::poll_fn(move |_| match signal.version.get() != seen {
-            true => Poll::Ready(()),
-            false => {
+        std::future::poll_fn(move |_| {
+            if signal.version.get() != seen {
+                Poll::Ready(())
+            } else {
                 signal.wait();
                 Poll::Pending
             }

@@ -91,13 +91,12 @@ pub fn unpack(changes: &Changes, tree: &Path) -> Result<()> {
 /// An apt command that runs as root, through sudo if needed. Sudo must not stop to ask for a password.
 fn as_root() -> Command {
     let is_root = Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout == b"0\n");
-    let mut command = match is_root {
-        true => Command::new("apt-get"),
-        false => {
-            let mut sudo = Command::new("sudo");
-            sudo.args(["-n", "env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]);
-            sudo
-        }
+    let mut command = if is_root {
+        Command::new("apt-get")
+    } else {
+        let mut sudo = Command::new("sudo");
+        sudo.args(["-n", "env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]);
+        sudo
     };
     command.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
     command

@@ -129,15 +129,14 @@ pub fn run() -> Result<()> {
     problems.extend(workspace.impure_sources()?);
     problems.extend(features::test_only()?);
     problems.extend(features::unshared()?);
-    match problems.is_empty() {
-        true => {
-            eprintln!("check-deps: {} crates keep the rules", workspace.members.len());
-            Ok(())
-        }
-        false => bail!(
+    if problems.is_empty() {
+        eprintln!("check-deps: {} crates keep the rules", workspace.members.len());
+        Ok(())
+    } else {
+        bail!(
             "the rules of `cargo xtask check-deps --help` are broken:\n  {}",
             problems.join("\n  ")
-        ),
+        )
     }
 }
 
@@ -167,9 +166,10 @@ impl Workspace {
         }
         let is_ours = |package: &&Value| package["id"].as_str().is_some_and(|id| ids.contains(id));
         let members: Vec<Member> = packages.iter().filter(is_ours).map(Member::read).collect();
-        match members.is_empty() {
-            true => bail!("cargo's metadata has no workspace members"),
-            false => Ok(Self { members, versions }),
+        if members.is_empty() {
+            bail!("cargo's metadata has no workspace members")
+        } else {
+            Ok(Self { members, versions })
         }
     }
 

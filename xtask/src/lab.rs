@@ -136,26 +136,25 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
     let place = place.canonicalize()?;
     let mut lab = Command::new(profile.directory().join("bellwether-lab"));
     let mut words: Vec<PathBuf> = arguments.iter().map(PathBuf::from).collect();
-    match boots {
-        true => {
-            setup::ensure_lab_packages()?;
-            if arguments.iter().any(|word| matches!(*word, "ceph" | "--storage=ceph")) {
-                setup::ensure(&CEPH_PACKAGES)?;
-            }
-            let image = ensure_image(&place)?;
-            make_layer(&place, profile, released)?;
-            if arguments == ["image"] {
-                println!("{}", image.display());
-                return Ok(0);
-            }
-            lab.env("BELLWETHER_LAB_IMAGE", image);
-            if let [TESTS, names @ ..] = arguments {
-                setup::ensure_test_packages()?;
-                words.truncate(1);
-                words.extend(test_disk::make(&place, names)?);
-            }
+    if boots {
+        setup::ensure_lab_packages()?;
+        if arguments.iter().any(|word| matches!(*word, "ceph" | "--storage=ceph")) {
+            setup::ensure(&CEPH_PACKAGES)?;
         }
-        false => build_lab(profile)?,
+        let image = ensure_image(&place)?;
+        make_layer(&place, profile, released)?;
+        if arguments == ["image"] {
+            println!("{}", image.display());
+            return Ok(0);
+        }
+        lab.env("BELLWETHER_LAB_IMAGE", image);
+        if let [TESTS, names @ ..] = arguments {
+            setup::ensure_test_packages()?;
+            words.truncate(1);
+            words.extend(test_disk::make(&place, names)?);
+        }
+    } else {
+        build_lab(profile)?
     }
     let status = lab
         .args(words)
@@ -176,12 +175,11 @@ fn is_help(word: &str) -> bool {
 
 /// Builds `bellwether-lab`, unless it was built together with everything else.
 fn build_lab(profile: Profile) -> Result<()> {
-    match profile.directory().join("bellwether-lab").is_file() && profile != Profile::Release {
-        true => Ok(()),
-        false => {
-            let words = ["build", "--quiet", "--profile", profile.name(), "-p", "bellwether-lab"];
-            run(&mut cargo(&words))
-        }
+    if profile.directory().join("bellwether-lab").is_file() && profile != Profile::Release {
+        Ok(())
+    } else {
+        let words = ["build", "--quiet", "--profile", profile.name(), "-p", "bellwether-lab"];
+        run(&mut cargo(&words))
     }
 }
 

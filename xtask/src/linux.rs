@@ -209,11 +209,10 @@ fn judge(text: &str, jobs: &[&str], console: &Path) -> Result<()> {
         outcomes.clone().any(|line| line.starts_with(&words))
     };
     let failed: Vec<&str> = jobs.iter().filter(|job| !passed(job)).copied().collect();
-    match failed.is_empty() {
-        true => Ok(()),
-        false => {
-            bail!("failed: {}; the output is in {}", failed.join(", "), console.display())
-        }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        bail!("failed: {}; the output is in {}", failed.join(", "), console.display())
     }
 }
 

@@ -180,11 +180,10 @@ fn report(results: &[Found], as_json: bool) -> Result<()> {
         let seconds: u64 = results.iter().map(|it| it.seconds).sum();
         println!("{} mutations, {} min {} s", results.len(), seconds / 60, seconds % 60);
     }
-    match missed.is_empty() {
-        true => Ok(()),
-        false => {
-            bail!("{} of {} were not caught: {}", missed.len(), results.len(), missed.join(", "))
-        }
+    if missed.is_empty() {
+        Ok(())
+    } else {
+        bail!("{} of {} were not caught: {}", missed.len(), results.len(), missed.join(", "))
     }
 }
 

@@ -164,9 +164,10 @@ fn grid(x: &Axis, y: &Axis, sizes_mib: &[f64]) -> String {
 }
 
 fn label(value: f64, unit: &str, (factor, larger_unit): (f64, &str)) -> String {
-    match value < factor {
-        true => format!("{value} {unit}"),
-        false => format!("{} {larger_unit}", (value / factor * 100.0).round() / 100.0),
+    if value < factor {
+        format!("{value} {unit}")
+    } else {
+        format!("{} {larger_unit}", (value / factor * 100.0).round() / 100.0)
     }
 }
 

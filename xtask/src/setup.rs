@@ -185,10 +185,7 @@ fn provide(missing: &[&str]) -> Result<()> {
     if !plan.install.is_empty() {
         apt::install(&plan.install)?;
     }
-    match plan.unpack_qemu {
-        true => qemu::unpack(&apt::simulate(&[qemu::PACKAGE])?),
-        false => Ok(()),
-    }
+    if plan.unpack_qemu { qemu::unpack(&apt::simulate(&[qemu::PACKAGE])?) } else { Ok(()) }
 }
 
 /// How missing packages are provided without removing any.
@@ -257,15 +254,12 @@ pub fn ensure_cargo_deny() -> Result<PathBuf> {
 /// Fails, with a remedy, on a machine that cannot run VMs.
 pub fn check_kvm() -> Result<()> {
     let device = Path::new("/dev/kvm");
-    let remedy = match device.exists() {
-        false => {
-            "KVM is not available on this machine. On physical hardware, enable VT-x or AMD-V \
+    let remedy = if device.exists() {
+        "Add yourself to the group of the device (`usermod -aG kvm $USER`, then log in again), or be root"
+    } else {
+        "KVM is not available on this machine. On physical hardware, enable VT-x or AMD-V \
              in the firmware and run `modprobe kvm-intel` or `kvm-amd`; in a virtual machine, \
              enable nested virtualization; in a container, pass --device /dev/kvm"
-        }
-        true => {
-            "Add yourself to the group of the device (`usermod -aG kvm $USER`, then log in again), or be root"
-        }
     };
     match OpenOptions::new().read(true).write(true).open(device) {
         Ok(_) => Ok(()),

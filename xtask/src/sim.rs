@@ -67,9 +67,10 @@ pub fn sim(arguments: &[&str]) -> Result<()> {
     build_programs(Profile::Lab, &[PROGRAM])?;
     let mut program = Command::new(target()?.join(PROFILE).join(PROGRAM));
     let status = program.args(arguments).status()?;
-    match status.success() {
-        true => Ok(()),
-        false => bail!("the simulation failed, or missed required coverage; see above"),
+    if status.success() {
+        Ok(())
+    } else {
+        bail!("the simulation failed, or missed required coverage; see above")
     }
 }
 

@@ -141,10 +141,7 @@ fn build() -> Result<Vec<Value>> {
     let directories = PACKAGES.map(|name| root().join(name));
     let programs: Vec<Value> =
         messages.lines().filter_map(|line| test_program(line, &directories)).collect();
-    match programs.is_empty() {
-        true => bail!("cargo reported no test program"),
-        false => Ok(programs),
-    }
+    if programs.is_empty() { bail!("cargo reported no test program") } else { Ok(programs) }
 }
 
 /// Parses a line of cargo's output, if it describes a test program of one of these packages.

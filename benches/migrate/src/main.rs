@@ -94,9 +94,10 @@ async fn main() -> Result<()> {
         (cli.sizes, cli.dirty) = (Some(vec![128, 256]), vec![0.0, 0.1]);
         (cli.moves, cli.saves, cli.comparison.turns) = (4, 2, cli.comparison.turns.min(1));
     }
-    let alone = match cli.only_comparison {
-        true => Vec::new(),
-        false => cli.workloads(&SERIES_SIZES_MIB, 2, "a migration")?,
+    let alone = if cli.only_comparison {
+        Vec::new()
+    } else {
+        cli.workloads(&SERIES_SIZES_MIB, 2, "a migration")?
     };
     let compared = match cli.comparison.turns {
         0 if cli.only_comparison => bail!("--only-comparison needs --turns of 1 or more"),
@@ -114,10 +115,8 @@ async fn main() -> Result<()> {
     for workload in &compared {
         comparison.extend(compare::run(&cluster, &cli.comparison, workload).await?);
     }
-    let mut report = match cli.only_comparison {
-        true => json!({}),
-        false => series::run(&cluster, &cli, &alone).await?,
-    };
+    let mut report =
+        if cli.only_comparison { json!({}) } else { series::run(&cluster, &cli, &alone).await? };
     report["comparison"] = json!(comparison);
     if !compared.is_empty() {
         report["qemu_version"] = json!(bellwether_test_support::qemu::version()?);

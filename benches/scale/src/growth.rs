@@ -53,9 +53,10 @@ fn slope(points: &[(f64, f64)]) -> Value {
     let (mx, my) = (mean(&|p| p.0), mean(&|p| p.1));
     let above: f64 = logs.iter().map(|(x, y)| (x - mx) * (y - my)).sum();
     let below: f64 = logs.iter().map(|(x, _)| (x - mx).powi(2)).sum();
-    match logs.len() >= 2 && below > 0.0 {
-        true => json!((above / below * 100.0).round() / 100.0),
-        false => Value::Null,
+    if logs.len() >= 2 && below > 0.0 {
+        json!((above / below * 100.0).round() / 100.0)
+    } else {
+        Value::Null
     }
 }
 

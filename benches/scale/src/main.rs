@@ -169,9 +169,10 @@ fn report(cli: &Cli) -> Result<()> {
             cli.listing_vms.unwrap_or(if cli.quick { LISTING_VMS_QUICK } else { LISTING_VMS });
         result["listing"] = runtime()?.block_on(grpc::listing::measure(vms, cli.keep))?;
     }
-    match cli.json {
-        true => println!("{result}"),
-        false => print!("{}", text(&result)),
+    if cli.json {
+        println!("{result}")
+    } else {
+        print!("{}", text(&result))
     }
     Ok(())
 }

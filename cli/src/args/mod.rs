@@ -338,9 +338,10 @@ mod tests {
     fn every_command_has_an_example_that_parses() {
         const WIDTH: usize = 100;
         fn leaves(command: &clap::Command, found: &mut Vec<clap::Command>) {
-            match command.has_subcommands() {
-                true => command.get_subcommands().for_each(|sub| leaves(sub, found)),
-                false => found.push(command.clone()),
+            if command.has_subcommands() {
+                command.get_subcommands().for_each(|sub| leaves(sub, found))
+            } else {
+                found.push(command.clone())
             }
         }
         let mut all = Vec::new();

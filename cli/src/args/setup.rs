@@ -76,8 +76,9 @@ pub struct HostArgs {
 
 fn subnet(text: &str) -> Result<Cidr, String> {
     let subnet: Cidr = text.parse()?;
-    match subnet.address().is_ipv4() && (16..=29).contains(&subnet.prefix()) {
-        true => Ok(subnet),
-        false => Err("give an IPv4 subnet from /16 to /29, such as 10.80.0.0/24".into()),
+    if subnet.address().is_ipv4() && (16..=29).contains(&subnet.prefix()) {
+        Ok(subnet)
+    } else {
+        Err("give an IPv4 subnet from /16 to /29, such as 10.80.0.0/24".into())
     }
 }

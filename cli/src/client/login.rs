@@ -142,9 +142,10 @@ pub fn host_and_port(url: &str) -> Result<(String, u16), Failure> {
         _ => (authority, DEFAULT_PORT),
     };
     let host = host.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
-    match port != 0 && rustls::pki_types::ServerName::try_from(host.as_str()).is_ok() {
-        true => Ok((host, port)),
-        false => Err(bad()),
+    if port != 0 && rustls::pki_types::ServerName::try_from(host.as_str()).is_ok() {
+        Ok((host, port))
+    } else {
+        Err(bad())
     }
 }
 

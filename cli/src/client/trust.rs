@@ -95,9 +95,10 @@ impl ServerCertVerifier for Verifier {
         }
         let (own, algorithms) = (ParsedCertificate::try_from(own)?, self.algorithms.all);
         verify_server_cert_signed_by_trust_anchor(&own, &self.roots, issuers, now, algorithms)?;
-        match self.names.iter().any(|name| verify_server_name(&own, name).is_ok()) {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::NotValidForName.into()),
+        if self.names.iter().any(|name| verify_server_name(&own, name).is_ok()) {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::NotValidForName.into())
         }
     }
 

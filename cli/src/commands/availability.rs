@@ -44,9 +44,10 @@ pub async fn ha(session: &Session<'_>, command: HaCommand) -> Result<(), Failure
                     vm => format!("VM {}", escape(vm)),
                 };
                 let rest = banner(&reply.suspensions, now_ms());
-                match reply.changed {
-                    true => format!("The suspension of failover for {owner} has ended.\n{rest}"),
-                    false => format!("There is no suspension of failover for {owner}.\n{rest}"),
+                if reply.changed {
+                    format!("The suspension of failover for {owner} has ended.\n{rest}")
+                } else {
+                    format!("There is no suspension of failover for {owner}.\n{rest}")
                 }
             })
         }

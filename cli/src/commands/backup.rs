@@ -133,9 +133,10 @@ async fn list(session: &Session<'_>, args: BackupFilterArgs) -> Result<(), Failu
     let vm = args.vm.unwrap_or_default();
     let (backups, failure) = source.list(session, &vm).await?;
     if failure.is_none() || !backups.is_empty() {
-        let empty = match vm.is_empty() {
-            true => "no backups yet; see `bell backup create --help`".to_owned(),
-            false => escape(&format!("no backups of {vm}")),
+        let empty = if vm.is_empty() {
+            "no backups yet; see `bell backup create --help`".to_owned()
+        } else {
+            escape(&format!("no backups of {vm}"))
         };
         session.output.table(&backups.to_json(), &view::backups(&backups), &empty)?;
     }
@@ -240,13 +241,15 @@ async fn prune(session: &Session<'_>, args: BackupPruneArgs) -> Result<(), Failu
 
 fn pruned(result: &v1::BackupProgress, is_dry_run: bool) -> String {
     let (deleted, freed) = (count(result.backup_count), describe(result.freed_bytes));
-    let summary = match is_dry_run {
-        true => format!("{deleted} would be deleted; nothing was changed"),
-        false => format!("{deleted} deleted, {freed} freed"),
+    let summary = if is_dry_run {
+        format!("{deleted} would be deleted; nothing was changed")
+    } else {
+        format!("{deleted} deleted, {freed} freed")
     };
-    match result.backups.is_empty() {
-        true => summary,
-        false => format!("{}\n{summary}", view::backups(&result.backups).render(None)),
+    if result.backups.is_empty() {
+        summary
+    } else {
+        format!("{}\n{summary}", view::backups(&result.backups).render(None))
     }
 }
 

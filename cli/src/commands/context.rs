@@ -115,10 +115,7 @@ pub async fn auto_refresh(session: &Session<'_>, status: Option<&v1::ClusterStat
                 endpoints(&cluster_status(&cluster).await?)?
             }
         };
-        match current == context.endpoints {
-            true => Ok(()),
-            false => set_endpoints(&file, name, current),
-        }
+        if current == context.endpoints { Ok(()) } else { set_endpoints(&file, name, current) }
     };
     if let Err(Failure { message, .. }) = refreshed.await {
         session.output.warning(&format!("The context's controllers were not updated: {message}"));
@@ -166,9 +163,10 @@ fn remove(session: &Session<'_>, name: &str) -> Result<(), Failure> {
     file.change(|all| {
         let context = all.contexts.remove(name).ok_or_else(|| gone(name))?;
         all.current.take_if(|current| current == name);
-        match context.identity == Login::dir(&file, name) {
-            true => Login::delete(&context.identity),
-            false => Ok(()),
+        if context.identity == Login::dir(&file, name) {
+            Login::delete(&context.identity)
+        } else {
+            Ok(())
         }
     })?;
     session

@@ -49,10 +49,11 @@ pub(super) fn read_ca(trust: &ServerTrust) -> Result<String, Failure> {
     let text = bellwether_input::read_text(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
     // A private key would reach the audit log before the leader refuses it.
-    match text.contains("PRIVATE KEY") {
-        true => Err(Failure::usage(format!("{} contains a private key", path.display()))
-            .remedy("give a file with only the CA's certificates")),
-        false => Ok(text),
+    if text.contains("PRIVATE KEY") {
+        Err(Failure::usage(format!("{} contains a private key", path.display()))
+            .remedy("give a file with only the CA's certificates"))
+    } else {
+        Ok(text)
     }
 }
 
@@ -78,9 +79,10 @@ fn ldap(session: &Session<'_>, args: AddLdapArgs) -> Result<v1::Directory, Failu
 
 fn oidc(session: &Session<'_>, args: AddOidcArgs) -> Result<v1::Directory, Failure> {
     let ca_pem = read_ca(&args.trust)?;
-    let client_secret = match args.public_client {
-        true => String::new(),
-        false => read_secret(session, "client secret", args.client_secret_file.as_deref())?,
+    let client_secret = if args.public_client {
+        String::new()
+    } else {
+        read_secret(session, "client secret", args.client_secret_file.as_deref())?
     };
     let oidc = v1::OidcSettings {
         issuer: args.issuer,

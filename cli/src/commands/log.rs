@@ -40,9 +40,10 @@ pub async fn run(session: &Session<'_>, cluster: &Cluster, args: LogArgs) -> Res
             .note(&format!("VM {vm} has no output on this console; try the other one, {other}"));
     }
     let output: Vec<u8> = parts.into_iter().flat_map(|part| part.data).collect();
-    match std::io::stdout().is_terminal() {
-        true => session.output.bytes(without_control_sequences(&output).as_bytes())?,
-        false => session.output.bytes(&output)?,
+    if std::io::stdout().is_terminal() {
+        session.output.bytes(without_control_sequences(&output).as_bytes())?
+    } else {
+        session.output.bytes(&output)?
     }
     session.output.end_line()
 }

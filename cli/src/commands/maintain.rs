@@ -27,9 +27,10 @@ pub async fn run(session: &Session<'_>, args: MaintainArgs) -> Result<(), Failur
     };
     let call = async |mut api: Maintenance| api.plan_maintenance(request.clone()).await;
     let plan = cluster.query("plan the maintenance", &Subject::Cluster, call).await?;
-    match args.dry_run {
-        true => session.output.result(&plan_json(&plan), || plan_text(&plan))?,
-        false => session.output.note(&plan_text(&plan)),
+    if args.dry_run {
+        session.output.result(&plan_json(&plan), || plan_text(&plan))?
+    } else {
+        session.output.note(&plan_text(&plan))
     }
     check_obstacles(&plan)?;
     if args.dry_run {
@@ -104,12 +105,11 @@ fn check_obstacles(plan: &v1::MaintenancePlan) -> Result<(), Failure> {
     for host in &plan.hosts {
         details.extend(host.obstacles.iter().map(|why| format!("{}: {why}", host.node)));
     }
-    match details.is_empty() {
-        true => Ok(()),
-        false => {
-            Err(Failure::new(Exit::Conflict, "cannot maintain these hosts; nothing was changed:")
-                .details(details))
-        }
+    if details.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::new(Exit::Conflict, "cannot maintain these hosts; nothing was changed:")
+            .details(details))
     }
 }
 

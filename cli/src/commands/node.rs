@@ -34,9 +34,10 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
                 client.drain_node(request).await
             });
             let reply = reply.await?;
-            match session.global.no_wait {
-                true => finish(session, &cluster, reply).await,
-                false => drain::wait(session, &cluster, reply).await,
+            if session.global.no_wait {
+                finish(session, &cluster, reply).await
+            } else {
+                drain::wait(session, &cluster, reply).await
             }
         }
         NodeCommand::Resume(args) => resume::run(session, &cluster, args).await,

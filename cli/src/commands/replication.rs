@@ -81,9 +81,10 @@ async fn first_copy(
                 .remedy("`bell event list` shows who changed the replication"));
         }
         let done_bytes = replication.point_done_bytes;
-        match problem.is_empty() {
-            true => meter.show("first copy", done_bytes, replication.backlog_bytes.max(done_bytes)),
-            false => meter.show(&format!("the first copy is waiting: {problem}"), 0, 0),
+        if problem.is_empty() {
+            meter.show("first copy", done_bytes, replication.backlog_bytes.max(done_bytes))
+        } else {
+            meter.show(&format!("the first copy is waiting: {problem}"), 0, 0)
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         replication = only(list(cluster, id).await?, "replication", name)?;
@@ -132,9 +133,10 @@ async fn disable(
     let flags: String = flags.iter().filter_map(|(is_set, flag)| is_set.then_some(*flag)).collect();
     let command = format!("replication disable {word}{flags}");
     // The name of one VM stands for its whole group.
-    let found = match yes || session.output.can_ask() {
-        true => list(&session.cluster()?, &name).await.unwrap_or_default(),
-        false => Vec::new(),
+    let found = if yes || session.output.can_ask() {
+        list(&session.cluster()?, &name).await.unwrap_or_default()
+    } else {
+        Vec::new()
     };
     let subject = match &found[..] {
         [group] if group.vms.len() > 1 => {

@@ -145,9 +145,10 @@ pub fn policies(policies: &[v1::BackupPolicy]) -> Table {
             retention(policy),
             or_dash(&unless_zero(policy.last_run_ms, local)),
             or_dash(&unless_zero(policy.next_run_ms, local)),
-            match policy.last_error.is_empty() {
-                true => failed("the last verification", &policy.last_verify_error),
-                false => failed("the last run", &policy.last_error),
+            if policy.last_error.is_empty() {
+                failed("the last verification", &policy.last_verify_error)
+            } else {
+                failed("the last run", &policy.last_error)
             },
         ]);
     }

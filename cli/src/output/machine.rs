@@ -53,9 +53,8 @@ pub fn ip_addresses(vm: &v1::Vm) -> impl Iterator<Item = IpAddr> {
 }
 
 fn tags(vm: &v1::Vm) -> Vec<String> {
-    let tag = |(key, value): (&String, &String)| match value.is_empty() {
-        true => key.clone(),
-        false => format!("{key}={value}"),
+    let tag = |(key, value): (&String, &String)| {
+        if value.is_empty() { key.clone() } else { format!("{key}={value}") }
     };
     vm.tags.iter().map(tag).collect()
 }
@@ -339,9 +338,10 @@ fn names(numbers: &[u64], nodes: &[v1::Node]) -> String {
 
 /// Describes a violated rule, with its cause and its remedy.
 pub fn violation(v1::RuleViolation { text, cause, remedy, .. }: &v1::RuleViolation) -> String {
-    match cause.is_empty() {
-        true => format!("{text}; {remedy}"),
-        false => format!("{text}: {cause}; {remedy}"),
+    if cause.is_empty() {
+        format!("{text}; {remedy}")
+    } else {
+        format!("{text}: {cause}; {remedy}")
     }
 }
 

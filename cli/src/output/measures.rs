@@ -41,9 +41,10 @@ fn label(name: &str) -> String {
 /// The downtime and all other measurements, to the microsecond.
 pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
     let outage = task.measures.get("outage_us").map(|us| format!("downtime {us} us"));
-    let parts = match task.measures.contains_key("commit_us") {
-        true => measures(task, exact_measure_beside_commit),
-        false => measures(task, exact_measure),
+    let parts = if task.measures.contains_key("commit_us") {
+        measures(task, exact_measure_beside_commit)
+    } else {
+        measures(task, exact_measure)
     };
     outage.into_iter().chain(parts).collect()
 }

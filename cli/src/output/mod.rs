@@ -139,9 +139,10 @@ impl Output {
 
     /// Ends an unfinished line at a terminal, so that the shell prompt starts on a new one. Piped output is unchanged.
     pub fn end_line(&self) -> Result<(), Failure> {
-        match self.in_line.load(Ordering::Relaxed) && stdout().is_terminal() {
-            true => self.bytes(b"\n"),
-            false => Ok(()),
+        if self.in_line.load(Ordering::Relaxed) && stdout().is_terminal() {
+            self.bytes(b"\n")
+        } else {
+            Ok(())
         }
     }
 

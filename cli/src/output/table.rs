@@ -278,10 +278,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
     let log =
         task.log.iter().map(|line| format!("  {}  {}\n", local(line.at_ms), escape(&line.text)));
     let log: String = log.collect();
-    match log.is_empty() {
-        true => sheet.render(),
-        false => format!("{}Log\n{log}", sheet.render()),
-    }
+    if log.is_empty() { sheet.render() } else { format!("{}Log\n{log}", sheet.render()) }
 }
 
 /// The outcome of a checkpoint, and its cost to the guest.

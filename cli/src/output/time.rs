@@ -62,9 +62,10 @@ pub fn local_exact(at_ms: u64, with_ms: bool) -> String {
     let (zone, text) = (TimeZone::system(), local(at_ms));
     let Some(point) = timestamp(at_ms) else { return text };
     let fraction = if with_ms { format!(".{:03}", at_ms % 1000) } else { String::new() };
-    match zone.to_ambiguous_timestamp(zone.to_datetime(point)).is_ambiguous() {
-        true => format!("{text}{fraction}{}", point.to_zoned(zone).strftime("%:z")),
-        false => format!("{text}{fraction}"),
+    if zone.to_ambiguous_timestamp(zone.to_datetime(point)).is_ambiguous() {
+        format!("{text}{fraction}{}", point.to_zoned(zone).strftime("%:z"))
+    } else {
+        format!("{text}{fraction}")
     }
 }
 

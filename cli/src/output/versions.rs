@@ -47,9 +47,8 @@ fn cluster_version(status: &v1::ClusterStatus) -> String {
 /// Lists the releases in use, and names the members only if their releases differ.
 fn by_release(members: BTreeMap<&str, Vec<String>>) -> String {
     let is_uniform = members.len() == 1;
-    let each = members.into_iter().map(|(release, names)| match is_uniform {
-        true => release.to_owned(),
-        false => format!("{release} on {}", names.join(", ")),
+    let each = members.into_iter().map(|(release, names)| {
+        if is_uniform { release.to_owned() } else { format!("{release} on {}", names.join(", ")) }
     });
     each.collect::<Vec<_>>().join("; ")
 }

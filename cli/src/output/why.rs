@@ -60,13 +60,14 @@ fn summary(reply: &v1::Forecast, down: usize, staying: usize) -> String {
 
 fn quorum(quorum: &v1::ForecastQuorum) -> String {
     let count = format!("{} of {} controllers would remain", quorum.left, quorum.voters);
-    match quorum.kept {
-        true => format!("Quorum would be kept: {count}."),
-        false => format!(
+    if quorum.kept {
+        format!("Quorum would be kept: {count}.")
+    } else {
+        format!(
             "Quorum would be LOST: {count}, so no VM would fail over. Restore controllers that are \
              down, and keep fewer than half of them on each host, and in each rack or site; two sites need a \
              controller at a third."
-        ),
+        )
     }
 }
 
@@ -115,9 +116,8 @@ fn with_reasons(heading: &str, stuck: &[&v1::ForecastStuck]) -> String {
 fn capacity(nodes: &[v1::ForecastNode]) -> String {
     let mut table = Table::new(&["NODE", "PHASE", "MEMORY FREE", "VCPUS FREE", "VMS"]);
     for node in nodes {
-        let change = |before: String, after: String| match before == after {
-            true => after,
-            false => format!("{before} -> {after}"),
+        let change = |before: String, after: String| {
+            if before == after { after } else { format!("{before} -> {after}") }
         };
         table.row(vec![
             node.name.clone(),

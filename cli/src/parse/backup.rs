@@ -13,12 +13,13 @@ const UNIX_MS_DIGITS: usize = 13;
 /// The ID of a backup.
 pub fn backup_id(text: &str) -> Result<String, String> {
     let id = text.trim().to_ascii_lowercase();
-    match id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        true => Ok(id),
-        false => Err(format!(
+    if id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        Ok(id)
+    } else {
+        Err(format!(
             "`{}` is not a backup ID, which has {ID_DIGITS} hexadecimal digits; `bell backup list` shows them",
             excerpt(text)
-        )),
+        ))
     }
 }
 

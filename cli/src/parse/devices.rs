@@ -86,9 +86,10 @@ pub fn disk(text: &str) -> Result<DiskArg, String> {
     if others.iter().any(|part| key_of(part) == "path") {
         // A doubled comma in a path can be followed by any text, so only the full parser can tell.
         return disk_at_path(text).map_err(|error| {
-            match managed.is_empty() || text.contains(",,") {
-                true => error,
-                false => format!("{PATH_ALONE}; {DISK_FORMS}"),
+            if managed.is_empty() || text.contains(",,") {
+                error
+            } else {
+                format!("{PATH_ALONE}; {DISK_FORMS}")
             }
         });
     }
@@ -128,12 +129,13 @@ fn managed_disk(parts: &[&str]) -> Result<ManagedDisk, String> {
 
 fn disk_at_path(text: &str) -> Result<DiskArg, String> {
     let spec: DiskSpec = text.parse()?;
-    match spec.path.is_absolute() {
-        true => Ok(DiskArg { source: DiskSource::Path, spec }),
-        false => Err(format!(
+    if spec.path.is_absolute() {
+        Ok(DiskArg { source: DiskSource::Path, spec })
+    } else {
+        Err(format!(
             "the path `{}` is not absolute; use the path at which every node sees the disk",
             excerpt(&spec.path.to_string_lossy())
-        )),
+        ))
     }
 }
 

@@ -40,12 +40,13 @@ pub fn memory_mib(text: &str) -> Result<u64, String> {
 /// looks like bytes is refused.
 pub fn disk_mib(text: &str) -> Result<u64, String> {
     let mib = memory_mib(text)?;
-    match mib > PLAIN_DISK_MIB_MAX && text.trim_end().ends_with(|c: char| c.is_ascii_digit()) {
-        true => Err(format!(
+    if mib > PLAIN_DISK_MIB_MAX && text.trim_end().ends_with(|c: char| c.is_ascii_digit()) {
+        Err(format!(
             "`{}` has no unit, and a plain number is MiB, not bytes; write it like 40G or 2T",
             excerpt(text)
-        )),
-        false => Ok(mib),
+        ))
+    } else {
+        Ok(mib)
     }
 }
 
@@ -90,11 +91,10 @@ pub fn disk_bytes(text: &str) -> Result<u64, String> {
 /// The name of something in the cluster or the guest, which the cluster validates. It must not be empty, because the
 /// API would interpret that as the default.
 pub fn name(text: &str) -> Result<String, String> {
-    match (1..=NAME_BYTES_MAX).contains(&text.len()) {
-        true => Ok(text.to_owned()),
-        false => {
-            Err(format!("`{}` is not a name; give 1 to {NAME_BYTES_MAX} bytes", excerpt(text)))
-        }
+    if (1..=NAME_BYTES_MAX).contains(&text.len()) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("`{}` is not a name; give 1 to {NAME_BYTES_MAX} bytes", excerpt(text)))
     }
 }
 
@@ -113,17 +113,19 @@ pub fn tag_filter(text: &str) -> Result<String, String> {
 
 /// The key of a tag or value that is to be removed.
 pub fn key(text: &str) -> Result<String, String> {
-    match text.contains('=') {
-        true => Err(format!("`{}` is not a key; leave out `=` and the value", excerpt(text))),
-        false => name(text),
+    if text.contains('=') {
+        Err(format!("`{}` is not a key; leave out `=` and the value", excerpt(text)))
+    } else {
+        name(text)
     }
 }
 
 /// A pair from `KEY=VALUE`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
-    match text.contains('=') {
-        true => tag(text),
-        false => Err(format!("`{}` has no value; write KEY=VALUE", excerpt(text))),
+    if text.contains('=') {
+        tag(text)
+    } else {
+        Err(format!("`{}` has no value; write KEY=VALUE", excerpt(text)))
     }
 }
 

@@ -33,10 +33,11 @@ pub fn settings(args: &CloudInitArgs, has_image: bool) -> Result<Option<v1::Clou
 pub fn static_network(args: &StaticAddressArgs) -> Result<v1::CloudInit, Failure> {
     let StaticAddressArgs { address, gateway, dns } = args;
     let Some(address) = address else {
-        return match gateway.is_none() && dns.is_empty() {
-            true => Ok(v1::CloudInit::default()),
-            false => Err(Failure::usage("--gateway and --dns need a static address")
-                .remedy("add --address, or leave them out to use DHCP")),
+        return if gateway.is_none() && dns.is_empty() {
+            Ok(v1::CloudInit::default())
+        } else {
+            Err(Failure::usage("--gateway and --dns need a static address")
+                .remedy("add --address, or leave them out to use DHCP"))
         };
     };
     if let Some(gateway) = gateway.filter(|it| it.is_ipv4() != address.address().is_ipv4()) {

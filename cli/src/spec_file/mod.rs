@@ -124,15 +124,15 @@ pub fn draft_from(
         machine,
         wants_default_nic: has_image && !args.no_nic && args.nics.is_empty() && file.nics.is_none(),
         disks: disks(args, &mut file, image_disk)?,
-        nics: match args.nics.is_empty() && !args.no_nic {
-            true => file
-                .nics
+        nics: if args.nics.is_empty() && !args.no_nic {
+            file.nics
                 .take()
                 .into_iter()
                 .flatten()
                 .map(NicEntry::into_arg)
-                .collect::<Result<_, _>>()?,
-            false => args.nics.clone(),
+                .collect::<Result<_, _>>()?
+        } else {
+            args.nics.clone()
         },
         owners: given_or(
             args.owners.clone(),
@@ -218,9 +218,10 @@ fn disks(
     file: &mut SpecFile,
     first: Option<DiskArg>,
 ) -> Result<Vec<DiskArg>, Failure> {
-    let mut disks = match args.disks.is_empty() {
-        true => file.disks.drain(..).map(DiskEntry::into_arg).collect::<Result<_, _>>()?,
-        false => args.disks.clone(),
+    let mut disks = if args.disks.is_empty() {
+        file.disks.drain(..).map(DiskEntry::into_arg).collect::<Result<_, _>>()?
+    } else {
+        args.disks.clone()
     };
     disks.splice(..0, first);
     if args.storage.is_some() && !disks.iter().any(|disk| matches!(disk.source, DiskSource::New(_)))

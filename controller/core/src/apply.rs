@@ -219,9 +219,10 @@ impl State {
         self.check_catalog()?;
         self.check_backups().map_err(|broken| broken.text)?;
         self.check_dr()?;
-        match self.index == Index::of(self) {
-            true => Ok(()),
-            false => Err("the index does not match the state".into()),
+        if self.index == Index::of(self) {
+            Ok(())
+        } else {
+            Err("the index does not match the state".into())
         }
     }
 

@@ -110,9 +110,10 @@ impl Observed {
         let is_new = !known.is_some_and(same);
         let doubts = Discrepancies::of(node, &report, state);
         let doubted = self.doubts.get(&node).is_some_and(|known| *known != doubts);
-        match doubts == Discrepancies::default() {
-            true => drop(self.doubts.remove(&node)),
-            false => drop(self.doubts.insert(node, doubts)),
+        if doubts == Discrepancies::default() {
+            drop(self.doubts.remove(&node))
+        } else {
+            drop(self.doubts.insert(node, doubts))
         }
         self.nodes.insert(node, report);
         is_new || doubted

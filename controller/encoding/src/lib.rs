@@ -127,8 +127,9 @@ pub fn decode_state(encoding: Encoding, bytes: &[u8]) -> Result<State, DecodeErr
 
 /// Refuses data of a later cluster version, whose new fields prost would drop silently.
 pub fn check_version(cluster_version: u32) -> Result<(), DecodeError> {
-    match cluster_version > version::LATEST {
-        true => Err(DecodeError::TooNew(cluster_version)),
-        false => Ok(()),
+    if cluster_version > version::LATEST {
+        Err(DecodeError::TooNew(cluster_version))
+    } else {
+        Ok(())
     }
 }

@@ -109,9 +109,10 @@ pub async fn pass_through(
     let text =
         "this port does not serve that call; check that `bell` is not newer than the controllers";
     let op = op.ok_or_else(|| ApiError::new(ErrorCode::Unimplemented, text))?;
-    let mut request = Request::new(match op.method.is_client_streaming() {
-        true => body,
-        false => Body::new(Full::new(read_body(body, GRPC_REQUEST_LEN_MAX, is_known).await?)),
+    let mut request = Request::new(if op.method.is_client_streaming() {
+        body
+    } else {
+        Body::new(Full::new(read_body(body, GRPC_REQUEST_LEN_MAX, is_known).await?))
     });
     *request.method_mut() = parts.method;
     *request.uri_mut() = PathAndQuery::from_static(&op.grpc_path).into();

@@ -102,10 +102,8 @@ pub async fn unless_unchanged(
     etag: &str,
     response: impl Future<Output = Result<Response<Body>, ApiError>>,
 ) -> Result<Response<Body>, ApiError> {
-    let mut response = match head.has_etag(etag) {
-        true => empty(StatusCode::NOT_MODIFIED),
-        false => response.await?,
-    };
+    let mut response =
+        if head.has_etag(etag) { empty(StatusCode::NOT_MODIFIED) } else { response.await? };
     set(&mut response, ETAG, etag);
     Ok(response)
 }

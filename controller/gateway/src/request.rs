@@ -80,9 +80,10 @@ impl Head {
 
     /// Refuses any method except GET and HEAD.
     pub fn require_get(&self) -> Result<(), ApiError> {
-        match matches!(self.parts.method, Method::GET | Method::HEAD) {
-            true => Ok(()),
-            false => Err(ApiError::method_not_allowed("GET, HEAD")),
+        if matches!(self.parts.method, Method::GET | Method::HEAD) {
+            Ok(())
+        } else {
+            Err(ApiError::method_not_allowed("GET, HEAD"))
         }
     }
 }

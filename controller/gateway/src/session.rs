@@ -41,9 +41,10 @@ pub fn check_csrf(head: &Head, public_url: Option<&str>) -> Result<(), ApiError>
             "the request lacks the header X-Bellwether-Csrf",
         ));
     }
-    match head.parts.method == Method::GET && !head.parts.headers.contains_key(UPGRADE) {
-        true => Ok(()),
-        false => check_origin(head, public_url),
+    if head.parts.method == Method::GET && !head.parts.headers.contains_key(UPGRADE) {
+        Ok(())
+    } else {
+        check_origin(head, public_url)
     }
 }
 
@@ -52,13 +53,14 @@ pub fn check_origin(head: &Head, public_url: Option<&str>) -> Result<(), ApiErro
     let origin = head.header(ORIGIN);
     let is_origin =
         |url: &str| url.trim_end_matches('/').trim_end_matches(":443").eq_ignore_ascii_case(origin);
-    match is_origin(&format!("https://{host}")) || public_url.is_some_and(is_origin) {
-        true => Ok(()),
-        false => Err(ApiError::new(
+    if is_origin(&format!("https://{host}")) || public_url.is_some_and(is_origin) {
+        Ok(())
+    } else {
+        Err(ApiError::new(
             ErrorCode::Csrf,
             "the request does not come from the console's origin; behind a proxy, set `url` in the section \
              [web] of controller.toml",
-        )),
+        ))
     }
 }
 

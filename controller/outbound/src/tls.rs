@@ -31,11 +31,10 @@ pub fn roots(ca_pem: &str) -> Result<RootCertStore> {
         CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map_while(|it| it.ok()).collect();
     let mut roots = RootCertStore::empty();
     let (added, _) = roots.add_parsable_certificates(certificates);
-    match added > 0 && added == ca_pem.matches("-----BEGIN ").count() {
-        true => Ok(roots),
-        false => Err(Error::Invalid(
-            "the CA must be certificates in PEM format, and nothing else".into(),
-        )),
+    if added > 0 && added == ca_pem.matches("-----BEGIN ").count() {
+        Ok(roots)
+    } else {
+        Err(Error::Invalid("the CA must be certificates in PEM format, and nothing else".into()))
     }
 }
 

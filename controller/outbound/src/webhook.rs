@@ -76,9 +76,10 @@ fn body(notice: &Notice) -> Value {
             "text": event.text,
         })
     };
-    let text = match notice.events.len() == 1 && notice.dropped == 0 {
-        true => format!("[{}] {}", notice.cluster, notice.lines(1).concat()),
-        false => format!("{}\n{}", notice.summary(), notice.lines(TEXT_EVENTS_MAX).join("\n")),
+    let text = if notice.events.len() == 1 && notice.dropped == 0 {
+        format!("[{}] {}", notice.cluster, notice.lines(1).concat())
+    } else {
+        format!("{}\n{}", notice.summary(), notice.lines(TEXT_EVENTS_MAX).join("\n"))
     };
     json!({
         // Escape the text, because chat services read angle brackets as links and mentions.

@@ -157,7 +157,12 @@ pub fn describe(agent: &Path) -> Result<Metadata, PowerError> {
     if finished.ended != Ended::Code(0) {
         let source = done(finished.ended).err().unwrap_or(Failure::Timeout);
         let output = finished.errors.trim().chars().take(OUTPUT_EXCERPT_MAX).collect();
-        return Err(PowerError::Failed { agent: agent.into(), action: "metadata", source, said: output });
+        return Err(PowerError::Failed {
+            agent: agent.into(),
+            action: "metadata",
+            source,
+            said: output,
+        });
     }
     Metadata::parse(&finished.output)
         .map_err(|source| PowerError::Metadata { agent: agent.into(), source })

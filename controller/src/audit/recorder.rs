@@ -74,9 +74,10 @@ impl Recorder {
 
 impl Queue {
     fn push(&mut self, item: Item) {
-        match self.items.len() < QUEUE_MAX {
-            true => self.items.push_back(item),
-            false => item.fail("too many entries are waiting"),
+        if self.items.len() < QUEUE_MAX {
+            self.items.push_back(item)
+        } else {
+            item.fail("too many entries are waiting")
         }
     }
 

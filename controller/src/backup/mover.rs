@@ -62,11 +62,10 @@ impl Access {
     pub fn of_task(task: &Task, name: &str) -> Result<Self, Status> {
         let access = Self::to(&task.controller, name)?;
         let target = Target::Repository(access.repository.id.clone());
-        match !task.is_resumed || task.read(|work| work.targets.contains(&target)) {
-            true => Ok(access),
-            false => {
-                Err(Status::not_found(format!("repository {name} was replaced by another one")))
-            }
+        if !task.is_resumed || task.read(|work| work.targets.contains(&target)) {
+            Ok(access)
+        } else {
+            Err(Status::not_found(format!("repository {name} was replaced by another one")))
         }
     }
 

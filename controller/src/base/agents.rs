@@ -125,9 +125,10 @@ pub async fn selftest(
 /// Pauses or resumes the guest of a running VM.
 pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Result<(), Status> {
     let (mut agent, order) = runner_of(controller, vm).await?;
-    match paused {
-        true => agent.pause_vm(within(SHORT, v1::PauseVmRequest { order })).await.map(drop),
-        false => agent.resume_vm(within(SHORT, v1::ResumeVmRequest { order })).await.map(drop),
+    if paused {
+        agent.pause_vm(within(SHORT, v1::PauseVmRequest { order })).await.map(drop)
+    } else {
+        agent.resume_vm(within(SHORT, v1::ResumeVmRequest { order })).await.map(drop)
     }
 }
 

@@ -399,9 +399,10 @@ pub fn grants_of(state: &State, user: &str, groups: &[String]) -> Vec<v1::RoleGr
 }
 
 pub fn grant_view(grant: &Grant) -> v1::RoleGrant {
-    let (user, group) = match grant.is_group {
-        true => (String::new(), grant.subject.clone()),
-        false => (grant.subject.clone(), String::new()),
+    let (user, group) = if grant.is_group {
+        (String::new(), grant.subject.clone())
+    } else {
+        (grant.subject.clone(), String::new())
     };
     v1::RoleGrant {
         user,

@@ -114,11 +114,10 @@ fn judge(
         ServerIdentity::Agent(_) => "agent",
         ServerIdentity::Controller(_) | ServerIdentity::AnyController => "controller",
     };
-    let what = match end < now {
-        true => format!("has expired, so the {whose} cannot connect to the cluster"),
-        false => {
-            format!("expires in {days} days, after which the {whose} cannot connect to the cluster")
-        }
+    let what = if end < now {
+        format!("has expired, so the {whose} cannot connect to the cluster")
+    } else {
+        format!("expires in {days} days, after which the {whose} cannot connect to the cluster")
     };
     let remedy = "see `bellwether-controller renew --help`, or `bell cluster rotate-ca --help` if the CA expires too";
     let problem = format!("the {whose}'s certificate {what}");

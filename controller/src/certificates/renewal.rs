@@ -225,9 +225,10 @@ fn replacement(
     if !is_due && has_trust && rotation.is_none_or(|it| it.phase == RotationPhase::Ready) {
         return Ok(None);
     }
-    let certificate = match is_due {
-        true => signer.renew_from(&present, old, five_years())?.pem().to_owned(),
-        false => old.clone(),
+    let certificate = if is_due {
+        signer.renew_from(&present, old, five_years())?.pem().to_owned()
+    } else {
+        old.clone()
     };
     let trusted_cas = trusted.to_pem(role.into()).to_string();
     Ok(Some(v1::InstallIdentityRequest { replaces: Some(in_use), certificate, trusted_cas }))

@@ -121,12 +121,13 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
 /// not understand it. The error cannot name the outdated controllers, since only the leader knows them.
 fn check_web_forwarding(controller: &Controller) -> Result<(), Status> {
     let (current, needed) = (controller.state().version, version::ACCESS);
-    match current >= needed {
-        true => Ok(()),
-        false => Err(Status::failed_precondition(format!(
+    if current >= needed {
+        Ok(())
+    } else {
+        Err(Status::failed_precondition(format!(
             "this request needs cluster version {needed}, and the cluster has {current}; upgrade all controllers, \
              and use an administrator certificate until then"
-        ))),
+        )))
     }
 }
 
@@ -195,8 +196,9 @@ async fn pass_on(mut channel: Channel, mut request: Request<Body>) -> Response<B
 /// outcome is unknown.
 fn unreachable_leader(error: &tonic::transport::Error) -> Status {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
-    match causes.any(|cause| cause.is::<tonic::ConnectError>()) {
-        true => not_started("the leader cannot be reached, and no new leader is known"),
-        false => Status::unknown("the connection to the leader broke: the outcome is unknown"),
+    if causes.any(|cause| cause.is::<tonic::ConnectError>()) {
+        not_started("the leader cannot be reached, and no new leader is known")
+    } else {
+        Status::unknown("the connection to the leader broke: the outcome is unknown")
     }
 }

@@ -122,9 +122,10 @@ fn vouched_identity(controller: &Controller, named: &str) -> Result<Option<Ident
     }
     let identity = Identity::from_uri(named)
         .map_err(|error| Status::invalid_argument(format!("{ON_BEHALF_OF}: {error}")))?;
-    match identity.cluster == controller.member.cluster_id {
-        true => Ok(Some(identity)),
-        false => Err(Status::permission_denied("the forwarded request comes from another cluster")),
+    if identity.cluster == controller.member.cluster_id {
+        Ok(Some(identity))
+    } else {
+        Err(Status::permission_denied("the forwarded request comes from another cluster"))
     }
 }
 

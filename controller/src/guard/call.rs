@@ -130,9 +130,10 @@ impl Call {
     /// Decodes the first message. If it is longer than `bytes_max`, its lists and maps are skipped.
     pub fn message(&self, bytes_max: usize) -> Result<DynamicMessage, Status> {
         let input = self.operation.method.input();
-        let decoded = match self.first.len() <= bytes_max {
-            true => DynamicMessage::decode(input, self.first.clone()),
-            false => encoded::outline(input, &self.first),
+        let decoded = if self.first.len() <= bytes_max {
+            DynamicMessage::decode(input, self.first.clone())
+        } else {
+            encoded::outline(input, &self.first)
         };
         decoded.map_err(undecodable)
     }

@@ -127,9 +127,10 @@ impl Guard {
 
         // The message is read even if the permission is missing, so that the refusal can name its target.
         let (parts, body) = request.into_parts();
-        let read = match operation.method.is_client_streaming() {
-            true => wire::first_message(body, bytes_max).await,
-            false => wire::only_message(body, bytes_max).await,
+        let read = if operation.method.is_client_streaming() {
+            wire::first_message(body, bytes_max).await
+        } else {
+            wire::only_message(body, bytes_max).await
         };
         let (first, body, read) = match read {
             Ok((first, body)) => (first, body, Ok(())),

@@ -66,9 +66,10 @@ impl Throttle {
         let mut keys = vec![Key::Address(address)];
         if let Some(user) = user {
             let pair = Key::Pair(user.to_owned(), address);
-            match buckets.familiar.contains(&pair) {
-                true => keys.clear(),
-                false => keys.push(Key::User(user.to_owned())),
+            if buckets.familiar.contains(&pair) {
+                keys.clear()
+            } else {
+                keys.push(Key::User(user.to_owned()))
             }
             keys.push(pair);
         }

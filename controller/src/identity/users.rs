@@ -80,11 +80,12 @@ impl IdentityApi {
             return self.commit(AuthChange::EndSessions { user }).await;
         }
         // A mistyped name must not look like success.
-        match user.contains('@') {
-            true => Err(Status::not_found(
+        if user.contains('@') {
+            Err(Status::not_found(
                 "this directory user has no session; check the name in `bell audit list`",
-            )),
-            false => self.find_user(&user).map(|_| v1::Done {}),
+            ))
+        } else {
+            self.find_user(&user).map(|_| v1::Done {})
         }
     }
 

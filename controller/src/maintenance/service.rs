@@ -63,9 +63,10 @@ impl AdminApi {
             return Err(Status::failed_precondition(text));
         }
         let Wanted { work, hosts, is_resumed, .. } = wanted;
-        let change = match is_resumed {
-            true => MaintainChange::Resume { step_timeout_ms: Some(work.step_timeout_ms), by },
-            false => MaintainChange::Begin { work, hosts, by },
+        let change = if is_resumed {
+            MaintainChange::Resume { step_timeout_ms: Some(work.step_timeout_ms), by }
+        } else {
+            MaintainChange::Begin { work, hosts, by }
         };
         match commit(&self.controller, Change::Maintain(change)).await? {
             Outcome::Task(task) => Ok(v1::MaintenancePlan { task: task.0, ..plan }),

@@ -41,18 +41,17 @@ pub fn controllers(
         let release = releases.get(&member.id);
         let labels = state.topology.of(&member.name);
         let itself = member.id == status.node_id;
-        let heard_ago = match itself {
-            true => Some(Duration::ZERO),
-            false => status.heard_ago.get(&member.id).copied(),
-        };
+        let heard_ago =
+            if itself { Some(Duration::ZERO) } else { status.heard_ago.get(&member.id).copied() };
         let heard_ms_ago = heard_ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX));
         v1::ControllerStatus {
             member: Some(view::member(member)),
             leader: status.leader.as_ref().is_some_and(|(id, _)| *id == member.id),
             voter: status.voters.contains_key(&member.id),
-            matched: match itself {
-                true => status.last_log.unwrap_or(0),
-                false => status.replicated.get(&member.id).copied().flatten().unwrap_or(0),
+            matched: if itself {
+                status.last_log.unwrap_or(0)
+            } else {
+                status.replicated.get(&member.id).copied().flatten().unwrap_or(0)
             },
             heard_ms_ago,
             silent: is_silent(heard_ms_ago, leading_ms, suspect_after_ms),

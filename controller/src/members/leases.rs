@@ -150,9 +150,10 @@ impl Nodes for NodesApi {
         let message = request.into_inner();
         let node = NodeId(identity.id);
         let boot_id = boot_id(&message.boot_id)?;
-        let replaces = match message.replaces.is_empty() {
-            true => None,
-            false => Some(self::boot_id(&message.replaces)?),
+        let replaces = if message.replaces.is_empty() {
+            None
+        } else {
+            Some(self::boot_id(&message.replaces)?)
         };
         let vms = reports(message.vms)?;
         if message.address.parse::<std::net::IpAddr>().is_err() {
@@ -253,10 +254,11 @@ impl Nodes for NodesApi {
 
 fn promise(reported: v1::Watchdog) -> Promise {
     let v1::Watchdog { problem, watchdog_ms, pet_ms, stop_ms } = reported;
-    match problem.is_empty() {
-        true => Ok(WatchdogBound { watchdog_ms, pet_ms, stop_ms }),
+    if problem.is_empty() {
+        Ok(WatchdogBound { watchdog_ms, pet_ms, stop_ms })
+    } else {
         // Truncate it, because it is stored in the replicated state.
-        false => Err(problem.chars().take(PROBLEM_LEN_MAX).collect()),
+        Err(problem.chars().take(PROBLEM_LEN_MAX).collect())
     }
 }
 

@@ -162,12 +162,11 @@ impl History {
 impl VmUsage {
     /// Adds what was used since the last reading.
     fn advance(&mut self, new: Reading) -> Option<Sample> {
-        let (old, elapsed_us) = match self.last.process == new.process {
-            true => (self.last.counters, new.host_us.saturating_sub(self.last.host_us)),
-            false => {
-                let zero = Totals { cpu_us: 0, devices: Some(v1::DeviceCounters::default()) };
-                (zero, new.at_ms.saturating_sub(self.last.at_ms) * 1_000)
-            }
+        let (old, elapsed_us) = if self.last.process == new.process {
+            (self.last.counters, new.host_us.saturating_sub(self.last.host_us))
+        } else {
+            let zero = Totals { cpu_us: 0, devices: Some(v1::DeviceCounters::default()) };
+            (zero, new.at_ms.saturating_sub(self.last.at_ms) * 1_000)
         };
         // If a VMM reported device counters before and has none now, it only answered late. Skip this reading; the next
         // one covers both intervals.

@@ -285,12 +285,13 @@ impl AdminApi {
         let nodes: BTreeSet<NodeId> =
             state.vms.values().filter(|vm| is_affected(vm)).flat_map(nodes_of).collect();
         let problems = self.problems(nodes.iter().filter_map(|id| state.nodes.get(id)));
-        match problems.is_empty() {
-            true => Ok(v1::Done {}),
-            false => Err(Status::failed_precondition(format!(
+        if problems.is_empty() {
+            Ok(v1::Done {})
+        } else {
+            Err(Status::failed_precondition(format!(
                 "the rules are saved, but may not be in force yet: {}",
                 problems.join("; ")
-            ))),
+            )))
         }
     }
 }
@@ -382,12 +383,13 @@ fn choose_subnet(state: &State, given: &str, routes: &[Cidr]) -> Result<Cidr, St
 fn range(text: &str) -> Result<Option<(Ipv4Addr, Ipv4Addr)>, Status> {
     let parsed =
         text.split_once('-').and_then(|(first, last)| first.parse().ok().zip(last.parse().ok()));
-    match parsed.is_some() || text.is_empty() {
-        true => Ok(parsed),
-        false => Err(Status::invalid_argument(format!(
+    if parsed.is_some() || text.is_empty() {
+        Ok(parsed)
+    } else {
+        Err(Status::invalid_argument(format!(
             "`{}` is not a range of addresses, such as 10.88.0.10-10.88.0.99",
             excerpt(text)
-        ))),
+        )))
     }
 }
 

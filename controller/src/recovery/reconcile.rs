@@ -83,7 +83,9 @@ async fn announce(controller: &Controller) -> bool {
         let request = with_term(within(ANNOUNCE_TIMEOUT, announcement.clone()), announcement.term);
         async move {
             let reply = async { agent?.announce_recovery(request).await };
-            let Ok(reply) = tokio::time::timeout(ANNOUNCE_TIMEOUT, reply).await else { return false };
+            let Ok(reply) = tokio::time::timeout(ANNOUNCE_TIMEOUT, reply).await else {
+                return false;
+            };
             if let (Err(status), true) = (&reply, node.is_online()) {
                 tracing::warn!(
                     node = node.name,

@@ -62,9 +62,12 @@ pub async fn watch(controller: &Controller) {
             }
         }
         // A removed controller gets no heartbeats from a leader, and no replies to its own heartbeats.
-        let is_in_touch = |id: &u64| match status.is_leader() {
-            true => status.heard_ago.get(id).is_some_and(|ago| *ago < INTERVAL),
-            false => status.leader.is_some() && has_working_leader(controller),
+        let is_in_touch = |id: &u64| {
+            if status.is_leader() {
+                status.heard_ago.get(id).is_some_and(|ago| *ago < INTERVAL)
+            } else {
+                status.leader.is_some() && has_working_leader(controller)
+            }
         };
         // A call without a payload has no effect on a controller that accepts the caller.
         let calls: Vec<_> = peers

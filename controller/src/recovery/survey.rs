@@ -70,9 +70,10 @@ async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Sta
             }
         }
     };
-    match node.boot_id == Some(survey.boot_id) {
-        true => Ok(survey),
-        false => Err(Status::unavailable("it has rebooted, and not registered yet")),
+    if node.boot_id == Some(survey.boot_id) {
+        Ok(survey)
+    } else {
+        Err(Status::unavailable("it has rebooted, and not registered yet"))
     }
 }
 

@@ -64,9 +64,10 @@ impl Scope {
             status.code(),
             Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
         );
-        let text = match is_echo {
-            true => self.without_paths(state, status.message()),
-            false => self.censor(state, status.message(), ""),
+        let text = if is_echo {
+            self.without_paths(state, status.message())
+        } else {
+            self.censor(state, status.message(), "")
         };
         Status::with_metadata(status.code(), text, status.metadata().clone())
     }
@@ -143,9 +144,10 @@ impl Censor<'_> {
             let (word, after) = from_word.split_at(len);
             shown.push_str(gap);
             is_in_list = (is_in_list && gap == ", ") || precedes_vm_list(&shown);
-            let is_hidden = match is_in_list || precedes_vm(&shown) {
-                true => word != subject && self.scope.hides_vm(self.state, word),
-                false => self.hides_node(word),
+            let is_hidden = if is_in_list || precedes_vm(&shown) {
+                word != subject && self.scope.hides_vm(self.state, word)
+            } else {
+                self.hides_node(word)
             };
             shown.push_str(if is_hidden { HIDDEN } else { word });
             rest = after;

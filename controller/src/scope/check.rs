@@ -94,9 +94,10 @@ impl Scope {
                 // Only the handler knows the VM. Here, any pool in which the caller has both permissions is enough.
                 let request = read::<v1::RestoreBackupRequest>(request)?;
                 let mut pools = self.rights.pools.keys();
-                match pools.any(|pool| self.check_restore(&request, pool).is_ok()) {
-                    true => Ok(()),
-                    false => self.check_restore(&request, ""),
+                if pools.any(|pool| self.check_restore(&request, pool).is_ok()) {
+                    Ok(())
+                } else {
+                    self.check_restore(&request, "")
                 }
             }
             _ => Ok(()),

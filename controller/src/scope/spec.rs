@@ -44,11 +44,10 @@ impl Scope {
             return Err(not_in_a_pool(&action, "choose a lower one"));
         }
         let limit = old.cpu_limit_percent;
-        match limit != 0 && edit.cpu_limit_percent.is_some_and(|new| new == 0 || new > limit) {
-            true => {
-                Err(not_in_a_pool("raise or remove the CPU limit of a VM", "leave it as it is"))
-            }
-            false => Ok(()),
+        if limit != 0 && edit.cpu_limit_percent.is_some_and(|new| new == 0 || new > limit) {
+            Err(not_in_a_pool("raise or remove the CPU limit of a VM", "leave it as it is"))
+        } else {
+            Ok(())
         }
     }
 
@@ -81,13 +80,14 @@ impl Scope {
                 || matches!(change, To::AddNic(_) | To::SetNic(_) | To::RemoveNic(_))
                 || matches!(change, To::Kernel(_) | To::Initrd(_))
         });
-        match is_pending && !self.may_use_host_paths() {
-            false => Ok(()),
-            true => Err(Status::failed_precondition(format!(
+        if is_pending && !self.may_use_host_paths() {
+            Err(Status::failed_precondition(format!(
                 "VM {0} has a pending change to its disks, NICs, kernel or initrd; apply it first with \
                  `bell vm shutdown {0}`",
                 source.spec.name
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -192,12 +192,13 @@ impl Scope {
                 old.is_none_or(|old| old.get(group) != Some(strength))
                     && pool_of_group(state, group) != Some(pool.as_str())
             };
-            match new.iter().any(is_foreign) {
-                false => Ok(()),
-                true => Err(not_in_a_pool(
+            if new.iter().any(is_foreign) {
+                Err(not_in_a_pool(
                     &format!("use an {kind} group that other VMs may be in"),
                     &format!("begin its name with `{pool}-`"),
-                )),
+                ))
+            } else {
+                Ok(())
             }
         };
         check("affinity", before.map(|vm| &vm.profile.affinity), &after.profile.affinity)?;
@@ -235,21 +236,23 @@ impl Scope {
     }
 
     pub fn check_storage(&self, state: &State, pool: &str, storage: &str) -> Result<(), Status> {
-        match self.may_use(state, pool, |pool| pool.has_storage(storage)) {
-            true => Ok(()),
-            false => Err(Status::not_found(format!(
+        if self.may_use(state, pool, |pool| pool.has_storage(storage)) {
+            Ok(())
+        } else {
+            Err(Status::not_found(format!(
                 "pool {pool} has no storage `{}`; see `bell pool show {pool}`",
                 excerpt(storage)
-            ))),
+            )))
         }
     }
 
     /// Refuses a static address from a delegated caller, because the cluster cannot tell whether another machine uses
     /// it.
     pub fn check_cloud_init(&self, config: Option<&v1::CloudInit>) -> Result<(), Status> {
-        match self.is_delegated() && config.is_some_and(|config| !config.address.is_empty()) {
-            true => Err(not_in_a_pool("choose a static address", "use DHCP")),
-            false => Ok(()),
+        if self.is_delegated() && config.is_some_and(|config| !config.address.is_empty()) {
+            Err(not_in_a_pool("choose a static address", "use DHCP"))
+        } else {
+            Ok(())
         }
     }
 
@@ -257,9 +260,10 @@ impl Scope {
     /// quota.
     pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Status> {
         let is_own = state.volume_at(path).is_some_and(|volume| volume.pool == vm.profile.pool);
-        match is_own || !self.is_delegated() {
-            true => Ok(()),
-            false => Err(not_in_a_pool("grow a disk outside the pool", "see `bell disk list`")),
+        if is_own || !self.is_delegated() {
+            Ok(())
+        } else {
+            Err(not_in_a_pool("grow a disk outside the pool", "see `bell disk list`"))
         }
     }
 }

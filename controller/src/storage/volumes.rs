@@ -159,14 +159,15 @@ impl AdminApi {
             return if disk.bytes == 0 { Err(no_size()) } else { Ok(None) };
         }
         let image = self.find_volume(VolumeKind::Image, &disk.image)?;
-        match disk.bytes != 0 && disk.bytes < image.bytes {
-            true => Err(Status::invalid_argument(format!(
+        if disk.bytes != 0 && disk.bytes < image.bytes {
+            Err(Status::invalid_argument(format!(
                 "a disk of {} is smaller than the image {}, which has {}; give a larger size, or none",
                 describe(disk.bytes),
                 image.name,
                 describe(image.bytes)
-            ))),
-            false => Ok(Some(image)),
+            )))
+        } else {
+            Ok(Some(image))
         }
     }
 
@@ -210,11 +211,12 @@ impl AdminApi {
         self.scope.require(Permission::VolumeManage, &pool, "this request")?;
         let state = self.controller.state();
         let is_shared = state.users_of(&path).any(|vm| !self.scope.allows(&vm.profile.pool));
-        match is_shared {
-            false => Ok(path),
-            true => Err(Status::failed_precondition(format!(
+        if is_shared {
+            Err(Status::failed_precondition(format!(
                 "the disk {name} is also used outside pool {pool}; ask an administrator"
-            ))),
+            )))
+        } else {
+            Ok(path)
         }
     }
 
@@ -273,9 +275,12 @@ impl AdminApi {
         let request =
             within(CALL_TIMEOUT, v1::GrowFileRequest { file: Some(file), bytes: disk.bytes });
         let grown = worker.client.clone().grow_file(request).await;
-        grown.map(drop).map_err(|status| match agents::is_unknown(status.code()) {
-            true => outcome_unknown(&format!("grow {}", disk.path), &status),
-            false => worker.failed(&status),
+        grown.map(drop).map_err(|status| {
+            if agents::is_unknown(status.code()) {
+                outcome_unknown(&format!("grow {}", disk.path), &status)
+            } else {
+                worker.failed(&status)
+            }
         })
     }
 
@@ -328,10 +333,11 @@ pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Status> {
     vm.check_not_reverting().map_err(refusal)?;
     vm.check_not_restoring("copy the disks of").map_err(refusal)?;
     let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
-    match is_off && vm.task.is_none() && vm.coming_back().is_none() {
-        true => Ok(CopiedAt { vm: vm.id, epoch: vm.epoch }),
-        false => Err(Status::failed_precondition(format!(
+    if is_off && vm.task.is_none() && vm.coming_back().is_none() {
+        Ok(CopiedAt { vm: vm.id, epoch: vm.epoch })
+    } else {
+        Err(Status::failed_precondition(format!(
             "VM {name} is running, or a task is working on it; wait for that, or stop it with `bell vm shutdown {name}`"
-        ))),
+        )))
     }
 }

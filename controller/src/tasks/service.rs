@@ -197,7 +197,11 @@ impl AdminApi {
 }
 
 /// Passes `updates` through, and calls `confirm` after each idle period. If that fails, its error ends the stream.
-fn while_confirmed<T, F, C>(updates: BoxStream<T>, silence_max: Duration, confirm: F) -> BoxStream<T>
+fn while_confirmed<T, F, C>(
+    updates: BoxStream<T>,
+    silence_max: Duration,
+    confirm: F,
+) -> BoxStream<T>
 where
     T: Send + 'static,
     F: FnMut() -> C + Send + 'static,

@@ -190,19 +190,25 @@ impl Validation {
             Some(it) => Err(Fault::Off(it.text)),
             None => off("the watchdog's status is unknown"),
         };
-        let power = self.ask(Device::Power, node).await.and_then(|is_on| match is_on {
-            true => Ok("the fence device reports that the host is powered on".to_owned()),
-            false => failed(
-                "the fence device reports that the host is powered off, but its agent \
+        let power = self.ask(Device::Power, node).await.and_then(|is_on| {
+            if is_on {
+                Ok("the fence device reports that the host is powered on".to_owned())
+            } else {
+                failed(
+                    "the fence device reports that the host is powered off, but its agent \
                 is online; check that the device settings refer to this host",
-            ),
+                )
+            }
         });
         let is_proven = watchdog.is_ok() || power.is_ok();
         self.report(&node.name, "watchdog", watchdog).await;
         self.report(&node.name, "power", power).await;
-        let gate = self.ask(Device::Storage, node).await.and_then(|is_on| match is_on {
-            true => Ok("storage fencing is available, and the node has write access".to_owned()),
-            false => failed("the node is fenced from the shared storage, but its agent is online"),
+        let gate = self.ask(Device::Storage, node).await.and_then(|is_on| {
+            if is_on {
+                Ok("storage fencing is available, and the node has write access".to_owned())
+            } else {
+                failed("the node is fenced from the shared storage, but its agent is online")
+            }
         });
         self.report(&node.name, "revocation", gate).await;
         if let Some(vm) = leased.filter(|_| !is_proven) {
@@ -275,15 +281,13 @@ fn clocks(offsets: &[(String, i128)]) -> Vec<(String, CheckResult)> {
     let Some(median) = sorted.get((sorted.len().saturating_sub(1)) / 2) else { return Vec::new() };
     let judge = |(name, offset): &(String, i128)| {
         let off_ms = offset - median;
-        let verdict = match off_ms.unsigned_abs() <= u128::from(CLOCK_OFFSET_MS_MAX) {
-            true => Ok(format!(
-                "the system clock is within {} ms of the other nodes",
-                off_ms.abs().max(1)
-            )),
-            false => failed(&format!(
+        let verdict = if off_ms.unsigned_abs() <= u128::from(CLOCK_OFFSET_MS_MAX) {
+            Ok(format!("the system clock is within {} ms of the other nodes", off_ms.abs().max(1)))
+        } else {
+            failed(&format!(
                 "the system clock differs from the other nodes by {off_ms} ms: synchronise it \
                  (NTP), or a guest's clock jumps by that much when it migrates"
-            )),
+            ))
         };
         (name.clone(), verdict)
     };
@@ -306,7 +310,8 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert!(
-            text(check_reachable(&silent(Some(12_345)))).contains("unreachable from the leader for 12 s")
+            text(check_reachable(&silent(Some(12_345))))
+                .contains("unreachable from the leader for 12 s")
         );
         assert!(text(check_reachable(&silent(None))).contains("since the last election"));
         assert!(check_reachable(&v1::ControllerStatus::default()).is_ok());

@@ -49,11 +49,12 @@ fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
     }
     let members = state.controllers.values();
     lost.extend(members.filter(|it| state.topology.of(&it.name).site.is_empty()).map(|it| it.id));
-    match voters.without(&lost).is_kept() {
-        true => Ok(format!("{count}: quorum is kept")),
-        false => Err(Fault::Warning(format!(
+    if voters.without(&lost).is_kept() {
+        Ok(format!("{count}: quorum is kept"))
+    } else {
+        Err(Fault::Warning(format!(
             "{count}, but quorum depends on controllers without a site label, which may be there too"
-        ))),
+        )))
     }
 }
 

@@ -54,9 +54,10 @@ pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles
     if !config.ssh_keys.is_empty() {
         vendor["ssh_authorized_keys"] = json!(config.ssh_keys);
     }
-    let user_data = match config.user_data.is_empty() {
-        true => format!("{HEADER}\n{{}}\n").into_bytes(),
-        false => config.user_data.clone(),
+    let user_data = if config.user_data.is_empty() {
+        format!("{HEADER}\n{{}}\n").into_bytes()
+    } else {
+        config.user_data.clone()
     };
     let mut files = identity(state, vm, config)?;
     files.insert("vendor-data".into(), format!("{HEADER}\n{vendor:#}\n").into_bytes());
@@ -132,11 +133,10 @@ fn dhcp_ethernet(interface: &Value) -> (&str, Value) {
 fn static_subnet(config: &v1::CloudInit) -> Result<Option<Value>, Status> {
     let v1::CloudInit { address, gateway, dns, .. } = config;
     if address.is_empty() {
-        return match gateway.is_empty() && dns.is_empty() {
-            true => Ok(None),
-            false => {
-                Err(Status::invalid_argument("a gateway or DNS server needs a static address"))
-            }
+        return if gateway.is_empty() && dns.is_empty() {
+            Ok(None)
+        } else {
+            Err(Status::invalid_argument("a gateway or DNS server needs a static address"))
         };
     }
     let cidr: Cidr = address.parse().map_err(Status::invalid_argument)?;

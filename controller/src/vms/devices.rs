@@ -91,9 +91,12 @@ impl AdminApi {
             // A guest that boots takes whatever file is there.
             (Place::Stopped | Place::Revoked(_), None) => Ok(()),
         };
-        accepted.map_err(|status| match agents::is_unknown(status.code()) {
-            true => outcome_unknown(&format!("accept a disk of VM {name}"), &status),
-            false => Status::failed_precondition(why(&status)),
+        accepted.map_err(|status| {
+            if agents::is_unknown(status.code()) {
+                outcome_unknown(&format!("accept a disk of VM {name}"), &status)
+            } else {
+                Status::failed_precondition(why(&status))
+            }
         })?;
         self.vm(&vm.id.to_string())
     }
@@ -104,9 +107,12 @@ impl AdminApi {
             return Ok(());
         }
         let adjusted = agents::adjust(&self.controller, vm, disk).await;
-        adjusted.map_err(|status| match agents::is_unknown(status.code()) {
-            true => outcome_unknown(&format!("change VM {}", vm.spec.name), &status),
-            false => status,
+        adjusted.map_err(|status| {
+            if agents::is_unknown(status.code()) {
+                outcome_unknown(&format!("change VM {}", vm.spec.name), &status)
+            } else {
+                status
+            }
         })
     }
 }

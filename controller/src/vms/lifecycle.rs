@@ -55,13 +55,15 @@ impl AdminApi {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
         let _name = Running::reserve_name(&self.controller, name).await?;
-        match lacks_nvram(&vm.spec) {
-            true => self.create_with_nvram(vm).await?,
-            false => self.commit_creation(vm).await?,
+        if lacks_nvram(&vm.spec) {
+            self.create_with_nvram(vm).await?
+        } else {
+            self.commit_creation(vm).await?
         }
-        match start {
-            true => self.begin(TaskKind::Start, &id.to_string(), "", who).await,
-            false => self.vm(&id.to_string()),
+        if start {
+            self.begin(TaskKind::Start, &id.to_string(), "", who).await
+        } else {
+            self.vm(&id.to_string())
         }
     }
 
@@ -103,10 +105,7 @@ impl AdminApi {
             let known = self.problems_of(before).await;
             problems.retain(|problem| !known.contains(problem));
         }
-        match problems.is_empty() {
-            true => Ok(()),
-            false => Err(crate::base::rpc::invalid(&problems)),
-        }
+        if problems.is_empty() { Ok(()) } else { Err(crate::base::rpc::invalid(&problems)) }
     }
 
     async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {

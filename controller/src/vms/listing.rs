@@ -175,9 +175,10 @@ impl Search {
                 texts.extend(["\n", address.as_str()]);
             }
         }
-        match self.lower_case.is_ascii() || texts.is_ascii() {
-            true => texts.make_ascii_lowercase(),
-            false => *texts = texts.to_lowercase(),
+        if self.lower_case.is_ascii() || texts.is_ascii() {
+            texts.make_ascii_lowercase()
+        } else {
+            *texts = texts.to_lowercase()
         }
         texts.contains(self.lower_case.as_str())
     }

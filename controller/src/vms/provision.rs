@@ -51,11 +51,10 @@ pub fn make_room(
         (disk.path, disk.format) = (placeholder(index).display().to_string(), "raw".into());
         places.push(index);
     }
-    match places.len() == new_disks {
-        true => Ok(places),
-        false => {
-            Err(Status::invalid_argument("each disk without a path needs one entry in new_disks"))
-        }
+    if places.len() == new_disks {
+        Ok(places)
+    } else {
+        Err(Status::invalid_argument("each disk without a path needs one entry in new_disks"))
     }
 }
 

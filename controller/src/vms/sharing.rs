@@ -172,11 +172,10 @@ fn uses_of_others<'a>(
 /// Describes the conflict: which VM the disk `ours` belongs to.
 pub fn describe(ours: &DiskUse, theirs: &DiskUse) -> String {
     let (path, owner) = (ours.path.display(), &theirs.vm_name);
-    match ours.path == theirs.path {
-        true => format!("the disk {path} belongs to VM {owner}"),
-        false => {
-            format!("the disk {path} is the same file as {}, of VM {owner}", theirs.path.display())
-        }
+    if ours.path == theirs.path {
+        format!("the disk {path} belongs to VM {owner}")
+    } else {
+        format!("the disk {path} is the same file as {}, of VM {owner}", theirs.path.display())
     }
 }
 

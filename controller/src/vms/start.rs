@@ -92,9 +92,10 @@ impl AdminApi {
         task: &Arc<Task>,
     ) -> Result<v1::WorkProgress, Status> {
         let vm = self.find_vm(&request.vm)?;
-        let (noun, off, step) = match request.hard {
-            true => ("reset", TaskKind::Stop, "powering off"),
-            false => ("reboot", TaskKind::Shutdown, "waiting for the guest to shut down"),
+        let (noun, off, step) = if request.hard {
+            ("reset", TaskKind::Stop, "powering off")
+        } else {
+            ("reboot", TaskKind::Shutdown, "waiting for the guest to shut down")
         };
         task.begin(Begin {
             subject: format!("{noun} of VM {}", vm.spec.name),

@@ -44,12 +44,13 @@ impl Local for LocalAnswers {
             )
         })?;
         let caller = identity::authenticate(&self.0, Credential::Bearer(secret.into()), address)?;
-        match caller.rights.has(Permission::ClusterView) {
-            true => Ok(monitor::controller_metrics(&self.0)),
-            false => Err(Status::permission_denied(format!(
+        if caller.rights.has(Permission::ClusterView) {
+            Ok(monitor::controller_metrics(&self.0))
+        } else {
+            Err(Status::permission_denied(format!(
                 "{} lacks the permission `cluster.view`; use a token with the role `viewer`",
                 caller.name
-            ))),
+            )))
         }
     }
 }

@@ -229,9 +229,10 @@ impl<'a, L: Leader> Executor<'a, L> {
     /// load again.
     fn given_up(&mut self, task: &Task, error: String) -> Option<StepEvent> {
         tracing::warn!(task = self.id.0, error, "no reply to the load command");
-        match no_longer_matters(self.leader, task) {
-            true => given_up(&self.leader.state(), task, error),
-            false => self.unanswered(task, error),
+        if no_longer_matters(self.leader, task) {
+            given_up(&self.leader.state(), task, error)
+        } else {
+            self.unanswered(task, error)
         }
     }
 

@@ -165,11 +165,12 @@ fn read_config(store: &dyn Store) -> Result<Option<Config>> {
             return Ok(Some(config));
         }
     }
-    match exists {
-        true => Err(Error::damaged(format!(
+    if exists {
+        Err(Error::damaged(format!(
             "{store}/config is damaged, or belongs to another program. Check the location, or \
              restore the file from a copy of the repository"
-        ))),
-        false => Ok(None),
+        )))
+    } else {
+        Ok(None)
     }
 }

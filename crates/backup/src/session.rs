@@ -105,9 +105,10 @@ pub fn fence_silent_writers(repository: &Repository) -> Result<usize> {
     };
     let (mut silent, mut dead) = (BTreeMap::new(), Vec::new());
     for id in WRITERS.list(store)? {
-        match has_exited(repository, id)? {
-            true => dead.push(id),
-            false => drop(silent.insert(id, heartbeat(id)?)),
+        if has_exited(repository, id)? {
+            dead.push(id)
+        } else {
+            drop(silent.insert(id, heartbeat(id)?))
         }
     }
     let (deadline, mut is_late) = (Instant::now() + tuning.writer_timeout, false);

@@ -56,11 +56,10 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
 /// `STATX_DIOALIGN` would not do: it needs Linux 6.1, and later kernels report a preferred
 /// alignment in it for files that also accept single sectors.
 pub fn sector_bytes(file: &File) -> Option<u64> {
-    match is_jailed() {
-        true => {
-            call::<_, Option<u64>>(Service::Host, &Request::SectorBytes, &[file.as_fd()]).ok()?.0
-        }
-        false => sector_bytes_here(file),
+    if is_jailed() {
+        call::<_, Option<u64>>(Service::Host, &Request::SectorBytes, &[file.as_fd()]).ok()?.0
+    } else {
+        sector_bytes_here(file)
     }
 }
 

@@ -72,9 +72,10 @@ impl DiskLock {
     /// Opens a disk that is going to be locked, with additional open(2) flags. On NFS this declines a delegation,
     /// which would make other hosts' `open` block after this host has died.
     pub fn open(path: &Path, read_only: bool, flags: i32) -> io::Result<File> {
-        match is_runner() {
-            true => ask_for_file(&Request::OpenDisk { path: path.into(), read_only, flags }),
-            false => ofd::open(path, how_to_open(read_only).flags(flags)),
+        if is_runner() {
+            ask_for_file(&Request::OpenDisk { path: path.into(), read_only, flags })
+        } else {
+            ofd::open(path, how_to_open(read_only).flags(flags))
         }
     }
 

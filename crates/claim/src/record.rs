@@ -87,9 +87,10 @@ impl Slot {
             return Err(Denied::OtherVm);
         }
         let same_epoch = stored.epoch == ours.epoch && stored != ours;
-        match self.claimed && (stored.epoch > ours.epoch || same_epoch) {
-            true => Err(Denied::Superseded),
-            false => Ok(()),
+        if self.claimed && (stored.epoch > ours.epoch || same_epoch) {
+            Err(Denied::Superseded)
+        } else {
+            Ok(())
         }
     }
 

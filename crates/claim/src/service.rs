@@ -238,9 +238,10 @@ fn granted_terms(runner: &RunnerGrant, terms: Terms) -> Terms {
 }
 
 fn check_epoch(runner: &RunnerGrant, epoch: Epoch) -> io::Result<()> {
-    match epoch.0 <= runner.epoch_max {
-        true => Ok(()),
-        false => Err(refused(format_args!("epoch {epoch}; its limit is {}", runner.epoch_max))),
+    if epoch.0 <= runner.epoch_max {
+        Ok(())
+    } else {
+        Err(refused(format_args!("epoch {epoch}; its limit is {}", runner.epoch_max)))
     }
 }
 

@@ -28,9 +28,10 @@ impl GuestAgent {
     pub async fn write_file(&self, path: &str, contents: &[u8]) -> Result<(), AgentError> {
         let _one_at_a_time = self.files.lock().await;
         // The agent creates world-writable files, so do not create one just to leave it empty.
-        let handle = match contents.is_empty() && !self.can_read(path).await? {
-            true => return Ok(()),
-            false => self.open_file(path, "w").await?,
+        let handle = if contents.is_empty() && !self.can_read(path).await? {
+            return Ok(());
+        } else {
+            self.open_file(path, "w").await?
         };
         let written = self.write_chunks(handle, contents).await;
         // The agent buffers writes, so a full file system may be reported only when the file is closed.

@@ -118,9 +118,10 @@ impl Wire {
 
     fn write(&self, prefix: &[u8], command: &str, arguments: Value) -> Result<(), AgentError> {
         let request = json!({ "execute": command, "arguments": arguments });
-        match self.pipe.send(&[prefix, format!("{request}\n").as_bytes()].concat()) {
-            true => Ok(()),
-            false => Err(AgentError::Deaf),
+        if self.pipe.send(&[prefix, format!("{request}\n").as_bytes()].concat()) {
+            Ok(())
+        } else {
+            Err(AgentError::Deaf)
         }
     }
 

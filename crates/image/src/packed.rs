@@ -26,9 +26,10 @@ pub fn unpack(packing: Packing, packed: &[u8], cluster: &mut [u8]) -> Result<(),
             stream.is_ok_and(|mut stream| stream.read_exact(cluster).is_ok())
         }
     };
-    match is_whole {
-        true => Ok(()),
-        false => Err(ImageError::Damaged("a compressed cluster cannot be decompressed")),
+    if is_whole {
+        Ok(())
+    } else {
+        Err(ImageError::Damaged("a compressed cluster cannot be decompressed"))
     }
 }
 

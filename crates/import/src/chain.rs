@@ -43,9 +43,10 @@ impl Image {
         let open = || {
             // Opening a pipe would wait for a writer.
             let kind = path.metadata()?.file_type();
-            match kind.is_file() || kind.is_block_device() {
-                true => File::open(path),
-                false => Err(io::Error::new(ErrorKind::InvalidInput, "not a file or block device")),
+            if kind.is_file() || kind.is_block_device() {
+                File::open(path)
+            } else {
+                Err(io::Error::new(ErrorKind::InvalidInput, "not a file or block device"))
             }
         };
         let file = open().map_err(|source| Error::Open { path: path.to_owned(), source })?;

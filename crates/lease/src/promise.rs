@@ -90,9 +90,10 @@ impl QuietWatch {
             self.since_ns = now_ns;
         }
         self.read_ns = now_ns;
-        match now_ns.saturating_sub(self.since_ns) >= ns(self.pause_ms) {
-            true => Holder::Quiet,
-            false => Holder::Undecided,
+        if now_ns.saturating_sub(self.since_ns) >= ns(self.pause_ms) {
+            Holder::Quiet
+        } else {
+            Holder::Undecided
         }
     }
 }

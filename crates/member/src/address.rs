@@ -104,9 +104,10 @@ impl MemberConfig {
         if !bound.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
             return Ok(());
         }
-        let option = match data_dir == Path::new("/var/lib/bellwether").join(self.role.as_str()) {
-            true => String::new(),
-            false => format!(" --data-dir {}", shell_word(data_dir)),
+        let option = if data_dir == Path::new("/var/lib/bellwether").join(self.role.as_str()) {
+            String::new()
+        } else {
+            format!(" --data-dir {}", shell_word(data_dir))
         };
         Err(MemberError::Refused(format!(
             "this host no longer has the address {} of the {} {}. If the address has changed, run \

@@ -77,9 +77,10 @@ impl CallFailure {
 
     fn of_answer(status: &Status) -> Self {
         let marked = status.metadata().get(OUTCOME).is_some_and(|word| word == NOT_STARTED);
-        match marked && status.code() == Code::Unavailable {
-            true => Self::NotStarted(status.message().to_owned()),
-            false => Self::Answered,
+        if marked && status.code() == Code::Unavailable {
+            Self::NotStarted(status.message().to_owned())
+        } else {
+            Self::Answered
         }
     }
 }

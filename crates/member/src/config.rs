@@ -75,9 +75,10 @@ impl MemberConfig {
     pub fn load(data_dir: &Path) -> Result<Self, MemberError> {
         let path = data_dir.join(MEMBER_FILE);
         let text = read_text(&path).map_err(|source| {
-            match source.kind() == std::io::ErrorKind::NotFound {
-                true => MemberError::NotAMember { data_dir: data_dir.to_path_buf() },
-                false => MemberError::io("read", &path, source),
+            if source.kind() == std::io::ErrorKind::NotFound {
+                MemberError::NotAMember { data_dir: data_dir.to_path_buf() }
+            } else {
+                MemberError::io("read", &path, source)
             }
         })?;
         let config: Self = from_toml(&text).map_err(|error| MemberError::BadConfig {
@@ -100,9 +101,10 @@ impl MemberConfig {
         let role = self.role.as_str();
         // This is the data directory of the packaged unit. A member that root started by hand there would leave files
         // that the unit's user cannot write.
-        match data_dir == Path::new("/var/lib/bellwether").join(role) {
-            true => format!("systemctl start bellwether-{role}"),
-            false => format!("bellwether-{role} run --data-dir {}", shell_word(data_dir)),
+        if data_dir == Path::new("/var/lib/bellwether").join(role) {
+            format!("systemctl start bellwether-{role}")
+        } else {
+            format!("bellwether-{role} run --data-dir {}", shell_word(data_dir))
         }
     }
 
@@ -195,14 +197,15 @@ pub fn check_name(name: &str) -> Result<(), String> {
         && chars.next().is_some_and(|c| c.is_ascii_alphanumeric())
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '-')
         && !name.chars().all(|c| c.is_ascii_digit());
-    match good {
-        true => Ok(()),
+    if good {
+        Ok(())
+    } else {
         // A name of digits only would be taken for a node's number.
-        false => Err(format!(
+        Err(format!(
             "the name `{}` is invalid; use 1 to {NAME_LEN_MAX} letters, digits and hyphens, \
              starting with a letter or digit, not digits alone",
             excerpt(name)
-        )),
+        ))
     }
 }
 

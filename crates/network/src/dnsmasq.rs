@@ -93,9 +93,10 @@ fn configuration(overlay: &Overlay, bridge_index: u32) -> String {
         format!("dhcp-range={},static,{mask},12h", subnet.address()),
         format!("dhcp-option-force=option:mtu,{mtu}"),
         format!("dhcp-option=option:dns-server,{gateway}"),
-        match overlay.nat {
-            true => format!("dhcp-option=option:router,{gateway}"),
-            false => "dhcp-option=option:router\nno-resolv".to_owned(),
+        if overlay.nat {
+            format!("dhcp-option=option:router,{gateway}")
+        } else {
+            "dhcp-option=option:router\nno-resolv".to_owned()
         },
     ];
     lines.extend(domain.map(|domain| format!("domain={domain}\nlocal=/{domain}/")));

@@ -136,9 +136,10 @@ impl Networks {
         let dir = self.dir_of(overlay.id);
         fs::create_dir_all(&dir).map_err(Error::file("create", &dir))?;
         let bridge_index = links.ensure(config, overlay)?;
-        match overlay.is_gateway {
-            true => dnsmasq::ensure(&dir, overlay, bridge_index),
-            false => dnsmasq::stop(&dir),
+        if overlay.is_gateway {
+            dnsmasq::ensure(&dir, overlay, bridge_index)
+        } else {
+            dnsmasq::stop(&dir)
         }
     }
 

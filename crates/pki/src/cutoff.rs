@@ -18,13 +18,10 @@ impl Cutoff {
 
     /// Fails once the connection must end. Both reads and writes call this, because a peer can stall either.
     pub(crate) fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self
-            .0
-            .as_mut()
-            .is_some_and(|end| end.is_terminated() || end.poll_unpin(cx).is_ready())
-        {
-            true => Err(io::ErrorKind::TimedOut.into()),
-            false => Ok(()),
+        if self.0.as_mut().is_some_and(|end| end.is_terminated() || end.poll_unpin(cx).is_ready()) {
+            Err(io::ErrorKind::TimedOut.into())
+        } else {
+            Ok(())
         }
     }
 }

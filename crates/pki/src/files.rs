@@ -119,10 +119,8 @@ impl IdentityFiles {
         }
         let ca = disk::read_text(dir, CA_CERT)?;
         let key = disk::read_secret(dir, KEY)?;
-        let ca_key = match disk::exists(dir, CA_KEY) {
-            true => Some(disk::read_secret(dir, CA_KEY)?),
-            false => None,
-        };
+        let ca_key =
+            if disk::exists(dir, CA_KEY) { Some(disk::read_secret(dir, CA_KEY)?) } else { None };
         let ca_key = ca_key.as_ref().map(|text| text.as_str());
         Self::check(dir, Texts { ca: &ca, certificate: &certificate, key: &key, ca_key }, now)
     }

@@ -31,9 +31,10 @@ async fn each_port_serves_its_roles_and_refuses_the_others() {
         for role in ROLES {
             let client = member(&ca, role);
             let answer = call(addr, client_config(&client).unwrap(), ANY).await;
-            match allowed.contains(&role) {
-                true => assert_eq!(header(&answer.unwrap(), "x-who"), client.identity().uri()),
-                false => assert!(answer.unwrap_err().contains("refused the role"), "{role}"),
+            if allowed.contains(&role) {
+                assert_eq!(header(&answer.unwrap(), "x-who"), client.identity().uri())
+            } else {
+                assert!(answer.unwrap_err().contains("refused the role"), "{role}")
             }
         }
     }

@@ -35,9 +35,10 @@ pub fn copy_point(job: &v1::CopyPointJob, report: Report) -> Result<v1::ReplicaP
     {
         return Err(Error::Invalid("the recovery point lacks a file that is to be copied".into()));
     }
-    let drafts = match point.copies.is_empty() {
-        true => copy_from_journal(directory, &point, &job.targets, report)?,
-        false => copy_files(&point, &job.targets, report)?.0,
+    let drafts = if point.copies.is_empty() {
+        copy_from_journal(directory, &point, &job.targets, report)?
+    } else {
+        copy_files(&point, &job.targets, report)?.0
     };
     drafts.into_iter().try_for_each(Draft::commit)?;
     let mut copied = restored(directory, &point);

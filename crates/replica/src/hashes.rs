@@ -64,9 +64,10 @@ impl Hasher {
                     return Ok(false);
                 }
             }
-            match is_empty {
-                true => message.zero_blocks += 1,
-                false => hash_block(&contents, &mut message.hashes),
+            if is_empty {
+                message.zero_blocks += 1
+            } else {
+                hash_block(&contents, &mut message.hashes)
             }
         }
         Ok(message == empty(file) || send(message))

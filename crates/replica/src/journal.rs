@@ -60,9 +60,10 @@ impl Undo {
     ) -> Result<()> {
         let mut old = Changes::default();
         for range in ranges {
-            let data: Vec<_> = match range.end - range.start > PIECE_BYTES {
-                true => disk.data(range.clone()).collect::<Result<_>>()?,
-                false => vec![range.clone()],
+            let data: Vec<_> = if range.end - range.start > PIECE_BYTES {
+                disk.data(range.clone()).collect::<Result<_>>()?
+            } else {
+                vec![range.clone()]
             };
             let mut saved = range.start;
             for piece in data.into_iter().flat_map(pieces) {
@@ -97,10 +98,7 @@ impl Undo {
     }
 
     fn append(&mut self, path: &str, old: &Changes) -> Result<()> {
-        match old.is_empty() {
-            true => Ok(()),
-            false => self.writer.append(&Chunk::of(path, old), &old.data),
-        }
+        if old.is_empty() { Ok(()) } else { self.writer.append(&Chunk::of(path, old), &old.data) }
     }
 
     fn is_too_large(&self) -> bool {

@@ -117,9 +117,10 @@ fn lowest_rank(point: &Point) -> usize {
 
 fn summary(directory: &Directory, point: &Point) -> v1::RecoveryPoint {
     let copies = point.copies.values().filter_map(|copy| fs::stat(&copy.path).ok());
-    let (kind, bytes) = match point.copies.is_empty() {
-        true => ("journal", fs::stat(point_path(directory, point.number)).map_or(0, |it| it.bytes)),
-        false => ("unreplicated", copies.map(|it| it.allocated_bytes).sum()),
+    let (kind, bytes) = if point.copies.is_empty() {
+        ("journal", fs::stat(point_path(directory, point.number)).map_or(0, |it| it.bytes))
+    } else {
+        ("unreplicated", copies.map(|it| it.allocated_bytes).sum())
     };
     v1::RecoveryPoint {
         number: point.number,

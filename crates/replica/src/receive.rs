@@ -160,9 +160,10 @@ impl Receiver {
             self.with_space(|receiver| receiver.require_space_to_apply())?;
         }
         pass("dr.receive.staged")?;
-        match is_extension {
-            true => self.extend(vms, end.at_ms),
-            false => self.add(vms, end.at_ms, staged_bytes),
+        if is_extension {
+            self.extend(vms, end.at_ms)
+        } else {
+            self.add(vms, end.at_ms, staged_bytes)
         }
         let number = self.record_files();
         self.store.record.is_final = point.attempt != 0;

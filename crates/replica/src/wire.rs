@@ -32,10 +32,7 @@ fn hash(data: &[u8], padding: &[u8]) -> PageHash {
 
 /// The hash of a page. A short page is hashed as if it were padded with zeros.
 pub fn page_hash(page: &[u8]) -> PageHash {
-    match is_zero(page) {
-        true => *ZERO_HASH,
-        false => hash(page, &ZERO_PAGE[page.len()..]),
-    }
+    if is_zero(page) { *ZERO_HASH } else { hash(page, &ZERO_PAGE[page.len()..]) }
 }
 
 /// Appends the [`BLOCK_HASH_BYTES`] of a block's page hashes. A short block is hashed as if it were padded with zeros.
@@ -52,9 +49,10 @@ pub fn is_zero(data: &[u8]) -> bool {
 /// Encodes the blocks of a file that are in `set`.
 pub fn pack_blocks(set: &Bitmap, file_bytes: u64) -> io::Result<Vec<u8>> {
     let set = within(set.in_blocks_of(BLOCK_BYTES), file_bytes);
-    match set.is_empty() {
-        true => Ok(Vec::new()),
-        false => zstd::bulk::compress(&set.to_bytes(file_bytes), LEVEL),
+    if set.is_empty() {
+        Ok(Vec::new())
+    } else {
+        zstd::bulk::compress(&set.to_bytes(file_bytes), LEVEL)
     }
 }
 
@@ -86,12 +84,11 @@ pub struct Changes {
 impl Changes {
     /// Adds a page that follows all earlier ones.
     pub fn push(&mut self, offset: u64, page: &[u8]) {
-        let ranges = match is_zero(page) {
-            true => &mut self.zeros,
-            false => {
-                self.data.extend_from_slice(page);
-                &mut self.ranges
-            }
+        let ranges = if is_zero(page) {
+            &mut self.zeros
+        } else {
+            self.data.extend_from_slice(page);
+            &mut self.ranges
         };
         let end = offset + page.len() as u64;
         match ranges.last_mut().filter(|last| last.end == offset) {
@@ -134,13 +131,15 @@ impl Changes {
         if bytes > DATA_BYTES_MAX as u64 {
             return Err(malformed("has too much data"));
         }
-        let data = match pages.data.is_empty() {
-            true => Vec::new(),
-            false => zstd::bulk::decompress(&pages.data, bytes as usize)?,
+        let data = if pages.data.is_empty() {
+            Vec::new()
+        } else {
+            zstd::bulk::decompress(&pages.data, bytes as usize)?
         };
-        match data.len() as u64 == bytes {
-            true => Ok(Self { ranges, data, zeros }),
-            false => Err(malformed("has less data than its ranges")),
+        if data.len() as u64 == bytes {
+            Ok(Self { ranges, data, zeros })
+        } else {
+            Err(malformed("has less data than its ranges"))
         }
     }
 }

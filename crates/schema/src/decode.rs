@@ -23,9 +23,10 @@ impl JsonError {
 
     fn unknown(message: &MessageDescriptor) -> Self {
         let known: Vec<_> = message.fields().map(|field| field.name().to_owned()).collect();
-        let problem = match known.is_empty() {
-            true => format!("is not a field of {}, which has none", message.name()),
-            false => format!("is not a field of {}; use {}", message.name(), known.join(", ")),
+        let problem = if known.is_empty() {
+            format!("is not a field of {}, which has none", message.name())
+        } else {
+            format!("is not a field of {}; use {}", message.name(), known.join(", "))
         };
         Self { field: String::new(), problem }
     }

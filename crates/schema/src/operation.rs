@@ -178,9 +178,10 @@ impl Operation {
 
     /// For a list to which the gateway adds `next_page_token`: the type of its items.
     pub fn list_item(&self) -> Option<MessageDescriptor> {
-        match self.stream == "list" {
-            true => Some(self.method.output()),
-            false => self.paged_field()?.kind().as_message().cloned(),
+        if self.stream == "list" {
+            Some(self.method.output())
+        } else {
+            self.paged_field()?.kind().as_message().cloned()
         }
     }
 

@@ -134,10 +134,7 @@ pub fn parse_chord(chord: &str) -> Result<Vec<u32>, KeyError> {
             }
         }
     }
-    match codes.len() <= CHORD_KEYS_MAX {
-        true => Ok(codes),
-        false => Err(KeyError::TooMany(chord.into())),
-    }
+    if codes.len() <= CHORD_KEYS_MAX { Ok(codes) } else { Err(KeyError::TooMany(chord.into())) }
 }
 
 fn chord_of_name(name: &str) -> Option<Vec<u32>> {

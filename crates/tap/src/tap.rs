@@ -35,9 +35,10 @@ pub struct Tap {
 impl Tap {
     /// Opens the tap of a NIC with `ends` queues. A pre-existing tap has only one.
     pub fn of(nic: &NicSpec, ends: usize) -> Result<Vec<Self>, TapError> {
-        let (taps, runs_stp) = match is_jailed() {
-            true => service::open(nic, ends).map_err(TapError::Jailer)?,
-            false => Self::open_here(nic, ends)?,
+        let (taps, runs_stp) = if is_jailed() {
+            service::open(nic, ends).map_err(TapError::Jailer)?
+        } else {
+            Self::open_here(nic, ends)?
         };
         if runs_stp {
             let bridge = nic.bridge.as_str();
@@ -160,9 +161,10 @@ impl Tap {
 
     /// False while its bridge drops its frames, as STP does at first. True without a bridge.
     pub fn is_forwarding(&self) -> bool {
-        match is_jailed() {
-            true => service::link(self, None).unwrap_or(true),
-            false => interface::is_forwarding(&self.name),
+        if is_jailed() {
+            service::link(self, None).unwrap_or(true)
+        } else {
+            interface::is_forwarding(&self.name)
         }
     }
 
@@ -174,9 +176,10 @@ impl Tap {
     /// Like [`Self::set_up`], and also returns [`Self::is_forwarding`], so that a resuming guest waits for only one
     /// call to the jailer.
     pub fn set_link(&self, up: bool) -> Result<bool, TapError> {
-        let outcome = match is_jailed() {
-            true => service::link(self, Some(up)),
-            false => interface::set_up(&self.name, up).map(|()| self.is_forwarding()),
+        let outcome = if is_jailed() {
+            service::link(self, Some(up))
+        } else {
+            interface::set_up(&self.name, up).map(|()| self.is_forwarding())
         };
         outcome.map_err(self.failed("set its link state"))
     }

@@ -105,9 +105,10 @@ impl Bitmap {
 
     /// The words that a range touches, each with its bits.
     fn masks(&self, range: &Range<u64>) -> impl Iterator<Item = (usize, u64)> + use<> {
-        let (first, end) = match range.is_empty() {
-            true => (0, 0),
-            false => (range.start >> self.shift, ((range.end - 1) >> self.shift) + 1),
+        let (first, end) = if range.is_empty() {
+            (0, 0)
+        } else {
+            (range.start >> self.shift, ((range.end - 1) >> self.shift) + 1)
         };
         (first / 64..end.div_ceil(64)).map(move |index| {
             let (low, high) = (first.saturating_sub(index * 64), (end - index * 64).min(64));

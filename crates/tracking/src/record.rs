@@ -136,9 +136,6 @@ impl Marks {
         let is_foreign = |(now, then): (Version, Version)| {
             now.modified < then.modified || now.modified.0 > self.written_until_s
         };
-        match now.zip(self.version).is_some_and(is_foreign) {
-            true => Err(Doubt::Modified),
-            false => Ok(()),
-        }
+        if now.zip(self.version).is_some_and(is_foreign) { Err(Doubt::Modified) } else { Ok(()) }
     }
 }

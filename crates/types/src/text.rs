@@ -77,9 +77,12 @@ pub fn shell_word(word: impl AsRef<OsStr>) -> String {
         Some(text) => format!("'{}'", text.replace('\'', r"'\''")),
         None => {
             // Three octal digits cannot run into a digit that follows, as `\x` can in some shells.
-            let spell = |byte: &u8| match is_plain(*byte) {
-                true => char::from(*byte).to_string(),
-                false => format!("\\{byte:03o}"),
+            let spell = |byte: &u8| {
+                if is_plain(*byte) {
+                    char::from(*byte).to_string()
+                } else {
+                    format!("\\{byte:03o}")
+                }
             };
             format!("$'{}'", word.as_encoded_bytes().iter().map(spell).collect::<String>())
         }

@@ -58,12 +58,13 @@ pub fn create_with(
     writing_to(target.storage(), || {
         // If more is stored than the source has, it came from another source, so start again.
         let choose = |stored| Ok(if stored <= total_bytes { stored } else { 0 });
-        let mut part = match resumable {
-            false => reached(0).and_then(|()| Part::create(target))?,
-            true => match Part::resume(target, choose, &reached)? {
+        let mut part = if resumable {
+            match Part::resume(target, choose, &reached)? {
                 Resumed::Part(part) => part,
                 Resumed::Complete(bytes) => return Ok(bytes),
-            },
+            }
+        } else {
+            reached(0).and_then(|()| Part::create(target))?
         };
         if let Some(source) = source {
             let source = Source { bytes_per_s, start: part.offset(), ..source };

@@ -60,21 +60,23 @@ fn is_restoring(path: &Path) -> Result<bool> {
 
 /// Refuses a disk that an instant restore has not filled yet: its missing blocks would read as zeros.
 pub fn require_complete(path: &Path) -> Result<()> {
-    match is_restoring(path)? {
-        false => Ok(()),
-        true => Err(VolumeError::Refused(format!(
+    if is_restoring(path)? {
+        Err(VolumeError::Refused(format!(
             "`{}` is still being restored from a backup; let its VM run until `bell backup status` no \
              longer shows the restore",
             path.display()
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 
 /// Removes the map of an instant restore, once the disk that it describes is gone.
 pub(crate) fn remove_map(path: &Path) -> Result<()> {
-    match is_restoring(path)? {
-        true => restoring::remove(path).context("remove", &restoring::map_path(path)),
-        false => Ok(()),
+    if is_restoring(path)? {
+        restoring::remove(path).context("remove", &restoring::map_path(path))
+    } else {
+        Ok(())
     }
 }
 
@@ -162,8 +164,9 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
 /// root refuses the change.
 pub(crate) fn set_owner(file: &File, like: &Metadata) -> io::Result<()> {
     let present = file.metadata()?;
-    match (present.uid(), present.gid()) == (like.uid(), like.gid()) {
-        true => Ok(()),
-        false => fchown(file, Some(like.uid()), Some(like.gid())),
+    if (present.uid(), present.gid()) == (like.uid(), like.gid()) {
+        Ok(())
+    } else {
+        fchown(file, Some(like.uid()), Some(like.gid()))
     }
 }

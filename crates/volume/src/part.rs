@@ -244,10 +244,7 @@ impl Part {
     /// Notes that all bytes before `offset` are written. The file must be at least that long.
     pub(crate) fn advance(&self, offset: u64) -> Result<()> {
         self.reached.store(offset, Relaxed);
-        match offset - self.saved.load(Relaxed) >= SAVE_INTERVAL_BYTES {
-            true => self.save(),
-            false => Ok(()),
-        }
+        if offset - self.saved.load(Relaxed) >= SAVE_INTERVAL_BYTES { self.save() } else { Ok(()) }
     }
 
     fn save(&self) -> Result<()> {

@@ -19,9 +19,10 @@ pub struct Target {
 
 /// Accepts only an absolute path.
 pub fn checked_path(text: &str) -> Result<PathBuf> {
-    match Path::new(text).is_absolute() {
-        true => Ok(text.into()),
-        false => Err(VolumeError::Invalid(format!("`{}` is not an absolute path", excerpt(text)))),
+    if Path::new(text).is_absolute() {
+        Ok(text.into())
+    } else {
+        Err(VolumeError::Invalid(format!("`{}` is not an absolute path", excerpt(text))))
     }
 }
 

@@ -94,9 +94,12 @@ fn resume(
             "the upload of `{path}` cannot continue at byte {offset}: {why}"
         ))
     };
-    let choose = |stored| match offset <= stored {
-        true => Ok(offset),
-        false => Err(refused(format!("only {stored} bytes are stored"))),
+    let choose = |stored| {
+        if offset <= stored {
+            Ok(offset)
+        } else {
+            Err(refused(format!("only {stored} bytes are stored")))
+        }
     };
     match Part::resume(target, choose, reached)? {
         Resumed::Part(part) => Ok(Some(part)),

@@ -235,7 +235,8 @@ impl Record {
         for &who in order.iter().rev() {
             let seen = &self.incarnations[who];
             let turn = earliest.entry(seen.site()).or_insert(never);
-            let signs = seen.first_running.into_iter().chain(outputs[who].first.map(|tick| tick.at));
+            let signs =
+                seen.first_running.into_iter().chain(outputs[who].first.map(|tick| tick.at));
             *turn = signs.fold(*turn, Instant::min);
             turns[who] = *turn;
         }

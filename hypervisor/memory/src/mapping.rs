@@ -49,8 +49,9 @@ impl Drop for Mapping {
 
 /// Converts the result of `mmap` to an integer address, which is the form that userfaultfd and KVM take.
 fn mapped(address: *mut libc::c_void) -> io::Result<usize> {
-    match address == libc::MAP_FAILED {
-        true => Err(io::Error::last_os_error()),
-        false => Ok(address.expose_provenance()),
+    if address == libc::MAP_FAILED {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(address.expose_provenance())
     }
 }

@@ -186,9 +186,10 @@ impl<'a> Copier<'a> {
         Ok(RoundStats {
             pages,
             // Count uncompressed bytes, because the result is compared with the guest's dirty rate.
-            bytes: match writer.is_packed() {
-                true => pages * PAGE_SIZE,
-                false => writer.counts().bytes - before,
+            bytes: if writer.is_packed() {
+                pages * PAGE_SIZE
+            } else {
+                writer.counts().bytes - before
             },
             busy: next.busy(self.threads),
             is_whole: next.taken() >= groups.len(),

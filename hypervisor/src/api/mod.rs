@@ -52,9 +52,10 @@ impl Listener {
     /// Binds the socket on which a backup point is served, at `path`. Must be called inside a tokio runtime.
     fn bind(path: &Path) -> Result<Self, SocketError> {
         let failed = |source| SocketError::Io { operation: "bind", path: path.into(), source };
-        let socket = match bellwether_broker::is_jailed() {
-            true => bellwether_broker::host::listen(path).map_err(failed)?,
-            false => socket::bind(path)?,
+        let socket = if bellwether_broker::is_jailed() {
+            bellwether_broker::host::listen(path).map_err(failed)?
+        } else {
+            socket::bind(path)?
         };
         Self::new(socket, path)
     }

@@ -86,9 +86,10 @@ async fn freeze_until_cut<'a>(
     let mut freeze = Err("no freeze was requested".to_owned());
     let mut request = call.receive().await?;
     if let Some(Step::Freeze(_)) = request.kind {
-        freeze = match machine.gate.is_open() {
-            true => machine.guest.freeze().await.map_err(|error| error.to_string()),
-            false => Err("the guest is paused".into()),
+        freeze = if machine.gate.is_open() {
+            machine.guest.freeze().await.map_err(|error| error.to_string())
+        } else {
+            Err("the guest is paused".into())
         };
         call.send(reply(Reply::Frozen(consistency(&freeze)))).await?;
         request = match timeout(FROZEN_MAX, call.receive()).await {

@@ -115,9 +115,10 @@ fn fadt(is_pc: bool, dsdt: u64, facs: u64) -> Vec<u8> {
     /// The additional FADT flag of `pc-1` says that the RTC has no status bit among the fixed events.
     const PC_FLAGS: u32 = FLAGS | 1 << 6;
     const CENTURY_IN_CMOS: u8 = 0x32;
-    let (flags, boot_architecture, general) = match is_pc {
-        true => (PC_FLAGS, PC_BOOT_ARCHITECTURE, layout::PC_GENERAL_EVENT_PORT),
-        false => (FLAGS, BOOT_ARCHITECTURE, layout::GENERAL_EVENT_PORT),
+    let (flags, boot_architecture, general) = if is_pc {
+        (PC_FLAGS, PC_BOOT_ARCHITECTURE, layout::PC_GENERAL_EVENT_PORT)
+    } else {
+        (FLAGS, BOOT_ARCHITECTURE, layout::GENERAL_EVENT_PORT)
     };
     let event = layout::PM1_EVENT_PORT;
     let control = layout::PM1_CONTROL_PORT;

@@ -81,9 +81,10 @@ impl Image {
     /// Checks the command line's length against the kernel's limit.
     pub fn check_cmdline(&self, bytes: usize) -> Result<(), BootError> {
         let max = self.header.cmdline_size;
-        match bytes as u64 <= u64::from(max) {
-            true => Ok(()),
-            false => Err(BootError::CmdlineTooLong { path: self.source.path(), bytes, max }),
+        if bytes as u64 <= u64::from(max) {
+            Ok(())
+        } else {
+            Err(BootError::CmdlineTooLong { path: self.source.path(), bytes, max })
         }
     }
 

@@ -84,9 +84,12 @@ pub fn is_bootable(disk: &Disk, firmware: Firmware) -> Result<bool, DiskError> {
 fn has_system_partition(disk: &Disk) -> Result<bool, DiskError> {
     /// The size of the usual GPT entry array: 128 entries of 128 bytes.
     const TABLE_SECTORS: u64 = 32;
-    let sector = |number: u64| match number < disk.sectors() {
-        true => disk.sector(number),
-        false => Ok(vec![0; SECTOR_BYTES as usize]),
+    let sector = |number: u64| {
+        if number < disk.sectors() {
+            disk.sector(number)
+        } else {
+            Ok(vec![0; SECTOR_BYTES as usize])
+        }
     };
     let (mbr, header) = (sector(0)?, sector(1)?);
     if !header.starts_with(b"EFI PART") {

@@ -42,8 +42,9 @@ fn read(
     let source = Source::open("option ROM", installed(&paths).ok_or(missing)?)?;
     let mut rom = vec![0; source.bytes().min(ROM_BYTES_MAX) as usize];
     source.read(&mut rom, 0)?;
-    match rom.starts_with(&SIGNATURE) && source.bytes() <= ROM_BYTES_MAX {
-        true => Ok(rom),
-        false => Err(BootError::BadPackage { path: source.path(), package }),
+    if rom.starts_with(&SIGNATURE) && source.bytes() <= ROM_BYTES_MAX {
+        Ok(rom)
+    } else {
+        Err(BootError::BadPackage { path: source.path(), package })
     }
 }

@@ -28,9 +28,10 @@ fn read(path: &Path, bytes: u64) -> Result<Vec<u8>, BootError> {
     if source.bytes() == bytes {
         source.read(&mut image, 0)?;
     }
-    match is_firmware_volume(&image) {
-        true => Ok(image),
-        false => Err(BootError::BadPackage { path: source.path(), package: "ovmf" }),
+    if is_firmware_volume(&image) {
+        Ok(image)
+    } else {
+        Err(BootError::BadPackage { path: source.path(), package: "ovmf" })
     }
 }
 

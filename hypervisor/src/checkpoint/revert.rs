@@ -80,12 +80,13 @@ impl RunningRevert {
 fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
     let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
     let kept = fs::read_dir(directory)?.into_iter().filter(is_disk).count();
-    match kept == disks {
-        true => Ok(()),
-        false => Err(io::Error::new(
+    if kept == disks {
+        Ok(())
+    } else {
+        Err(io::Error::new(
             ErrorKind::InvalidInput,
             format!("the checkpoint has {kept} writable disks, but the VM has {disks}"),
-        )),
+        ))
     }
 }
 

@@ -121,13 +121,12 @@ async fn save(args: SaveArgs) -> Result<()> {
     let mut client = client(&args.socket.api_socket).await?;
     let generation = fresh_generation()?;
     let directory = directory.display().to_string();
-    let pre_copy = match args.precopy {
-        true => {
-            let request = pre_copy_request(&args.pre_copy, &directory, generation);
-            let request = PreCopyRequest { compress: args.compress, ..request };
-            Some(pre_copy(&mut client, request).await?)
-        }
-        false => None,
+    let pre_copy = if args.precopy {
+        let request = pre_copy_request(&args.pre_copy, &directory, generation);
+        let request = PreCopyRequest { compress: args.compress, ..request };
+        Some(pre_copy(&mut client, request).await?)
+    } else {
+        None
     };
     let request = SaveRequest { directory, generation, compress: args.compress };
     let mut reply = client.save(request).await.map_err(explain)?.into_inner();
@@ -162,10 +161,7 @@ async fn plug(args: PlugArgs) -> Result<()> {
         plugged.problems.push("timeout: the guest did not release a device".into());
     }
     print_json(&json!({ "disks": plugged.disks, "nics": plugged.nics }))?;
-    match plugged.problems.is_empty() {
-        true => Ok(()),
-        false => bail!("{}", plugged.problems.join("; ")),
-    }
+    if plugged.problems.is_empty() { Ok(()) } else { bail!("{}", plugged.problems.join("; ")) }
 }
 
 /// A generation number that no earlier save of this VM has used.

@@ -63,9 +63,10 @@ fn print_processor() -> anyhow::Result<ExitCode> {
 
 fn selftest(args: &SelftestArgs) -> anyhow::Result<ExitCode> {
     let report = crate::selftest::run(args.dir.as_deref());
-    match args.json {
-        true => writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?,
-        false => write!(std::io::stdout(), "{report}")?,
+    if args.json {
+        writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?
+    } else {
+        write!(std::io::stdout(), "{report}")?
     }
     Ok(ExitCode::from(if report.ok { crate::exit::CODE_OK } else { crate::exit::CODE_ERROR }))
 }

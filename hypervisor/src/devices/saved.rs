@@ -64,9 +64,10 @@ pub fn encode<T: SavedForm>(instance: Option<usize>, state: &T) -> Result<Sectio
 pub fn decode<T: SavedForm>(section: &Section) -> Result<T, SavedError> {
     let kind = || section.kind.clone();
     let (found, known) = (section.version, T::VERSION);
-    let taken = match found == known {
-        true => Some(postcard::take_from_bytes(&section.bytes)),
-        false => T::take_earlier(found, &section.bytes),
+    let taken = if found == known {
+        Some(postcard::take_from_bytes(&section.bytes))
+    } else {
+        T::take_earlier(found, &section.bytes)
     };
     let taken = taken.ok_or_else(|| SavedError::Version { kind: kind(), found, known })?;
     let (state, rest) = taken.map_err(|source| SavedError::Decode { kind: kind(), source })?;

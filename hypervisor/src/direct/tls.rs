@@ -101,10 +101,7 @@ struct Pinned(Vec<u8>);
 
 impl Pinned {
     fn check(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
-        match key.as_ref() == self.0 {
-            true => Ok(()),
-            false => Err(CertificateError::UnknownIssuer.into()),
-        }
+        if key.as_ref() == self.0 { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
     }
 
     fn verify(

@@ -76,9 +76,10 @@ pub(super) fn keep_tracking(machine: &Arc<Machine>) -> std::io::Result<Periodic>
 pub(super) fn settle_tracking(machine: &Machine, is_stopping: bool) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();
-        match is_stopping && disk.is_device() {
-            true => disk.tracker().forget(Doubt::Device),
-            false => disk.tracker().settle(disk.file()),
+        if is_stopping && disk.is_device() {
+            disk.tracker().forget(Doubt::Device)
+        } else {
+            disk.tracker().settle(disk.file())
         }
     }
 }

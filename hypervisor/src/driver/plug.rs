@@ -159,10 +159,7 @@ impl Change<'_> {
     }
 
     fn check_listener(&self) -> Result<(), VmmError> {
-        match self.machine.plugs.ports.has_listener() {
-            true => Ok(()),
-            false => Err(VmmError::NoListener),
-        }
+        if self.machine.plugs.ports.has_listener() { Ok(()) } else { Err(VmmError::NoListener) }
     }
 
     /// Removes a disk, and releases its lock after it is drained and flushed. A failed flush cannot be recovered,

@@ -263,9 +263,10 @@ impl Driver {
         }
         machine.gate.release(Hold::NotStarted);
         // A guest that is claimed back may already be paused, even if `paused` is false.
-        let running_at_ns = match machine.gate.is_held(Hold::Administrator) {
-            true => 0,
-            false => machine.gate.wait_entered(FIRST_RUN_TIMEOUT).unwrap_or(0),
+        let running_at_ns = if machine.gate.is_held(Hold::Administrator) {
+            0
+        } else {
+            machine.gate.wait_entered(FIRST_RUN_TIMEOUT).unwrap_or(0)
         };
         let resume_us = running_at_ns.saturating_sub(resuming) / 1000;
         self.forget_sealed(consume);

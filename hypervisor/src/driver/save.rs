@@ -70,9 +70,10 @@ impl Driver {
     pub(super) fn owned(&self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.machine()?;
         let doubts = [Hold::Superseded, Hold::Claim, Hold::Promise, Hold::ShutOut];
-        match doubts.iter().any(|hold| machine.gate.is_held(*hold)) {
-            true => Err(VmmError::Superseded),
-            false => Ok(Arc::clone(machine)),
+        if doubts.iter().any(|hold| machine.gate.is_held(*hold)) {
+            Err(VmmError::Superseded)
+        } else {
+            Ok(Arc::clone(machine))
         }
     }
 

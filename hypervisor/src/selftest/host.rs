@@ -43,11 +43,10 @@ fn judge_kvm(cpu: Result<Processor, KvmError>, disabled_paging: Option<(&str, &s
         ));
     }
     // Missing TSC scaling is not a warning: no host setting can add it, and identical hosts do not need it.
-    let tsc = match cpu.scales_tsc {
-        true => "with TSC scaling",
-        false => {
-            "without TSC scaling, so VMs migrate here only from hosts of similar TSC frequency"
-        }
+    let tsc = if cpu.scales_tsc {
+        "with TSC scaling"
+    } else {
+        "without TSC scaling, so VMs migrate here only from hosts of similar TSC frequency"
     };
     Finding::ok(format!("KVM has all required features: {} {}, {tsc}", cpu.vendor, cpu.level()))
 }

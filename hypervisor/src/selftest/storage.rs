@@ -82,8 +82,9 @@ fn round_trip(file: &File, offset: u64, length: usize) -> io::Result<()> {
     written.as_mut_slice().fill(1 + (offset / SECTOR_BYTES) as u8);
     file.write_all_at(written.as_slice(), offset)?;
     file.read_exact_at(read.as_mut_slice(), offset)?;
-    match read.as_slice() == written.as_slice() {
-        true => Ok(()),
-        false => Err(io::Error::other("the data read differs from the data written")),
+    if read.as_slice() == written.as_slice() {
+        Ok(())
+    } else {
+        Err(io::Error::other("the data read differs from the data written"))
     }
 }

@@ -262,13 +262,14 @@ impl Machine {
             return Ok(());
         }
         let (path, theirs, ours) = (path.to_owned(), total(theirs), total(&ours));
-        Err(match theirs == ours {
-            true => LoadError::Layout { path },
-            false => LoadError::Shape {
+        Err(if theirs == ours {
+            LoadError::Layout { path }
+        } else {
+            LoadError::Shape {
                 path,
                 theirs: format!("{theirs} MiB of memory"),
                 ours: format!("{ours} MiB"),
-            },
+            }
         })
     }
 

@@ -185,19 +185,19 @@ impl Machine {
     }
 
     fn wait_vcpus_out(&self) -> Result<(), SaveError> {
-        match self.gate.wait_vcpus_out(VCPU_STOP_TIMEOUT) {
-            true => Ok(()),
-            false => {
-                Err(SaveError::Busy { what: "a vCPU is still running", after: VCPU_STOP_TIMEOUT })
-            }
+        if self.gate.wait_vcpus_out(VCPU_STOP_TIMEOUT) {
+            Ok(())
+        } else {
+            Err(SaveError::Busy { what: "a vCPU is still running", after: VCPU_STOP_TIMEOUT })
         }
     }
 
     fn wait_disks_idle(&self) -> Result<(), SaveError> {
         let what = "a disk request is still outstanding";
-        match self.gate.wait_disks_idle(DISK_DRAIN_TIMEOUT) {
-            true => Ok(()),
-            false => Err(SaveError::Busy { what, after: DISK_DRAIN_TIMEOUT }),
+        if self.gate.wait_disks_idle(DISK_DRAIN_TIMEOUT) {
+            Ok(())
+        } else {
+            Err(SaveError::Busy { what, after: DISK_DRAIN_TIMEOUT })
         }
     }
 

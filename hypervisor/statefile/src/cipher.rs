@@ -63,9 +63,10 @@ impl StateKey {
 
     /// Like `brokered`, but returns `None` if there is no jailer or it has no key.
     pub fn brokered_if_any() -> io::Result<Option<Self>> {
-        match bellwether_broker::is_jailed() {
-            true => Ok(keys::id_of_jailer()?.map(|_| Self::brokered())),
-            false => Ok(None),
+        if bellwether_broker::is_jailed() {
+            Ok(keys::id_of_jailer()?.map(|_| Self::brokered()))
+        } else {
+            Ok(None)
         }
     }
 

@@ -359,9 +359,10 @@ pub(crate) fn open(path: &Path) -> Result<DirectFile, StateFileError> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
     let file = fs::open(path, Open::read().flags(flags)).map_err(io_error("opening", path))?;
     let metadata = file.metadata().map_err(io_error("examination", path))?;
-    match metadata.is_file() {
-        true => Ok(DirectFile::new(path, file, false)),
-        false => Err(invalid(path)(FormatError::NotAStateFile)),
+    if metadata.is_file() {
+        Ok(DirectFile::new(path, file, false))
+    } else {
+        Err(invalid(path)(FormatError::NotAStateFile))
     }
 }
 
@@ -438,10 +439,7 @@ fn read_lengths(
     let fits = |(length, chunk): (&u32, &ChunkEntry)| {
         *length == 0 || u64::from(*length) < chunk.page_count() * PAGE_SIZE
     };
-    match lengths.iter().zip(chunks).all(fits) {
-        true => Ok(lengths),
-        false => Err(inconsistent()),
-    }
+    if lengths.iter().zip(chunks).all(fits) { Ok(lengths) } else { Err(inconsistent()) }
 }
 
 /// Checks that a header has exactly this identity.
@@ -500,9 +498,10 @@ fn read_table(
 ) -> Result<Vec<u8>, StateFileError> {
     let mut bytes = vec![0; table.length as usize];
     file.read_exact_at("reading a table", &mut bytes, table.offset)?;
-    match xxh3_64(&bytes) == table.checksum {
-        true => Ok(bytes),
-        false => Err(invalid(file.path())(FormatError::TableDamaged { table: name })),
+    if xxh3_64(&bytes) == table.checksum {
+        Ok(bytes)
+    } else {
+        Err(invalid(file.path())(FormatError::TableDamaged { table: name }))
     }
 }
 

@@ -55,9 +55,8 @@ impl SpaceReserve {
         }
         self.unseen.store(0, Ordering::Relaxed);
         let left = left()?;
-        match left < self.kept.saturating_add(bytes) {
-            false => Ok(()),
-            true => Err(io::Error::new(
+        if left < self.kept.saturating_add(bytes) {
+            Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 format!(
                     "No space left: the last {} MiB are reserved for the disks of VMs; {} MiB are \
@@ -66,7 +65,9 @@ impl SpaceReserve {
                     left >> 20,
                     bytes.div_ceil(1 << 20)
                 ),
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

@@ -128,10 +128,7 @@ impl Record {
         let mut tag = Decoder::new(&bytes[length..]);
         let halves = tag.u64().zip(tag.u64()).ok_or_else(damaged)?;
         bytes.truncate(length);
-        match cipher.open(self.offset, halves.into(), &mut bytes) {
-            true => Ok(bytes),
-            false => Err(damaged()),
-        }
+        if cipher.open(self.offset, halves.into(), &mut bytes) { Ok(bytes) } else { Err(damaged()) }
     }
 }
 

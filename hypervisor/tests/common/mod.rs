@@ -176,7 +176,10 @@ impl Vmm {
     }
 
     /// Prefetches the pieces that a pre-copy progress message lists.
-    pub async fn load_ahead(&mut self, progress: PreCopyProgress) -> Result<LoadAheadReply, Status> {
+    pub async fn load_ahead(
+        &mut self,
+        progress: PreCopyProgress,
+    ) -> Result<LoadAheadReply, Status> {
         let PreCopyProgress { path, epoch, generation, pieces, .. } = progress;
         let request = LoadAheadRequest { path, epoch, generation, pieces };
         Ok(self.client.load_ahead(request).await?.into_inner())
@@ -206,9 +209,10 @@ impl Vmm {
     pub async fn wait_state(&mut self, state: &str, reason: &str) -> VmmStatus {
         wait_for_ok(&format!("never reached {state} ({reason})"), async || {
             let status = self.status().await;
-            match status.state == state && status.reason.starts_with(reason) {
-                true => Ok(status),
-                false => Err(format!("{status:?}")),
+            if status.state == state && status.reason.starts_with(reason) {
+                Ok(status)
+            } else {
+                Err(format!("{status:?}"))
             }
         })
         .await

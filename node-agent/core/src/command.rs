@@ -105,10 +105,7 @@ impl Stamped {
     /// would have detected that was lost in the reboot (docs/dev/model.md, `OrdersWithoutBoot`).
     pub fn check_boot(&self, vm: VmId, here: BootId) -> Result<(), Refusal> {
         let (order, meant) = (self.order.word(), self.boot);
-        match meant == here {
-            true => Ok(()),
-            false => Err(Refusal::OtherBoot { vm, order, meant, here }),
-        }
+        if meant == here { Ok(()) } else { Err(Refusal::OtherBoot { vm, order, meant, here }) }
     }
 }
 

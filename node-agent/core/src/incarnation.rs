@@ -173,9 +173,10 @@ impl Incarnation {
 
     /// Whether it is proven that this process has never run the guest under this epoch.
     pub fn never_ran(&self, epoch: Epoch) -> bool {
-        match epoch == self.epoch {
-            true => !self.may_have_run,
-            false => epoch > self.epoch && self.claiming != Some(epoch),
+        if epoch == self.epoch {
+            !self.may_have_run
+        } else {
+            epoch > self.epoch && self.claiming != Some(epoch)
         }
     }
 

@@ -427,9 +427,10 @@ impl Machine {
     fn check_task(&self, stamped: &Stamped) -> Result<(), Refusal> {
         let (task, seen) = (stamped.task, self.durable.seal_task);
         let order = stamped.order.word();
-        match writes_state(&stamped.order) && task != 0 && task < seen {
-            true => Err(Refusal::OldTask { vm: self.vm, order, epoch: stamped.epoch, task, seen }),
-            false => Ok(()),
+        if writes_state(&stamped.order) && task != 0 && task < seen {
+            Err(Refusal::OldTask { vm: self.vm, order, epoch: stamped.epoch, task, seen })
+        } else {
+            Ok(())
         }
     }
 

@@ -92,10 +92,7 @@ fn active(report: Option<&VmmReport>) -> (VmState, String) {
 
 /// Whether an exit for this reason is an orderly stop or a failure.
 pub fn exit_state(reason: &str) -> VmState {
-    match CLEAN_EXITS.contains(&VmmReason::of(reason)) {
-        true => VmState::Stopped,
-        false => VmState::Failed,
-    }
+    if CLEAN_EXITS.contains(&VmmReason::of(reason)) { VmState::Stopped } else { VmState::Failed }
 }
 
 #[cfg(test)]

@@ -125,9 +125,10 @@ impl World {
         };
         let releasing = self.machine.current().is_some_and(|it| it.phase == Phase::Releasing);
         // The floor of an unacknowledged release need not be on disk.
-        match releasing {
-            true => self.record = self.machine.current().cloned(),
-            false => self.persist(),
+        if releasing {
+            self.record = self.machine.current().cloned()
+        } else {
+            self.persist()
         }
         self.check();
         result

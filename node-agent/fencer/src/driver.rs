@@ -25,9 +25,10 @@ impl Unopened {
     pub(crate) fn read(sysfs: &Path, (major, minor): (u32, u32)) -> Self {
         // `/dev/watchdog` is the same device as `/dev/watchdog0`, unless a driver outside the core has taken it.
         let is_misc = (major, minor) == (10, 130);
-        let directory = match is_misc {
-            true => sysfs.join("class/watchdog/watchdog0"),
-            false => sysfs.join(format!("dev/char/{major}:{minor}")),
+        let directory = if is_misc {
+            sysfs.join("class/watchdog/watchdog0")
+        } else {
+            sysfs.join(format!("dev/char/{major}:{minor}"))
         };
         match ipmi_nowayout(sysfs).filter(|_| is_misc && !directory.exists()) {
             Some(nowayout) => Self { identity: Some(IPMI.into()), nowayout: Some(nowayout) },

@@ -101,10 +101,11 @@ impl Builder<'_> {
     fn backup(&mut self, job: &v1::BackupJob) {
         for source in &job.sources {
             let path = path_of(source.file.as_ref());
-            match job.runner.is_some() && source.slot.is_some() {
+            if job.runner.is_some() && source.slot.is_some() {
                 // The VMM reads the disk itself, so the mover needs only the map of an instant restore.
-                true => self.add(map_path(Path::new(path)), Reach::File, Read),
-                false => self.file(path, Read),
+                self.add(map_path(Path::new(path)), Reach::File, Read)
+            } else {
+                self.file(path, Read)
             }
         }
         if job.runner.is_none() {

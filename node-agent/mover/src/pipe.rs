@@ -31,8 +31,9 @@ pub(crate) fn read_blocking<M: Message + Default>(from: &mut impl Read) -> io::R
 }
 
 fn buffer(bytes: u32) -> io::Result<Vec<u8>> {
-    match bytes <= MESSAGE_BYTES_MAX {
-        true => Ok(vec![0; bytes as usize]),
-        false => Err(io::Error::new(ErrorKind::InvalidData, "a message is too long")),
+    if bytes <= MESSAGE_BYTES_MAX {
+        Ok(vec![0; bytes as usize])
+    } else {
+        Err(io::Error::new(ErrorKind::InvalidData, "a message is too long"))
     }
 }

@@ -86,9 +86,10 @@ impl Session {
             socket.parse::<std::net::SocketAddr>().is_ok()
                 && nonce.parse::<u32>().is_ok_and(|nonce| nonce != 0)
         });
-        match is_one_client {
-            true => Ok(address.to_owned()),
-            false => Err(format!("the MDS gives no usable address for {:?}", self.inst)),
+        if is_one_client {
+            Ok(address.to_owned())
+        } else {
+            Err(format!("the MDS gives no usable address for {:?}", self.inst))
         }
     }
 }

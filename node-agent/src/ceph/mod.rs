@@ -224,9 +224,10 @@ impl Ceph {
     async fn validate(&self) -> Vec<v1::SelftestCheck> {
         let problems = self.refresh_clients().await;
         let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
-        let mounts = match problems.is_empty() {
-            true => self.known().check_client_kinds().map_err(|why| ("warning", why)),
-            false => Err(("failed", problems.join("; "))),
+        let mounts = if problems.is_empty() {
+            self.known().check_client_kinds().map_err(|why| ("warning", why))
+        } else {
+            Err(("failed", problems.join("; ")))
         };
         let eviction = self.check_eviction(&fsid).await;
         let blocklist = match checks::blocklists(&self.command).await {

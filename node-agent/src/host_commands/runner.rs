@@ -99,9 +99,10 @@ fn record_output(mut pipe: PipeReader, path: &Path) {
 fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().create(true).append(true).open(path)?;
     file.write_all(bytes)?;
-    match file.metadata()?.len() > OUTPUT_BYTES_MAX {
-        true => std::fs::write(path, read_tail(path, OUTPUT_BYTES_MAX / 2)?),
-        false => Ok(()),
+    if file.metadata()?.len() > OUTPUT_BYTES_MAX {
+        std::fs::write(path, read_tail(path, OUTPUT_BYTES_MAX / 2)?)
+    } else {
+        Ok(())
     }
 }
 

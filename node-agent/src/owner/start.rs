@@ -56,9 +56,10 @@ impl<'a> Start<'a> {
         let applied = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
         applied.map_err(|error| Failure::failed(Code::Unavailable, error))?;
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
-        match problems.is_empty() {
-            true => Ok(Self { prepare, spec, after_hotplug, limits, by_owner }),
-            false => Err(Failure::failed(Code::FailedPrecondition, problems.join("; "))),
+        if problems.is_empty() {
+            Ok(Self { prepare, spec, after_hotplug, limits, by_owner })
+        } else {
+            Err(Failure::failed(Code::FailedPrecondition, problems.join("; ")))
         }
     }
 

@@ -108,9 +108,12 @@ impl HostRecovery for RecoveryService {
         let v1::RecordDiskMoveRequest { storage, disk, is_committed } = request.into_inner();
         let disk = disk.unwrap_or_default();
         let vm = crate::wire::vm_id(&disk.vm_id)?;
-        let record = move |root: PathBuf| match is_committed {
-            true => moves::confirm(&root, vm, [Path::new(&disk.to)]),
-            false => moves::begin(&root, vm, &disk),
+        let record = move |root: PathBuf| {
+            if is_committed {
+                moves::confirm(&root, vm, [Path::new(&disk.to)])
+            } else {
+                moves::begin(&root, vm, &disk)
+            }
         };
         let recorded = self.on_storage(storage, move |root| match record(root) {
             Err(error) if error.is_full() => Ok(Err(Status::resource_exhausted(error.to_string()))),

@@ -81,10 +81,7 @@ pub fn refuse_replaced(node: Arc<Node>) -> impl Interceptor + Clone {
         let is_member = id >= notice.members_below
             || notice.controllers.iter().any(|known| known.id.0 == id)
             || bellwether_proto::recovery_term(&request) > Some(notice.term);
-        match is_member {
-            true => Ok(request),
-            false => Err(Status::permission_denied(REPLACED)),
-        }
+        if is_member { Ok(request) } else { Err(Status::permission_denied(REPLACED)) }
     }
 }
 

@@ -53,9 +53,10 @@ impl<H: Host> Owner<H> {
         let stop_grace = self.host.allow(STOP_GRACE);
         let deadline = self.host.now() + stop_grace;
         // Without a connection the VMM cannot be asked to stop, so it is killed at once.
-        let grace = match self.host.stop(stop_grace).await {
-            true => deadline.saturating_sub(self.host.now()),
-            false => Duration::ZERO,
+        let grace = if self.host.stop(stop_grace).await {
+            deadline.saturating_sub(self.host.now())
+        } else {
+            Duration::ZERO
         };
         self.host.reap(grace).await?;
         Ok(self.host.forget_process())
@@ -111,12 +112,11 @@ impl<H: Host> Owner<H> {
         tracing::warn!(vm_id = %self.vm, reason, "the VMM exited");
         // A VMM that outlived its release has now exited. If the floor cannot be persisted, it is only recorded as
         // ended, and the release must be sent again.
-        match self.machine.is_releasing() && self.save_floor().await.is_ok() {
-            true => {
-                self.clean_up();
-                self.complete_release(&reason).await;
-            }
-            false => self.machine.ended(&reason),
+        if self.machine.is_releasing() && self.save_floor().await.is_ok() {
+            self.clean_up();
+            self.complete_release(&reason).await;
+        } else {
+            self.machine.ended(&reason)
         }
     }
 

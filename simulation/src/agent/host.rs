@@ -113,10 +113,7 @@ impl VmHost {
         // Leave a locked claim alone.
         let claim = claim_path(self.vm);
         let held = storage.server(|server| server.is_locked(&claim));
-        match purge && !held {
-            true => storage.remove_claim(host, claim).await,
-            false => Ok(()),
-        }
+        if purge && !held { storage.remove_claim(host, claim).await } else { Ok(()) }
     }
 }
 
@@ -339,13 +336,14 @@ impl Host for VmHost {
             return Ok(());
         }
         self.agent.world.end_vmm(process, None);
-        match self.ends_within(Duration::from_nanos(REAP_MAX)).await {
-            true => Ok(()),
-            false => Err(Failure::unknown(
+        if self.ends_within(Duration::from_nanos(REAP_MAX)).await {
+            Ok(())
+        } else {
+            Err(Failure::unknown(
                 Code::DeadlineExceeded,
                 "the VMM was killed but has not exited, possibly because it is blocked on storage; \
                  outcome unknown, retry",
-            )),
+            ))
         }
     }
 

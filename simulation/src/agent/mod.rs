@@ -279,9 +279,10 @@ impl Agent {
         let seen = self.record_term(term).await.map_err(|()| {
             Status::new(Code::Unavailable, "cannot persist the term; nothing was done, try again")
         })?;
-        match term < seen {
-            true => Err(self.refuse(Refusal::OldTerm { vm: order.vm, order: word, term, seen })),
-            false => Ok(()),
+        if term < seen {
+            Err(self.refuse(Refusal::OldTerm { vm: order.vm, order: word, term, seen }))
+        } else {
+            Ok(())
         }
     }
 
@@ -302,10 +303,7 @@ impl Agent {
     pub async fn sync(&self) -> Result<(), ()> {
         let takes = self.world.shared_rng.borrow_mut().within(MS, 6 * MS);
         self.world.sleep(self.host(), takes).await;
-        match self.world.runtime(self.node, |runtime| runtime.full) {
-            true => Err(()),
-            false => Ok(()),
-        }
+        if self.world.runtime(self.node, |runtime| runtime.full) { Err(()) } else { Ok(()) }
     }
 
     /// Converts a refusal to the status code that tells the controller how to react.

@@ -27,9 +27,10 @@ pub async fn run(agent: This) {
     let mut registered = false;
     loop {
         let seen = renewal.agent.hurry.version();
-        let answer = match registered {
-            false => renewal.register().await,
-            true => renewal.renew().await.map(|again| !again),
+        let answer = if registered {
+            renewal.renew().await.map(|again| !again)
+        } else {
+            renewal.register().await
         };
         let has_renewed = registered && answer == Some(true);
         let pause = match answer {

@@ -12,9 +12,10 @@ use crate::net::Address;
 
 impl Leadership {
     fn reach(&self, node: NodeId) -> Result<(), String> {
-        match self.this.world.net.can_reach(self.this.host(), Address::Agent(node)) {
-            true => Ok(()),
-            false => Err("its agent does not answer".into()),
+        if self.this.world.net.can_reach(self.this.host(), Address::Agent(node)) {
+            Ok(())
+        } else {
+            Err("its agent does not answer".into())
         }
     }
 }

@@ -77,9 +77,10 @@ impl Raft {
                 outcome: &outcome,
             });
             if let Some((term, promise)) = waiting {
-                promise.keep(match term == entry.term {
-                    true => Ok((outcome, index)),
-                    false => Err(ProposeError::Unknown),
+                promise.keep(if term == entry.term {
+                    Ok((outcome, index))
+                } else {
+                    Err(ProposeError::Unknown)
                 });
             }
             core = self.core.borrow_mut();

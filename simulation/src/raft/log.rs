@@ -41,10 +41,7 @@ impl Core {
 
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
         let (base, term) = self.base();
-        match index == base {
-            true => Some(term),
-            false => self.entry(index).map(|entry| entry.term),
-        }
+        if index == base { Some(term) } else { self.entry(index).map(|entry| entry.term) }
     }
 
     pub(super) fn entries_from(&self, index: u64) -> Vec<Entry> {

@@ -520,10 +520,7 @@ impl Raft {
         };
         // Entries accepted earlier may not be synced yet.
         let rests_on_disk = changed || !self.disk.borrow().under_way.is_empty();
-        match rests_on_disk {
-            true => self.persist(acknowledge),
-            false => acknowledge(self),
-        }
+        if rests_on_disk { self.persist(acknowledge) } else { acknowledge(self) }
     }
 
     fn follow(&self, leader: u64) {

@@ -73,9 +73,10 @@ fn what(words: &mut Words<'_>, known: &Known) -> Result<What> {
     }
     let (vm, node) = (words.eat("vm"), words.eat("node"));
     let name = words.take("a VM or a node")?;
-    match node || (!vm && known.is_node(name)) {
-        true => of_node(known.node(name)?, words),
-        false => of_vm(known.vm(name)?, words, known),
+    if node || (!vm && known.is_node(name)) {
+        of_node(known.node(name)?, words)
+    } else {
+        of_vm(known.vm(name)?, words, known)
     }
 }
 
@@ -84,9 +85,10 @@ fn of_node(node: u64, words: &mut Words<'_>) -> Result<What> {
     let phase = words.take("a state")?.to_owned();
     let phases =
         ["joining", "online", "draining", "maintenance", "unknown", "fenced", "quarantined"];
-    match phases.contains(&phase.as_str()) {
-        true => Ok(What::Node { node, phase, when: when(words)? }),
-        false => Err(format!("`{phase}` is no state of a node; these are: {}", phases.join(", "))),
+    if phases.contains(&phase.as_str()) {
+        Ok(What::Node { node, phase, when: when(words)? })
+    } else {
+        Err(format!("`{phase}` is no state of a node; these are: {}", phases.join(", ")))
     }
 }
 
@@ -108,14 +110,15 @@ fn of_vm(vm: String, words: &mut Words<'_>, known: &Known) -> Result<What> {
             };
             Ok(What::Vm { vm, how, when: when(words)? })
         }
-        "never" => match words.eat("with") {
-            true => Ok(What::Apart { vm, other: known.vm(words.take("a VM")?)? }),
-            false => {
+        "never" => {
+            if words.eat("with") {
+                Ok(What::Apart { vm, other: known.vm(words.take("a VM")?)? })
+            } else {
                 words.eat("runs");
                 words.must("on")?;
                 Ok(What::NeverOn { vm, nodes: nodes(words, known)? })
             }
-        },
+        }
         "down" => {
             words.must("at")?;
             words.must("most")?;
@@ -151,9 +154,10 @@ fn when(words: &mut Words<'_>) -> Result<When> {
         let from = duration_ms(words.take("a time")?)?;
         words.must("to")?;
         let to = duration_ms(words.take("a time")?)?;
-        return match from < to {
-            true => Ok(When::Throughout(from, to)),
-            false => Err("the time of `from` has to be before that of `to`".to_owned()),
+        return if from < to {
+            Ok(When::Throughout(from, to))
+        } else {
+            Err("the time of `from` has to be before that of `to`".to_owned())
         };
     }
     Ok(When::AtTheEnd)

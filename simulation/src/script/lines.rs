@@ -69,11 +69,12 @@ impl Known {
     }
 
     pub fn vm(&self, name: &str) -> Result<String> {
-        match self.vms.contains(name) {
-            true => Ok(name.to_owned()),
-            false => Err(format!(
+        if self.vms.contains(name) {
+            Ok(name.to_owned())
+        } else {
+            Err(format!(
                 "VM `{name}` is not defined above this line; define it with a line `vm {name} memory 1G`"
-            )),
+            ))
         }
     }
 
@@ -81,9 +82,10 @@ impl Known {
         if self.vms.len() >= VMS_MAX {
             return Err(format!("a scenario can have at most {VMS_MAX} VMs"));
         }
-        match self.vms.insert(name.to_owned()) {
-            true => Ok(name.to_owned()),
-            false => Err(format!("VM `{name}` already exists; give this one another name")),
+        if self.vms.insert(name.to_owned()) {
+            Ok(name.to_owned())
+        } else {
+            Err(format!("VM `{name}` already exists; give this one another name"))
         }
     }
 }
@@ -341,11 +343,10 @@ fn watchdog(text: &str) -> Result<Option<Watchdog>> {
         "soft" => Ok(Some(Watchdog::Software { period_ms: 5_000 })),
         period => {
             let period_ms = duration_ms(period)?;
-            match (1_000..=600_000).contains(&period_ms) {
-                true => Ok(Some(Watchdog::Hardware { period_ms })),
-                false => {
-                    Err(format!("`{period}`: the watchdog timeout must be between 1s and 10m"))
-                }
+            if (1_000..=600_000).contains(&period_ms) {
+                Ok(Some(Watchdog::Hardware { period_ms }))
+            } else {
+                Err(format!("`{period}`: the watchdog timeout must be between 1s and 10m"))
             }
         }
     }
@@ -366,10 +367,8 @@ fn storage(words: &mut Words<'_>) -> Result<StorageKind> {
     match words.take("`nfs` or `one-kernel`")? {
         "one-kernel" => Ok(StorageKind::OneKernel),
         "nfs" => {
-            let lease_ms = match words.eat("lease") {
-                true => duration_ms(words.take("a duration")?)?,
-                false => 10_000,
-            };
+            let lease_ms =
+                if words.eat("lease") { duration_ms(words.take("a duration")?)? } else { 10_000 };
             Ok(StorageKind::Network { lease_ms })
         }
         other => {

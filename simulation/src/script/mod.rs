@@ -132,12 +132,11 @@ impl Recorded {
     fn differs(&self, log: &[String]) -> Option<Difference> {
         let is_released = released::is_released_log(&self.lines)
             || released::has_released_maintenance(&self.lines);
-        let (index, now) = match is_released {
-            true => released::first_difference(&self.lines, log)?,
-            false => {
-                let mut all = 0..self.lines.len().max(log.len());
-                all.find(|at| self.lines.get(*at) != log.get(*at)).map(|at| (at, log.get(at)))?
-            }
+        let (index, now) = if is_released {
+            released::first_difference(&self.lines, log)?
+        } else {
+            let mut all = 0..self.lines.len().max(log.len());
+            all.find(|at| self.lines.get(*at) != log.get(*at)).map(|at| (at, log.get(at)))?
         };
         let recorded = self.lines.get(index).cloned();
         Some(Difference { line: self.line + 1 + index, recorded, now: now.cloned() })

@@ -40,12 +40,13 @@ impl<'a> Words<'a> {
 
     /// Takes the next word, which must be `word`.
     pub fn must(&mut self, word: &str) -> Result<()> {
-        match self.eat(word) {
-            true => Ok(()),
-            false => match self.peek() {
+        if self.eat(word) {
+            Ok(())
+        } else {
+            match self.peek() {
                 Some(other) => Err(format!("expected `{word}`, found `{other}`")),
                 None => Err(format!("expected `{word}`, found the end of the line")),
-            },
+            }
         }
     }
 
@@ -66,10 +67,7 @@ impl<'a> Words<'a> {
 
     /// Parses an optional `for DURATION`. Without it, the duration is unlimited.
     pub fn lasting(&mut self) -> Result<u64> {
-        match self.eat("for") {
-            true => duration_ms(self.take("a duration")?),
-            false => Ok(FOREVER_MS),
-        }
+        if self.eat("for") { duration_ms(self.take("a duration")?) } else { Ok(FOREVER_MS) }
     }
 }
 

@@ -130,9 +130,10 @@ impl Oracle {
     ) -> Result<(), String> {
         let top = pair.sites[1 - index].last_record(self.vm).map_or(0, |record| record.number);
         let is_overridden = pair.forced.borrow().last() > Some(&own.generation);
-        match own.by_attempt == 0 || is_overridden || copy.number == top {
-            true => Ok(()),
-            false => Err(format!("sites: a switchover brought {} of {top} records", copy.number)),
+        if own.by_attempt == 0 || is_overridden || copy.number == top {
+            Ok(())
+        } else {
+            Err(format!("sites: a switchover brought {} of {top} records", copy.number))
         }
     }
 

@@ -40,10 +40,11 @@ impl Server {
             locks.partition(|(_, it)| it.boot == boot);
         self.locks.extend(kept);
         for (path, lock) in lost {
-            match lock.is_by_owner {
-                true => self.shut_out.push((path, lock)),
+            if lock.is_by_owner {
+                self.shut_out.push((path, lock))
+            } else {
                 // This lock's runner has made no pause promise, so treat the lock as revoked.
-                false => drop(self.expelled.insert(lock.process)),
+                drop(self.expelled.insert(lock.process))
             }
         }
     }

@@ -124,10 +124,11 @@ impl Vmm {
 
     async fn switch(&self, Moving { to, stamps, .. }: Moving) -> Result<(), Status> {
         self.takes(MS, SECOND).await;
-        let stamp = match self.claim_stamp()? == stamps.1 {
-            true => stamps.0,
+        let stamp = if self.claim_stamp()? == stamps.1 {
+            stamps.0
+        } else {
             // The locks were released and reacquired since the move began, so lock the target again.
-            false => self.take(to.clone(), 0).await?,
+            self.take(to.clone(), 0).await?
         };
         let mut state = self.state.borrow_mut();
         state.locks.iter_mut().for_each(|locks| locks.disk = stamp);

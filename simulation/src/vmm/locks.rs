@@ -127,10 +127,7 @@ impl Vmm {
         let known = self.state.borrow().locks.as_ref().and_then(|locks| locks.slot.handover);
         let promises = self.state.borrow().pause_ms != 0;
         self.state.borrow_mut().has_promised = promises;
-        match known.is_some() || promises {
-            true => self.record_handover(None).await,
-            false => Ok(()),
-        }
+        if known.is_some() || promises { self.record_handover(None).await } else { Ok(()) }
     }
 
     pub(super) async fn record_handover(&self, handover: Option<Handover>) -> Result<(), Status> {

@@ -316,9 +316,12 @@ impl Vmm {
 
     /// Tells the fencer whether the guest is held and its I/O is drained. Only then need the VMM not be killed.
     fn report_held(&self, held: bool) {
-        self.world.runtime(self.node, |runtime| match held {
-            true => runtime.held.insert((self.vm, self.home)),
-            false => runtime.held.remove(&(self.vm, self.home)),
+        self.world.runtime(self.node, |runtime| {
+            if held {
+                runtime.held.insert((self.vm, self.home))
+            } else {
+                runtime.held.remove(&(self.vm, self.home))
+            }
         });
     }
 
@@ -326,9 +329,10 @@ impl Vmm {
         let phase = self.next(Verb::Load)?;
         let path = file.path.display().to_string();
         let is_direct = file.is_direct();
-        let found = match is_direct {
-            true => self.await_received(&file).await?,
-            false => self.world.storage.read_state(self.host(), path).await.map_err(io)?,
+        let found = if is_direct {
+            self.await_received(&file).await?
+        } else {
+            self.world.storage.read_state(self.host(), path).await.map_err(io)?
         };
         self.takes(MS, 60 * MS).await;
         if found.vm != self.vm || found.epoch != file.epoch || found.hash != file.hash {
@@ -362,13 +366,14 @@ impl Vmm {
     async fn consume(&self) {
         let path = {
             let mut state = self.state.borrow_mut();
-            match state.memory_complete && state.consume {
-                true => state
+            if state.memory_complete && state.consume {
+                state
                     .loaded
                     .take()
                     .filter(|file| !file.is_direct())
-                    .map(|file| file.path.display().to_string()),
-                false => None,
+                    .map(|file| file.path.display().to_string())
+            } else {
+                None
             }
         };
         if let Some(path) = path {
@@ -564,9 +569,10 @@ impl Vmm {
         self.interrupt_move()?;
         self.take_back().await?;
         if let Some((file, sealed)) = self.state.borrow().sealed.clone() {
-            return match sealed == generation {
-                true => Ok(VmmReply::Saved { file }),
-                false => Err(status(Code::FailedPrecondition, "sealed as another generation")),
+            return if sealed == generation {
+                Ok(VmmReply::Saved { file })
+            } else {
+                Err(status(Code::FailedPrecondition, "sealed as another generation"))
             };
         }
         if self.state.borrow().holds.contains(&Hold::Superseded) {
@@ -575,9 +581,12 @@ impl Vmm {
         // A VM that was just restored can be saved only once all its memory is loaded.
         let state = &self.state;
         let stopping = &self.stopping;
-        let whole = self.gate.until(|| match stopping.get() {
-            true => Some(false),
-            false => state.borrow().memory_complete.then_some(true),
+        let whole = self.gate.until(|| {
+            if stopping.get() {
+                Some(false)
+            } else {
+                state.borrow().memory_complete.then_some(true)
+            }
         });
         if !whole.await {
             return Err(status(Code::FailedPrecondition, "the VMM is stopping"));

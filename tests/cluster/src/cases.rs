@@ -37,14 +37,15 @@ impl Cases {
     }
 
     pub fn finish(self) -> Result<()> {
-        match self.failed.is_empty() {
-            true => Ok(()),
-            false => bail!(
+        if self.failed.is_empty() {
+            Ok(())
+        } else {
+            bail!(
                 "{} of {} cases failed:\n  {}",
                 self.failed.len(),
                 self.count,
                 self.failed.join("\n  ")
-            ),
+            )
         }
     }
 }

@@ -138,9 +138,10 @@ async fn sizes(cluster: &Cluster) -> Result<()> {
 async fn is_left_alone(cluster: &Cluster, name: &str) -> Result<()> {
     wait_for("the VM to be left stopped", Duration::from_secs(10), async || {
         let vm = cluster.admin().vm(name).await?;
-        match vm.task == 0 && vm.state == "stopped" && vm.desired == "stopped" {
-            true => Ok(Some(())),
-            false => bail!("it is {}, wanted {}, task {}", vm.state, vm.desired, vm.task),
+        if vm.task == 0 && vm.state == "stopped" && vm.desired == "stopped" {
+            Ok(Some(()))
+        } else {
+            bail!("it is {}, wanted {}, task {}", vm.state, vm.desired, vm.task)
         }
     })
     .await

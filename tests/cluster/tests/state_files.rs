@@ -145,7 +145,10 @@ async fn given_up(cluster: &Cluster) -> Result<()> {
     cluster.bell().refused(&["vm", "discard", "beta"], 2, &["vm discard beta --yes"]).await?;
     ensure!(file.exists(), "a refused discard removed the file");
     let output = cluster.bell().text(&["vm", "discard", "beta", "--yes"]).await?;
-    ensure!(output.contains("beta is stopped") && !file.exists(), "the file is there; bell: {output}");
+    ensure!(
+        output.contains("beta is stopped") && !file.exists(),
+        "the file is there; bell: {output}"
+    );
     cluster.bell().text(&["vm", "start", "beta"]).await?;
     let console = ["vm", "console", "beta", "--for", "40s", "--until", "boot "];
     cluster.bell().text(&console).await.context("it does not boot").map(drop)
@@ -269,12 +272,12 @@ async fn await_damage_report(cluster: &Cluster, task: &v1::Task) -> Result<()> {
     wait_for("the damage to be told", SOON, async || {
         let vm = cluster.admin().vm("gamma").await?;
         let events = cluster.bell().text(&["event", "list"]).await?;
-        let is_reported = [&task.error, &vm.reason, &vm.pending, &events].iter().any(|text| is_it(text));
-        match is_reported {
-            true => Ok(Some(())),
-            false => {
-                bail!("VM: {} {}; task: {}; events: {events}", vm.reason, vm.pending, task.error)
-            }
+        let is_reported =
+            [&task.error, &vm.reason, &vm.pending, &events].iter().any(|text| is_it(text));
+        if is_reported {
+            Ok(Some(()))
+        } else {
+            bail!("VM: {} {}; task: {}; events: {events}", vm.reason, vm.pending, task.error)
         }
     })
     .await

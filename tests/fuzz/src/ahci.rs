@@ -100,9 +100,10 @@ impl Controller {
 
     fn change_medium(&mut self) {
         self.has_cd = !self.has_cd;
-        match self.has_cd {
-            true => self.hba.ahci.attach(&self.disks[0].0),
-            false => self.hba.ahci.detach(&self.disks[0].0),
+        if self.has_cd {
+            self.hba.ahci.attach(&self.disks[0].0)
+        } else {
+            self.hba.ahci.detach(&self.disks[0].0)
         }
     }
 

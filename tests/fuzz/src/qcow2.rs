@@ -28,9 +28,10 @@ impl Images {
 fn image(version: u32, cluster_bits: u32, is_zstd: bool) -> Vec<u8> {
     let cluster = 1 << cluster_bits;
     let text = b"bellwether rings".repeat(cluster / 16);
-    let packed = match is_zstd {
-        true => zstd::bulk::compress(&text, 3).unwrap(),
-        false => miniz_oxide::deflate::compress_to_vec(&text, 6),
+    let packed = if is_zstd {
+        zstd::bulk::compress(&text, 3).unwrap()
+    } else {
+        miniz_oxide::deflate::compress_to_vec(&text, 6)
     };
     let mut file = [vec![0; 4 * cluster], packed].concat();
     put(&mut file, 0, b"QFI\xfb");

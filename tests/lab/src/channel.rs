@@ -176,7 +176,9 @@ impl Channel {
                     self.change(|s| drop(s.answers.insert(id, outcome)));
                 }
                 Ok(FromHost::Power { id, host, action }) => {
-                    if let Some((code, text)) = recipients.panel.ask(&host, &action, &recipients.timeline) {
+                    if let Some((code, text)) =
+                        recipients.panel.ask(&host, &action, &recipients.timeline)
+                    {
                         // If the host has gone down meanwhile, it needs no reply.
                         let _ = self.tell(&ToHost::Power { id, code, text });
                     }

@@ -23,9 +23,10 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     let (first, others) = nodes.split_first().context("a lab without nodes")?;
     let is_released = releases::begin_with_released(lab)?;
     prepare_storage(lab, &nodes)?;
-    match is_released {
-        true => form_by_role(lab, first, &nodes)?,
-        false => form_by_host(lab, first, others, with_network)?,
+    if is_released {
+        form_by_role(lab, first, &nodes)?
+    } else {
+        form_by_host(lab, first, others, with_network)?
     }
     bell(lab, first, &["context", "refresh"])?;
     hand_out_identity(lab, first, others)?;

@@ -427,8 +427,9 @@ fn make_disk(path: &Path, mib: u64) -> Result<()> {
     let made =
         Command::new("mke2fs").args(["-q", "-F", "-t", "ext4", "-m", "0"]).arg(path).output();
     let made = made.context("start mke2fs")?;
-    match made.status.success() {
-        true => Ok(()),
-        false => bail!("mke2fs {}: {}", path.display(), String::from_utf8_lossy(&made.stderr)),
+    if made.status.success() {
+        Ok(())
+    } else {
+        bail!("mke2fs {}: {}", path.display(), String::from_utf8_lossy(&made.stderr))
     }
 }

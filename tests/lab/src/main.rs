@@ -272,10 +272,7 @@ fn run_tests(arguments: &Arguments, disk: &Path, list: &Path) -> Result<i32> {
     }
     eprintln!("retrying on a new host: {}", names(&failed));
     let failed = run_programs(&plan, disk, &failed)?;
-    match failed.is_empty() {
-        true => Ok(0),
-        false => bail!("tests failed twice in {}", names(&failed)),
-    }
+    if failed.is_empty() { Ok(0) } else { bail!("tests failed twice in {}", names(&failed)) }
 }
 
 /// Runs the programs, and returns those that failed. If one does not finish, its host is abandoned too.
@@ -410,9 +407,10 @@ impl Place {
             Self::Running(_) if failed > 0 => eprintln!("{verdict}"),
             _ => {}
         }
-        match reports.iter().any(Report::broke_a_promise) {
-            true => BROKEN_PROMISE,
-            false => i32::from(failed > 0),
+        if reports.iter().any(Report::broke_a_promise) {
+            BROKEN_PROMISE
+        } else {
+            i32::from(failed > 0)
         }
     }
 }

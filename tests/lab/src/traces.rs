@@ -28,10 +28,8 @@ impl Traces {
         let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         for path in paths.drain(..).rev() {
             // Some paths do not exist yet, or are already gone.
-            let _gone = match path.is_dir() {
-                true => fs::remove_dir_all(&path),
-                false => fs::remove_file(&path),
-            };
+            let _gone =
+                if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         }
     }
 

@@ -84,9 +84,10 @@ impl Protocol {
         let vm = s.vm_mut(id);
         vm.vmm(node).filter(|vmm| vmm.epoch == epoch && vmm.phase == Phase::Idle)?;
         self.lock(vm, node)?;
-        let handed = match self.config.has(Flaw::NoHandoverRecord) {
-            true => lost.filter(|lost| vm.files.is_sealed(*lost)),
-            false => vm.claim.handed,
+        let handed = if self.config.has(Flaw::NoHandoverRecord) {
+            lost.filter(|lost| vm.files.is_sealed(*lost))
+        } else {
+            vm.claim.handed
         };
         self.answer(s, id, node, epoch, Answer::Held { handed });
         Some(())

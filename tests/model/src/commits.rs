@@ -457,9 +457,10 @@ impl Protocol {
 
     /// Sends a command. It may arrive at once, late, several times or never.
     pub(crate) fn order(&self, s: &mut State, id: VmId, to: Attempt, kind: CommandKind) {
-        let boot = match self.config.has(Flaw::OrdersWithoutBoot) {
-            true => Boot(0),
-            false => s.node(to.node).known_boot,
+        let boot = if self.config.has(Flaw::OrdersWithoutBoot) {
+            Boot(0)
+        } else {
+            s.node(to.node).known_boot
         };
         let order = AgentCommand { node: to.node, epoch: to.epoch, kind, boot };
         s.vm_mut(id).orders.insert(order);

@@ -31,9 +31,10 @@ pub fn retry_every<T>(
             Ok(None) => None,
             Err(error) => Some(error),
         };
-        match pause.is_zero() {
-            true => thread::yield_now(),
-            false => thread::park_timeout(pause),
+        if pause.is_zero() {
+            thread::yield_now()
+        } else {
+            thread::park_timeout(pause)
         }
         if started.elapsed() >= timeout {
             let last = error.map_or(NOT_MET.to_owned(), |error| format!("{error:#}"));

@@ -96,10 +96,7 @@ fn set_mode(path: &Path, mode: u32) -> Result<()> {
 pub fn collect(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => collect(&path, found)?,
-            false => found.push(path),
-        }
+        if path.is_dir() { collect(&path, found)? } else { found.push(path) }
     }
     Ok(())
 }

@@ -92,9 +92,10 @@ fn make(profile: Profile) -> Result<(Release, Vec<PathBuf>)> {
 
 fn report(packages: &[PathBuf], version: &str, json: bool) {
     let paths: Vec<String> = packages.iter().map(|path| path.display().to_string()).collect();
-    match json {
-        true => println!("{}", serde_json::json!({ "version": version, "packages": paths })),
-        false => paths.iter().for_each(|path| println!("{path}")),
+    if json {
+        println!("{}", serde_json::json!({ "version": version, "packages": paths }))
+    } else {
+        paths.iter().for_each(|path| println!("{path}"))
     }
 }
 
@@ -208,9 +209,10 @@ impl Release {
             }
         }
         let settings: String = package.settings().map(|at| format!("{at}\n")).collect();
-        match settings.is_empty() {
-            true => Ok(()),
-            false => tree.file("/DEBIAN/conffiles", settings.as_bytes(), 0o644),
+        if settings.is_empty() {
+            Ok(())
+        } else {
+            tree.file("/DEBIAN/conffiles", settings.as_bytes(), 0o644)
         }
     }
 

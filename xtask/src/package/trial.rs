@@ -19,14 +19,11 @@ pub fn check(packages: &[PathBuf], scratch: &Path) -> Result<()> {
     let names = PACKAGES.map(|package| package.name);
     output(dpkg(scratch).arg("--purge").args(names))?;
     fs::remove_dir_all(scratch).with_context(|| format!("remove {}", scratch.display()))?;
-    match is_installed("lintian") {
-        true => lint(packages),
-        false => {
-            eprintln!(
-                "lintian is not installed (apt-get install lintian): its checks are left out"
-            );
-            Ok(())
-        }
+    if is_installed("lintian") {
+        lint(packages)
+    } else {
+        eprintln!("lintian is not installed (apt-get install lintian): its checks are left out");
+        Ok(())
     }
 }
 
@@ -67,10 +64,7 @@ fn verify_units(scratch: &Path) -> Result<()> {
     let stderr = String::from_utf8_lossy(&verified.stderr);
     // The tool also reads this machine's units, so ignore its complaints about those.
     let ours: Vec<&str> = stderr.lines().filter(|line| line.contains("bellwether")).collect();
-    match ours.is_empty() {
-        true => Ok(()),
-        false => bail!("systemd-analyze verify:\n{}", ours.join("\n")),
-    }
+    if ours.is_empty() { Ok(()) } else { bail!("systemd-analyze verify:\n{}", ours.join("\n")) }
 }
 
 /// A copy of the unit with its programs' paths in the scratch directory, because `verify` checks that they exist.

@@ -64,9 +64,10 @@ impl Vm for BellwetherVm<'_> {
     async fn set_paused(&mut self, paused: bool) -> Result<()> {
         let request = || v1::VmRequest { vm: NAME.into() };
         let admin = self.cluster.admin();
-        match paused {
-            true => admin.ask(async |mut it| it.pause_vm(request()).await).await?,
-            false => admin.ask(async |mut it| it.resume_vm(request()).await).await?,
+        if paused {
+            admin.ask(async |mut it| it.pause_vm(request()).await).await?
+        } else {
+            admin.ask(async |mut it| it.resume_vm(request()).await).await?
         };
         Ok(())
     }

@@ -138,9 +138,10 @@ impl Bench {
         let what = format!("{count} nodes to be online");
         wait_for(&what, TIMEOUT, async || {
             let status = self.cluster.admin().status().await?;
-            match status.nodes_online == count as u64 {
-                true => Ok(Some(())),
-                false => bail!("{} are online", status.nodes_online),
+            if status.nodes_online == count as u64 {
+                Ok(Some(()))
+            } else {
+                bail!("{} are online", status.nodes_online)
             }
         })
         .await
@@ -218,9 +219,10 @@ impl Bench {
             let admin = self.cluster.admin();
             let tasks = admin.ask(async |mut c| c.list_tasks(request).await).await?.tasks;
             let status = admin.status().await?;
-            match tasks.is_empty() && status.vms_running == self.vms as u64 {
-                true => Ok(Some(())),
-                false => bail!("{} active tasks, {} VMs running", tasks.len(), status.vms_running),
+            if tasks.is_empty() && status.vms_running == self.vms as u64 {
+                Ok(Some(()))
+            } else {
+                bail!("{} active tasks, {} VMs running", tasks.len(), status.vms_running)
             }
         })
         .await
@@ -326,10 +328,11 @@ impl Bench {
         self.note("leader_changes", self.leader_changes);
         let slow = self.result["failover_ms"].as_f64().is_some_and(|ms| ms > SLOW_FAILOVER_MS);
         drop(self.fleet);
-        match slow {
+        if slow {
             // A cluster that is dropped without `finish` keeps its logs for inspection.
-            true => drop(self.cluster),
-            false => self.cluster.finish()?,
+            drop(self.cluster)
+        } else {
+            self.cluster.finish()?
         }
         Ok(Value::Object(self.result))
     }

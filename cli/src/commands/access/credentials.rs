@@ -69,12 +69,10 @@ pub async fn certificate(
         }
         CertificateCommand::Revoke { name, serial, yes } => {
             let (name, serial) = (name.unwrap_or_default(), serial.unwrap_or_default());
-            let (words, what) = match serial.is_empty() {
-                true => (shell_word(&name), format!("all certificates of {name}")),
-                false => (
-                    format!("--serial {}", shell_word(&serial)),
-                    format!("the certificate {serial}"),
-                ),
+            let (words, what) = if serial.is_empty() {
+                (shell_word(&name), format!("all certificates of {name}"))
+            } else {
+                (format!("--serial {}", shell_word(&serial)), format!("the certificate {serial}"))
             };
             let question = escape(&format!(
                 "Revoke {what}? Dependent API tokens are deleted too. This cannot be undone."

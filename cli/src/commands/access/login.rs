@@ -97,11 +97,12 @@ fn earlier_login(
 }
 
 fn explain_connection(failure: Failure) -> Failure {
-    match failure.is_untrusted {
-        true => failure.remedy(
+    if failure.is_untrusted {
+        failure.remedy(
             "use an address that the server's certificate names; if its CA has changed, give --ca-file or --fingerprint",
-        ),
-        false => failure,
+        )
+    } else {
+        failure
     }
 }
 

@@ -56,8 +56,9 @@ fn scope(pool: &str) -> String {
 
 fn roles(grants: &[v1::RoleGrant]) -> String {
     let role = |grant: &v1::RoleGrant| format!("{} on {}", grant.role, scope(&grant.pool));
-    match grants.is_empty() {
-        true => "none".to_owned(),
-        false => grants.iter().map(role).collect::<Vec<_>>().join(", "),
+    if grants.is_empty() {
+        "none".to_owned()
+    } else {
+        grants.iter().map(role).collect::<Vec<_>>().join(", ")
     }
 }

@@ -122,9 +122,10 @@ fn grant_of(args: GrantArgs) -> v1::RoleGrant {
 }
 
 fn subject(grant: &v1::RoleGrant) -> String {
-    match grant.group.is_empty() {
-        true => format!("user {}", grant.user),
-        false => format!("group {}", grant.group),
+    if grant.group.is_empty() {
+        format!("user {}", grant.user)
+    } else {
+        format!("group {}", grant.group)
     }
 }
 

@@ -60,9 +60,10 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
 }
 
 async fn plan(cluster: &Cluster, wanted: file::Wanted) -> Result<Vec<Step>, Failure> {
-    let existing = match wanted.networks.is_empty() && !wanted.names_a_network() {
-        true => Vec::new(),
-        false => network::list(cluster, "list the networks", "").await?,
+    let existing = if wanted.networks.is_empty() && !wanted.names_a_network() {
+        Vec::new()
+    } else {
+        network::list(cluster, "list the networks", "").await?
     };
     let mut steps = Vec::new();
     for network in &wanted.networks {

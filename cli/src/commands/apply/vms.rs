@@ -19,9 +19,10 @@ pub async fn plan(
     networks: &[v1::Network],
 ) -> Result<Vec<Step>, Failure> {
     let names_nodes = |vm: &Draft| !vm.owners.is_empty() || vm.rules.preferred_owners.is_some();
-    let nodes = match wanted.vms.iter().any(|(vm, _)| names_nodes(vm)) {
-        true => node::all(cluster).await?,
-        false => Vec::new(),
+    let nodes = if wanted.vms.iter().any(|(vm, _)| names_nodes(vm)) {
+        node::all(cluster).await?
+    } else {
+        Vec::new()
     };
     let planned = wanted.networks.iter().filter(|it| it.state == Presence::Present);
     let planned = planned.map(|it| it.name.as_str()).collect();
@@ -230,9 +231,8 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
 }
 
 fn pairs(map: &BTreeMap<String, String>) -> String {
-    let pair = |(key, value): (&String, &String)| match value.is_empty() {
-        true => key.clone(),
-        false => format!("{key}={value}"),
+    let pair = |(key, value): (&String, &String)| {
+        if value.is_empty() { key.clone() } else { format!("{key}={value}") }
     };
     Vec::from_iter(map.iter().map(pair)).join(", ")
 }

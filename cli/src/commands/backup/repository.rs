@@ -48,9 +48,10 @@ async fn add(session: &Session<'_>, name: String, args: &RepoAccessArgs) -> Resu
     let added = session.cluster()?.change(&what, &Subject::Backup, call).await?;
     session.output.result(&added.to_json(), || {
         let (name, place) = (&added.name, view::place(&added));
-        escape(&match added.created {
-            true => format!("repository {name} created at {place}"),
-            false => format!("the existing repository at {place} added as {name}"),
+        escape(&if added.created {
+            format!("repository {name} created at {place}")
+        } else {
+            format!("the existing repository at {place} added as {name}")
         })
     })?;
     if added.created {

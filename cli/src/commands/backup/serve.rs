@@ -69,9 +69,12 @@ fn announce(
     socket: &Path,
 ) -> Result<(), Failure> {
     let socket = std::path::absolute(socket).map_err(|error| unusable(socket, &error))?;
-    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/-._".contains(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
+    let encode = |byte: &u8| {
+        if byte.is_ascii_alphanumeric() || b"/-._".contains(byte) {
+            char::from(*byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
     };
     let query: String = socket.as_os_str().as_encoded_bytes().iter().map(encode).collect();
     let (mut table, mut exports) = (Table::new(&["EXPORT", "SIZE", "URI"]), Vec::<Value>::new());

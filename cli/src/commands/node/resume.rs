@@ -49,10 +49,11 @@ pub async fn run(
 /// An older leader would ignore the option.
 async fn check_supported(cluster: &Cluster) -> Result<(), Failure> {
     let settings = cluster_status(cluster).await?.settings.unwrap_or_default();
-    match settings.host_shutdown.is_empty() {
-        false => Ok(()),
-        true => Err(Failure::new(Exit::Conflict, "the leader is too old for --return")
-            .remedy("upgrade the controllers, or resume the node without --return")),
+    if settings.host_shutdown.is_empty() {
+        Err(Failure::new(Exit::Conflict, "the leader is too old for --return")
+            .remedy("upgrade the controllers, or resume the node without --return"))
+    } else {
+        Ok(())
     }
 }
 

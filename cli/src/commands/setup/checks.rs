@@ -111,12 +111,13 @@ fn check_ports(host: &Host, role: MemberRole, ports: Ports) -> Result<(), Failur
     };
     let addresses = ports.into_iter().map(|port| SocketAddr::new(host.address, port));
     let taken: Vec<_> = addresses.filter(is_taken).map(|address| address.to_string()).collect();
-    match taken.is_empty() {
-        true => Ok(()),
-        false => Err(conflict(
+    if taken.is_empty() {
+        Ok(())
+    } else {
+        Err(conflict(
             format!("another program listens on {}, which the {role} needs", taken.join(" and ")),
             "stop that program (`ss -ltnp` shows it), or use another --address",
-        )),
+        ))
     }
 }
 

@@ -156,18 +156,21 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     if is_supported && !plan.is_finished {
         set_policy(&cluster).await?;
     }
-    let network = match is_supported && !plan.args.no_network {
-        true => ensure_network(run, plan, &node, open).await?,
-        false => None,
+    let network = if is_supported && !plan.args.no_network {
+        ensure_network(run, plan, &node, open).await?
+    } else {
+        None
     };
-    let console = match is_supported {
-        true => console::prepare(&cluster, controller.id.0, !plan.is_finished).await?,
-        false => Console::default(),
+    let console = if is_supported {
+        console::prepare(&cluster, controller.id.0, !plan.is_finished).await?
+    } else {
+        Console::default()
     };
     // An unfinished run may have created a key without showing it.
-    let recovery_key = match is_supported && !plan.is_finished {
-        true => Some(recovery::create_key(&cluster, true).await?),
-        false => None,
+    let recovery_key = if is_supported && !plan.is_finished {
+        Some(recovery::create_key(&cluster, true).await?)
+    } else {
+        None
     };
     Ok(Ready { controller, context, storage: status.storage, network, console, recovery_key })
 }
@@ -217,11 +220,12 @@ fn create_cluster(run: &mut Run<'_>, plan: &Plan) -> Result<MemberConfig, Failur
 /// version check, because its cluster may be kept at an older version.
 async fn serving(cluster: &Cluster, is_finished: bool) -> Result<v1::ClusterStatus, String> {
     let status = cluster_status(cluster).await.map_err(reason)?;
-    match is_finished || status.cluster_version >= VERSION_NEEDED {
-        true => Ok(status),
-        false => Err(format!(
+    if is_finished || status.cluster_version >= VERSION_NEEDED {
+        Ok(status)
+    } else {
+        Err(format!(
             "the cluster version is below {VERSION_NEEDED}; see max_cluster_version in controller.toml"
-        )),
+        ))
     }
 }
 
@@ -272,9 +276,10 @@ async fn online(
     if !is_up || node.heard_ms_ago.is_none() {
         return Err(format!("the node's phase is {}", node.phase));
     }
-    match is_finished || !node.capabilities.is_empty() {
-        true => Ok(node),
-        false => Err("the node's capabilities are not recorded yet".to_owned()),
+    if is_finished || !node.capabilities.is_empty() {
+        Ok(node)
+    } else {
+        Err("the node's capabilities are not recorded yet".to_owned())
     }
 }
 

@@ -51,9 +51,10 @@ impl Layout {
 
     /// `bell VERB` for this layout.
     pub fn command(&self, verb: &str) -> String {
-        match self.is_private {
-            true => format!("bell {verb} --dir {}", shell_word(&self.base)),
-            false => format!("bell {verb}"),
+        if self.is_private {
+            format!("bell {verb} --dir {}", shell_word(&self.base))
+        } else {
+            format!("bell {verb}")
         }
     }
 

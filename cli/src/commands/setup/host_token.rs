@@ -46,9 +46,10 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     let json = json!({ "token": text, "role": "host", "expires_at_ms": created.expires_at_ms });
     session.output.result(&json, || text.clone())?;
     let left = coarse(created.expires_at_ms.saturating_sub(now_ms()));
-    let roles = match token.controllers < CONTROLLERS_WANTED {
-        true => "a node and a controller",
-        false => "a node (with --controller, also as a controller)",
+    let roles = if token.controllers < CONTROLLERS_WANTED {
+        "a node and a controller"
+    } else {
+        "a node (with --controller, also as a controller)"
     };
     session.output.note(&format!(
         "The token admits one host as {roles}, and is valid for {left}.\n\

@@ -38,9 +38,8 @@ pub async fn join(session: &Session<'_>, args: JoinArgs) -> Result<(), Failure> 
     let mut run = Run::new(session, &host, services);
     let mut members = Vec::new();
     let outcome = carry_out(&mut run, &mut interrupt, ticket.as_ref(), &roles, &mut members).await;
-    run.finish(outcome).await.map_err(|failure| match members.is_empty() {
-        true => failure,
-        false => with_how_to_finish(failure),
+    run.finish(outcome).await.map_err(|failure| {
+        if members.is_empty() { failure } else { with_how_to_finish(failure) }
     })?;
     show(&run, &roles, &members)
 }

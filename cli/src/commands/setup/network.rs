@@ -18,15 +18,16 @@ pub fn obstacle(node: &v1::Node) -> Option<String> {
     if node.capabilities.iter().any(|name| name == capability::NETWORKS) && is_root() {
         return None;
     }
-    Some(match is_root() {
-        true => format!(
+    Some(if is_root() {
+        format!(
             "{skipped} ip, nft or dnsmasq is missing. Run `apt-get install iproute2 nftables \
              dnsmasq-base`, restart the agent, and run {CREATE_COMMAND}."
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "{skipped} it needs root. Install iproute2, nftables and dnsmasq-base, run the agent \
              as root, and run {CREATE_COMMAND}."
-        ),
+        )
     })
 }
 

@@ -51,10 +51,11 @@ impl Services {
     }
 
     pub fn is_running(&self, role: MemberRole) -> bool {
-        match self.uses_systemd {
-            true => unit_property(role, "ActiveState") == "active",
+        if self.uses_systemd {
+            unit_property(role, "ActiveState") == "active"
+        } else {
             // Just after the start, /proc does not show a process's arguments yet.
-            false => self.children.contains_key(&role) || process::is_running(&self.layout, role),
+            self.children.contains_key(&role) || process::is_running(&self.layout, role)
         }
     }
 
@@ -73,9 +74,10 @@ impl Services {
 
     /// Restarts a unit that is running. Returns whether there is a unit.
     pub async fn restart_unit(&self, role: MemberRole) -> Result<bool, Failure> {
-        match self.uses_systemd {
-            true => systemctl("try-restart", role).await.map(|()| true),
-            false => Ok(false),
+        if self.uses_systemd {
+            systemctl("try-restart", role).await.map(|()| true)
+        } else {
+            Ok(false)
         }
     }
 
@@ -106,9 +108,10 @@ impl Services {
     /// The last lines of a service's log, as far as they can be read.
     pub fn log_tail(&self, role: MemberRole) -> Vec<String> {
         let count = LOG_LINES.to_string();
-        let text = match self.uses_systemd {
-            true => output_of("journalctl", &["-q", "-o", "cat", "-n", &count, "-u", &name(role)]),
-            false => process::log_tail(&self.layout, role).unwrap_or_default(),
+        let text = if self.uses_systemd {
+            output_of("journalctl", &["-q", "-o", "cat", "-n", &count, "-u", &name(role)])
+        } else {
+            process::log_tail(&self.layout, role).unwrap_or_default()
         };
         let skipped = text.lines().count().saturating_sub(LOG_LINES);
         text.lines().skip(skipped).map(|line| format!("{role} log: {line}")).collect()

@@ -27,10 +27,11 @@ pub async fn select(
         let filter = v1::FindVmsRequest { tags: selection.tags.clone(), ..Default::default() };
         vms = list::find(cluster, &filter).await?;
     }
-    match vms.is_empty() {
-        true => Err(Failure::new(Exit::NotFound, format!("no VM matches {}", words(selection)))
-            .remedy("`bell vm list` shows the VMs with their tags")),
-        false => Ok(vms),
+    if vms.is_empty() {
+        Err(Failure::new(Exit::NotFound, format!("no VM matches {}", words(selection)))
+            .remedy("`bell vm list` shows the VMs with their tags"))
+    } else {
+        Ok(vms)
     }
 }
 

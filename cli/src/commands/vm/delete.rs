@@ -226,19 +226,22 @@ impl Deletion {
 
     fn text(&self, session: &Session<'_>, delete_disks: bool) -> String {
         let (vm, options) = (&self.name, cluster_options(session.global));
-        let headline = match self.deleted_disks.is_empty() {
-            true => format!("VM {vm} deleted; its disks were kept"),
-            false => format!("VM {vm} deleted"),
+        let headline = if self.deleted_disks.is_empty() {
+            format!("VM {vm} deleted; its disks were kept")
+        } else {
+            format!("VM {vm} deleted")
         };
         let deleted = self.deleted_disks.iter().map(|disk| format!("  disk {disk} was deleted"));
-        let kept =
-            self.kept_disks.iter().map(|disk| match delete_disks && self.failure.is_none() {
-                true => format!("  disk {disk} was kept, because another VM uses it"),
-                false => format!(
+        let kept = self.kept_disks.iter().map(|disk| {
+            if delete_disks && self.failure.is_none() {
+                format!("  disk {disk} was kept, because another VM uses it")
+            } else {
+                format!(
                     "  disk {disk} was kept; `bell {options}disk delete {}` deletes it",
                     shell_word(disk)
-                ),
-            });
+                )
+            }
+        });
         let lines = std::iter::once(headline).chain(deleted).chain(kept);
         lines.map(|line| escape(&line)).collect::<Vec<_>>().join("\n")
     }

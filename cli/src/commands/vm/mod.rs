@@ -41,9 +41,10 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         VmCommand::Show(name) => {
             let cluster = session.cluster()?;
             let vm = get(&cluster, &name.vm).await?;
-            let tasks = match session.output.is_json() {
-                true => Vec::new(),
-                false => task::list(&cluster, false).await.unwrap_or_default(),
+            let tasks = if session.output.is_json() {
+                Vec::new()
+            } else {
+                task::list(&cluster, false).await.unwrap_or_default()
             };
             show(session, &cluster, &vm, &tasks).await
         }
@@ -148,10 +149,11 @@ async fn show(
 ) -> Result<(), Failure> {
     let has_owners = vm.spec.as_ref().is_some_and(|spec| !spec.possible_owners.is_empty())
         || vm.rules.as_ref().is_some_and(|rules| !rules.preferred_owners.is_empty());
-    let nodes = match has_owners && !session.output.is_json() {
+    let nodes = if has_owners && !session.output.is_json() {
         // The request itself has succeeded, so fall back to the IDs if this fails.
-        true => node::all(cluster).await.unwrap_or_default(),
-        false => Vec::new(),
+        node::all(cluster).await.unwrap_or_default()
+    } else {
+        Vec::new()
     };
     session.output.result(&vm.to_json(), || vm_sheet(vm, &nodes, tasks))
 }

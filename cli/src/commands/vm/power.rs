@@ -230,13 +230,10 @@ async fn send_all(cluster: &Cluster, verb: &Verb, members: &mut [Member]) {
         let earlier = member.task.take();
         member.task_ids.clear();
         // Send nothing once the cluster is unreachable, or each further VM would wait for the same timeout.
-        let reply = match is_reachable {
-            true => {
-                verb.send_after(cluster, (name_of(&member.vm), &member.vm), earlier.as_ref()).await
-            }
-            false => {
-                Err(Failure::new(Exit::Unreachable, "not attempted: the cluster is unavailable"))
-            }
+        let reply = if is_reachable {
+            verb.send_after(cluster, (name_of(&member.vm), &member.vm), earlier.as_ref()).await
+        } else {
+            Err(Failure::new(Exit::Unreachable, "not attempted: the cluster is unavailable"))
         };
         match reply {
             Ok(reply) => {

@@ -285,9 +285,10 @@ impl State {
             }
             (RunStep::Miss, is_running) if runs.handled_until < now => {
                 (runs.handled_until, runs.is_owed) = (now, true);
-                let why = match is_running {
-                    true => "the previous one is still going; it runs when that has ended",
-                    false => "the cluster had no leader, or its clock jumped; it runs now",
+                let why = if is_running {
+                    "the previous one is still going; it runs when that has ended"
+                } else {
+                    "the cluster had no leader, or its clock jumped; it runs now"
                 };
                 Some((Level::Warn, format!("was missed, because {why}")))
             }
@@ -408,12 +409,13 @@ impl State {
             let volume = self.volume_at(Path::new(path));
             volume.is_some_and(|it| (it.kind, it.state) == (VolumeKind::Disk, VolumeState::Ready))
         };
-        match restoring.fits(&vm.spec.disks) && restoring.files.keys().all(is_managed) {
-            true => Ok(()),
-            false => Err(Rejection::invalid(format!(
+        if restoring.fits(&vm.spec.disks) && restoring.files.keys().all(is_managed) {
+            Ok(())
+        } else {
+            Err(Rejection::invalid(format!(
                 "VM {}: a restore can fill only its writable, managed disks",
                 vm.spec.name
-            ))),
+            )))
         }
     }
 

@@ -332,12 +332,13 @@ impl BackupChange {
 impl Repository {
     /// Refuses an instant restore from a backup that may disappear under the guest.
     pub fn check_not_deleting(&self, backup: &str) -> Result<(), Rejection> {
-        match self.deleting.contains(backup) {
-            true => Err(Rejection::conflict(format!(
+        if self.deleting.contains(backup) {
+            Err(Rejection::conflict(format!(
                 "cannot restore backup {backup} instantly: its deletion has begun; choose another backup, or use \
                  --copy-first"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -377,11 +378,12 @@ fn is_line(text: &str) -> bool {
 impl Retention {
     pub fn check(&self) -> Result<(), Rejection> {
         let counts = [self.last, self.hourly, self.daily, self.weekly, self.monthly];
-        match counts.iter().all(|count| *count <= RETAINED_MAX) {
-            true => Ok(()),
-            false => Err(Rejection::invalid(format!(
+        if counts.iter().all(|count| *count <= RETAINED_MAX) {
+            Ok(())
+        } else {
+            Err(Rejection::invalid(format!(
                 "each count of a retention can be at most {RETAINED_MAX}"
-            ))),
+            )))
         }
     }
 }

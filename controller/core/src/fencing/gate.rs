@@ -40,9 +40,10 @@ pub fn due(state: &State, observed: &Observed, now: u64) -> Vec<(NodeId, Turn)> 
 pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> {
     let (node, gate) = (state.nodes.get(&node)?, observed.gates.get(&node)?);
     let is_proven_off = matches!(node.liveness, Liveness::Fenced { .. });
-    match gate.is_off() {
-        true => may_open(observed, node).then_some(Turn::Open),
-        false => (is_proven_off && observed.leader_timing.is_some()).then_some(Turn::Shut),
+    if gate.is_off() {
+        may_open(observed, node).then_some(Turn::Open)
+    } else {
+        (is_proven_off && observed.leader_timing.is_some()).then_some(Turn::Shut)
     }
 }
 

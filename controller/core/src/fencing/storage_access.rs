@@ -132,9 +132,11 @@ impl Witness {
 
     /// The latest heartbeat of a node in this boot, if it is still advancing.
     pub fn beat_of(&self, node: NodeId, boot_id: BootId, now: u64) -> Option<&Beat> {
-        let progress = self.others.get(&node).filter(|progress| progress.last.boot_id == boot_id)?;
+        let progress =
+            self.others.get(&node).filter(|progress| progress.last.boot_id == boot_id)?;
         let advances = progress.advances >= ADVANCES_MIN;
-        (advances && now.saturating_sub(progress.advanced_at) < STOPPED_MS).then_some(&progress.last)
+        (advances && now.saturating_sub(progress.advanced_at) < STOPPED_MS)
+            .then_some(&progress.last)
     }
 
     fn is_without(&self, node: &Node, for_ms: u64) -> bool {

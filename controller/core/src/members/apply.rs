@@ -33,12 +33,13 @@ pub(crate) struct NewMember {
 impl State {
     pub(crate) fn init_cluster(&mut self, at: u64, cluster: Cluster, first: Member) -> Applied {
         if let Some(old) = &self.cluster {
-            return match old.id == cluster.id {
-                true => Ok(Outcome::Unchanged),
-                false => Err(Rejection::conflict(format!(
+            return if old.id == cluster.id {
+                Ok(Outcome::Unchanged)
+            } else {
+                Err(Rejection::conflict(format!(
                     "the cluster is already initialised, with the name {}",
                     old.name
-                ))),
+                )))
             };
         }
         self.next_member = first.id + 1;
@@ -201,12 +202,13 @@ impl State {
             MemberRole::Controller => self.controllers.values().any(|member| member.name == name),
             MemberRole::Agent => self.nodes.values().any(|node| node.name == name),
         };
-        match taken {
-            true => Err(Rejection::new(
+        if taken {
+            Err(Rejection::new(
                 RejectionKind::AlreadyExists,
                 format!("another {} is already named {name}", role.as_str()),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -407,11 +409,12 @@ impl State {
             self.forget_stays(id);
         }
         self.placement.not_returned.retain(|it| it.node != id);
-        let text = match cordoned {
-            true => format!(
+        let text = if cordoned {
+            format!(
                 "{name} is draining: its VMs are migrated away, and it is excluded from placement"
-            ),
-            false => format!("{name} is available for placement again"),
+            )
+        } else {
+            format!("{name} is available for placement again")
         };
         self.event(at, Level::Info, EventSubject::node(&name), text);
         Ok(Outcome::Done)

@@ -110,11 +110,12 @@ impl Contact {
                 Some(boot_id) => Next::Known { boot_id },
                 None => {
                     self.stage = Stage::Noted { term };
-                    match self.has_ended(state) {
+                    if self.has_ended(state) {
                         // `apply` will reject the registration with a reason. Do not record its report, which would
                         // count as a sign of life from the node.
-                        true => self.next(state, observed, now),
-                        false => self.note(now),
+                        self.next(state, observed, now)
+                    } else {
+                        self.note(now)
                     }
                 }
             },

@@ -153,10 +153,7 @@ impl State {
         let web =
             self.auth.web_urls.values().filter_map(|url| url.rsplit(':').next()?.parse().ok());
         let mut used = controllers.chain(agents).chain(web).chain(SSH_NFS_AND_WEB);
-        match is_udp {
-            true => port == VXLAN,
-            false => used.any(|used| used == port),
-        }
+        if is_udp { port == VXLAN } else { used.any(|used| used == port) }
     }
 
     pub(crate) fn remove_forward(
@@ -306,11 +303,10 @@ fn exhausted(name: &str, overlay: &Overlay) -> Rejection {
 }
 
 pub(crate) fn check_rule_count(count: usize) -> Result<(), Rejection> {
-    match count <= RULES_MAX {
-        true => Ok(()),
-        false => {
-            Err(Rejection::invalid(format!("{count} entries were given; the limit is {RULES_MAX}")))
-        }
+    if count <= RULES_MAX {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!("{count} entries were given; the limit is {RULES_MAX}")))
     }
 }
 

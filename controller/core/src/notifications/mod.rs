@@ -139,11 +139,12 @@ impl Notifications {
         check_ca(&settings.ca_pem)?;
         settings.channel.check()?;
         settings.filter.check()?;
-        match self.targets.len() < TARGETS_MAX || self.targets.contains_key(name) {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if self.targets.len() < TARGETS_MAX || self.targets.contains_key(name) {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "the limit is {TARGETS_MAX} notification targets; remove one first"
-            ))),
+            )))
         }
     }
 }

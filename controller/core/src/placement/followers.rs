@@ -20,9 +20,10 @@ impl State {
         {
             self.placement.followers.remove(&id);
         }
-        match self.placement.followers.contains_key(&id) {
-            true => self.settle_follower(at, id, migration),
-            false => self.settle_leader(at, id),
+        if self.placement.followers.contains_key(&id) {
+            self.settle_follower(at, id, migration)
+        } else {
+            self.settle_leader(at, id)
         }
         let mut followers = std::mem::take(&mut self.placement.followers);
         followers.retain(|vm, follower| self.still_follows(*vm, follower));

@@ -37,18 +37,15 @@ impl State {
             "{name} became unreachable {times} times within {} s",
             settings.quarantine_window_s
         );
-        let text = match room {
-            true => {
-                node.quarantined_until = Some(at + settings.quarantine_s * 1_000);
-                format!(
-                    "{lost}: it is quarantined and gets no new VMs for {} s; to end the quarantine, run `bell \
+        let text = if room {
+            node.quarantined_until = Some(at + settings.quarantine_s * 1_000);
+            format!(
+                "{lost}: it is quarantined and gets no new VMs for {} s; to end the quarantine, run `bell \
                      node unquarantine {name}`",
-                    settings.quarantine_s
-                )
-            }
-            false => format!(
-                "{lost}; it is not quarantined, because at most a quarter of the nodes may be"
-            ),
+                settings.quarantine_s
+            )
+        } else {
+            format!("{lost}; it is not quarantined, because at most a quarter of the nodes may be")
         };
         self.event(at, Level::Error, EventSubject::node(&name), text);
     }

@@ -54,9 +54,10 @@ impl State {
             next.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         }
         let is_changed = next != *vm;
-        let text = match next.spec.name == vm.spec.name {
-            true => format!("the rules of VM {} were changed", vm.spec.name),
-            false => format!("VM {} was renamed to {}", vm.spec.name, next.spec.name),
+        let text = if next.spec.name == vm.spec.name {
+            format!("the rules of VM {} were changed", vm.spec.name)
+        } else {
+            format!("VM {} was renamed to {}", vm.spec.name, next.spec.name)
         };
         let changes = self.checked_hardware(&next, hardware)?;
         if next.spec.name != vm.spec.name {
@@ -122,9 +123,10 @@ impl State {
                 format!("VM {name} has changes pending until its next stop: {}", in_words(&changes))
             }
         };
-        let mut changed = match is_off {
-            true => Vm { changes: Vec::new(), ..hardware::changed(vm, &changes) },
-            false => Vm { changes, ..vm.clone() },
+        let mut changed = if is_off {
+            Vm { changes: Vec::new(), ..hardware::changed(vm, &changes) }
+        } else {
+            Vm { changes, ..vm.clone() }
         };
         // Another VM may now write a detached disk, so a new epoch invalidates any copy of the disks in progress.
         let is_kept = |old: &DiskSpec| changed.spec.disks.iter().any(|new| new.path == old.path);
@@ -236,14 +238,15 @@ impl State {
                 self.check_checkpoints(request)?;
                 let waiting: Vec<String> =
                     self.index.dependents(vm.id).map(|id| self.vm_name(id)).collect();
-                match waiting.is_empty() {
-                    true => Ok(()),
-                    false => Err(Rejection::conflict(format!(
+                if waiting.is_empty() {
+                    Ok(())
+                } else {
+                    Err(Rejection::conflict(format!(
                         "cannot delete VM {}: it is a start {}{}; remove the dependency with `bell vm set`",
                         vm.spec.name,
                         crate::legacy::DEPENDENCY_OF,
                         waiting.join(", ")
-                    ))),
+                    )))
                 }
             }
             _ => Ok(()),

@@ -182,9 +182,10 @@ fn loss(state: &State, runner: &Runner) -> String {
     match state.nodes.get(&runner.node).map(|node| &node.liveness) {
         Some(Liveness::Online) => {
             let node = state.nodes.get(&runner.node);
-            match node.is_some_and(|node| node.boot_id == Some(runner.boot_id)) {
-                true => format!("it has had no runner since {name} lost it"),
-                false => format!("{name} has rebooted"),
+            if node.is_some_and(|node| node.boot_id == Some(runner.boot_id)) {
+                format!("it has had no runner since {name} lost it")
+            } else {
+                format!("{name} has rebooted")
             }
         }
         Some(Liveness::Fenced { proof }) => format!("{name} is fenced ({proof})"),

@@ -37,9 +37,10 @@ pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option
 /// change.
 pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
     let built = it.spec.as_ref()?;
-    let mut spec = match vm.place.runner() == Some(runner) {
-        true => VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() },
-        false => vm.spec_of(built),
+    let mut spec = if vm.place.runner() == Some(runner) {
+        VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() }
+    } else {
+        vm.spec_of(built)
     };
     let switched = open_move(vm, Some((runner, it))).filter(|it| it.is_switched);
     for moved in switched.iter().flat_map(|it| &it.disks) {

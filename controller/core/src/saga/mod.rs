@@ -185,9 +185,10 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         return Action::Wait { until: u64::MAX };
     };
     if let Some(lost) = lost_runner(state, vm) {
-        return match state.awaits_runner(vm.id, lost) {
-            true => suspended::await_runner(state, task, vm, lost),
-            false => Action::Advance(StepEvent::RunnerLost { node: lost.node }),
+        return if state.awaits_runner(vm.id, lost) {
+            suspended::await_runner(state, task, vm, lost)
+        } else {
+            Action::Advance(StepEvent::RunnerLost { node: lost.node })
         };
     }
     if !is_due(task.retry_at, now) {
@@ -251,12 +252,13 @@ pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -
 
 /// Fails the attempt at once if its node is not online, because the command would only time out.
 fn on_living(state: &State, attempt: Attempt, action: Action) -> Action {
-    match state.nodes.get(&attempt.node).is_some_and(Node::is_online) {
-        true => action,
-        false => Action::Advance(StepEvent::Failed {
+    if state.nodes.get(&attempt.node).is_some_and(Node::is_online) {
+        action
+    } else {
+        Action::Advance(StepEvent::Failed {
             error: format!("{} is no longer online", state.node_name(attempt.node)),
             retry: Retry::OtherNode,
-        }),
+        })
     }
 }
 
@@ -403,17 +405,19 @@ fn await_proof(
         "{name} may still be running the VM, and no fence proof is available: {none}{by_power}. Once the host \
          is off, confirm that with `bell node confirm-down {name}`"
     );
-    match is_known(state, task, vm, &reason) {
-        true => Action::Wait { until: u64::MAX },
-        false => Action::Advance(StepEvent::NoNode { reason }),
+    if is_known(state, task, vm, &reason) {
+        Action::Wait { until: u64::MAX }
+    } else {
+        Action::Advance(StepEvent::NoNode { reason })
     }
 }
 
 /// Waits until an expected fence proof is due. First records the reason for the wait, unless the VM already shows one.
 fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
-    match vm.pending.is_some() {
-        true => Action::Wait { until },
-        false => Action::Advance(StepEvent::NoNode { reason: reason() }),
+    if vm.pending.is_some() {
+        Action::Wait { until }
+    } else {
+        Action::Advance(StepEvent::NoNode { reason: reason() })
     }
 }
 

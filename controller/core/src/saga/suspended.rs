@@ -69,8 +69,9 @@ pub(super) fn await_runner(state: &State, task: &Task, vm: &Vm, lost: &Runner) -
 
 /// Records the reason once, and then waits.
 fn wait_because(vm: &Vm, reason: String) -> Action {
-    match vm.pending.as_ref() == Some(&reason) {
-        true => Action::Wait { until: u64::MAX },
-        false => Action::Advance(StepEvent::NoNode { reason }),
+    if vm.pending.as_ref() == Some(&reason) {
+        Action::Wait { until: u64::MAX }
+    } else {
+        Action::Advance(StepEvent::NoNode { reason })
     }
 }

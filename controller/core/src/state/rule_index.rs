@@ -47,9 +47,10 @@ impl RuleIndex {
         if members.is_empty() {
             self.affinity.remove(group);
         }
-        match is_hard && nodes.len() > 1 {
-            true => self.split.insert(group.to_owned()),
-            false => self.split.remove(group),
+        if is_hard && nodes.len() > 1 {
+            self.split.insert(group.to_owned())
+        } else {
+            self.split.remove(group)
         };
     }
 

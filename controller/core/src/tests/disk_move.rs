@@ -142,9 +142,10 @@ fn after_a_crash_or_a_stop_the_vm_has_the_committed_file_and_the_other_is_delete
             model.step(task, Delivery::Done);
         }
         let (node, epoch) = model.running(vm)[0];
-        match crashes {
-            true => model.kill_vmm(node, vm, epoch),
-            false => assert!(matches!(model.begin(vm, TaskKind::Stop), Outcome::Task(_))),
+        if crashes {
+            model.kill_vmm(node, vm, epoch)
+        } else {
+            assert!(matches!(model.begin(vm, TaskKind::Stop), Outcome::Task(_)))
         }
         let (used, unused) = if is_switched { (to, from) } else { (from, to) };
         assert_ne!(state_of(&model, unused), Deleting, "there is no proof yet");

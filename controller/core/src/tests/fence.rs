@@ -207,17 +207,14 @@ fn a_withdrawn_watchdog_promise_is_ignored_if_it_arrives_late() {
                 _ => None,
             }
         };
-        let (older, newer) = match is_on_its_way {
+        let (older, newer) = if is_on_its_way {
             // The commit of the older renewal begins first, but completes after that of the newer one.
-            true => {
-                let older = taken(&mut model, now + 1, Ok(BOUND));
-                assert!(older.is_some());
-                (older, taken(&mut model, now + 2, disarmed()))
-            }
-            false => {
-                let newer = taken(&mut model, now + 2, disarmed());
-                (taken(&mut model, now + 1, Ok(BOUND)), newer)
-            }
+            let older = taken(&mut model, now + 1, Ok(BOUND));
+            assert!(older.is_some());
+            (older, taken(&mut model, now + 2, disarmed()))
+        } else {
+            let newer = taken(&mut model, now + 2, disarmed());
+            (taken(&mut model, now + 1, Ok(BOUND)), newer)
         };
         for change in newer.into_iter().chain(older) {
             model.apply(change);

@@ -115,9 +115,10 @@ fn a_migration_says_why_it_waits_for_a_destination_that_may_run_the_guest() {
         assert!(why.contains("without fencing") && why.ends_with("`bell cluster ha on`"), "{why}");
         assert_eq!(model.state.events.iter().filter(|event| event.text == why).count(), 1);
         assert!(model.running(vm).is_empty());
-        match returns {
-            true => connect(&mut model, node, true),
-            false => _ = model.apply(Change::Ha(HaChange::Resume { vm: None, by: "ann".into() })),
+        if returns {
+            connect(&mut model, node, true)
+        } else {
+            _ = model.apply(Change::Ha(HaChange::Resume { vm: None, by: "ann".into() }))
         }
         model.report(node);
         model.step(task, Delivery::Done);

@@ -527,9 +527,10 @@ impl Model {
         let prepared = load_at.is_none_or(|attempt| {
             self.reachable(attempt.node) && self.phase(vm, attempt) == Some(Phase::Prepared)
         });
-        match runs && prepared {
-            true => Ok(StepEvent::PreCopied { measures: Measures::new() }),
-            false => Err(Miss::Refused),
+        if runs && prepared {
+            Ok(StepEvent::PreCopied { measures: Measures::new() })
+        } else {
+            Err(Miss::Refused)
         }
     }
 

@@ -74,9 +74,10 @@ fn the_guest_keeps_running_if_the_destination_dies_during_pre_copy() {
         let (mut model, vm, node, memory) = copying(TaskKind::Migrate);
         let task = model.state.vms[&vm].task.unwrap();
         let to = model.state.tasks[&task].step.attempt().unwrap();
-        match whole_node {
-            true => model.power_off(to.node),
-            false => model.kill_vmm(to.node, vm, to.epoch),
+        if whole_node {
+            model.power_off(to.node)
+        } else {
+            model.kill_vmm(to.node, vm, to.epoch)
         }
         model.settle(40);
         assert!(outcome(&model, TaskKind::Migrate).unwrap().is_err());

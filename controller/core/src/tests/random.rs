@@ -126,9 +126,10 @@ fn plug(model: &mut Model, rng: &mut Rng, vm: VmId) {
     model.clinging = rng.below(3) == 0;
     let path = format!("/{vm}-{}", rng.below(2)).into();
     let disks = &model.state.vms[&vm].to_plug().spec.disks;
-    let hardware = match disks.iter().any(|disk| disk.path == path) {
-        true => vec![HardwareChange::RemoveDisk(path)],
-        false => vec![HardwareChange::AddDisk(DiskSpec::raw(path))],
+    let hardware = if disks.iter().any(|disk| disk.path == path) {
+        vec![HardwareChange::RemoveDisk(path)]
+    } else {
+        vec![HardwareChange::AddDisk(DiskSpec::raw(path))]
     };
     let request = TaskRequest { vm, kind: TaskKind::Plug, node: None, by: "admin".into() };
     let (name, patch) = (None, VmPatch::default());

@@ -291,9 +291,10 @@ fn saved_memory_counts_only_if_no_guest_has_run_since() {
         case.survey.storage.state_files.insert(file.path.clone());
         let last = if has_run { case.later() } else { case.recorded.clone() };
         case.claim(case.vm, &last, false, None);
-        let expected = match has_run {
-            true => (Place::Revoked(last), Desired::Stopped),
-            false => (saved, Desired::Saved),
+        let expected = if has_run {
+            (Place::Revoked(last), Desired::Stopped)
+        } else {
+            (saved, Desired::Saved)
         };
         assert_eq!(case.settle(), expected);
     }

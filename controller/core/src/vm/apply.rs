@@ -445,14 +445,20 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
         (TaskKind::Stop, Place::Sealed { .. }) => because(format!(
             "VM {name} is saved, not running; to discard its saved memory, run `bell vm discard {name}`"
         )),
-        (TaskKind::Plug, Place::Runner(_)) => match vm.has_to_plug() {
-            true => Ok(Step::Plug { ask: true }),
-            false => Err(Refusal::Nothing),
-        },
-        (TaskKind::Checkpoint, Place::Runner(_)) => match vm.paused {
-            true => because(paused(name, "checkpointed")),
-            false => Ok(crate::saga::stop_for(vm, request.kind, None)),
-        },
+        (TaskKind::Plug, Place::Runner(_)) => {
+            if vm.has_to_plug() {
+                Ok(Step::Plug { ask: true })
+            } else {
+                Err(Refusal::Nothing)
+            }
+        }
+        (TaskKind::Checkpoint, Place::Runner(_)) => {
+            if vm.paused {
+                because(paused(name, "checkpointed"))
+            } else {
+                Ok(crate::saga::stop_for(vm, request.kind, None))
+            }
+        }
         (TaskKind::MoveDisk, Place::Runner(_)) => {
             vm.profile.disk_move.as_ref().map(|it| it.step()).ok_or(Refusal::Nothing)
         }
@@ -463,10 +469,13 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
         (TaskKind::Shutdown, Place::Runner(_)) if vm.paused => because(paused(name, "shut down")),
         (TaskKind::Shutdown, Place::Runner(_)) => Ok(Step::AskGuest),
         (TaskKind::Migrate, Place::Runner(runner)) => migration(state, vm, runner, request),
-        (kind, Place::Runner(_)) if kind.is_save() => match vm.paused && !state.saves_paused(vm) {
-            true => because(paused(name, "saved")),
-            false => Ok(crate::saga::stop_for(vm, request.kind, None)),
-        },
+        (kind, Place::Runner(_)) if kind.is_save() => {
+            if vm.paused && !state.saves_paused(vm) {
+                because(paused(name, "saved"))
+            } else {
+                Ok(crate::saga::stop_for(vm, request.kind, None))
+            }
+        }
         (kind, Place::Sealed { .. }) if kind.is_save() => Err(Refusal::Nothing),
         // This failover was planned just before failover was suspended.
         (TaskKind::Failover, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => {

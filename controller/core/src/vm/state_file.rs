@@ -40,9 +40,10 @@ pub fn check(storage: &Path, vm: VmId, runner: &Runner, file: &StateFileRef) -> 
         .all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
     let expected = storage.join("state");
     let there = file.path.parent() == Some(expected.as_path());
-    match file.epoch == runner.epoch && plain && there && number.is_some_and(is_number) {
-        true => Ok(()),
-        false => Err(format!(
+    if file.epoch == runner.epoch && plain && there && number.is_some_and(is_number) {
+        Ok(())
+    } else {
+        Err(format!(
             "node {} sealed epoch {} into the unexpected file {}; a state file of epoch {} must be \
              {}/{prefix}<number>.state",
             runner.node,
@@ -50,7 +51,7 @@ pub fn check(storage: &Path, vm: VmId, runner: &Runner, file: &StateFileRef) -> 
             file.path.display(),
             runner.epoch,
             expected.display()
-        )),
+        ))
     }
 }
 

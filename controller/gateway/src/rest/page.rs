@@ -90,9 +90,10 @@ impl Page {
     /// Takes the next item of the list, if it belongs on the page.
     pub fn offer(&mut self, item: Bytes) -> Result<(), ApiError> {
         if !self.is_complete() && self.seen >= self.start && self.selects(&item)? {
-            match self.items.len() < self.size {
-                true => self.items.push(item),
-                false => self.next = Some(self.seen),
+            if self.items.len() < self.size {
+                self.items.push(item)
+            } else {
+                self.next = Some(self.seen)
             }
         }
         self.seen += 1;

@@ -27,9 +27,10 @@ pub async fn of(
     name: &str,
 ) -> Result<Vec<String>> {
     let (dn, name) = (ldap_escape(user.dn.as_str()), ldap_escape(name));
-    let filter = match settings.active_directory {
-        true => format!("(member:{IN_CHAIN}:={dn})"),
-        false => format!("(|(member={dn})(uniqueMember={dn})(memberUid={name}))"),
+    let filter = if settings.active_directory {
+        format!("(member:{IN_CHAIN}:={dn})")
+    } else {
+        format!("(|(member={dn})(uniqueMember={dn})(memberUid={name}))")
     };
     let mut own = search(connection, settings, &filter).await?;
     own.extend(user.values("memberOf").map(|dn| dn.to_lowercase()));

@@ -89,9 +89,10 @@ impl Provider {
         let metadata = self.metadata(DISCOVERY_AGE_MAX).await?;
         let client = self.client(&metadata).set_redirect_uri(redirect);
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
-        let scopes = match self.settings.scopes.is_empty() {
-            true => vec!["profile".to_owned(), "email".to_owned()],
-            false => self.settings.scopes.clone(),
+        let scopes = if self.settings.scopes.is_empty() {
+            vec!["profile".to_owned(), "email".to_owned()]
+        } else {
+            self.settings.scopes.clone()
         };
         let (url, state, nonce) = client
             .authorize_url(
@@ -273,9 +274,10 @@ impl<'c> AsyncHttpClient<'c> for Encrypted {
     fn call(&'c self, request: HttpRequest) -> Self::Future {
         Box::pin(async move {
             let url = request.uri().to_string();
-            match Url::parse(&url).is_ok_and(|url| is_private(&url)) {
-                true => self.0.fetch(request).await,
-                false => Err(Error::Failed(format!("`{}` is not an https:// URL", excerpt(&url)))),
+            if Url::parse(&url).is_ok_and(|url| is_private(&url)) {
+                self.0.fetch(request).await
+            } else {
+                Err(Error::Failed(format!("`{}` is not an https:// URL", excerpt(&url))))
             }
         })
     }

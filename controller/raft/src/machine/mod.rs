@@ -213,9 +213,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (mut commands, mut steps) = (Vec::new(), Vec::new());
         while let Some((entry, responder)) = entries.try_next().await? {
             let is_command = self.note(entry, &mut commands);
-            steps.push(match is_command {
-                true => Step::Command(responder),
-                false => Step::Internal(responder),
+            steps.push(if is_command {
+                Step::Command(responder)
+            } else {
+                Step::Internal(responder)
             });
             if steps.len() >= PUBLISH_ENTRIES {
                 self.apply_batch(&mut commands, &mut steps);
@@ -228,9 +229,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// Returns `None` to skip a snapshot. openraft then asks again after another `snapshot_entries` are committed.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let is_requested = self.is_snapshot_requested.swap(false, Ordering::Relaxed);
-        match force || is_requested || self.is_snapshot_worthwhile() {
-            true => Some(self.get_snapshot_builder().await),
-            false => None,
+        if force || is_requested || self.is_snapshot_worthwhile() {
+            Some(self.get_snapshot_builder().await)
+        } else {
+            None
         }
     }
 

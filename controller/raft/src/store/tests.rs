@@ -70,7 +70,10 @@ async fn a_controller_that_lost_its_database_does_not_start() {
         lose(&database).unwrap();
         for _ in 0..2 {
             let message = refused(dir.path());
-            assert!(message.contains("missing or empty") && message.contains("join-token"), "{message}");
+            assert!(
+                message.contains("missing or empty") && message.contains("join-token"),
+                "{message}"
+            );
         }
     }
 }

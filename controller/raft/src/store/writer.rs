@@ -241,9 +241,10 @@ impl Writer {
                 if let Some(id) = &self.committed {
                     put_meta(&self.shared, tables, KEY_COMMITTED, id)?;
                 }
-                match self.shared.has_protobuf.load(Ordering::Relaxed) {
-                    true => put(tables, KEY_FORMAT, &FORMAT.to_le_bytes()),
-                    false => Ok(()),
+                if self.shared.has_protobuf.load(Ordering::Relaxed) {
+                    put(tables, KEY_FORMAT, &FORMAT.to_le_bytes())
+                } else {
+                    Ok(())
                 }
             })
         })

@@ -174,7 +174,8 @@ async fn write_accepted_by_an_isolated_leader_has_an_unknown_outcome() {
 async fn leader_reports_the_time_since_each_controllers_last_reply() {
     let cluster = Cluster::of(3, plain).await;
     let long = Duration::from_secs(1);
-    let has_replied = |status: &RaftStatus, id| status.heard_ago.get(&id).is_some_and(|ago| *ago < long);
+    let has_replied =
+        |status: &RaftStatus, id| status.heard_ago.get(&id).is_some_and(|ago| *ago < long);
     let mut status = cluster[1].watch_status();
     soon("both", status.wait_for(|it| has_replied(it, 2) && has_replied(it, 3))).await.unwrap();
     cluster.isolate(3, true);

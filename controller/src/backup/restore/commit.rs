@@ -196,9 +196,10 @@ fn renamed(state: &State, names: &Predecessors) -> Vec<String> {
 /// Tells the operator how to delete a disk that was detached from its VM.
 fn disposal(state: &State, path: &str, name: &str) -> String {
     let command = format!("delete it with `bell disk delete {name}`");
-    match state.users_of(path).any(|vm| vm.checkpointed_files().any(|it| it == Path::new(path))) {
-        true => format!("once no checkpoint has it, {command}"),
-        false => command,
+    if state.users_of(path).any(|vm| vm.checkpointed_files().any(|it| it == Path::new(path))) {
+        format!("once no checkpoint has it, {command}")
+    } else {
+        command
     }
 }
 

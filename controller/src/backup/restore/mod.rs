@@ -212,9 +212,10 @@ impl AdminApi {
         task: &Task,
     ) -> Result<Restore, Status> {
         let state = self.controller.state();
-        let (name, existing) = &match task.is_resumed {
-            true => target_as_begun(&state, task)?,
-            false => target(&state, &request, &backup)?,
+        let (name, existing) = &if task.is_resumed {
+            target_as_begun(&state, task)?
+        } else {
+            target(&state, &request, &backup)?
         };
         let revived = record::revive(
             &state,

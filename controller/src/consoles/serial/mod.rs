@@ -164,9 +164,10 @@ impl Relay {
 
     fn next(&self, last: Option<&Runner>) -> Next {
         let state = self.controller.state();
-        match state.vms.get(&self.id).is_none_or(|vm| self.scope.allows(&vm.profile.pool)) {
-            true => next(&state, self.id, &self.name, last),
-            false => Next::End(format!("VM {} has left your pool", self.name)),
+        if state.vms.get(&self.id).is_none_or(|vm| self.scope.allows(&vm.profile.pool)) {
+            next(&state, self.id, &self.name, last)
+        } else {
+            Next::End(format!("VM {} has left your pool", self.name))
         }
     }
 

@@ -125,15 +125,15 @@ fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
         address.unwrap_or_default() == old.address
     };
     let value = vm.profile.values.get(ADDRESS_VALUE);
-    match theirs.record.networks.iter().all(stays)
-        && value == theirs.record.values.get(ADDRESS_VALUE)
+    if theirs.record.networks.iter().all(stays) && value == theirs.record.values.get(ADDRESS_VALUE)
     {
-        true => Ok(()),
-        false => Err(Status::failed_precondition(format!(
+        Ok(())
+    } else {
+        Err(Status::failed_precondition(format!(
             "VM {} would get another address at the recovery site, which a running guest does not notice; switch \
              over with --cold",
             vm.spec.name
-        ))),
+        )))
     }
 }
 

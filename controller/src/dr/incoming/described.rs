@@ -89,9 +89,10 @@ impl Described {
             let longest = file.token.len().max(file.content_hash.len());
             file.bytes <= VOLUME_BYTES_MAX && longest <= WORD_BYTES_MAX
         };
-        match vm.files.iter().all(fits) {
-            true => Ok(()),
-            false => Err(invalid(vm, "a file, its token or its hash is too large")),
+        if vm.files.iter().all(fits) {
+            Ok(())
+        } else {
+            Err(invalid(vm, "a file, its token or its hash is too large"))
         }
     }
 
@@ -148,9 +149,10 @@ pub fn from_peer(
     }
     let all = vms.iter().map(|vm| one_from_peer(state, vm)).collect::<Result<Vec<_>, _>>()?;
     let ids = BTreeSet::from_iter(all.iter().map(|vm| vm.id));
-    match ids.len() == all.len() && expected.is_none_or(|expected| expected == ids) {
-        true => Ok(all),
-        false => Err(other_vms::<Leading>()),
+    if ids.len() == all.len() && expected.is_none_or(|expected| expected == ids) {
+        Ok(all)
+    } else {
+        Err(other_vms::<Leading>())
     }
 }
 

@@ -85,9 +85,10 @@ impl Layout<'_> {
                 !is_in_use(self.state, &known.path)
                     || (is_same_disk && self.is_own_disk(described.id, &known.path))
             };
-            let known = match rest.get(&file.name).is_some_and(may_write) {
-                true => rest.remove(&file.name),
-                false => None,
+            let known = if rest.get(&file.name).is_some_and(may_write) {
+                rest.remove(&file.name)
+            } else {
+                None
             };
             let place = match known {
                 Some(known) => known,

@@ -56,9 +56,10 @@ pub fn local_vm(
 /// others of its group.
 pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
-    match state.vms.contains_key(&vm.id) {
-        true => state.check_addresses(vm).map_err(refusal),
-        false => state.check_replica_vm(vm).map_err(refusal),
+    if state.vms.contains_key(&vm.id) {
+        state.check_addresses(vm).map_err(refusal)
+    } else {
+        state.check_replica_vm(vm).map_err(refusal)
     }
 }
 

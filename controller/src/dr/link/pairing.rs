@@ -106,12 +106,13 @@ fn check_is_no_impostor(state: &State, site: &Site) -> Result<(), Status> {
     let is_same = |known: &Site| {
         known.id == site.id && known.public_key == site.public_key && known.ca_pin == site.ca_pin
     };
-    match similar.into_iter().flatten().all(is_same) {
-        true => Ok(()),
-        false => Err(Status::already_exists(
+    if similar.into_iter().flatten().all(is_same) {
+        Ok(())
+    } else {
+        Err(Status::already_exists(
             "a site with this cluster ID or key is already paired under another identity; remove \
              it with `bell site remove` first",
-        )),
+        ))
     }
 }
 

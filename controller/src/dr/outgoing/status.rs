@@ -109,9 +109,10 @@ fn describe_flow(controller: &Arc<Controller>, replication: &Replication) -> v1:
         paused: replication.is_paused,
         ..<_>::default()
     };
-    match is_owner {
-        true => as_owner(controller, replication, common),
-        false => as_replica(controller, replication, common),
+    if is_owner {
+        as_owner(controller, replication, common)
+    } else {
+        as_replica(controller, replication, common)
     }
 }
 

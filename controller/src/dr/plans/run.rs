@@ -93,9 +93,10 @@ impl Mode {
 }
 
 fn check_keep(keep_s: u64) -> Result<(), Status> {
-    match keep_s <= KEEP_S_MAX {
-        true => Ok(()),
-        false => Err(Status::invalid_argument("a test can be kept for at most 30 days")),
+    if keep_s <= KEEP_S_MAX {
+        Ok(())
+    } else {
+        Err(Status::invalid_argument("a test can be kept for at most 30 days"))
     }
 }
 

@@ -97,11 +97,10 @@ impl AdminApi {
         v1::RecoveryPlanRequest { name }: v1::RecoveryPlanRequest,
     ) -> Result<v1::ListRecoveryPlansReply, Status> {
         let state = self.controller.state();
-        let plans = match name.is_empty() {
-            true => {
-                state.dr.plans.values().map(|it| plan_view(&state, it)).collect::<Result<_, _>>()?
-            }
-            false => vec![plan_view(&state, definition::find(&state, &name)?)?],
+        let plans = if name.is_empty() {
+            state.dr.plans.values().map(|it| plan_view(&state, it)).collect::<Result<_, _>>()?
+        } else {
+            vec![plan_view(&state, definition::find(&state, &name)?)?]
         };
         Ok(v1::ListRecoveryPlansReply { plans })
     }

@@ -48,9 +48,10 @@ impl AdminApi {
             check_destination(&self.controller.state(), &replication, &request, comes_here)?;
         }
         task.begin(about("switchover", &replication, request.encode_to_vec())).await?;
-        let mut report = match comes_here {
-            true => incoming::switchover_here(task, &replication, request.cold).await?,
-            false => outgoing::switchover(task, &replication, request.cold).await?,
+        let mut report = if comes_here {
+            incoming::switchover_here(task, &replication, request.cold).await?
+        } else {
+            outgoing::switchover(task, &replication, request.cold).await?
         };
         // A resumed task measured only its last attempt, so extend the report back to when the task first began.
         if let Some(begun_ms) = task.first_begun_ms() {

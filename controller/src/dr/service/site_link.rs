@@ -104,12 +104,13 @@ fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result
         Role::Replica => points.iter().any(incoming::is_unreplicated),
         _ => return Err(Status::failed_precondition(format!("it owns {name}; disable it there"))),
     };
-    match has_own_writes {
-        false => Ok(()),
-        true => Err(Status::failed_precondition(format!(
+    if has_own_writes {
+        Err(Status::failed_precondition(format!(
             "it has writes that were never replicated; there, delete their point with `bell replication points \
              {name} --delete NUMBER`"
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 

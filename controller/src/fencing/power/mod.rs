@@ -141,7 +141,12 @@ fn note(
     });
 }
 
-fn record_answer(controller: &Controller, device: Device, node: NodeId, word: Result<bool, String>) {
+fn record_answer(
+    controller: &Controller,
+    device: Device,
+    node: NodeId,
+    word: Result<bool, String>,
+) {
     record(controller, device, node, |switch, now, is_online| {
         switch.record_report(now, word, is_online)
     });

@@ -32,9 +32,10 @@ fn tolerance(Quorum { left, voters }: Quorum) -> Option<Attention> {
     if voters == 0 || (Quorum { left: left.saturating_sub(1), voters }).is_kept() {
         return None;
     }
-    let (level, remedy) = match left < voters {
-        true => (Error, "Restore the controllers that do not answer, and take no other one down."),
-        false => (Warn, "Run controllers on three hosts; see `bell cluster join-token --help`."),
+    let (level, remedy) = if left < voters {
+        (Error, "Restore the controllers that do not answer, and take no other one down.")
+    } else {
+        (Warn, "Run controllers on three hosts; see `bell cluster join-token --help`.")
     };
     let text = format!(
         "The cluster cannot tolerate the failure of a controller: {left} of {voters} are reachable. Without a \

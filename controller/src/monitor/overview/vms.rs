@@ -128,9 +128,10 @@ impl Problem {
             return vec![item(level, "vm", "", text, remedy.into())];
         }
         let single = |(name, reason): &(String, String)| {
-            let text = match shows_reasons && !reason.is_empty() {
-                true => format!("VM {name} {one}: {reason}"),
-                false => format!("VM {name} {one}."),
+            let text = if shows_reasons && !reason.is_empty() {
+                format!("VM {name} {one}: {reason}")
+            } else {
+                format!("VM {name} {one}.")
             };
             item(level, "vm", name, text, remedy.replace("NAME", name))
         };

@@ -86,9 +86,10 @@ impl Commands {
 
     /// The state file of this task's checkpoint, under the name that a revert uses.
     fn kept_file(&self, runner: &Runner, reported: Option<v1::StateFile>) -> Result<StateFileRef> {
+        let reported = reported
+            .ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
         let reported =
-            reported.ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
-        let reported = StateFileRef::try_from(reported).map_err(|error| refused(error.to_string()))?;
+            StateFileRef::try_from(reported).map_err(|error| refused(error.to_string()))?;
         let StateFileRef { hash, bytes, .. } = reported;
         let kept = Handover { epoch: runner.epoch, generation: self.task.id.0, bytes, hash };
         Ok(state_file::handed_over(Path::new(&self.storage), self.task.vm, &kept))

@@ -224,12 +224,13 @@ impl Agents for Commands {
         let handover = reply.handover.map(Handover::try_from).transpose();
         let handover = handover.map_err(|error| refused(error.to_string()))?;
         let file = |it| state_file::handed_over(Path::new(&self.storage), self.task.vm, &it);
-        Ok(match reply.held {
-            true => Locks::Held {
+        Ok(if reply.held {
+            Locks::Held {
                 handover: handover.map(file),
                 predecessor: reply.predecessor.map(PausePromise::from),
-            },
-            false => Locks::Busy { holder: reply.holder, lives: reply.holder_lives },
+            }
+        } else {
+            Locks::Busy { holder: reply.holder, lives: reply.holder_lives }
         })
     }
 

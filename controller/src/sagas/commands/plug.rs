@@ -59,10 +59,7 @@ async fn change(commands: &Commands, runner: &Runner) -> Result<Vec<String>> {
 /// Requests the pending changes from the runner or, without `ask`, only queries its devices.
 async fn order(commands: &Commands, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
     let order = commands.order(runner.node, runner.epoch)?;
-    let wanted = match ask {
-        true => Some((&commands.vm()?.to_plug().spec).into()),
-        false => None,
-    };
+    let wanted = if ask { Some((&commands.vm()?.to_plug().spec).into()) } else { None };
     let request = within(SHORT, v1::PlugVmRequest { order, wanted });
     let reply = commands.agent(runner.node)?.plug_vm(request).await.map_err(unless_unknown_rpc)?;
     Ok(reply.into_inner())

@@ -21,9 +21,10 @@ fn increment(
     assert!(parent.iter().all(|parent| parent.is_whole()));
     let file = writer.start_file(DISK, bytes, parent).unwrap();
     for (chunk, data) in chunks {
-        match data.is_empty() {
-            true => writer.put_zeros(file, *chunk..chunk + 1).unwrap(),
-            false => writer.put(file, *chunk, data.clone()).unwrap(),
+        if data.is_empty() {
+            writer.put_zeros(file, *chunk..chunk + 1).unwrap()
+        } else {
+            writer.put(file, *chunk, data.clone()).unwrap()
         }
     }
     writer.finish().unwrap();

@@ -177,9 +177,10 @@ pub fn clone_file(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
 }
 
 fn on_path(path: impl AsRef<Path>, operation: OnPath) -> io::Result<(Outcome, Vec<OwnedFd>)> {
-    match is_jailed() {
-        true => call(Service::Files, &Request::OnPath(path.as_ref().into(), operation), &[]),
-        false => operation.run(path.as_ref()),
+    if is_jailed() {
+        call(Service::Files, &Request::OnPath(path.as_ref().into(), operation), &[])
+    } else {
+        operation.run(path.as_ref())
     }
 }
 

@@ -108,10 +108,13 @@ fn on_path(grants: &Grants, path: &Path, operation: &OnPath) -> Answer {
         | OnPath::Stat
         | OnPath::FreshStat
         | OnPath::RefreshName
-        | OnPath::Space => match leads_to_grant() {
-            true => operation.run(path),
-            false => operation.run(&resolve(grants, path, false)?.path),
-        },
+        | OnPath::Space => {
+            if leads_to_grant() {
+                operation.run(path)
+            } else {
+                operation.run(&resolve(grants, path, false)?.path)
+            }
+        }
     }
 }
 

@@ -146,9 +146,10 @@ impl HeldClaim {
                 self.carried = None;
                 // With fencing by ownership, both branches fail if another runner took over while the disks were being
                 // locked.
-                match self.slot.handover.is_some() {
-                    false => self.require_same_owner(),
-                    true => self.put(Slot { handover: None, ..self.next(ours) }, terms),
+                if self.slot.handover.is_some() {
+                    self.put(Slot { handover: None, ..self.next(ours) }, terms)
+                } else {
+                    self.require_same_owner()
                 }
             }
             Change::Renew => self.renew(terms),
@@ -193,9 +194,10 @@ impl HeldClaim {
 
     fn require_ours(&self, found: Slot) -> Result<(), ClaimError> {
         let ours = self.slot.record;
-        match !found.claimed || found.record == ours {
-            true => Ok(()),
-            false => Err(ClaimError::lost(&self.path, found.record, ours)),
+        if !found.claimed || found.record == ours {
+            Ok(())
+        } else {
+            Err(ClaimError::lost(&self.path, found.record, ours))
         }
     }
 

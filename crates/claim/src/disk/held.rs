@@ -59,9 +59,10 @@ impl HeldLock {
 
     pub fn raise(&self, key: ReservationKey) -> Result<(), DiskLockError> {
         let Some(lun) = &self.reserved else { return Ok(()) };
-        match lun.raise(key).map_err(io_error("reservation", &self.path))? {
-            true => Ok(()),
-            false => Err(DiskLockError::Superseded { path: self.path.clone() }),
+        if lun.raise(key).map_err(io_error("reservation", &self.path))? {
+            Ok(())
+        } else {
+            Err(DiskLockError::Superseded { path: self.path.clone() })
         }
     }
 }

@@ -60,9 +60,8 @@ impl<'a> Host<'a> {
         key: ReservationKey,
         what: impl FnOnce(&mut Lun) -> Answer,
     ) -> io::Result<Answer> {
-        self.step(|lun| match lun.keys.get(&self.number) == Some(&key) {
-            true => what(lun),
-            false => Answer::Conflict,
+        self.step(|lun| {
+            if lun.keys.get(&self.number) == Some(&key) { what(lun) } else { Answer::Conflict }
         })
     }
 }

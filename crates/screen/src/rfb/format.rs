@@ -70,9 +70,10 @@ impl PixelFormat {
 
     /// A pixel in the viewer's byte order, in the first `self.bytes` bytes.
     fn wire_bytes(&self, pixel: u32) -> [u8; 4] {
-        match self.is_big_endian {
-            true => (pixel << (32 - 8 * self.bytes)).to_be_bytes(),
-            false => pixel.to_le_bytes(),
+        if self.is_big_endian {
+            (pixel << (32 - 8 * self.bytes)).to_be_bytes()
+        } else {
+            pixel.to_le_bytes()
         }
     }
 

@@ -30,9 +30,10 @@ impl Keyboard {
         let physical = self.code_of_keycode(keycode, down);
         let by_keysym = || code_of_keysym(keysym).filter(|_| !IGNORED_KEYSYMS.contains(&keysym));
         let Some(code) = physical.or_else(by_keysym) else { return Vec::new() };
-        match down {
-            true => self.held.insert(code),
-            false => self.held.remove(&code),
+        if down {
+            self.held.insert(code)
+        } else {
+            self.held.remove(&code)
         };
         let key = KeyEvent { code, down };
         let Some(shift) = self.wants_shift(keysym).filter(|_| down && physical.is_none()) else {

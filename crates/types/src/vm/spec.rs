@@ -326,13 +326,16 @@ impl VmSpec {
     }
 
     fn validate_paths(&self) -> Result<(), SpecError> {
-        let absolute = |what, path: &PathBuf| match path.is_absolute() {
-            true => Ok(()),
-            false => Err(SpecError::RelativePath {
-                name: self.name.clone(),
-                what,
-                path: path.display().to_string(),
-            }),
+        let absolute = |what, path: &PathBuf| {
+            if path.is_absolute() {
+                Ok(())
+            } else {
+                Err(SpecError::RelativePath {
+                    name: self.name.clone(),
+                    what,
+                    path: path.display().to_string(),
+                })
+            }
         };
         self.kernel.iter().try_for_each(|kernel| absolute("kernel", kernel))?;
         self.initrd.iter().try_for_each(|initrd| absolute("initrd", initrd))?;

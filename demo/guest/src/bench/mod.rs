@@ -80,8 +80,9 @@ fn negotiate(vendor_device: u32, required: u64, optional: u64) -> Result<(Transp
     let offered = Transport::find(function)?.device_features();
     let features = FEATURE_VERSION_1 | required | offered & (optional | ring::FEATURES);
     let transport = Transport::begin(function, features)?;
-    match transport.route_interrupts(VECTOR_CONFIG, VECTOR_DISK)? {
-        true => Ok((transport, features)),
-        false => Err("the device has no MSI-X"),
+    if transport.route_interrupts(VECTOR_CONFIG, VECTOR_DISK)? {
+        Ok((transport, features))
+    } else {
+        Err("the device has no MSI-X")
     }
 }

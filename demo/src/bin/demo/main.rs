@@ -68,9 +68,10 @@ fn main() -> ExitCode {
 
 fn stop(root: &Path, json: bool) -> Result<()> {
     reaper::remove_cluster(root)?;
-    match json {
-        true => println!("{}", serde_json::json!({ "removed": root.to_string_lossy() })),
-        false => println!("Stopped the demo cluster and removed {}.", root.display()),
+    if json {
+        println!("{}", serde_json::json!({ "removed": root.to_string_lossy() }))
+    } else {
+        println!("Stopped the demo cluster and removed {}.", root.display())
     }
     Ok(())
 }
@@ -95,9 +96,10 @@ async fn run(cli: &Cli) -> ExitCode {
 /// Runs the demo. With --keep, returns the instructions for using the cluster that is left running.
 async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     kvm::check(Path::new("/dev/kvm"))?;
-    let (clusters, commands) = match cli.dr {
-        true => (Vec::from(dr::all(report, cli.keep).await?), DR_COMMANDS),
-        false => (vec![one_cluster(report).await?], COMMANDS),
+    let (clusters, commands) = if cli.dr {
+        (Vec::from(dr::all(report, cli.keep).await?), DR_COMMANDS)
+    } else {
+        (vec![one_cluster(report).await?], COMMANDS)
     };
     if cli.keep {
         let mut text = String::new();

@@ -95,13 +95,14 @@ impl<'a> Controls<'a> {
                 return Ok(());
             }
             if !(is_running || resumes_soon) || Instant::now() >= deadline {
-                return Err(match is_running {
-                    true => Status::resource_exhausted(
+                return Err(if is_running {
+                    Status::resource_exhausted(
                         "some keys were dropped: the guest is not reading its keyboard",
-                    ),
-                    false => Status::failed_precondition(
+                    )
+                } else {
+                    Status::failed_precondition(
                         "some keys were dropped: the guest is paused; resume it first",
-                    ),
+                    )
                 });
             }
             sleep(RETRY_INTERVAL).await;
@@ -121,11 +122,12 @@ impl<'a> Controls<'a> {
 
     /// The stream's final status when the VM leaves this VMM.
     pub fn interrupted(&self) -> Result<(), Status> {
-        match self.is_behind {
-            true => Err(Status::unavailable(
+        if self.is_behind {
+            Err(Status::unavailable(
                 "some keys were dropped: the VM was migrated, saved or stopped meanwhile",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

@@ -121,9 +121,10 @@ impl Extent {
 
     /// The extent's offset and length in bytes, or an error if it exceeds the disk.
     fn on(self, disk: &Disk) -> Result<(u64, u64), Failure> {
-        match self.first.saturating_add(self.count) <= disk.sectors() {
-            true => Ok((self.first * SECTOR_BYTES, self.count * SECTOR_BYTES)),
-            false => Err(Failure::Device(NOT_FOUND)),
+        if self.first.saturating_add(self.count) <= disk.sectors() {
+            Ok((self.first * SECTOR_BYTES, self.count * SECTOR_BYTES))
+        } else {
+            Err(Failure::Device(NOT_FOUND))
         }
     }
 }

@@ -206,9 +206,10 @@ impl Backend for BalloonBackend {
         let inflated = self.inflate(queues)?;
         let deflated = deflate(queues)?;
         // Without the hinting feature, drivers skip that queue's index and use it for reporting.
-        let hinted = match queues.features & FEATURE_HINTS != 0 {
-            true => self.process_hints(queues)?,
-            false => self.take_free(queues, HINTS)?,
+        let hinted = if queues.features & FEATURE_HINTS != 0 {
+            self.process_hints(queues)?
+        } else {
+            self.take_free(queues, HINTS)?
         };
         let reported = self.take_free(queues, REPORTING)?;
         self.process_stats(queues)?;
@@ -274,12 +275,11 @@ impl BalloonBackend {
         let len = chain.gather(queues.memory, &mut bytes)?;
         let stats = Stats::read(&bytes[..len]);
         *self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner) = Some(stats);
-        match self.shared.wants_stats.swap(false, Ordering::SeqCst) {
-            true => queues.push(STATS, chain.head, 0),
-            false => {
-                queues.unpop(STATS);
-                Ok(())
-            }
+        if self.shared.wants_stats.swap(false, Ordering::SeqCst) {
+            queues.push(STATS, chain.head, 0)
+        } else {
+            queues.unpop(STATS);
+            Ok(())
         }
     }
 }

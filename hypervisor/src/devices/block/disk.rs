@@ -229,9 +229,10 @@ impl Disk {
 
     fn check_iso(&self) -> Result<(), DiskError> {
         let found = self.sector_at(VOLUME_DESCRIPTOR).map_err(|source| self.unreadable(source))?;
-        match VOLUME_IDENTIFIERS.contains(&&found.as_slice()[1..6]) {
-            true => Ok(()),
-            false => Err(DiskError::NotIso { path: self.path.clone() }),
+        if VOLUME_IDENTIFIERS.contains(&&found.as_slice()[1..6]) {
+            Ok(())
+        } else {
+            Err(DiskError::NotIso { path: self.path.clone() })
         }
     }
 
@@ -475,11 +476,10 @@ fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
     // The jail has no /proc, and the jailer opens only granted paths.
     let again = DiskLock::open(&spec.path, spec.read_only, flags)?;
     let id = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
-    match id(file)? == id(&again)? {
-        true => Ok(again),
-        false => {
-            Err(io::Error::other("the file was replaced while it was being opened; try again"))
-        }
+    if id(file)? == id(&again)? {
+        Ok(again)
+    } else {
+        Err(io::Error::other("the file was replaced while it was being opened; try again"))
     }
 }
 

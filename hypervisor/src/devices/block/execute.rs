@@ -251,9 +251,10 @@ impl<'a> Executor<'a> {
 
     pub fn warn(&self, why: &str) {
         let disk = self.shared.disk.path().display();
-        match self.warnings.may_warn() {
-            true => tracing::warn!(%disk, why, "disk request failed"),
-            false => tracing::debug!(%disk, why, "disk request failed"),
+        if self.warnings.may_warn() {
+            tracing::warn!(%disk, why, "disk request failed")
+        } else {
+            tracing::debug!(%disk, why, "disk request failed")
         }
     }
 }

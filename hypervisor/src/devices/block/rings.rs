@@ -43,11 +43,10 @@ pub fn reserve_rings() -> io::Result<()> {
 }
 
 pub fn take() -> io::Result<IoUring> {
-    match is_jailed() {
-        true => {
-            pool().pop().ok_or_else(|| io::Error::other("no io_uring is reserved for this disk"))
-        }
-        false => create(),
+    if is_jailed() {
+        pool().pop().ok_or_else(|| io::Error::other("no io_uring is reserved for this disk"))
+    } else {
+        create()
     }
 }
 

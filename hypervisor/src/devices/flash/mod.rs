@@ -161,9 +161,10 @@ impl Flash {
         let was = std::mem::replace(&mut state.mode, mode);
         // Remapping a KVM memory slot is slow, so only status mode unmaps the flash. A read during a program or an
         // erase therefore returns the content instead of the status.
-        match (was == Mode::Status) == (mode == Mode::Status) {
-            true => Ok(()),
-            false => self.vm.map_variables(mode != Mode::Status),
+        if (was == Mode::Status) == (mode == Mode::Status) {
+            Ok(())
+        } else {
+            self.vm.map_variables(mode != Mode::Status)
         }
     }
 

@@ -202,9 +202,10 @@ impl SavedDevice for Net {
         }
         self.set_offloads(*features);
         self.announce.set_asked(state.is_asked_to_announce);
-        match self.ends.set_in_use(state.pairs.into()) {
-            true => Ok(()),
-            false => Err(format!("cannot activate {} queue pairs", state.pairs)),
+        if self.ends.set_in_use(state.pairs.into()) {
+            Ok(())
+        } else {
+            Err(format!("cannot activate {} queue pairs", state.pairs))
         }
     }
 }
@@ -406,10 +407,11 @@ impl Cable {
             let written = body_len.map_or(copied, |room| room.min(len) as u32);
             if (written as usize) < len {
                 tracing::debug!(len, "a frame that exceeds the guest's buffer is dropped");
-                match (written as usize) < HEADER_BYTES + FRAME_BYTES_MIN {
+                if (written as usize) < HEADER_BYTES + FRAME_BYTES_MIN {
                     // No frame will ever fit, so keeping the buffer would block the queue.
-                    true => queues.push(RECEIVE, chain.head, 0)?,
-                    false => queues.unpop(RECEIVE),
+                    queues.push(RECEIVE, chain.head, 0)?
+                } else {
+                    queues.unpop(RECEIVE)
                 }
                 continue;
             }

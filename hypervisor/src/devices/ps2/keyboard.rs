@@ -102,9 +102,10 @@ impl KeyboardV1 {
         if !self.is_disabled && self.scan_codes.len() + bytes.len() <= QUEUE_BYTES_MAX {
             self.scan_codes.extend(bytes);
         }
-        match is_down {
-            true => self.pressed.insert(code),
-            false => self.pressed.remove(&code),
+        if is_down {
+            self.pressed.insert(code)
+        } else {
+            self.pressed.remove(&code)
         };
     }
 

@@ -142,9 +142,10 @@ impl MouseV1 {
     }
 
     pub fn check(&self) -> Result<(), String> {
-        match self.output.len() <= QUEUE_BYTES_MAX {
-            true => Ok(()),
-            false => Err("the mouse's queue is too long".into()),
+        if self.output.len() <= QUEUE_BYTES_MAX {
+            Ok(())
+        } else {
+            Err("the mouse's queue is too long".into())
         }
     }
 }

@@ -77,9 +77,10 @@ impl Crb {
             return Err(format!("its buffer has {} bytes, not {BUFFER_BYTES}", saved.buffer.len()));
         }
         let crb = Self(saved.clone());
-        match saved.is_started && crb.check_command().is_err() {
-            true => Err("its command in flight is malformed".into()),
-            false => Ok(crb),
+        if saved.is_started && crb.check_command().is_err() {
+            Err("its command in flight is malformed".into())
+        } else {
+            Ok(crb)
         }
     }
 

@@ -117,9 +117,10 @@ impl Store {
         let Found::Valid { state, .. } = newest else {
             return Err(StoreError::Damaged(self.medium.name()));
         };
-        match are_equal {
-            true => self.stored = Some(state.clone()),
-            false => tracing::warn!("one copy of the TPM state is damaged or old; using the other"),
+        if are_equal {
+            self.stored = Some(state.clone())
+        } else {
+            tracing::warn!("one copy of the TPM state is damaged or old; using the other")
         }
         Ok(Some(state))
     }

@@ -171,9 +171,10 @@ impl TabletV1 {
     pub fn check(&self) -> Result<(), String> {
         let is_long =
             matches!(&self.control, ControlV1::Replying(rest) if rest.len() > REPLY_BYTES_MAX);
-        match is_long || self.reports.len() > REPORTS_MAX {
-            true => Err("the tablet's queue is too long".into()),
-            false => Ok(()),
+        if is_long || self.reports.len() > REPORTS_MAX {
+            Err("the tablet's queue is too long".into())
+        } else {
+            Ok(())
         }
     }
 }

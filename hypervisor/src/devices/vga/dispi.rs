@@ -114,9 +114,10 @@ impl DispiV1 {
             (self.virtual_width, self.x_offset, self.y_offset) = (0, 0, 0);
         }
         *self = self.fitted();
-        match switches_on && value & KEEPS_MEMORY == 0 {
-            true => self.pitch() * u32::from(self.height),
-            false => 0,
+        if switches_on && value & KEEPS_MEMORY == 0 {
+            self.pitch() * u32::from(self.height)
+        } else {
+            0
         }
     }
 

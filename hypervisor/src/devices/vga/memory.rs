@@ -98,9 +98,10 @@ impl Window<'_> {
             Some(Target::Byte(offset)) => self.ram.cell(offset / 4)[offset as usize % 4],
             Some(Target::Cell { index, read, .. }) => {
                 self.registers.latches = self.ram.cell(index);
-                match bit(self.registers.graphics[GRAPHICS_MODE], 3) {
-                    true => self.matching_pixels(),
-                    false => self.registers.latches[read],
+                if bit(self.registers.graphics[GRAPHICS_MODE], 3) {
+                    self.matching_pixels()
+                } else {
+                    self.registers.latches[read]
                 }
             }
         }

@@ -80,9 +80,10 @@ struct State {
 impl State {
     /// The width and height, if a mode is set.
     fn size(&self) -> Option<(u32, u32)> {
-        match self.dispi.is_enabled() {
-            true => Some((self.dispi.width.into(), self.dispi.height.into())),
-            false => scan::Mode(&self.registers).size(),
+        if self.dispi.is_enabled() {
+            Some((self.dispi.width.into(), self.dispi.height.into()))
+        } else {
+            scan::Mode(&self.registers).size()
         }
     }
 }
@@ -118,9 +119,10 @@ impl Vga {
         if size.is_some() && registers.is_picture_on() {
             let palette = Palette::new(&registers, &dispi);
             let (pixels, _) = screen.pixels_mut().as_chunks_mut();
-            match dispi.is_enabled() {
-                true => linear::render(&dispi, &palette, &self.ram, pixels),
-                false => scan::Mode(&registers).render(&palette, &self.ram, pixels, width as usize),
+            if dispi.is_enabled() {
+                linear::render(&dispi, &palette, &self.ram, pixels)
+            } else {
+                scan::Mode(&registers).render(&palette, &self.ram, pixels, width as usize)
             }
         }
         Ok(screen)

@@ -116,9 +116,10 @@ impl RegistersV1 {
     }
 
     fn write_attribute(&mut self, value: u8) {
-        match self.attribute_takes_data {
-            true => set(&mut self.attribute, self.attribute_index & 0x1f, value),
-            false => self.attribute_index = value & 0x3f,
+        if self.attribute_takes_data {
+            set(&mut self.attribute, self.attribute_index & 0x1f, value)
+        } else {
+            self.attribute_index = value & 0x3f
         }
         self.attribute_takes_data ^= true;
     }

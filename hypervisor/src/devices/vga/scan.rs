@@ -122,9 +122,10 @@ impl Mode<'_> {
         let RegistersV1 { crtc, sequencer, attribute, .. } = self.0;
         let [code, style, ..] = cells[index];
         let fonts = usize::from(sequencer[SEQUENCER_FONTS]);
-        let font = match bit(style, 3) {
-            true => (fonts >> 2 & 3) << 14 | (fonts >> 5 & 1) << 13,
-            false => (fonts & 3) << 14 | (fonts >> 4 & 1) << 13,
+        let font = if bit(style, 3) {
+            (fonts >> 2 & 3) << 14 | (fonts >> 5 & 1) << 13
+        } else {
+            (fonts & 3) << 14 | (fonts >> 4 & 1) << 13
         };
         let pattern = u16::from(cells[font + usize::from(code) * GLYPH_CELLS + row_scan][2]);
         // Box-drawing characters continue into the ninth dot.
@@ -134,9 +135,10 @@ impl Mode<'_> {
             && !bit(crtc[CRTC_CURSOR_TOP], 5)
             && (line_of(CRTC_CURSOR_TOP)..=line_of(CRTC_CURSOR_BOTTOM)).contains(&row_scan);
         let is_underline = style & 0x77 == 1 && row_scan == line_of(CRTC_UNDERLINE);
-        let pattern = match is_cursor || is_underline {
-            true => 0x1ff,
-            false => pattern << 1 | pattern & u16::from(continues),
+        let pattern = if is_cursor || is_underline {
+            0x1ff
+        } else {
+            pattern << 1 | pattern & u16::from(continues)
         };
         let backgrounds = if bit(attribute[ATTRIBUTE_MODE], 3) { 0x07 } else { 0x0f };
         let colors = [style >> 4 & backgrounds, style & 0x0f];

@@ -284,9 +284,10 @@ impl Engine {
     fn to_queue(&self, state: Option<&QueueV1>) -> Result<Option<Queue>, String> {
         let Some(state) = state else { return Ok(None) };
         let queue = state.to_queue().map_err(|error| error.to_string())?;
-        match queue.is_valid(&self.memory) {
-            true => Ok(Some(queue)),
-            false => Err("a queue is not in guest memory".into()),
+        if queue.is_valid(&self.memory) {
+            Ok(Some(queue))
+        } else {
+            Err("a queue is not in guest memory".into())
         }
     }
 
@@ -349,9 +350,10 @@ impl Engine {
             memory: &self.memory,
             features: active.features,
         };
-        let served = match B::SUPPRESSES {
-            true => self.serve_while_busy(backend, &mut queues),
-            false => backend.serve(&mut queues),
+        let served = if B::SUPPRESSES {
+            self.serve_while_busy(backend, &mut queues)
+        } else {
+            backend.serve(&mut queues)
         };
         let was_suppressed = queues.suppressed.clear(queues.queues, &self.memory);
         self.notify(&mut queues);

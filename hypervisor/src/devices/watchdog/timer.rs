@@ -114,10 +114,7 @@ impl TimerV1 {
             return;
         }
         self.is_on = mode.is_on;
-        match mode.is_on {
-            true => self.begin(mode.is_single, mode),
-            false => self.countdown = None,
-        }
+        if mode.is_on { self.begin(mode.is_single, mode) } else { self.countdown = None }
     }
 
     fn begin(&mut self, is_second: bool, mode: Mode) {

@@ -186,9 +186,6 @@ impl<'a> Uploader<'a> {
     }
 
     fn pass_failpoint(&mut self) -> Result<()> {
-        match std::mem::replace(&mut self.has_begun, true) {
-            false => pass("mover-uploading"),
-            true => Ok(()),
-        }
+        if std::mem::replace(&mut self.has_begun, true) { Ok(()) } else { pass("mover-uploading") }
     }
 }

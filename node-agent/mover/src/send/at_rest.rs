@@ -68,9 +68,10 @@ impl Sender<'_> {
             file.content_hash = known.unwrap_or_else(|| self.hash(&source))?;
         }
         // Searching for holes is slow in a fragmented file, so do it only if the whole file has to be read.
-        let data = match candidates.bytes() >= bytes && before.is_none() {
-            true => data_blocks(&source, BLOCK_BYTES)?,
-            false => candidates.clone(),
+        let data = if candidates.bytes() >= bytes && before.is_none() {
+            data_blocks(&source, BLOCK_BYTES)?
+        } else {
+            candidates.clone()
         };
         let seen = Seen { state, content_hash: file.content_hash.clone() };
         Ok(Offer { file, candidates, data, at_rest: Some(AtRest { source, seen }) })

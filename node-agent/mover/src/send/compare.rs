@@ -113,10 +113,7 @@ impl<'a> Comparison<'a> {
             self.sent.changed_bytes += page.len() as u64;
         }
         let is_full = self.changes.data.len() as u64 >= RUN_BYTES;
-        match is_full || self.changes.zeros.len() >= RANGES_MAX {
-            true => self.flush(name),
-            false => Ok(()),
-        }
+        if is_full || self.changes.zeros.len() >= RANGES_MAX { self.flush(name) } else { Ok(()) }
     }
 
     fn flush(&mut self, name: &str) -> Result<()> {

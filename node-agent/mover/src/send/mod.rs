@@ -190,9 +190,10 @@ impl Offer {
 }
 
 fn offer_live(source: &v1::FileSource, disk: v1::PointDisk, compare: bool) -> Offer {
-    let candidates = match disk.is_tracked && !compare {
-        true => Bitmap::from_bytes(BLOCK_BYTES, &disk.changed),
-        false => all_blocks(disk.bytes),
+    let candidates = if disk.is_tracked && !compare {
+        Bitmap::from_bytes(BLOCK_BYTES, &disk.changed)
+    } else {
+        all_blocks(disk.bytes)
     };
     let file = v1::ReplicaFile { token: disk.token, ..describe(source, disk.bytes) };
     Offer { file, candidates, data: Bitmap::from_bytes(BLOCK_BYTES, &disk.wanted), at_rest: None }

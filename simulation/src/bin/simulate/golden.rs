@@ -16,18 +16,17 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
         let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
         let script = Script::parse(&text).with_context(|| path.display().to_string())?;
         // A log of release 0.1 changes how its scenario runs, and a new log must not depend on the old one.
-        let played = match bless {
-            true => Script { recorded: None, ..script.clone() }.play(),
-            false => script.play(),
-        };
+        let played =
+            if bless { Script { recorded: None, ..script.clone() }.play() } else { script.play() };
         let blessed = bless && write_log(path, &text, &played)?;
         if !as_json {
             print(path, &script, &played, blessed);
         }
         let missing = script.recorded.is_none() && !bless;
-        let held = match bless {
-            true => played.broken.is_none() && played.unmet.is_empty(),
-            false => played.held() && !missing,
+        let held = if bless {
+            played.broken.is_none() && played.unmet.is_empty()
+        } else {
+            played.held() && !missing
         };
         if missing && !as_json {
             println!("  no log is recorded; run `cargo xtask sim --bless` to record it");
@@ -35,9 +34,10 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
         results.push((path.clone(), played, held));
     }
     let failed = results.iter().filter(|(.., held)| !held).count();
-    match as_json {
-        true => println!("{}", summary(&results)),
-        false => println!("{} scenarios, {failed} failed", results.len()),
+    if as_json {
+        println!("{}", summary(&results))
+    } else {
+        println!("{} scenarios, {failed} failed", results.len())
     }
     Ok(failed == 0)
 }
@@ -53,9 +53,10 @@ pub fn chosen(names: &[String], directory: &str) -> Result<Vec<PathBuf>> {
         entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.retain(|path| has_extension(path, "scenario"));
     paths.sort();
-    match paths.is_empty() {
-        true => bail!("there is no scenario in simulation/{directory}"),
-        false => Ok(paths),
+    if paths.is_empty() {
+        bail!("there is no scenario in simulation/{directory}")
+    } else {
+        Ok(paths)
     }
 }
 

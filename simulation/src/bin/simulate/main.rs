@@ -175,9 +175,10 @@ fn one(seed: u64, json: bool) -> Result<bool> {
         first.virtual_ms / 1_000,
         first.trace_hash
     );
-    match held {
-        true => println!("all invariants held"),
-        false => explain(seed),
+    if held {
+        println!("all invariants held")
+    } else {
+        explain(seed)
     }
     Ok(second.map_or(held, |(name, result)| print_second(seed, name, &result)))
 }
@@ -212,10 +213,7 @@ fn describe(seed: u64, result: &Run) -> serde_json::Value {
 
 fn many(options: &Options) -> Result<bool> {
     let report = run_set(&options.set);
-    let holes = match report.seeds >= STANDARD_SET {
-        true => report.coverage.holes(),
-        false => Vec::new(),
-    };
+    let holes = if report.seeds >= STANDARD_SET { report.coverage.holes() } else { Vec::new() };
     let held = report.failures.is_empty() && holes.is_empty();
     if options.json {
         println!("{}", summary(&report, &holes));

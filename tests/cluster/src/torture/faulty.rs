@@ -88,9 +88,10 @@ impl Switch {
     fn admit(&self, refused: IoMode) -> io::Result<()> {
         let stalls = |manner: &mut IoMode| *manner == IoMode::Stalls;
         let waited = self.changed.wait_while(lock(&self.manner), stalls);
-        match *waited.unwrap_or_else(PoisonError::into_inner) == refused {
-            true => Err(io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error())),
-            false => Ok(()),
+        if *waited.unwrap_or_else(PoisonError::into_inner) == refused {
+            Err(io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error()))
+        } else {
+            Ok(())
         }
     }
 }

@@ -56,15 +56,17 @@ struct Torture {
 
 impl Torture {
     async fn start() -> Result<Self> {
-        let storage = match Storage::can_mount() {
-            true => StorageKind::Tmpfs { mib: STORAGE_MIB },
-            false => StorageKind::Directory,
+        let storage = if Storage::can_mount() {
+            StorageKind::Tmpfs { mib: STORAGE_MIB }
+        } else {
+            StorageKind::Directory
         };
         let options = Options { storage, failpoints: true, ..Options::default() };
         let cluster = Cluster::start(options).await?;
-        let files = match FaultyDir::can_mount() {
-            true => Some(FaultyDir::put_before(&cluster.storage().join("state"))?),
-            false => None,
+        let files = if FaultyDir::can_mount() {
+            Some(FaultyDir::put_before(&cluster.storage().join("state"))?)
+        } else {
+            None
         };
         // Slow enough for a fault to hit the pre-copy rounds, and fast enough for many runs.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];

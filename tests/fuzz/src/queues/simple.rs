@@ -103,9 +103,10 @@ impl Subject for Balloons {
     fn prepare(&self, queue: usize, payload: &mut [u8]) -> Conduct {
         let pages = payload.as_chunks().0.iter().take(1024);
         let mut addresses = pages.map(|page| u64::from(u32::from_le_bytes(*page)) << 12);
-        match queue == 0 && addresses.any(|address| (RINGS..BUFFERS).contains(&address)) {
-            true => Conduct::Malformed,
-            false => Conduct::Honest,
+        if queue == 0 && addresses.any(|address| (RINGS..BUFFERS).contains(&address)) {
+            Conduct::Malformed
+        } else {
+            Conduct::Honest
         }
     }
 

@@ -201,13 +201,12 @@ impl<'a> Runner<'a> {
     /// Stops the VM and checks its disk.
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
-        let DiskCheck { records, acknowledged, mut faults } = match self.is_debian(vm) {
-            true => {
-                // The check replays the file system's journal, so the guest must be gone.
-                ensure!(stopped.is_ok(), "VM {vm} could not be stopped: {stopped:?}");
-                self.judge_debian_disk(vm)?
-            }
-            false => self.judge_journal(vm)?,
+        let DiskCheck { records, acknowledged, mut faults } = if self.is_debian(vm) {
+            // The check replays the file system's journal, so the guest must be gone.
+            ensure!(stopped.is_ok(), "VM {vm} could not be stopped: {stopped:?}");
+            self.judge_debian_disk(vm)?
+        } else {
+            self.judge_journal(vm)?
         };
         let guest = self.lab.watch.vm(&self.vms[vm].id);
         faults.extend(guest.fatal.iter().map(|line| format!("the guest printed {line}")));

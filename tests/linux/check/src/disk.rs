@@ -153,9 +153,10 @@ impl Part {
         let done = self.file.read_exact_at(&mut self.block.0, offset);
         done.map_err(|error| format!("read block {number}: {error}"))?;
         let (found, wanted) = (self.block.generation(number)?, self.generations[index]);
-        match found == wanted {
-            true => Ok(()),
-            false => Err(format!("block {number} is of generation {found}, not {wanted}")),
+        if found == wanted {
+            Ok(())
+        } else {
+            Err(format!("block {number} is of generation {found}, not {wanted}"))
         }
     }
 }

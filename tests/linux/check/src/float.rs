@@ -17,9 +17,10 @@ fn orbit(seed: u64) -> [f64; 4] {
 /// Checks that two orbits from the same start give the same result, bit for bit.
 pub fn check(seed: u64) -> Result<(), String> {
     let (first, second) = (orbit(seed), orbit(std::hint::black_box(seed)));
-    match first.map(f64::to_bits) == second.map(f64::to_bits) {
-        true => Ok(()),
-        false => Err(format!("vector registers: {first:?} and {second:?}")),
+    if first.map(f64::to_bits) == second.map(f64::to_bits) {
+        Ok(())
+    } else {
+        Err(format!("vector registers: {first:?} and {second:?}"))
     }
 }
 

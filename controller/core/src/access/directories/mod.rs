@@ -185,28 +185,31 @@ impl Directory {
 }
 
 pub(crate) fn check_ca(pem: &str) -> Result<(), Rejection> {
-    match pem.len() <= CA_BYTES_MAX {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if pem.len() <= CA_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "the CA has more than {CA_BYTES_MAX} bytes; give only the certificates that this server needs"
-        ))),
+        )))
     }
 }
 
 /// Checks a setting's length and characters. The error does not quote the text, which may be a secret.
 pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
-    match text.len() <= SETTING_BYTES_MAX && !text.contains(needs_escape) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if text.len() <= SETTING_BYTES_MAX && !text.contains(needs_escape) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "{what} must be one line of at most {SETTING_BYTES_MAX} bytes, without control characters"
-        ))),
+        )))
     }
 }
 
 pub(crate) fn check_required(what: &str, text: &str) -> Result<(), Rejection> {
-    match text.is_empty() {
-        true => Err(Rejection::invalid(format!("{what} must not be empty"))),
-        false => check_text(what, text),
+    if text.is_empty() {
+        Err(Rejection::invalid(format!("{what} must not be empty")))
+    } else {
+        check_text(what, text)
     }
 }
 

@@ -101,12 +101,13 @@ impl Update<'_> {
     /// never be installed.
     pub(super) fn check_members(&self, vms: &BTreeSet<VmId>) -> Result<(), Rejection> {
         let lacking = BTreeSet::from_iter(self.replication.joined().filter(|vm| !vms.contains(vm)));
-        match vms.is_empty() || lacking.is_empty() {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if vms.is_empty() || lacking.is_empty() {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "the recovery point lacks {}; choose a newer one",
                 self.list(&lacking)
-            ))),
+            )))
         }
     }
 

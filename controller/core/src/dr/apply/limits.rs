@@ -28,28 +28,29 @@ pub(super) fn reason(text: &str) -> String {
 }
 
 pub(super) fn check_count(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
-    match count <= max {
-        true => Ok(()),
-        false => {
-            Err(Rejection::invalid(format!("{count} {what} are too many; the limit is {max}")))
-        }
+    if count <= max {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!("{count} {what} are too many; the limit is {max}")))
     }
 }
 
 pub(super) fn check_counter(what: &str, number: u64) -> Result<(), Rejection> {
-    match (1..=COUNTER_MAX).contains(&number) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!("{number} is not a valid {what}"))),
+    if (1..=COUNTER_MAX).contains(&number) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!("{number} is not a valid {what}")))
     }
 }
 
 pub(super) fn check_line(what: &str, text: &str, bytes_max: usize) -> Result<(), Rejection> {
-    match text.len() <= bytes_max && !text.contains(needs_escape) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if text.len() <= bytes_max && !text.contains(needs_escape) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "the {what} `{}` must be one line of at most {bytes_max} bytes",
             excerpt(text)
-        ))),
+        )))
     }
 }
 
@@ -59,11 +60,10 @@ pub(super) fn check_encoded(what: &str, encoded: &[u8]) -> Result<(), Rejection>
 
 /// The ID names a directory, so it must be a UUID in its one canonical spelling.
 pub(super) fn check_id(id: &str) -> Result<(), Rejection> {
-    match id.parse::<VmId>().is_ok_and(|uuid| uuid.to_string() == id) {
-        true => Ok(()),
-        false => {
-            Err(Rejection::invalid(format!("`{}` is not a valid replication ID", excerpt(id))))
-        }
+    if id.parse::<VmId>().is_ok_and(|uuid| uuid.to_string() == id) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!("`{}` is not a valid replication ID", excerpt(id))))
     }
 }
 

@@ -32,12 +32,13 @@ struct Update<'a> {
 impl Update<'_> {
     fn check_generation(&self, generation: u64) -> Result<(), Rejection> {
         let (name, known) = (&self.name, self.replication.generation);
-        match generation == known {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if generation == known {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "replication {name} has generation {known} at this site, not {generation}, because its owner has \
                  changed; see `bell replication status {name}`"
-            ))),
+            )))
         }
     }
 

@@ -26,9 +26,10 @@ impl State {
                 && old.vms.keys().eq(new.vms.keys())
                 && !matches!(old.role, Role::Removing { .. });
             let text = format!("a replication with the ID {} already exists", new.id);
-            return match is_repeated {
-                true => Ok(Outcome::Unchanged),
-                false => Err(Rejection::new(RejectionKind::AlreadyExists, text)),
+            return if is_repeated {
+                Ok(Outcome::Unchanged)
+            } else {
+                Err(Rejection::new(RejectionKind::AlreadyExists, text))
             };
         }
         if new.is_home {
@@ -36,9 +37,10 @@ impl State {
         }
         self.check_new_replication(&new)?;
         let (name, site) = (&new.name, self.site_name(new.peer));
-        let text = match new.is_home {
-            true => format!("replication of {name} to site {site} was enabled"),
-            false => format!("site {site} has begun to replicate {name} to this site"),
+        let text = if new.is_home {
+            format!("replication of {name} to site {site} was enabled")
+        } else {
+            format!("site {site} has begun to replicate {name} to this site")
         };
         self.event(at, Level::Info, about(&new), text);
         self.index.add_replication(&new);
@@ -53,9 +55,10 @@ impl State {
         let with_site = || self.dr.replications.values().filter(|it| it.peer == new.peer);
         check_count("replications with one site", with_site().count() + 1, REPLICATIONS_MAX)?;
         for (id, vm) in &new.vms {
-            match new.is_home {
-                true => self.check_replicable(*id)?,
-                false => self.check_foreign(*id, &vm.name)?,
+            if new.is_home {
+                self.check_replicable(*id)?
+            } else {
+                self.check_foreign(*id, &vm.name)?
             }
         }
         if with_site().any(|it| it.name == new.name) {
@@ -138,16 +141,17 @@ impl State {
             return Ok(());
         }
         let total = self.site_used_bytes(new.peer).saturating_add(after - before);
-        match total <= site.quota_bytes {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if total <= site.quota_bytes {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "with {}, the disks and journals of site {} would take {}, which exceeds its quota of {}; raise the \
                  quota at the receiving site, or make the journal smaller",
                 new.name,
                 site.name,
                 describe(total),
                 describe(site.quota_bytes)
-            ))),
+            )))
         }
     }
 
@@ -272,11 +276,10 @@ impl Update<'_> {
     pub(super) fn note_rpo(&mut self, is_missed: bool, why: &str) -> Updated {
         self.replication.is_rpo_missed = is_missed && self.replication.owns();
         let Self { name, site, .. } = &*self;
-        match self.replication.is_rpo_missed {
-            true => {
-                warn(format!("replication {name} to site {site} misses its RPO: {}", reason(why)))
-            }
-            false => info(format!("replication {name} to site {site} meets its RPO again")),
+        if self.replication.is_rpo_missed {
+            warn(format!("replication {name} to site {site} misses its RPO: {}", reason(why)))
+        } else {
+            info(format!("replication {name} to site {site} meets its RPO again"))
         }
     }
 

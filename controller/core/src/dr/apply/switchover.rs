@@ -73,12 +73,13 @@ impl Update<'_> {
     }
 
     fn check_attempt(&self, attempt: u64) -> Result<(), Rejection> {
-        match attempt == self.replication.attempt {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if attempt == self.replication.attempt {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "attempt {attempt} to switch over {} is not the current one",
                 self.name
-            ))),
+            )))
         }
     }
 

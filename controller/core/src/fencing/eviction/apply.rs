@@ -41,9 +41,10 @@ impl State {
         }
         if let Some(node) = self.nodes.get(&client.node) {
             let (name, id) = (node.name.clone(), client.id);
-            let (level, why) = match node.boot_id == Some(client.boot_id) {
-                true => (Level::Warn, "was unreachable and wrote nothing to the storage"),
-                false => (Level::Info, "has rebooted"),
+            let (level, why) = if node.boot_id == Some(client.boot_id) {
+                (Level::Warn, "was unreachable and wrote nothing to the storage")
+            } else {
+                (Level::Info, "has rebooted")
             };
             let text = format!("{name} {why}: its Ceph client {id} was evicted and blocklisted");
             self.event(at, level, EventSubject::node(&name), text);

@@ -95,9 +95,10 @@ impl Eviction {
         let change = |id: &u64| {
             let (node, boot_id, fsid) = (self.node, self.boot_id, self.fsid.clone());
             let client = CephClient { node, boot_id, fsid, id: *id };
-            Change::Ceph(match evicted.contains(id) {
-                true => CephChange::Evicted(client),
-                false => CephChange::Gone(client),
+            Change::Ceph(if evicted.contains(id) {
+                CephChange::Evicted(client)
+            } else {
+                CephChange::Gone(client)
             })
         };
         self.clients.iter().map(change).collect()

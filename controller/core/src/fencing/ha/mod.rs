@@ -177,9 +177,10 @@ impl State {
 
     /// The handover hold to send in the reply to a node's renewal.
     pub fn handover_hold(&self, node: NodeId, now: u64) -> HandoverHold {
-        let all_ms = match self.is_shut_down() {
-            true => DURATION_MS_MAX,
-            false => self.ha.cluster.as_ref().map_or(0, |it| it.remaining_ms(now)),
+        let all_ms = if self.is_shut_down() {
+            DURATION_MS_MAX
+        } else {
+            self.ha.cluster.as_ref().map_or(0, |it| it.remaining_ms(now))
         };
         let runs_there = |vm: &VmId| {
             self.vms.get(vm).and_then(|vm| vm.place.runner()).is_some_and(|it| it.node == node)

@@ -43,9 +43,10 @@ impl HostWork {
         if let Some(name) = &self.command {
             bellwether_types::host_command::check_command_name(name).map_err(Rejection::invalid)?;
         }
-        match STEP_TIMEOUTS_MS.contains(&self.step_timeout_ms) {
-            true => Ok(()),
-            false => Err(Rejection::invalid("the step timeout must be between 1 s and 24 h")),
+        if STEP_TIMEOUTS_MS.contains(&self.step_timeout_ms) {
+            Ok(())
+        } else {
+            Err(Rejection::invalid("the step timeout must be between 1 s and 24 h"))
         }
     }
 }

@@ -39,13 +39,14 @@ impl State {
     /// Refuses to start or migrate a VM while the cluster is shut down.
     pub(crate) fn check_not_shut_down(&self, vm: &Vm, kind: TaskKind) -> Result<(), Rejection> {
         let runs = matches!(kind, TaskKind::Start | TaskKind::Restore | TaskKind::Migrate);
-        match runs && self.is_shut_down() {
-            true => Err(Rejection::conflict(format!(
+        if runs && self.is_shut_down() {
+            Err(Rejection::conflict(format!(
                 "cannot {} VM {}: {SHUT_DOWN}",
                 kind.as_str(),
                 vm.spec.name
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -242,9 +243,10 @@ impl State {
             (ParkStage::Done, Place::Stopped) => format!("{name} is stopped"),
             (ParkStage::Done, Place::Runner(it) | Place::Revoked(it)) => {
                 let node = self.node_name(it.node);
-                match self.is_shut_down() {
-                    true => format!("{name} went down with {node}"),
-                    false => format!("{name} runs on {node}"),
+                if self.is_shut_down() {
+                    format!("{name} went down with {node}")
+                } else {
+                    format!("{name} runs on {node}")
                 }
             }
         }
@@ -330,9 +332,10 @@ fn is_operators_stop(kind: TaskKind, by: &Actor) -> bool {
 }
 
 fn checked(timeout_ms: u64) -> Result<u64, Rejection> {
-    match timeout_ms <= TIMEOUT_MS_MAX {
-        true => Ok(timeout_ms),
-        false => Err(Rejection::invalid("the timeout is too long: the limit is one hour")),
+    if timeout_ms <= TIMEOUT_MS_MAX {
+        Ok(timeout_ms)
+    } else {
+        Err(Rejection::invalid("the timeout is too long: the limit is one hour"))
     }
 }
 

@@ -127,10 +127,10 @@ fn start(
         Place::Runner(runner) if !is_lost(state, runner) => VmAction::Enter(ParkStage::Done),
         // A failover follows, unless that is suspended.
         Place::Runner(runner) | Place::Revoked(runner) => {
-            match has_passed(shutdown.since, PENDING_MS, now) && state.holds_failover(vm.id, runner)
-            {
-                true => failed("its node was lost, and failover is suspended"),
-                false => VmAction::Wait,
+            if has_passed(shutdown.since, PENDING_MS, now) && state.holds_failover(vm.id, runner) {
+                failed("its node was lost, and failover is suspended")
+            } else {
+                VmAction::Wait
             }
         }
         _ if parked.stage == ParkStage::Starting && vm.desired != Desired::Running => {

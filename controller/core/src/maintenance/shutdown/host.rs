@@ -42,9 +42,10 @@ impl State {
             let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
             let elsewhere = open.filter(|it| it.node != Some(node.id));
             let others = if has_controller { elsewhere.count() } else { 0 };
-            return match shutdown.phase == ShutdownPhase::Stopping && own + others > 0 {
-                true => Departure::Waiting { own, others },
-                false => Departure::Free("the cluster is shut down"),
+            return if shutdown.phase == ShutdownPhase::Stopping && own + others > 0 {
+                Departure::Waiting { own, others }
+            } else {
+                Departure::Free("the cluster is shut down")
             };
         }
         if self.policy.host_shutdown == HostShutdown::Stop {

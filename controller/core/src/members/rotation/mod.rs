@@ -165,14 +165,11 @@ pub fn confirmation(
         of_role.map(|it| it.1).collect()
     };
     let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
-    let is_needed = match state.rotation_waits_for().is_empty() {
+    let is_needed = if state.rotation_waits_for().is_empty() {
         // No member is missing, because the last one that had not confirmed was removed from the cluster.
-        true => rotation.phase != RotationPhase::Ready,
-        false => {
-            !controllers.is_empty()
-                || !agents.is_empty()
-                || (was_asked && rotation.noted.is_empty())
-        }
+        rotation.phase != RotationPhase::Ready
+    } else {
+        !controllers.is_empty() || !agents.is_empty() || (was_asked && rotation.noted.is_empty())
     };
     let Rotation { task, phase, .. } = *rotation;
     is_needed.then_some(IdentityChange::Confirm { task, phase, controllers, agents })

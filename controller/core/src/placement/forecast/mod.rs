@@ -137,9 +137,12 @@ pub fn without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> Forecast {
     let mut stuck: Vec<Stuck> = state.vms.values().filter_map(stops).collect();
     stuck.sort_by(|a, b| a.vm.cmp(&b.vm));
     let nodes = state.nodes.keys().filter_map(|id| node_after(state, state, *id));
-    let nodes = nodes.map(|node| match lost.contains(&node.node) {
-        true => NodeAfter { phase: NodePhase::Unknown.as_str(), ..node },
-        false => node,
+    let nodes = nodes.map(|node| {
+        if lost.contains(&node.node) {
+            NodeAfter { phase: NodePhase::Unknown.as_str(), ..node }
+        } else {
+            node
+        }
     });
     Forecast { stuck, nodes: nodes.collect(), finished: true, ..Forecast::default() }
 }

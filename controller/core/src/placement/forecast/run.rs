@@ -283,12 +283,13 @@ impl<'a> Run<'a> {
             }
             Action::PreCopy { source, .. } => {
                 let estimate = self.estimate(vm);
-                let event = match copy::gives_up(vm, estimate.verdict == RoundDecision::Converged) {
-                    false => StepEvent::PreCopied { measures },
-                    true => StepEvent::Failed {
+                let event = if copy::gives_up(vm, estimate.verdict == RoundDecision::Converged) {
+                    StepEvent::Failed {
                         error: "its dirty rate exceeds the storage bandwidth".into(),
                         retry: Retry::OtherNode,
-                    },
+                    }
+                } else {
+                    StepEvent::PreCopied { measures }
                 };
                 (source.node, copy::ms(estimate.took), event)
             }
@@ -347,7 +348,8 @@ impl<'a> Run<'a> {
         let later = |at: &u64| *at > self.now && !is_due(*at, self.now);
         let pauses = tasks.chain(vms).filter(later);
         let silent = self.dead.iter().filter_map(|id| {
-            let last_seen = self.observed.nodes.get(id).map_or(self.start, |report| report.heard_at);
+            let last_seen =
+                self.observed.nodes.get(id).map_or(self.start, |report| report.heard_at);
             let suspected = last_seen.max(self.start) + self.timing.suspect_after_ms + 1;
             self.state.nodes.get(id)?.is_online().then_some(suspected.max(self.now + 1))
         });

@@ -399,9 +399,12 @@ impl<'a> Planner<'a> {
         for (group, strength) in &vm.rules.anti_affinity {
             let hard = u32::from(*strength == Strength::Hard);
             let known = self.state.index.members(group).into_iter().flatten();
-            let without = |is_own: bool, members: &Members| match is_own {
-                true => Members { all: members.all - 1, hard: members.hard - hard },
-                false => *members,
+            let without = |is_own: bool, members: &Members| {
+                if is_own {
+                    Members { all: members.all - 1, hard: members.hard - hard }
+                } else {
+                    *members
+                }
             };
             let known = known.map(|(node, members)| (*node, without(own.contains(node), members)));
             let placed = self.placed.get(group.as_str()).into_iter().flatten();
@@ -460,9 +463,10 @@ impl<'a> Candidate<'a> {
             return Err(Reason::Apart { group: group.to_owned() });
         }
         let needed_mib = reserved_mib(spec);
-        let (memory_mib, vcpus) = match demand.reserved_on == Some(node.id) {
-            true => (self.used.memory_mib, self.used.vcpus),
-            false => (self.used.memory_mib + needed_mib, self.used.vcpus + spec.vcpus),
+        let (memory_mib, vcpus) = if demand.reserved_on == Some(node.id) {
+            (self.used.memory_mib, self.used.vcpus)
+        } else {
+            (self.used.memory_mib + needed_mib, self.used.vcpus + spec.vcpus)
         };
         let free = left(node, self.used);
         if memory_mib > node.memory_mib {
@@ -508,10 +512,7 @@ fn refuse_outright(node: &Node, request: &PlacementRequest<'_>) -> Result<(), Re
     if request.leaving == Some(node.id) {
         return Err(Reason::Leaving);
     }
-    match request.tried.contains(&node.id) {
-        true => Err(Reason::TriedBefore),
-        false => Ok(()),
-    }
+    if request.tried.contains(&node.id) { Err(Reason::TriedBefore) } else { Ok(()) }
 }
 
 /// The placement order: higher priority first, then the larger VM, because it fits in fewer places.

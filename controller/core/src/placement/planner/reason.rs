@@ -124,12 +124,11 @@ impl NoNode {
         let by_group = |(_, it): &(String, Reason)| {
             matches!(it, Reason::Together { .. } | Reason::Member { .. })
         };
-        let remedy = match self.reasons.iter().any(by_group) {
-            true => {
-                "; a hard affinity group runs on one node: make room for all of it, or change the group \
+        let remedy = if self.reasons.iter().any(by_group) {
+            "; a hard affinity group runs on one node: make room for all of it, or change the group \
                      with `bell vm set --affinity`"
-            }
-            false => "",
+        } else {
+            ""
         };
         format!("{NO_ELIGIBLE_NODE}: {list}{remedy}")
     }

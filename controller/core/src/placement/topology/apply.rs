@@ -32,9 +32,10 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
         self.event(at, Level::Info, EventSubject::node(host), format!("{host} is now in {labels}"));
-        match labels.is_empty() {
-            true => self.topology.hosts.remove(host),
-            false => self.topology.hosts.insert(host.to_owned(), labels),
+        if labels.is_empty() {
+            self.topology.hosts.remove(host)
+        } else {
+            self.topology.hosts.insert(host.to_owned(), labels)
         };
         self.index.positions = positions(self);
         Ok(Outcome::Done)
@@ -78,12 +79,13 @@ fn check_label(kind: DomainKind, label: &str) -> Result<(), Rejection> {
     let is_valid = label.len() <= NAME_LEN_MAX
         && label.starts_with(|c: char| c.is_ascii_alphanumeric())
         && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    match is_valid || label.is_empty() {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if is_valid || label.is_empty() {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "the {} label is not valid: use at most {NAME_LEN_MAX} letters, digits, hyphens, underscores and \
              dots, and begin with a letter or a digit",
             kind.as_str()
-        ))),
+        )))
     }
 }

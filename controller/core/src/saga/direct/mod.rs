@@ -29,9 +29,10 @@ const LOCK_WAIT_MS_MIN: u64 = 10_000;
 
 /// How long a VMM waits for the VM's locks before it resumes from `file`, or boots.
 pub fn lock_wait_ms(timing: &Timing, file: Option<&StateFileRef>) -> u64 {
-    match file.is_some_and(StateFileRef::is_direct) {
-        true => timing.lock_wait_ms.max(LOCK_WAIT_MS_MIN),
-        false => timing.lock_wait_ms,
+    if file.is_some_and(StateFileRef::is_direct) {
+        timing.lock_wait_ms.max(LOCK_WAIT_MS_MIN)
+    } else {
+        timing.lock_wait_ms
     }
 }
 

@@ -283,9 +283,10 @@ impl State {
             )));
         }
         self.edit_volume(path, |it| it.state = VolumeState::Deleting);
-        match volume.kind.is_named() && volume.state == VolumeState::Ready {
-            true => self.done_in(at, &volume.pool, format!("{kind} {name} was deleted")),
-            false => Ok(Outcome::Done),
+        if volume.kind.is_named() && volume.state == VolumeState::Ready {
+            self.done_in(at, &volume.pool, format!("{kind} {name} was deleted"))
+        } else {
+            Ok(Outcome::Done)
         }
     }
 
@@ -338,11 +339,12 @@ impl State {
 
 /// Checks the size of a volume; 0 stands for one that is not known yet.
 pub fn check_size(bytes: u64) -> Result<(), Rejection> {
-    match bytes <= VOLUME_BYTES_MAX && bytes.is_multiple_of(512) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if bytes <= VOLUME_BYTES_MAX && bytes.is_multiple_of(512) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "a size of {bytes} bytes is invalid; give a multiple of 512 bytes, at most 64 TiB"
-        ))),
+        )))
     }
 }
 

@@ -224,13 +224,14 @@ pub fn is_low(was_low: bool, free_bytes: u64, total_bytes: u64) -> bool {
 pub fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
     let begins_well = name.starts_with(|it: char| it.is_ascii_alphanumeric());
-    match begins_well && name.len() <= NAME_LEN_MAX && name.chars().all(is_plain) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if begins_well && name.len() <= NAME_LEN_MAX && name.chars().all(is_plain) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "`{}` is not a valid {what} name: use up to {NAME_LEN_MAX} letters, digits, hyphens, underscores \
              and dots, starting with a letter or digit",
             bellwether_types::text::excerpt(name)
-        ))),
+        )))
     }
 }
 

@@ -61,13 +61,13 @@ impl State {
     fn check_move_target(&self, disk: &Relocation) -> Result<(), Rejection> {
         let target = self.catalog.volumes.get(&disk.to);
         let kinds = [VolumeKind::Disk, VolumeKind::Nvram];
-        match target.is_some_and(|it| kinds.contains(&it.kind) && it.state == VolumeState::Creating)
-        {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if target.is_some_and(|it| kinds.contains(&it.kind) && it.state == VolumeState::Creating) {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "{} was deleted before it was complete; try again",
                 disk.to
-            ))),
+            )))
         }
     }
 

@@ -75,9 +75,10 @@ fn when_both_sites_force_a_failover_one_gives_way() {
         let memory = a.memory(vm);
         a.seal_for_switchover(vm);
         a.once(a.surrender(vm));
-        match is_installed {
-            true => take_over(&a, &mut b, vm),
-            false => b.promote(),
+        if is_installed {
+            take_over(&a, &mut b, vm)
+        } else {
+            b.promote()
         }
         let late = b.install(arriving(&a.state.vms[&vm], DISK_AT_B));
         a.once(failover(1));

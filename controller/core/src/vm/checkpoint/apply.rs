@@ -164,15 +164,16 @@ impl State {
         let (vm, vm_name) = (request.vm, self.vm_name(request.vm));
         let restores_it = |vm: &&Vm| vm.coming_back().is_some_and(|it| it.name == name);
         if let Some(vm) = self.vms.get(&vm).filter(restores_it) {
-            return Err(Rejection::conflict(match vm.untouched.is_some() {
-                true => format!(
+            return Err(Rejection::conflict(if vm.untouched.is_some() {
+                format!(
                     "VM {vm_name} is being reverted to checkpoint {name}; while it waits for a node, you can \
                      cancel the revert with `bell vm stop {vm_name}`"
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "the disks of VM {vm_name} are not fully reverted to checkpoint {name}; finish the revert \
                      with `bell vm restore {vm_name}`"
-                ),
+                )
             }));
         }
         let because = format!("{name}, requested by {}", request.by);

@@ -50,13 +50,14 @@ pub fn lacks_nvram(spec: &VmSpec) -> bool {
 }
 
 pub(crate) fn check_nvram(spec: &VmSpec) -> Result<(), Rejection> {
-    match lacks_nvram(spec) {
-        false => Ok(()),
-        true => Err(Rejection::conflict(format!(
+    if lacks_nvram(spec) {
+        Err(Rejection::conflict(format!(
             "VM {0} needs its NVRAM disk, which holds its UEFI variables and TPM state; to do without both, run \
              `bell vm set {0} --firmware bios --tpm off`",
             spec.name
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 

@@ -54,12 +54,13 @@ impl State {
     /// Checks that a copy of a stopped VM's disks is consistent: the VM has had no chance to write since.
     pub fn check_unchanged(&self, CopiedAt { vm, epoch }: CopiedAt) -> Result<(), Rejection> {
         self.check_owned(vm, "copy the disks of")?;
-        match self.vms.get(&vm).is_some_and(|vm| vm.epoch == epoch) {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if self.vms.get(&vm).is_some_and(|vm| vm.epoch == epoch) {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "VM {} was started or changed while its disks were being copied; try again",
                 self.vm_name(vm)
-            ))),
+            )))
         }
     }
 
@@ -67,11 +68,12 @@ impl State {
     pub fn check_stopped(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_owned(vm.id, "change or copy the disks of")?;
         let name = &vm.spec.name;
-        match self.is_off(vm) && vm.task.is_none() && vm.desired == Desired::Stopped {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if self.is_off(vm) && vm.task.is_none() && vm.desired == Desired::Stopped {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "VM {name} is not stopped; stop it first with `bell vm shutdown {name}`"
-            ))),
+            )))
         }
     }
 
@@ -163,11 +165,12 @@ impl State {
                 format!("VM {vm_name} already has a checkpoint named {name}; choose another name");
             return Err(Rejection::new(RejectionKind::AlreadyExists, text));
         }
-        match vm.profile.checkpoints.len() < CHECKPOINTS_MAX {
-            true => Ok(()),
-            false => Err(Rejection::conflict(format!(
+        if vm.profile.checkpoints.len() < CHECKPOINTS_MAX {
+            Ok(())
+        } else {
+            Err(Rejection::conflict(format!(
                 "VM {vm_name} has {CHECKPOINTS_MAX} checkpoints, which is the limit; delete one first"
-            ))),
+            )))
         }
     }
 
@@ -237,14 +240,15 @@ impl State {
 impl Vm {
     /// Refuses a specification with a NIC that would escape the VM's quarantine.
     pub(crate) fn check_stays_quarantined(&self, spec: &VmSpec) -> Result<(), Rejection> {
-        match self.profile.quarantine.is_some()
+        if self.profile.quarantine.is_some()
             && spec.nics.iter().any(|nic| !nic.options.tap.is_empty())
         {
-            false => Ok(()),
-            true => Err(Rejection::conflict(format!(
+            Err(Rejection::conflict(format!(
                 "VM {} is quarantined, and cannot get a NIC on an existing tap device; release it first",
                 spec.name
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -265,12 +269,13 @@ pub(crate) fn no_vm(id: VmId) -> Rejection {
 }
 
 fn thaw_message(vm: &str, overdue: bool) -> String {
-    match overdue {
-        true => format!(
+    if overdue {
+        format!(
             "the file systems of VM {vm} may still be frozen after a backup, because its guest agent does not \
              answer; the thaw is retried until it does"
-        ),
-        false => format!("the file systems of VM {vm} are thawed again"),
+        )
+    } else {
+        format!("the file systems of VM {vm} are thawed again")
     }
 }
 

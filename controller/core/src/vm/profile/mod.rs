@@ -216,17 +216,19 @@ fn change_pairs(
         check_text(&format!("{what} `{key}`"), &value)?;
         pairs.insert(key, value);
     }
-    match pairs.len() <= PAIRS_MAX {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!("a VM can have at most {PAIRS_MAX} {what}s"))),
+    if pairs.len() <= PAIRS_MAX {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!("a VM can have at most {PAIRS_MAX} {what}s")))
     }
 }
 
 pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
-    match text.len() <= TEXT_LEN_MAX && !text.contains(char::is_control) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if text.len() <= TEXT_LEN_MAX && !text.contains(char::is_control) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "the {what} must be one line of at most {TEXT_LEN_MAX} bytes, without control characters"
-        ))),
+        )))
     }
 }

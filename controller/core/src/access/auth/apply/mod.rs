@@ -90,32 +90,35 @@ fn check_name(kind: &str, name: &str) -> Result<(), Rejection> {
     let is_valid = name.len() <= NAME_LEN_MAX
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    match is_valid {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if is_valid {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "`{}` is not a valid {kind} name: use 1 to {NAME_LEN_MAX} letters, digits, dots, underscores and \
              hyphens, and begin with a letter or a digit",
             excerpt(name)
-        ))),
+        )))
     }
 }
 
 fn check_description(text: &str) -> Result<(), Rejection> {
-    match text.len() <= DESCRIPTION_BYTES_MAX && !text.contains(needs_escape) {
-        true => Ok(()),
-        false => Err(Rejection::invalid(format!(
+    if text.len() <= DESCRIPTION_BYTES_MAX && !text.contains(needs_escape) {
+        Ok(())
+    } else {
+        Err(Rejection::invalid(format!(
             "the description must be one line of at most {DESCRIPTION_BYTES_MAX} bytes"
-        ))),
+        )))
     }
 }
 
 /// Rejects an addition if `count` has already reached `max`.
 fn check_count(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
-    match count < max {
-        true => Ok(()),
-        false => Err(Rejection::conflict(format!(
+    if count < max {
+        Ok(())
+    } else {
+        Err(Rejection::conflict(format!(
             "the limit of {max} {what} is reached; remove some that are not needed"
-        ))),
+        )))
     }
 }
 

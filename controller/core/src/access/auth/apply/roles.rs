@@ -50,13 +50,14 @@ impl Auth {
     }
 
     pub(super) fn remove_grant(&mut self, grant: &Grant) -> Applied {
-        match self.grants.remove(grant) {
-            true => Ok(Outcome::Done),
-            false => Err(Rejection::not_found(format!(
+        if self.grants.remove(grant) {
+            Ok(Outcome::Done)
+        } else {
+            Err(Rejection::not_found(format!(
                 "`{}` has no such grant of the role `{}`; see `bell role grants`",
                 excerpt(&grant.subject),
                 excerpt(&grant.role)
-            ))),
+            )))
         }
     }
 }

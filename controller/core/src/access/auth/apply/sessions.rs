@@ -37,11 +37,12 @@ impl State {
                 "a session has at most {SESSION_GROUPS_MAX} groups"
             )));
         }
-        match self.auth.grants_of(user, groups).is_empty() {
-            true => Err(Rejection::denied(format!(
+        if self.auth.grants_of(user, groups).is_empty() {
+            Err(Rejection::denied(format!(
                 "{user} has no role in this cluster; ask an administrator to grant one with `bell role grant`"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 }
