@@ -14,12 +14,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
+use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use bellwether_demo::vmm;
 use bellwether_lab::debian::peer;
 use bellwether_lab::wire::{FromHost, Outcome, PORT_NAME, ToHost};
 
@@ -179,35 +180,34 @@ fn follow(socket: &Path, line: &Line) -> Result<()> {
     let name = name.to_string_lossy();
     let (vm_id, epoch) = name.split_once('.').context("a directory without an epoch")?;
     let epoch: u64 = epoch.parse()?;
-    let mut console = attach(socket)?;
-    // Keep the input open, because closing it would end the console.
-    let _input = console.stdin.take();
-    let output = console.stdout.take().context("a console without output")?;
-    let mut reader = BufReader::new(output);
-    let mut bytes = Vec::new();
-    while reader.by_ref().take(LINE_BYTES as u64).read_until(b'\n', &mut bytes)? > 0 {
-        let mut text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
-        if bytes.len() < LINE_BYTES && !bytes.ends_with(b"\n") {
-            // The guest was paused in the middle of a line. The fragment arrives when the VMM exits, and is no sign
-            // of life.
-            text.insert_str(0, "unfinished: ");
+    // The lab times the guest by the arrival of its lines, so they must not wait for a busy vCPU.
+    bellwether_schedule::be_prompt();
+    let send = |text| line.send(&FromHost::Guest { vm_id: vm_id.to_owned(), epoch, line: text });
+    let mut pending = Vec::new();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(async {
+        // In this process, because starting a client for each attempt would slow down the VMM that is starting.
+        let mut output = vmm::connect(socket).await?.console(tokio_stream::pending()).await?;
+        while let Some(frame) = output.get_mut().message().await? {
+            for byte in frame.data {
+                pending.push(byte);
+                if byte == b'\n' || pending.len() == LINE_BYTES {
+                    send(take_text(&mut pending))?;
+                }
+            }
         }
-        line.send(&FromHost::Guest { vm_id: vm_id.to_owned(), epoch, line: text })?;
-        bytes.clear();
+        Ok(())
+    });
+    if !pending.is_empty() {
+        // The guest was paused in the middle of a line. The fragment is sent when the VMM exits, and is no sign of
+        // life.
+        send(format!("unfinished: {}", take_text(&mut pending)))?;
     }
-    console.wait()?;
-    Ok(())
+    ended
 }
 
-fn attach(socket: &Path) -> Result<Child> {
-    Command::new("bellwether-vmm")
-        .args(["console", "--api-socket"])
-        .arg(socket)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .context("start bellwether-vmm console")
+fn take_text(bytes: &mut Vec<u8>) -> String {
+    String::from_utf8_lossy(&std::mem::take(bytes)).trim_end().to_owned()
 }
 
 /// Serves `fence_lab`. A request is `ACTION HOST`, and a reply is `CODE TEXT`.
