@@ -41,10 +41,10 @@ impl Server {
         self.locks.extend(kept);
         for (path, lock) in lost {
             if lock.is_by_owner {
-                self.shut_out.push((path, lock))
+                self.shut_out.push((path, lock));
             } else {
                 // This lock's runner has made no pause promise, so treat the lock as revoked.
-                drop(self.expelled.insert(lock.process))
+                self.expelled.insert(lock.process);
             }
         }
     }
