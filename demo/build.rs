@@ -5,7 +5,8 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Everything in `guest/` that affects the kernel. Not the whole directory, which may contain a `target`.
+/// Everything in `guest/` that affects the kernel. The directory as a whole is not watched, because it may contain a
+/// `target` directory.
 const SOURCES: [&str; 7] =
     ["Cargo.toml", "Cargo.lock", "build.rs", "link.ld", "src", "logic/Cargo.toml", "logic/src"];
 /// The environment variables that the inner cargo inherits: the toolchain's location, and the outer job server.
@@ -20,8 +21,8 @@ const INHERITED: [&str; 9] = [
     "RUSTUP_HOME",
     "RUSTUP_TOOLCHAIN",
 ];
-/// Environment variables that override cargo's configuration files, whose flags and wrappers are meant for host
-/// programs.
+/// Environment variables that override cargo's configuration files. The flags and wrappers in those files are meant for
+/// host programs, not for the guest.
 const OVERRIDES: [(&str, &str); 5] = [
     ("CARGO_ENCODED_RUSTFLAGS", ""),
     ("RUSTC_WRAPPER", ""),
@@ -48,7 +49,7 @@ fn build(workspace: &Path, target: &str, output: &Path) -> Result<(), Box<dyn Er
         .env_clear()
         .envs(inherited)
         .envs(OVERRIDES)
-        // Give the inner cargo its own build directory, because the outer cargo holds the lock on its own.
+        // Give the inner cargo a separate build directory, because the outer cargo keeps the usual one locked.
         .envs([("CARGO_TARGET_DIR", output), ("CARGO_BUILD_BUILD_DIR", output)])
         .args(["build", "--release", "--locked", "--offline", "--bin", "bellwether-guest"])
         .args(["--target", target])

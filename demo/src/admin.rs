@@ -208,8 +208,8 @@ impl Admin {
     }
 }
 
-/// Whether the error is transient, so that a retry can help. An `Unknown` status counts only if it has a source error,
-/// which marks a connection failure.
+/// Whether the error is transient, so that a retry can help. An `Unknown` status is transient only if it wraps an
+/// underlying error, which is how a connection failure appears.
 fn is_passing(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
         || (status.code() == Code::Unknown && std::error::Error::source(status).is_some())

@@ -54,7 +54,8 @@ impl Bell {
     /// Runs a command with the given standard input.
     pub async fn run_with_input(&self, arguments: &[&str], input: Stdio) -> Result<Answer> {
         let mut command = Command::new(&self.program);
-        // Use the environment variable, because `bell` would repeat a `--config` flag in each command that it suggests.
+        // Pass the configuration in the environment. Given a `--config` flag, `bell` would repeat the flag in each
+        // command that it suggests.
         command.env("BELLWETHER_CONFIG", &self.config).args(arguments);
         command.stdin(input).kill_on_drop(true);
         let output = tokio::time::timeout(self.timeout, command.output()).await;

@@ -20,7 +20,7 @@ pub struct Binaries {
     pub agent: PathBuf,
     pub vmm: PathBuf,
     pub bell: PathBuf,
-    /// The demo program, which also serves as the reaper that cleans up if the harness dies.
+    /// The demo program. It also runs as the reaper, the process that cleans up if the harness dies.
     pub demo: PathBuf,
     /// The guest kernel. The path is in the build directory until [`Binaries::unpack_guest`] is called.
     pub guest: PathBuf,

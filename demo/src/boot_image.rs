@@ -1,6 +1,7 @@
 //! The test guest as a disk image that boots through the BIOS, for VMs that are created from an image.
 //!
-//! Sector 0 loads the guest from the following sectors to 1 MiB, and enters it as a PVH loader would.
+//! The boot sector loads the guest from the following sectors to the address 1 MiB, and enters it as a PVH loader
+//! would.
 
 use anyhow::{Context, Result, ensure};
 

@@ -35,7 +35,8 @@ impl WallClock {
         Ok(clock)
     }
 
-    /// Offsets the node's clock by `seconds` from now on. The processes map the file, so it is written in place.
+    /// Offsets the node's clock by `seconds` from now on. The node's processes have the offset's file memory-mapped, so
+    /// the file is overwritten in place.
     pub fn set(&self, seconds: i64) -> Result<()> {
         let file = File::options().write(true).open(&self.file).context("open the clock's file")?;
         file.write_all_at(&seconds.to_le_bytes(), 0).context("write the clock's file")

@@ -97,7 +97,7 @@ impl Cluster {
         let node = |number| Node::create(number, subnet.address(number), setting.clone());
         let nodes: Vec<Node> = (1..=options.nodes).map(node).collect::<Result<_>>()?;
         let bell = Bell::new(&binaries.bell, &root.join("bell/bell.toml"));
-        // The admin client has no endpoints until `found` has created the administrator's identity.
+        // The admin client has no endpoints until `Self::found` has created the administrator's identity.
         let (admin, identity) = (Admin::none(), PathBuf::new());
         Ok(Self {
             name: options.name,
@@ -188,7 +188,7 @@ impl Cluster {
         self.nodes[index].start_agent()
     }
 
-    /// Joins a replaced host to the cluster in the same way as its predecessor.
+    /// Joins a replaced host to the cluster, in the same way as the host that it replaces.
     pub async fn rejoin(&mut self, number: usize) -> Result<()> {
         self.add_controller(number - 1).await?;
         self.add_agent(number - 1).await
@@ -349,7 +349,7 @@ impl Cluster {
         Guest::small(name, &self.binaries.guest).with_disk(self.storage())
     }
 
-    /// Creates and starts a VM, and waits until its guest works.
+    /// Creates and starts a VM, and waits until its guest prints a tick.
     pub async fn run(&self, guest: &Guest) -> Result<Watch> {
         let reply = self.admin.create_vm(&guest.spec(), true).await?;
         let vm = reply.vm.context("the reply has no VM")?;

@@ -12,10 +12,11 @@ pub const AGENT_PORT: u16 = 7410;
 pub const WEB_PORT: u16 = 7443;
 const PORTS: [u16; 5] = [API_PORT, RAFT_PORT, JOIN_PORT, AGENT_PORT, WEB_PORT];
 
-/// The number of ranges to try. Another cluster picks the same range at the same time about once in 40,000 runs.
+/// The number of address ranges to try. In about one of 40,000 runs, another cluster picks the same range at the same
+/// time.
 const TRIES: usize = 50;
 
-/// A network `127.a.b.0` on which the ports of the first `nodes` addresses are free.
+/// A loopback network `127.a.b.0`. It is chosen so that the nodes' ports are free on its first `nodes` addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Subnet {
     a: u8,

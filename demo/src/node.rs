@@ -14,7 +14,7 @@ use crate::net::{AGENT_PORT, API_PORT, JOIN_PORT, RAFT_PORT};
 use crate::process::{Daemon, NODE_ENV, ROOT_ENV, kill_all_of, processes_of};
 use crate::storage::mount_tmpfs;
 
-/// The timeout for a program to join, which takes one commit.
+/// The timeout for a controller or an agent to join the cluster. Joining takes one Raft commit.
 const JOIN_TIME: Duration = Duration::from_secs(30);
 
 /// The settings that all nodes of a cluster share.
@@ -79,8 +79,8 @@ impl Node {
         self.dir.join("r")
     }
 
-    /// Creates the runtime directory in memory, as on a real host. Without permission to mount, it stays on the disk,
-    /// and an agent's writes then wait for the disk's journal.
+    /// Creates the runtime directory on a tmpfs, as on a real host. Without permission to mount, the directory stays on
+    /// the disk, where the agent's writes have to wait for the file system's journal.
     fn make_runtime_dir(&self) -> Result<()> {
         let path = self.runtime_dir();
         std::fs::create_dir(&path).with_context(|| format!("create {}", path.display()))?;
@@ -248,7 +248,7 @@ impl Node {
         self.agent.as_mut().is_some_and(Daemon::is_running)
     }
 
-    /// Starts what is not running, as a service manager does after a crash.
+    /// Starts the controller and the agent if they are not running, as a service manager does after a crash.
     pub fn ensure_running(&mut self) -> Result<()> {
         if !self.has_controller() {
             self.start_controller()?;
@@ -300,7 +300,7 @@ fn empty(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Runs the `join` of a controller or an agent.
+/// Runs the `join` subcommand of a controller or an agent.
 pub async fn join_with(
     program: &Path,
     token: &str,

@@ -35,11 +35,11 @@ pub struct Options {
     pub max_cluster_version: Option<u32>,
     /// Lines of each node's `agent.toml`.
     pub agent: Vec<(&'static str, u64)>,
-    /// Let agents set up networks. Agents that share a kernel would undo each other's work.
+    /// Whether agents set up networks. Several agents that do so on one kernel undo each other's work.
     pub manage_networks: bool,
-    /// A command that each agent's command line is appended to. It must `exec` the agent.
+    /// A wrapper command for the agents. Each agent's command line is appended to it, and it must `exec` the agent.
     pub agent_wrapper: Vec<String>,
-    /// A directory with the programs of an earlier release, with which the cluster begins.
+    /// A directory with the programs of an earlier release. If it is set, the cluster starts with those programs.
     pub release: Option<PathBuf>,
 }
 

@@ -17,7 +17,7 @@ pub const ROOT_ENV: &str = "BELLWETHER_TEST_ROOT";
 pub const NODE_ENV: &str = "BELLWETHER_TEST_NODE";
 
 const PROGRAMS: [&str; 4] = ["bellwether-controller", "bellwether-agent", "bellwether-vmm", "bell"];
-/// The hidden subcommand of the agent that a jailer runs, and what [`Found::program`] calls it.
+/// The agent's hidden subcommand that runs a jailer. It is also the value of [`Found::program`] for a jailer.
 pub const JAILER: &str = "jailer";
 /// A killed process exits within this time, unless the kernel is in trouble.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,7 +142,7 @@ fn look_at(pid: u32, dir: &Path) -> Option<Found> {
         .map(|argument| String::from_utf8_lossy(argument).into_owned())
         .collect();
     let name = Path::new(arguments.first()?).file_name()?.to_str()?;
-    // The agent and the jailer start their own executable as /proc/self/exe.
+    // The agent and the jailer run their own executable through /proc/self/exe, so such a child is named `exe`.
     let program = match (name, arguments.get(1).map(String::as_str)) {
         ("bellwether-agent" | "exe", Some(JAILER)) => JAILER,
         ("exe", Some("mover")) => "bellwether-agent",
@@ -176,7 +176,8 @@ pub fn jailer_of(found: &Found) -> Option<u32> {
     (cmdline.split(|byte| *byte == 0).nth(1)? == JAILER.as_bytes()).then_some(parent)
 }
 
-/// Sends SIGKILL to a process, unless its PID has been reused. Also waits for its jailer, which holds its claim.
+/// Sends SIGKILL to a process, unless its PID has been reused. Also waits for the process's jailer to exit, because the
+/// jailer holds the VM's claim.
 pub fn kill(found: &Found) {
     let Some(held) = hold(found) else { return };
     let is_frozen = |pid: &u32| status_field(*pid, "State").is_some_and(|it| it.starts_with('T'));

@@ -1,6 +1,7 @@
 //! A cluster's directory, and the process that removes the cluster if the harness dies.
 //!
-//! The reaper is `bellwether-demo --reap DIR`. It reads a pipe that the kernel closes however the harness ends.
+//! The reaper is `bellwether-demo --reap DIR`. It blocks on a pipe from the harness. The kernel closes that pipe when
+//! the harness ends, even after a crash.
 
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
@@ -11,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::process::{kill_all_of, remove_root};
 
-/// The prefix of a cluster's directory; eight hexadecimal digits follow. It is short and ignores TMPDIR, because the
-/// VMMs' sockets lie below it and socket paths have a length limit.
+/// The prefix of a cluster's directory; eight hexadecimal digits follow. The VMMs' sockets lie below that directory,
+/// and socket paths have a length limit. So the prefix is short and ignores TMPDIR.
 const ROOT_PREFIX: &str = "/tmp/bw-";
 /// The message that tells the reaper that there is nothing to remove.
 const DISMISSED: &[u8] = b"dismissed";
@@ -54,14 +55,15 @@ impl Reaper {
     }
 }
 
-/// Waits for the harness to exit, then removes the cluster unless it was dismissed.
+/// Waits for the harness to exit, then removes the cluster, unless the harness has dismissed the reaper.
 pub fn reap(root: &Path) -> Result<()> {
     let mut message = Vec::new();
     std::io::stdin().read_to_end(&mut message).context("wait for the harness")?;
     if message == DISMISSED { Ok(()) } else { remove_cluster(root) }
 }
 
-/// Kills a cluster's processes and removes its files. Users type this path, so any other directory is refused.
+/// Kills a cluster's processes and removes its files. Users type `root` by hand, so it is refused unless it is named
+/// like a cluster's directory.
 pub fn remove_cluster(root: &Path) -> Result<()> {
     // Strip any trailing slash, which would make the checks below follow a symbolic link.
     let root: PathBuf = root.components().collect();

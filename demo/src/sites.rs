@@ -14,7 +14,8 @@ use crate::wan::{Shape, Wan};
 use crate::watch::{GuestLine, NODES_PER_SITE};
 use crate::{Cluster, Watch, wait_for};
 
-/// Pairs two clusters under their own names. They are ends 0 and 1 of the link, and have no other route to each other.
+/// Pairs two clusters as sites, each named after its cluster. They become ends 0 and 1 of the returned link, and have
+/// no other route to each other.
 pub async fn pair(sites: [&Cluster; 2], shape: Shape) -> Result<Wan> {
     let ([first, second], mut wan) = (sites, Wan::new(shape));
     let invite = with_addresses(&mut wan, 1, second, &["site", "invite", first.name()])?;
@@ -82,7 +83,8 @@ pub async fn caught_up(replica: &Cluster, name: &str, timeout: Duration) -> Resu
     .await
 }
 
-/// Waits until a guest has booted after a mark and has read an undamaged journal. Returns its newest record.
+/// Waits until the guest boots and reads its journal, in the output after `mark`. Returns the number of the journal's
+/// newest record, or an error if the journal is damaged.
 pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<u64> {
     let is_scan = |line: &Line| matches!(line, Line::Disk { .. });
     let scan =
@@ -93,8 +95,9 @@ pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<
     }
 }
 
-/// How much of the guest's work before a mark is lost if its journal ends with the record `last`: the time from that
-/// record to the newest that was acknowledged. `None` if that record was not seen.
+/// The amount of guest work that is lost if the recovered journal ends with record `last`. That is the time from record
+/// `last` to the newest record that was acknowledged before `mark`. Returns `None` if the watch saw no record up to
+/// `last`.
 pub fn lost_time(watch: &Watch, mark: usize, last: u64) -> Option<Duration> {
     let record = watch.record();
     let is_record = |entry: &&GuestLine| matches!(entry.line, Line::Journal(_));

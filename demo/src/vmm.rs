@@ -12,7 +12,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-/// The timeout of a query. A healthy VMM replies in microseconds, and one that is being killed never does.
+/// The timeout of a query. A healthy VMM replies in microseconds, and a VMM that is being killed never replies.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One incarnation of a VM on one node: a VMM process, or what is left of it.
@@ -25,7 +25,7 @@ pub struct Incarnation {
     pub socket: PathBuf,
 }
 
-/// The directories of all incarnations of a VM, by the agents' layout `vms/<vm>.<epoch>`.
+/// Finds all incarnations of a VM, from the directories `vms/<vm>.<epoch>` that the agents create.
 pub fn incarnations(runtime_dirs: &[(usize, PathBuf)], vm_id: &str) -> Vec<Incarnation> {
     let mut found: Vec<Incarnation> =
         runtime_dirs.iter().flat_map(|(node, dir)| of_node(*node, dir, vm_id)).collect();
@@ -59,8 +59,8 @@ pub async fn connect(socket: &Path) -> Result<VmmClient<Channel>> {
     Ok(VmmClient::new(channel))
 }
 
-/// Types a line on the guest's console. The line may be lost if the returned stream is dropped before the guest reads
-/// it.
+/// Types a line on the guest's console. Keep the returned stream until the guest has read the line, or the line may be
+/// lost.
 pub async fn type_line(socket: &Path, line: &str) -> Result<Streaming<v1::ConsoleOutput>> {
     let input = v1::ConsoleInput { data: format!("{line}\n").into_bytes() };
     Ok(connect(socket).await?.console(tokio_stream::once(input)).await?.into_inner())

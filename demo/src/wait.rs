@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// The polling interval: short compared with what is awaited, and long compared with the cost of a poll.
+/// The polling interval. It is much shorter than a typical wait, and much longer than one poll takes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until the probe returns a value. An error counts as "not yet", because most requests fail for a while when

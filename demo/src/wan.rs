@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const PIECE_BYTES: usize = 32 << 10;
 const PIECES_IN_FLIGHT_MAX: usize = 1024;
-/// A sender blocks once the queued data takes the link this long to send.
+/// The capacity of the link's queue, as the time needed to send its contents. A sender blocks when the queue is full.
 const QUEUE_TIME: Duration = Duration::from_millis(10);
 /// Limits the receive buffer, or the kernel would add a queue of megabytes.
 const RECEIVE_BUFFER_BYTES: u32 = 128 << 10;
@@ -53,7 +53,8 @@ pub enum Cut {
 #[derive(Clone, Copy, Default, Debug)]
 struct Condition {
     cut: Option<Cut>,
-    /// The number of resets so far. It is a counter rather than a flag, so that no connection misses a brief outage.
+    /// The number of times that the link has reset its connections. A flag would not do, because a connection could
+    /// miss a brief outage.
     resets: u64,
 }
 
@@ -88,7 +89,8 @@ impl Wan {
         Self { link: Arc::new(link), listeners: JoinSet::new() }
     }
 
-    /// Returns the address under which the other end reaches a server of this `end`.
+    /// Makes `server`, which is at the link's end `end`, reachable over the link. Returns the address that the other
+    /// end must connect to.
     pub fn expose(&mut self, end: usize, server: SocketAddr) -> Result<SocketAddr> {
         let socket = socket()?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).context("bind a port for the link")?;
@@ -205,7 +207,7 @@ impl Link {
 }
 
 impl Direction {
-    /// Reserves the link for `seconds` after the data that is already queued. Returns the time at which that ends.
+    /// Reserves the link for `seconds`, starting when the queued data has been sent. Returns when the reservation ends.
     fn occupy(&self, seconds: f64) -> Instant {
         let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         *busy_until = Instant::now().max(*busy_until) + Duration::from_secs_f64(seconds);

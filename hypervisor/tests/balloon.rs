@@ -46,7 +46,7 @@ impl Rig {
         self.give_as(0, index, descriptor);
     }
 
-    /// Like `give`, for a driver that has accepted these features.
+    /// Submits `descriptor` on queue `index`, as a driver that has negotiated `features`.
     fn give_as(&self, features: u64, index: usize, descriptor: Descriptor) {
         write_queue(&self.ram, &[descriptor], &[0], 1);
         let mut queues: Vec<_> = (0..QUEUES).map(|_| None).collect();
@@ -96,11 +96,12 @@ fn the_target_reaches_the_guest_and_its_statistics_reach_the_host() {
     eventually("the statistics", || {
         rig.balloon.stats() == Some(Stats { free: 5, ..Stats::default() })
     });
-    // When the host reads the statistics, the device returns the buffer to the guest, which requests new ones.
+    // When the host reads the statistics, the device returns the buffer. That asks the guest for new statistics.
     eventually("the buffer comes back", || used(&rig.ram) == 1);
 }
 
-/// Parses how many of its hinted pages the guest found intact, and how many it found lost.
+/// Parses the guest's report on the pages that it had hinted as free: how many kept their contents, and how many were
+/// zeroed.
 fn kept_and_lost(line: &str) -> (u64, u64) {
     let mut numbers = line.split(['=', ' ']).filter_map(|word| word.parse().ok());
     (numbers.next().unwrap(), numbers.next().unwrap())
@@ -114,7 +115,8 @@ async fn pre_copy_skips_hinted_pages_unless_the_guest_reuses_them() {
     let mut source = Vmm::running(directory.path(), &config, 1).await;
     let mut console = source.console().await;
     console.wait_for("pattern ").await;
-    // The pre-copy does not wait for hints, so it must be slow enough for them to arrive before much is written.
+    // The pre-copy does not wait for free page hints. Slow it down, so that the hints arrive before much memory is
+    // written.
     let request = |generation| PreCopyRequest {
         directory: directory.path().display().to_string(),
         generation,

@@ -112,7 +112,7 @@ async fn a_stop_and_a_sigterm_leave_nothing_behind() {
     assert!(vmm.stop().await.success());
     assert_eq!(vmm.exit_record()["reason"], "stopped");
     assert!(!vmm.socket().exists());
-    // The disk's lock is released immediately.
+    // The stopped VMM has released the disk's lock, so a new VMM can start at once.
     let mut vmm = Vmm::running(directory.path(), &config, 2).await;
     let pid = rustix::process::Pid::from_child(&vmm.child);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -198,7 +198,7 @@ async fn unsupported_cpu_features_and_tsc_frequencies_are_refused() {
     vmm.console().await.wait_for("tick 1 ").await;
 }
 
-/// Tries to start with this kernel. The VMM must refuse, keep its state, and release its locks.
+/// Tries to start with this kernel. The VMM must refuse, stay in its current state, and release its locks.
 async fn assert_kernel_refused(kernel: &Path, memory_mib: u64, code: Code, words: &[&str]) {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);

@@ -1,17 +1,17 @@
 //! Distribution boot loaders, started by SeaBIOS from a virtio disk.
 //!
-//! iPXE is tested by `cargo xtask linux-guest ipxe`, on a host with a standard KVM. Where KVM emulates code at
-//! privilege level 0, iPXE takes half a minute to unpack, prints its banner and fails at its first interrupt,
-//! because KVM's emulator does not support `iret` in protected mode. ISOLINUX, which starts it from a disk, fails
-//! in the same way.
+//! iPXE is tested by `cargo xtask linux-guest ipxe`, on a host with a standard KVM. It cannot run on hosts where KVM
+//! emulates code at privilege level 0, because KVM's emulator does not support `iret` in protected mode. There, iPXE
+//! takes half a minute to unpack, prints its banner, and fails at its first interrupt. ISOLINUX, which starts iPXE from
+//! a disk, fails in the same way.
 
 use crate::common::{Config, Vmm, grub};
 use tempfile::tempdir;
 
 const PROMPT: &str = "grub rescue>";
 
-/// GRUB is saved at its prompt. Its later reads, output and chainloading use the firmware and disk of another VMM
-/// process.
+/// The VM is saved at GRUB's prompt and restored in another VMM process. There, GRUB must still be able to read its
+/// disk, print and chainload through the firmware.
 #[tokio::test]
 async fn grub_goes_on_behind_a_restore_and_starts_what_it_loads_from_its_disk() {
     let directory = tempdir().unwrap();

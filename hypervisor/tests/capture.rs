@@ -58,7 +58,7 @@ impl Session {
         Ok(self.replies.message().await?.unwrap().kind.unwrap())
     }
 
-    /// Cuts a new point-in-time capture of the disk, and leaves the guest paused.
+    /// Takes a new point-in-time capture of the disk, and leaves the guest paused.
     async fn cut(&mut self, directory: &Path, since: &str, scratch_bytes_max: u64) {
         let cut = CutPoint {
             consumer: "test".into(),
@@ -80,8 +80,8 @@ impl Session {
     }
 }
 
-/// Updates `copy` to a new point while the guest keeps writing, and compares it with the disk at the time of the
-/// cut. Returns the number of bytes read.
+/// Takes a point-in-time capture, and updates `copy` from it while the guest keeps writing. Asserts that `copy` then
+/// equals the disk at the time of the capture. Returns the number of bytes read.
 async fn back_up(vmm: &mut Vmm, disk: &Path, copy: &mut [u8], token: &mut String) -> u64 {
     let mut console = vmm.console().await;
     console.wait_for("journal ").await;
@@ -198,8 +198,8 @@ async fn a_migration_ends_the_point() {
     assert_refused(session.replies.message().await, Code::Aborted, &["migrated or saved"]);
 }
 
-/// Supplies blocks from `backup` as long as `goes_on` returns true for their offset. Returns whether the disk is
-/// complete.
+/// Sends the VMM blocks from `backup`, as long as `goes_on` returns true for a block's offset. Returns whether the disk
+/// is completely restored.
 async fn feed(vmm: &Vmm, backup: &[u8], goes_on: impl Fn(u64) -> bool) -> bool {
     let (blocks, queue) = mpsc::channel(64);
     let requests = client(vmm).await.fill_disks(ReceiverStream::new(queue)).await;
@@ -228,7 +228,7 @@ async fn a_guest_waits_for_missing_blocks_and_its_writes_survive_a_crash() {
     let mut console = vmm.console().await;
     console.wait_for("tick 20 ").await;
     assert!(!console.lines.iter().any(|line| line.starts_with("disk ")), "read missing blocks");
-    // A request that waits for a block does not prevent a migration.
+    // A disk request that waits for a block from the backup does not prevent a migration.
     let file = vmm.save(directory.path(), 1).await.unwrap().file.unwrap();
     vmm.stop().await;
     let mut vmm = Vmm::created(directory.path(), &config).await;

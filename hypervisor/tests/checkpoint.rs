@@ -1,5 +1,5 @@
-//! Takes checkpoints of a running guest and reverts to them. The guest verifies its memory, and its journal shows
-//! which instant the disk is from.
+//! Takes checkpoints of a running guest and reverts to them. The guest verifies its own memory. The last record of its
+//! journal shows at which instant the disk was copied.
 
 use bellwether_guest_logic::journal_format;
 use bellwether_test_support::wait::wait_for;
@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 const MIB: u64 = 1 << 20;
 const DISK: u64 = 64 * MIB;
 
-/// A guest that rewrites memory and writes its journal as fast as it can, on a disk half full.
+/// A guest that rewrites memory and writes its journal as fast as it can. Its disk is half full.
 struct Busy {
     directory: TempDir,
     config: Config,
@@ -257,7 +257,7 @@ async fn a_refused_revert_writes_no_disk_even_when_retried() {
     assert!(fs::read(&busy.disk).unwrap() == now, "a disk was written");
 }
 
-/// Reverting the disks when the memory cannot be loaded would leave them without matching memory.
+/// If the checkpoint's memory cannot be loaded, the disks must not be reverted, because no memory would match them.
 #[tokio::test]
 async fn no_disk_is_written_for_a_checkpoint_whose_memory_cannot_be_loaded() {
     let mut busy = Busy::new().await;

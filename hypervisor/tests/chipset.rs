@@ -61,7 +61,8 @@ const AVAILABLE_RING: u64 = 0x2000;
 const COMMAND: u8 = 4;
 const MSIX_CONTROL: u8 = 0x9a;
 
-/// An entropy device with an interrupt pin. Its gate stays closed, so only the test notifies its driver.
+/// An entropy device with an interrupt pin. The vCPU gate stays closed, so the device does no work, and only the test
+/// raises interrupts.
 struct Pinned {
     transport: VirtioPci,
     link: Arc<Link>,

@@ -39,7 +39,8 @@ async fn every_vcpu_has_fast_strings_and_only_allowed_leaves_however_it_boots() 
     }
 }
 
-/// The cluster schedules by the features that a host reports, and passes a running guest's features to its next VMM.
+/// A running guest may have a CPU feature that new guests do not get. The host must still report the feature, because
+/// the cluster places VMs by that report. The guest's next VMM must accept the feature too.
 #[tokio::test]
 async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
     /// `kvm_async_pf_vmexit`: every KVM has it, and it serves only nested guests.

@@ -1,4 +1,5 @@
-//! KVM's memory slots and their dirty log, with both ways of clearing it, tested with a guest of seven instructions.
+//! KVM's memory slots and their dirty log, tested with a guest of seven instructions. Both modes of the log are
+//! covered: cleared when it is read, and cleared in a separate step.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +12,7 @@ use bellwether_vmm::layout::{self, FLASH, VIDEO_RAM};
 use vm_memory::{Bytes, GuestAddress};
 
 const CODE: u32 = 0x1000;
-/// Writes ECX to every second page, 16 times from EBX on, and then exits by a write to port 0x10.
+/// Writes ECX to every second page, 16 times, starting at the address in EBX. Then exits by a write to port 0x10.
 const PROGRAM: [u8; 19] = [
     0xb9, 0x10, 0x00, 0x00, 0x00, // mov ecx, 16
     0x89, 0x0b, // mov [ebx], ecx

@@ -106,7 +106,7 @@ async fn the_report_policy_passes_a_failed_write_to_the_guest() {
 async fn a_truncated_disk_pauses_the_vm_until_its_size_is_restored() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
-    // The machine is created with the full-size disk, and the guest scans it after the truncation.
+    // Create the machine while the disk has its full size. The disk is truncated before the guest starts and scans it.
     let mut vmm = Vmm::created(directory.path(), &config(&disk, "")).await;
     let resize = |bytes| {
         std::fs::File::options().write(true).open(&disk).unwrap().set_len(bytes).unwrap();

@@ -27,7 +27,8 @@ fn replace_by_copy(path: &Path) {
     fs::rename(copy, path).unwrap();
 }
 
-/// In a migration the source releases its locks between the destination's load and its start.
+/// In a migration, the source releases its disk locks after the destination has loaded the state but before the
+/// destination starts. Another process could write to the disk in that gap.
 #[tokio::test]
 async fn a_write_between_load_and_start_is_noticed() {
     let directory = tempdir().unwrap();
@@ -76,7 +77,8 @@ async fn a_replaced_read_only_image_blocks_a_save_but_causes_no_warning() {
     replace_by_copy(&image);
     let refused = vmm.save(directory.path(), 1).await;
     assert_refused(refused, Code::FailedPrecondition, &["read-only disk", "was replaced"]);
-    // Disks are checked in order, so a warning about the image would hide the warning about the data disk.
+    // Disks are checked in order, so a false warning about the first disk would hide the expected one about the data
+    // disk.
     fs::remove_file(&data).unwrap();
     let status = vmm.wait_state("running", "disk-file: ").await;
     assert!(status.reason.contains("data.raw"), "{}", status.reason);

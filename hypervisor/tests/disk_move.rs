@@ -1,4 +1,5 @@
-//! A guest's disk moves to another file, and a target that hangs delays no command.
+//! Moving a running guest's disk to another file. If I/O on the target file hangs, no command to the VMM may be
+//! delayed.
 
 use std::path::Path;
 
@@ -50,7 +51,7 @@ async fn a_disk_moves_after_attempts_with_a_hung_and_a_locked_target() {
     let mut console = vmm.console().await;
     console.wait_for("journal 2").await;
 
-    // Opening a disk reads its restore map. This one is a FIFO without a writer, so the open hangs.
+    // Opening a disk also reads its `.restoring` file. Make that file a FIFO without a writer, so that the open hangs.
     mkfifoat(CWD, hung.with_extension("restoring"), Mode::RUSR | Mode::WUSR).unwrap();
     assert!(!mirror(&mut vmm, Verb::Copy, [&second, &hung]).await.unwrap().ready);
     vmm.client.pause(PauseRequest::default()).await.unwrap();

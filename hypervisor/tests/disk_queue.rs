@@ -261,7 +261,7 @@ fn assert_written(image: &Path, count: u16, bytes: u64, round: u64) {
 
 #[test]
 fn requests_interrupted_by_a_stop_continue_on_another_device() {
-    // Each request needs several submissions, so that some are stopped halfway.
+    // Each request is so large that the device splits it into several I/Os. So a stop interrupts some requests halfway.
     const SLOTS: u16 = 6;
     const BYTES: u64 = 5 * MIB / 2;
     for words in WAYS {
@@ -319,28 +319,28 @@ fn failed_requests_wait_and_the_others_complete() {
 #[test]
 fn nothing_is_submitted_without_permission() {
     const SLOTS: u16 = 64;
-    // With this request size, all slots together hold twice as much data as may be in flight at once.
+    // With this request size, all slots together hold twice the data that the device allows in flight at once.
     const BYTES: u64 = 128 << 10;
     for words in WAYS {
         let image = image(u64::from(SLOTS) * BYTES);
         let mut driver = Driver::new(SLOTS, BYTES);
         let device = Device::new(image.path(), words, &driver.ram);
-        // The number of permission checks that will still succeed.
+        // The device asks for permission before it submits I/O. This is the number of times that it will still get it.
         let leave = Arc::new(AtomicU64::new(u64::MAX));
         let (lease, gate) = (Arc::clone(&leave), Arc::clone(&device.gate));
         device.gate.set_permit(Box::new(move || {
             let take = |left: u64| left.checked_sub(1);
             let may = lease.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok();
             if !may {
-                // As with the lease, a failed check pauses the guest.
+                // A refusal pauses the guest, as an expired lease does.
                 gate.hold(Hold::Lease);
             }
             may
         }));
         device.start(&driver);
         for round in 1..30 {
-            // Each request checks at least once, so permission ends before all are done: during the first batch, or
-            // while some of that batch is in flight.
+            // Each request needs at least one permission check, so the permission runs out before all requests are
+            // done. That happens while the first batch is being submitted, or while part of that batch is in flight.
             leave.store(30 + round, Ordering::SeqCst);
             for slot in 0..SLOTS {
                 fill(&driver, slot, BYTES / SECTOR, round << 8 | u64::from(slot));
@@ -422,7 +422,7 @@ fn disk_io_works_while_guest_memory_is_still_being_restored() {
         let file = StateFile::open(&sealed.path, &expect).unwrap();
         let ram = Arc::new(GuestRam::with_regions(&regions).unwrap());
         let device = Device::new(image.path(), words, &ram);
-        // A single slow fill thread, so that disk I/O is the first to touch most pages.
+        // Load memory in the background with a single slow thread, so that disk I/O is the first to touch most pages.
         let options = LazyOptions {
             fill_threads: 1,
             fill_bytes_per_s_max: Some(8 * MIB),

@@ -32,7 +32,7 @@ const ICS: u64 = 0xc8;
 const IMS: u64 = 0xd0;
 const RCTL: u64 = 0x100;
 const TCTL: u64 = 0x400;
-/// The offset of each ring's registers, which also serves as the ring's guest address.
+/// The register offsets of the receive and transmit rings. The test also uses each as the ring's guest address.
 const RECEIVE: u64 = 0x2800;
 const TRANSMIT: u64 = 0x3800;
 const HEAD: u64 = 0x10;
@@ -105,7 +105,7 @@ impl Driver {
         eventually("the frame is sent", || self.is_drained(TRANSMIT));
     }
 
-    /// Provides one buffer, and returns the mark of the frame that fills it.
+    /// Provides one receive buffer. Returns the marker byte that identifies the test frame that arrives in it.
     fn receive(&self) -> u8 {
         self.post(RECEIVE, [2 * BUFFERS, 0]);
         eventually("a frame is received", || self.is_drained(RECEIVE));

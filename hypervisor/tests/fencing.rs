@@ -90,8 +90,9 @@ fn limit_file_size(vmm: &Vmm, limit: Option<u64>) {
     prlimit(pid, Resource::Fsize, Rlimit { current: limit, maximum: None }).unwrap();
 }
 
-/// The storage of two guests stops responding. The guest whose locks are kept by a file server is paused before the
-/// server's lease expires. The other one, whose locks end only with its host, keeps running.
+/// The storage of two guests stops responding. The first guest's locks are on a file server, which drops them when its
+/// lease expires, so that guest must be paused before then. The second guest's locks are in its host's kernel and
+/// cannot expire, so that guest keeps running.
 #[tokio::test]
 async fn a_guest_is_held_before_a_silent_server_may_have_given_its_locks_away() {
     let directory = tempdir().unwrap();
@@ -122,7 +123,7 @@ async fn a_guest_is_held_before_a_silent_server_may_have_given_its_locks_away() 
     other.end();
 }
 
-/// Makes a claim's renewal hang, by replacing the file with a FIFO: opening that waits for a writer.
+/// Makes a claim's renewal hang, by replacing the claim file with a FIFO. Opening a FIFO blocks until it has a writer.
 struct Hang {
     claim: std::path::PathBuf,
 }
@@ -171,7 +172,7 @@ async fn a_later_runners_record_holds_the_guest_for_good() {
     let held = vmm.wait_state("paused", "claim-lost: for good").await;
     assert!(held.reason.contains("epoch 4 on node 42"), "{}", held.reason);
     drop(later);
-    // A permanently lost claim is released like any other.
+    // The VMM still stops cleanly after it has lost its claim permanently.
     assert!(vmm.stop().await.success());
 }
 
@@ -210,7 +211,7 @@ async fn read_only_disks_are_shared_by_readers() {
     assert_refused(writer.start(1).await, Code::FailedPrecondition, &["in use"]);
 }
 
-/// Starts a guest under the lease arbiter, and returns it with its lease page.
+/// Starts a guest with the arbiter `lease`. Returns its VMM, and the shared page that carries the lease's deadline.
 async fn leased(directory: &Path, epoch: u64, lease_ms: u64) -> (Vmm, LeasePage) {
     let page = LeasePage::create(&directory.join("lease")).unwrap();
     page.grant(epoch, boottime_ns() + lease_ms * MS).unwrap();
@@ -218,7 +219,7 @@ async fn leased(directory: &Path, epoch: u64, lease_ms: u64) -> (Vmm, LeasePage)
     (vmm, page)
 }
 
-/// Renews a lease of one second until `wait` has ended, however slow the guest is.
+/// Keeps renewing a one-second lease until the future `wait` completes, however slow the guest is.
 async fn renewing<T>(page: &LeasePage, epoch: u64, wait: impl Future<Output = T>) -> T {
     let (mut wait, mut renewals) = (pin!(wait), interval(Duration::from_millis(100)));
     loop {
@@ -283,7 +284,7 @@ async fn an_expired_runner_releases_its_locks_and_retakes_them_if_unused() {
     wait_locked(&mut vmm, false).await;
     let claim = directory.path().join("vm.claim");
     assert!(!bellwether_claim::Claim::peek(&claim).unwrap().held);
-    // Do it twice: retaken locks are monitored and released like the original ones.
+    // Do it twice, to check that locks which the VMM has taken again are monitored and released like the original ones.
     for length_ms in [1000, 60_000] {
         page.grant(4, boottime_ns() + length_ms * MS).unwrap();
         renewing(&page, 4, wait_locked(&mut vmm, true)).await;
@@ -310,7 +311,8 @@ async fn a_successor_finds_the_locks_free_and_keeps_them() {
     let mut new = Vmm::running(theirs.path(), &config, 5).await;
     let found = new.console().await.wait_for("disk sectors=").await;
     assert!(found.contains("bad=0"), "{found}");
-    // A stale grant does not resume a runner that has a successor, even after the successor is gone.
+    // Another runner has taken over. A new lease for the old epoch must not resume the old runner, even after the new
+    // runner is gone.
     page.grant(4, boottime_ns() + 60_000 * MS).unwrap();
     let refused = old.wait_state("paused", "claim-lost").await;
     assert!(refused.reason.contains("held by"), "{}", refused.reason);
@@ -322,7 +324,7 @@ async fn a_successor_finds_the_locks_free_and_keeps_them() {
     assert!(old.stop().await.success());
 }
 
-/// Returns a guest that has run, and whose lease has expired and whose locks are released.
+/// Runs a guest until its lease has expired and its locks are released. Returns its VMM and its lease page.
 async fn lapsed(directory: &Path, epoch: u64) -> (Vmm, LeasePage) {
     let (mut vmm, page) = leased(directory, epoch, 1000).await;
     renewing(&page, epoch, vmm.console().await.wait_for("journal 1")).await;
@@ -395,7 +397,7 @@ async fn a_higher_epoch_in_the_page_stops_a_vm_whatever_its_arbiter() {
     let mut console = vmm.console().await;
     // Under the storage arbiter the guest runs without a lease ...
     console.wait_for("tick 20 ").await;
-    // ... but not once the page has a higher epoch.
+    // ... but it is paused once the lease page shows a higher epoch.
     page.grant(3, 1).unwrap();
     vmm.wait_state("paused", "superseded").await;
     assert_refused(vmm.save(directory.path(), 1).await, Code::Aborted, &["higher epoch"]);

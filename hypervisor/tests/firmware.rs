@@ -21,8 +21,8 @@ fn config(bootable: &Path) -> Config {
     config
 }
 
-/// Returns the number of the next sector that the loader prints. The firmware writes control sequences between the
-/// lines, and a newly opened console may start in the middle of one.
+/// Returns the number of the next sector that the boot loader prints. The firmware writes control sequences between the
+/// lines, and a newly opened console may start in the middle of a line.
 pub async fn next_sector(console: &mut Console) -> usize {
     let is_whole = |line: &str| line.contains("sector ") && line.ends_with(" of the disk");
     let line = console.wait_until("a sector", is_whole).await;

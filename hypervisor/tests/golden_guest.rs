@@ -71,7 +71,7 @@ fn vendor() -> String {
     known_as("vendor_id")
 }
 
-/// Whether the guest was refused because it had seen a feature that this host does not have.
+/// Whether the load was refused because the saved guest uses a CPU feature that this host does not have.
 fn is_too_old_a_host(refused: &Status) -> bool {
     let Some((_, features)) = refused.message().split_once("this host lacks ") else {
         return false;
@@ -126,7 +126,8 @@ fn guests_of_earlier_builds_go_on() {
     });
 }
 
-/// A VMM still writes format version 1 if it has no key and does no pre-copy, so future golden files will use it too.
+/// A VMM without a key still writes format version 1 if it does no pre-copy. So future golden files will have that
+/// version too.
 #[test]
 fn the_golden_files_include_format_version_1() {
     let directory = tempdir().unwrap();

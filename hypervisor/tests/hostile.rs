@@ -102,10 +102,10 @@ fn valid(kind: u32, sector: u64, data_flags: u16) -> Attack {
     }
 }
 
-/// Writes the queue and a header; returns the queue as the transport would build it.
+/// Writes the attack's queue and request header into guest memory. Returns the device's view of the queue.
 fn lay_out(ram: &GuestRam, attack: &Attack) -> Queue {
     write_queue(ram, &attack.descriptors, &[attack.head], attack.available);
-    // Every data page starts with the same words, whether the device reads it as a header or as an indirect table.
+    // Start every data page with the same words. The device may read them as a request header or as an indirect table.
     for page in 0..8 {
         let start = DATA + page * 0x1000;
         ram.memory().write_obj(attack.kind, GuestAddress(start)).unwrap();
@@ -154,7 +154,8 @@ impl Device {
         self.block.queue_events()[0].write(1).unwrap();
         let timeout = Duration::from_secs(30);
         retry_every(Duration::ZERO, "neither an answer nor a broken queue", timeout, || {
-            // A chain may make the device write its response over the ring itself.
+            // Accept any non-zero used index, because a chain may make the device write its response over the used
+            // ring.
             if used(&self.ram) != 0 {
                 return Ok(Some(true));
             }
@@ -296,7 +297,8 @@ fn a_rate_limited_disk_waits_outside_the_gate() {
     for _ in 0..25 {
         device.block.reset();
         assert!(device.face(&valid(0, 0, WRITE)));
-        // Closing the gate waits for requests in flight, but not for the rate limit.
+        // After the vCPU gate closes, the disk must become idle without waiting for requests that the rate limit
+        // delays.
         assert!(device.gate.wait_disks_idle(Duration::from_millis(200)));
     }
     // The burst allows five requests at once, and then one every 10 ms.

@@ -64,7 +64,7 @@ fn indirect(len: u32, table: &[Descriptor]) -> Attack {
 struct Rig {
     device: Arc<dyn VirtioDevice>,
     queue: usize,
-    /// `WRITE` if the device writes, else 0.
+    /// The descriptor flag for this queue's buffers: `WRITE` if the device writes to them, and 0 if it reads them.
     direction: u16,
     poke: Box<dyn Fn()>,
     link: Arc<Link>,
@@ -186,7 +186,8 @@ impl Rig {
         self.face_all_ignoring(&[]);
     }
 
-    /// Runs all attacks. The device completes the `unseen` ones, because it never reads their invalid descriptor.
+    /// Runs all attacks. For those named in `unseen`, the device is expected to complete the request normally, because
+    /// it never reads as far as the invalid descriptor.
     fn face_all_ignoring(&self, unseen: &[&str]) {
         for (name, attack, end) in attacks(self.direction) {
             let end = if unseen.contains(&name) { Answered } else { end };
@@ -331,7 +332,8 @@ fn memory_is_not_touched_after_a_reset_that_interrupts_work() {
         reset.send(()).unwrap();
         engine.reset();
         let after_reset = whole(&ram);
-        // The device must have left the gate, which means that it has no work in progress.
+        // Check that the device has no work in progress: close the vCPU gate, and wait until it reports all I/O as
+        // idle.
         gate.hold(Hold::Save);
         assert!(gate.wait_disks_idle(LONG));
         assert!(whole(&ram) == after_reset, "round {round}");
@@ -384,7 +386,8 @@ fn any_attack() -> impl Strategy<Value = Attack> {
     })
 }
 
-/// Returns a superset of the writable buffers that the chain at `head` can refer to.
+/// Returns (address, length) of every buffer that the chain at `head` may let the device write to. The list may contain
+/// extra buffers.
 fn writable(ram: &GuestRam, table: u64, head: u16, size: u32, depth: u32) -> Vec<(u64, u64)> {
     let (mut found, mut index) = (vec![], head);
     for _ in 0..size.min(1000) {

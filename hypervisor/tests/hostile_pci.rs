@@ -1,6 +1,6 @@
-//! A hostile driver that accesses the registers of a virtio device with any offset, width and value: the
-//! configuration space (also memory-mapped, including absent functions), all BAR regions, and the window from
-//! configuration space into the BAR.
+//! A hostile driver that accesses the registers of a virtio device with any offset, width and value. It covers the PCI
+//! configuration space, all BAR regions, and the window from the configuration space into the BAR. It also accesses the
+//! configuration space through its memory mapping, including that of absent functions.
 //!
 //! No access ends the VMM or its threads, and after a reset a well-behaved driver finds a working device.
 
@@ -53,7 +53,7 @@ fn register() -> impl Strategy<Value = u8> {
     prop_oneof![2 => 0u8..0x40, 6 => (16u8..48).prop_map(|dword| dword * 4), 1 => any::<u8>()]
 }
 
-/// Generates addresses in and around the memory-mapped configuration space, mostly in that of the device.
+/// Generates addresses in and around the memory-mapped configuration space. Most are in the tested device's part.
 fn address() -> impl Strategy<Value = u64> {
     let own = PCI_CONFIG_START + ((SLOT as u64) << 15);
     prop_oneof![
@@ -180,7 +180,7 @@ fn a_device_survives_any_accesses_and_works_after_a_reset() {
     outcome.unwrap();
 }
 
-/// A guest that could make its device unrestorable could prevent its host from being drained.
+/// If a guest could put its device into a state that cannot be restored, it could prevent its host from being drained.
 #[test]
 fn any_state_that_a_driver_can_cause_can_be_migrated() {
     let device = Device::new();

@@ -14,8 +14,8 @@ use crate::common::{Config, Vmm, disk};
 use crate::driver::{Device, Driver, WRITE};
 use crate::selftest::{finding, selftest};
 
-/// Mounts ext4 on a 4Kn loop device, and an overlay that hides this device from its users. The
-/// device is detached when the mounts go, which is when the shell's standard input closes.
+/// A shell script that mounts ext4 on a 4Kn loop device, and an overlay on top that hides which device holds the files.
+/// When the shell's standard input closes, the mounts disappear and the device is detached.
 const MOUNT: &str = "
     truncate -s 128M image && mke2fs -q -t ext4 -b 4096 -O ^has_journal image && mkdir ext4 overlay &&
     device=$(losetup --sector-size 4096 --find --show image) &&
@@ -54,7 +54,7 @@ impl Drop for Storage {
     }
 }
 
-/// Has a guest write one sector to a blank disk. Returns whether the disk began with direct I/O.
+/// Makes a guest write one sector to a blank disk. Returns whether the VMM opened the disk with direct I/O.
 fn write_one_sector(directory: &Path) -> bool {
     let path = disk(directory, "blank.raw", 1 << 20);
     let mut driver = Driver::new(1, 4096);

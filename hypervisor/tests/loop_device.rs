@@ -1,4 +1,4 @@
-//! Disks that are block devices. Each is backed by memory, which can be made to fail writeback.
+//! Disks that are block devices. Each is a loop device on a memfd, and sealing the memfd makes writeback fail.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -72,7 +72,8 @@ fn a_flush_reports_a_lost_write_that_another_sync_saw_first() {
     disk.file().write_all_at(&[2; 512], 0).unwrap();
     device.fail();
     assert!(matches!(disk.sync(), Err(SyncError::Failed(_))));
-    // The guest's flush may already be in flight, and miss the error that the other sync has recorded.
+    // A guest flush that is already in flight misses the failure that the sync above recorded. So the kernel must
+    // report the error on the guest's own descriptor too.
     disk.file().sync_data().unwrap_err();
     assert!(matches!(disk.sync(), Err(SyncError::Lost)));
 }

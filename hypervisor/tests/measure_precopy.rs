@@ -67,7 +67,8 @@ struct Move {
 }
 
 const TICK_MS: u64 = 2;
-/// The number of ticks to read after a migration. It is more than the guest's output queue can hold.
+/// The number of ticks to read after a migration. It is more than the guest's output queue can hold, so it includes
+/// ticks from after the downtime.
 const TICKS_AFTER: usize = 400;
 
 /// The timestamp of the last complete tick line.

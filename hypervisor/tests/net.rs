@@ -27,14 +27,15 @@ fn ip(words: &str) {
     run(Command::new("ip").args(words.split(' ')));
 }
 
-/// Builds a broadcast frame from this address, after an empty virtio header. `mark` identifies it.
+/// Builds a broadcast frame from this MAC address, preceded by an empty virtio header. The payload repeats the byte
+/// `mark`, by which tests recognise the frame.
 pub fn packet(from: Mac, mark: u8) -> Vec<u8> {
     let frame = [&[0; 12][..], &[0xff; 6], &from.0, &[0x88, 0xb5], &[mark; 50]].concat();
     assert_eq!(frame.len(), 76);
     frame
 }
 
-/// Returns the mark of the next test packet, or `None` if none arrives by the deadline.
+/// Returns the identifying payload byte of the next test packet, or `None` if no packet arrives by the deadline.
 pub fn next_mark(tap: &Tap, by: Instant) -> Option<u8> {
     let mut buffer = [0; 2048];
     while Instant::now() < by {
@@ -175,8 +176,8 @@ impl TestNic {
         .unwrap();
     }
 
-    /// Submits one chain to this queue, and waits for its completion. No other queue is active meanwhile, and none
-    /// afterwards.
+    /// Activates only the queue `number`, submits one chain to it, and waits for the completion. Then deactivates the
+    /// queue again.
     fn serve(&self, number: usize, chain: &[Descriptor]) {
         let activate = |only: Option<usize>| {
             let queues = (0..self.net.queue_sizes().len()).map(|it| (only == Some(it)).then(queue));
@@ -256,7 +257,8 @@ fn sysfs(interface: &str, name: &str) -> String {
 #[test]
 fn a_bridge_keeps_its_mtu_and_its_address() {
     in_a_network_of_its_own("a_bridge_keeps_its_mtu_and_its_address", || {
-        // Simulate the host's NIC. A bridge adopts the lowest MAC address of its ports, so give this one a high one.
+        // Simulate the host's NIC. A bridge adopts the lowest MAC address of its ports, so give this port a high
+        // address.
         ip("tuntap add uplink mode tap");
         ip("link set uplink address fc:ff:ff:00:00:01 mtu 9000 master br0");
         for ends in [1, 2, 1] {
@@ -264,7 +266,7 @@ fn a_bridge_keeps_its_mtu_and_its_address() {
             assert_eq!([sysfs("br0", "mtu"), sysfs(taps[0].name(), "mtu")], ["9000"; 2]);
             assert_eq!(sysfs("br0", "address"), "fc:ff:ff:00:00:01");
         }
-        // Guests of one host still exchange standard frames behind a tunnel with a smaller MTU.
+        // Guests on the same host can still exchange full-size frames when the uplink is a tunnel with a smaller MTU.
         ip("link set uplink mtu 1450");
         let tap = Tap::plug("br0", 0).unwrap();
         assert_eq!([sysfs("br0", "mtu"), sysfs(tap.name(), "mtu")], ["1450", "1500"]);
@@ -379,7 +381,8 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
             assert!(begun.elapsed() < LONG, "the second pair sends nothing");
             send(3);
         }
-        // The kernel treats all test packets as one flow, so it delivers to the queue pair that sent last.
+        // The kernel treats all test packets as one flow, so it delivers each packet to the queue pair that last
+        // transmitted.
         for (pairs, by, queue) in [(2, 3, 2), (2, 1, 0), (2, 3, 2), (1, 1, 0)] {
             assert!(command(&nic, pairs));
             send(by);
@@ -428,7 +431,8 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
         third.wait_status(0);
         assert_eq!(third.ram.memory().read_obj::<u8>(GuestAddress(DATA + 2)).unwrap(), 0);
 
-        // An acknowledgement that was queued before the restore belongs to the previous host's request.
+        // The guest queued this acknowledgement before the restore. It answers the previous host's request for an
+        // announcement, not the new one.
         let fourth = TestNic::new(&NicOptions::default());
         acknowledge(&fourth.ram);
         fourth.net.restore(&state).unwrap();
@@ -438,7 +442,8 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
     });
 }
 
-/// A driver that has not discovered a control queue cannot be asked to announce itself.
+/// A restored NIC must not gain a control queue that its driver has never seen. Without that queue, the guest cannot be
+/// asked to announce its MAC address.
 #[test]
 fn a_card_shows_no_more_queues_than_its_driver_knows() {
     in_a_network_of_its_own("a_card_shows_no_more_queues_than_its_driver_knows", || {

@@ -107,7 +107,7 @@ async fn a_restored_guest_gets_the_disks_that_it_was_saved_with() {
     let mut strict = Vmm::created(directory.path(), &config).await;
     assert_refused(strict.load(&file).await, Code::FailedPrecondition, &["1 disks"]);
     let mut target = Vmm::created(directory.path(), &config.clone().with_disk(&second)).await;
-    // A node that takes over acquires the claim first.
+    // As in a failover, the new VMM acquires the claim before it loads the state.
     target.client.lock(LockRequest { epoch: 2, wait_ms: 0 }).await.unwrap();
     target
         .client

@@ -1,4 +1,4 @@
-//! Pre-copy of a running guest, requested as an agent does, with a guest that verifies its own memory.
+//! Pre-copy of a running guest that verifies its own memory. The tests send the same requests as an agent.
 
 mod direct;
 
@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 /// The maximum throttling, as the percentage of time for which the guest is paused.
 const SLOWED_MAX: u32 = 90;
 
-/// A 128 MiB guest that keeps rewriting its patterned memory, with its disk and its directory.
+/// A 128 MiB guest that keeps rewriting and verifying its memory, with its disk and its directory.
 struct Busy {
     directory: TempDir,
     config: Config,
@@ -163,7 +163,7 @@ async fn a_sample_measures_the_dirty_rate_and_yields_to_a_pre_copy() {
         let mut client = client.clone();
         async move { client.sample_dirty_rate(SampleDirtyRateRequest {}).await }
     };
-    // A new log reports all memory as dirty. Counting that would exceed the upper bound.
+    // A new dirty log reports all memory as dirty. If the sample counted that, it would exceed the upper bound below.
     let rate = sample().await.unwrap().into_inner();
     assert!((MIB..100 * MIB).contains(&rate.bytes_per_s), "{rate:?}");
     assert!(rate.in_use_bytes > Some(MIB), "{rate:?}");
@@ -202,7 +202,7 @@ async fn a_guest_migrates_repeatedly_with_pre_copy() {
 #[tokio::test]
 async fn a_save_does_not_wait_for_a_pre_copy_to_converge() {
     let mut busy = Busy::new(64).await;
-    // The rate is so low that the save takes over during round 0, and finishes that round.
+    // The pre-copy is so slow that the save arrives during round 0. The save then has to finish that round.
     let request = PreCopyRequest { rate_bytes_per_s: 40 * MIB, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
     let first = wait_phase(&mut stream, "copying").await;
@@ -291,7 +291,7 @@ async fn round_zero_waits_only_briefly_for_a_silent_destination() {
     busy.assert_moves(&file, 2).await;
 }
 
-/// The destination takes so long for round 0 that the guest rewrites all its pattern meanwhile.
+/// The destination takes so long for round 0 that the guest rewrites all of its test memory meanwhile.
 #[tokio::test]
 async fn rounds_wait_for_a_slow_destination_and_then_do_not_converge() {
     let mut busy = Busy::new(32).await;
@@ -368,7 +368,7 @@ async fn a_kill_during_a_pre_copy_leaves_at_most_an_unsealed_file() {
         let mut busy = Busy::new(64).await;
         let request = PreCopyRequest { rate_bytes_per_s: 200 * MIB, ..busy.request(2) };
         let stream = busy.pre_copy(request).await.unwrap();
-        // The test varies the time of the kill, so there is no condition to wait for.
+        // Sleep for a fixed time rather than wait for a condition, because the test varies the moment of the kill.
         let _elapsed = timeout(Duration::from_millis(wait_ms), std::future::pending::<()>()).await;
         busy.vmm.kill();
         drop(stream);
@@ -401,8 +401,8 @@ async fn a_pre_copy_fails_on_full_storage_and_the_guest_keeps_running() {
     let mut stream = busy.pre_copy(request).await.unwrap();
     let ended = stream_end(&mut stream).await;
     assert!(ended.reason.contains("too large"), "{ended:?}");
-    // A save that relies on the failed pre-copy is refused, also when repeated, instead of pausing the guest to
-    // write all its memory.
+    // A save that relies on the failed pre-copy is refused, and so is a retry. It must not fall back to pausing the
+    // guest and writing all memory.
     for code in [Code::ResourceExhausted, Code::FailedPrecondition] {
         assert_refused(busy.save(2).await, code, &["pre-copy", "too large"]);
     }
@@ -443,7 +443,8 @@ async fn a_prefetching_destination_has_nearly_all_memory_at_the_load() {
         let loaded = tail_until_ready(&mut stream, &mut target).await;
         assert!(loaded > 80 * MIB, "{loaded}");
         assert_eq!(target.status().await.memory_ahead_bytes, loaded);
-        // During the save, the destination still prefetches what the source writes before it stops the guest.
+        // The source keeps writing between the save request and the pause of the guest. The destination prefetches that
+        // too.
         let (mut source, directory) = (busy.vmm.client.clone(), busy.path().display().to_string());
         let request = SaveRequest { directory, generation: epoch, ..Default::default() };
         let saving = tokio::spawn(async move { source.save(request).await });
@@ -480,7 +481,7 @@ async fn a_load_does_not_wait_for_a_destination_that_is_behind() {
     let mut target = Vmm::created(busy.directory.path(), &busy.config).await;
     let request = PreCopyRequest { tell_pieces: true, ..busy.request(2) };
     let mut stream = busy.pre_copy(request).await.unwrap();
-    // Collect all reported pieces, none of which the destination has begun to read.
+    // Collect all pieces that the source reports, without passing any to the destination yet.
     let mut collected = PreCopyProgress::default();
     while collected.phase != "ready" {
         let mut progress = stream.message().await.unwrap().expect("a report until it is ready");

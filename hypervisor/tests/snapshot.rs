@@ -106,7 +106,7 @@ async fn background_loading_of_memory_obeys_its_rate_limit() {
     config.request.fill_bytes_per_s_max = 1;
     let mut limited = Vmm::created(directory.path(), &config).await;
     limited.load(&file).await.unwrap();
-    // The VMM without a rate limit starts loading later, yet finishes when the limited one has hardly begun.
+    // The VMM without a rate limit starts loading second, yet finishes while the rate-limited VMM has hardly begun.
     free.load(&file).await.unwrap();
     free.wait_memory().await;
     let status = limited.status().await;
@@ -285,7 +285,7 @@ async fn a_machine_with_a_different_configuration_is_refused() {
 async fn memory_that_cannot_be_read_pauses_the_guest() {
     let mut sealed = Sealed::new().await;
     let file = sealed.file();
-    // Damage the first nonzero page of the guest's image, which is at 1 MiB and which the guest needs.
+    // Damage a page that the guest needs: the first nonzero page of its kernel image, which is loaded at 1 MiB.
     let state = File::options().read(true).write(true).open(&file.path).unwrap();
     let mut page = vec![0; 4096];
     let offset = (0..64 * MIB / 4096)
@@ -313,8 +313,8 @@ async fn memory_that_cannot_be_read_pauses_the_guest() {
     assert!(target.stop().await.success());
 }
 
-/// Asserts that a save into `full` fails for lack of space, that the guest keeps running, and that a save into
-/// `room` works.
+/// Asserts that a save into the directory `full` fails for lack of space, and that the guest keeps running. A save into
+/// the directory `room` must then succeed.
 async fn assert_survives_full_storage(vmm: &mut Vmm, full: &Path, room: &Path, words: &[&str]) {
     let mut console = vmm.console().await;
     console.wait_for("pattern ").await;

@@ -52,7 +52,7 @@ impl Cpus {
     }
 }
 
-/// Hyper-V MSRs: the vCPU's run time, and the time since the guest started, which follows the guest's clock.
+/// Two Hyper-V MSRs: the vCPU's run time, and the time since the guest started. The second follows the guest's clock.
 const HV_X64_MSR_VP_RUNTIME: u32 = 0x4000_0010;
 const HV_X64_MSR_TIME_REF_COUNT: u32 = 0x4000_0020;
 
@@ -159,7 +159,8 @@ fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
     states[0].tsc_khz = Some(host.tsc_khz / 100 * 104);
     assert_eq!(host.refusal(&states[0].processor()), None);
     guest.restore(&states).unwrap();
-    // The state keeps the boot TSC frequency, so the next host is checked against the value that the scheduler uses.
+    // The saved state keeps the TSC frequency that the guest booted with. So the next host checks the same value that
+    // the cluster used to choose that host.
     assert_eq!(guest.save()[0].tsc_khz, states[0].tsc_khz);
 }
 
@@ -200,7 +201,8 @@ fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
     assert!(!fires(DEADLINE_MODE | MASKED, 0));
 }
 
-/// With reinjection, KVM holds each tick back until the guest has acknowledged the one before.
+/// Tick reinjection must be off. With it, KVM would hold each PIT tick back until the guest had acknowledged the
+/// previous one.
 #[test]
 fn the_pit_ticks_without_acknowledgements() {
     let mut guest = Cpus::new();

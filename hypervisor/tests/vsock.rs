@@ -97,7 +97,8 @@ async fn invalid_and_silent_clients_are_dropped_without_blocking_others() {
         let ended = soon("the end", client.read_to_end(&mut vec![])).await;
         assert!(ended.map_or(true, |len| len == 0), "{line}");
     }
-    // More silent clients than there are slots: they must be dropped before another client is served.
+    // Open more idle connections than the VMM has client slots. The VMM must drop some before it can serve another
+    // client.
     let path = vmm.directory.join("vsock.sock");
     let silent: Vec<_> = (0..300).map(|_| std::os::unix::net::UnixStream::connect(&path)).collect();
     assert_echoes(connect(&vmm, 7).await).await;

@@ -83,8 +83,8 @@ impl Agent {
         self.freeze != Freeze::Thawed
     }
 
-    /// Reads requests from the host, each tick. Like `qemu-guest-agent`, it reads nothing while a freeze is in
-    /// progress.
+    /// Reads requests from the host. Called on each tick. Like `qemu-guest-agent`, this agent reads nothing while it
+    /// waits for a freeze to complete.
     pub fn receive(&mut self) {
         if self.freeze == Freeze::Freezing {
             return;

@@ -14,8 +14,8 @@ const HYPERVISOR_LEAF_SECOND: u32 = 0x4000_0100;
 const KVM_FEATURE_CLOCKSOURCE2: u32 = 1 << 3;
 const MSR_KVM_SYSTEM_TIME_NEW: u32 = 0x4b56_4d01;
 const INVARIANT_TSC: u32 = 1 << 8;
-/// Outside master-clock mode, KVM corrects a vCPU's clock drift in small steps, which Linux also hides. A larger step
-/// backwards means a broken save or restore.
+/// The largest backward step of the clock that is tolerated. Outside master-clock mode, KVM corrects a vCPU's clock
+/// drift in small steps, and Linux hides those too. A larger step means a broken save or restore.
 const STEP_BACK_NS_MAX: u64 = 1_000_000;
 
 /// `pvclock_vcpu_time_info`, written by KVM.

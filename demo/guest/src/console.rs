@@ -15,7 +15,7 @@ const FIFO_BYTES: usize = 16;
 const QUEUE_BYTES: usize = 32 * 1024;
 /// How many times a busy transmitter is polled before the remaining output waits for the next wake-up.
 const POLLS_MAX: u32 = 64;
-/// A fatal report gives up on a dead port only after this many polls.
+/// The poll limit while a fatal error is printed. It is high, so that the guest gives up only on a dead port.
 const POLLS_FATAL_MAX: u32 = 10_000_000;
 
 struct Console {

@@ -1,4 +1,4 @@
-//! Connects the journal and the load to the virtio disk, and prints their progress.
+//! Connects the journal and the random write load to the virtio disk, and prints their progress.
 
 use crate::println;
 use crate::virtio::blk::Blk;
@@ -128,7 +128,7 @@ impl Disk {
         self.journal.due_ns().into_iter().chain(load).min()
     }
 
-    /// Takes a completion, if there is one, and submits what is due. Never waits.
+    /// Handles the completed request, if there is one, and submits the next request that is due. Never waits.
     pub fn drive(&mut self, now_ns: u64) {
         let was_journal = self.blk.is_in_flight() && self.load_request.is_none();
         if let Some((status, data)) = self.blk.take_completion() {

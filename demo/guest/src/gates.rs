@@ -1,8 +1,9 @@
-//! Calls from ring 3 into the ring-0 gates of `boot.s`.
+//! Calls from ring 3 into the *gates* of `boot.s`: short routines that run privileged instructions in ring 0.
 //!
-//! CPUID goes through ring 0, because on a KVM that runs ring 3 without hardware virtualization it would show the
-//! host's CPU. RDTSC can run in ring 3. Such a KVM gives every guest the host's counter unchanged, even in ring 0, and
-//! ignores writes to the counter. Any other KVM applies the TSC offset in every ring.
+//! Some KVM hosts run ring 3 without hardware virtualization. There, CPUID in ring 3 would show the host's CPU, so
+//! CPUID goes through ring 0. RDTSC can stay in ring 3, because it reads the same value in both rings. Those hosts give
+//! every guest the host's counter unchanged and ignore writes to it. All other hosts apply the TSC offset in every
+//! ring.
 
 use core::arch::asm;
 
@@ -15,9 +16,9 @@ const ENABLE_INTERRUPTS: u64 = 4;
 const STOP: u64 = 5;
 const FORGET_IDT: u64 = 6;
 
-/// Calls a gate, and declares the registers that every gate clobbers. The call is repeated until it has reached ring
-/// 0: a breakpoint that is pending when the VM is saved may be lost, because KVM expects the instruction to be
-/// executed again. Every gate tolerates being called twice.
+/// Calls a gate through `int3`, and declares the registers that every gate clobbers. If the VM is saved while the
+/// breakpoint is pending, the breakpoint may be lost, because KVM expects the instruction to be executed again. So the
+/// call is repeated until it has reached ring 0. Every gate tolerates being called twice.
 macro_rules! gate {
     ($number:ident => $result:tt $(, $($operand:tt)+)?) => {
         asm!("2:", "xor r10d, r10d", "int3", "test r10d, r10d", "jz 2b",

@@ -14,7 +14,7 @@ const RING_0_CODE: u64 = 0x18;
 const INTERRUPT_GATE: u64 = 0x8e;
 const RING_3_MAY_CALL: u64 = 0x60;
 
-/// Fills the table that `boot.s` loaded empty. Interrupts stay off.
+/// Fills in the interrupt descriptor table, which is still empty when `boot.s` loads it. Interrupts stay off.
 pub fn init() {
     // SAFETY: the table is a constant of `boot.s`, never written.
     let exceptions = unsafe { &boot::exception_table };
@@ -83,7 +83,7 @@ impl Display for Exception {
 /// The handler to which `boot.s` sends every exception. It runs in ring 3, on its own stack.
 #[unsafe(no_mangle)]
 extern "C" fn exception_report() -> ! {
-    // SAFETY: the stub filled the record before it came here, and nothing else writes it.
+    // SAFETY: the assembly stub filled the record before it jumped here, and nothing else writes the record.
     let record = unsafe { &boot::exception_record };
     let [vector, error, rip, cs, cr2] = [0, 1, 2, 3, 4].map(|i: usize| record[i].load(Relaxed));
     crate::fatal!("{}", Exception { vector, error, rip, cs, cr2 })

@@ -28,7 +28,7 @@ pub struct Lapic {
 }
 
 impl Lapic {
-    /// Switches the APIC on, the legacy controllers off, measures the timer, and enables interrupts.
+    /// Enables the APIC, masks the legacy 8259 PICs, measures the timer's frequency, and enables interrupts.
     pub fn start(clock: &mut Clock) -> Self {
         enable();
         mask_legacy_controllers();

@@ -32,7 +32,7 @@ const SLEEP_NS_MIN: u64 = 20_000;
 /// The minimum interval between reports of a full verification pass. With little memory, passes are so short that
 /// reporting each would flood the log.
 const PATTERN_LINE_NS_MIN: u64 = 100 * NS_PER_MS;
-/// Bounds the input that one tick processes.
+/// The most bytes of input that one tick processes.
 const RECEIVE_BYTES_MAX: usize = 1024;
 
 pub struct Machine {
@@ -194,8 +194,8 @@ impl Machine {
         }
     }
 
-    /// Handles hotplug: starts a new disk if there is none, and ejects the devices that are being unplugged. A disk
-    /// is ejected only after its last record.
+    /// Handles hotplug. If a device was added and no disk is in use, looks for a disk to start. Ejects the devices that
+    /// the host is unplugging, but a disk only after its last journal record is written.
     fn replug(&mut self, now: u64) {
         let Some(slots) = &mut self.slots else { return };
         let news = slots.look(now);
@@ -223,7 +223,7 @@ impl Machine {
     fn beat(&mut self, now: u64) {
         let elapsed = now - self.last_beat_ns;
         self.last_beat_ns = now;
-        // On the same grid as the ticks where that is possible, so that one wake-up serves both.
+        // Align the refills with the ticks where possible, so that one wake-up serves both.
         let period = BEAT_NS_MAX.min(self.params.tick_ms * NS_PER_MS);
         self.next_beat_ns += period * (1 + (now - self.next_beat_ns) / period);
         self.dirty.accrue(elapsed);

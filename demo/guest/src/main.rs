@@ -3,9 +3,9 @@
 //! It rewrites and verifies patterned memory, keeps a journal on its disk, reads a paravirtual clock,
 //! and reports on the first serial port. README.md lists its output lines and its commands.
 //!
-//! Ring 0 is `boot.s`, a few instructions for each gate and interrupt; everything else runs in ring 3,
-//! which is native speed on every KVM. Only the boot CPU runs; another one would need its own
-//! TSS, ring-0 stack and ring-3 stack (`boot.s`), and its own share of `Machine::work`.
+//! Only `boot.s` runs in ring 0, with a few instructions for each privileged call and each interrupt. Everything else
+//! runs in ring 3, which has native speed on every KVM. Only the boot CPU runs. A second CPU would need its own TSS,
+//! ring-0 stack and ring-3 stack (`boot.s`), and its own share of `Machine::work`.
 #![no_std]
 #![no_main]
 

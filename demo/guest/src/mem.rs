@@ -50,7 +50,8 @@ unsafe extern "C" fn memset(dest: *mut u8, byte: i32, n: usize) -> *mut u8 {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn memcmp(a: *const u8, b: *const u8, n: usize) -> i32 {
     for i in 0..n {
-        // SAFETY: the caller vouches for both ranges. Volatile, so that this is not made a memcmp call.
+        // SAFETY: the caller vouches for both ranges. The reads are volatile, so that the compiler does not turn this
+        // loop into a call of `memcmp`.
         let (x, y) = unsafe { (a.add(i).read_volatile(), b.add(i).read_volatile()) };
         if x != y {
             return i32::from(x) - i32::from(y);

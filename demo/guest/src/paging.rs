@@ -1,4 +1,5 @@
-//! The identity map. `boot.s` maps the first GiB; the rest is added here, natively, from ring 3.
+//! The identity-mapped page tables. `boot.s` maps the first GiB. This module maps the rest from ring 3, where code runs
+//! at native speed.
 //!
 //! Every entry is user-accessible, so page tables are ordinary memory for ring 3. Entries are only ever
 //! added, and the CPU does not cache absent entries, so nothing needs flushing.

@@ -93,7 +93,8 @@ impl Function {
         Some(address)
     }
 
-    /// Measures the BAR's size. Decoding is off meanwhile, so that the device never responds at the probe value.
+    /// Measures the BAR's size by writing a probe value to it. Address decoding is off meanwhile, so that the device
+    /// never treats the probe value as its address.
     fn bar_size(self, offset: u8, wide: bool) -> u64 {
         let command = self.read(COMMAND) & 0xffff;
         self.write(COMMAND, command & !MEMORY_DECODE);

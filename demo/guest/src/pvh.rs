@@ -50,7 +50,7 @@ pub struct BootInfo {
 }
 
 impl BootInfo {
-    /// Reads the loader's structures, which must lie below 4 GiB (mapped by then).
+    /// Reads the boot loader's structures. They must lie below 4 GiB, because only that range is mapped at this point.
     pub fn read() -> Self {
         // SAFETY: `boot.s` stored the word before any Rust code ran.
         let address = unsafe { boot::start_info_address.load(Relaxed) };

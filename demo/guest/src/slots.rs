@@ -6,7 +6,7 @@ use crate::ports::{inl, inw, outl, outw};
 const EVENT_STATUS: u16 = 0x608;
 const EVENT_ENABLE: u16 = 0x60a;
 const EVENT: u16 = 1 << 1;
-/// Registers with one bit per slot: a device was added, its removal is requested, and it is ejected.
+/// Three registers with one bit per PCI slot. They report added devices, report removal requests, and eject devices.
 const INSERTED: u16 = 0x610;
 const LEAVING: u16 = 0x614;
 const EJECT: u16 = 0x618;
@@ -40,7 +40,7 @@ impl Slots {
             return News::default();
         }
         self.next_look_ns = now_ns + POLL_INTERVAL_NS;
-        // SAFETY: only this module reads these registers, and it returns what it reads.
+        // SAFETY: only this module reads these registers, and every event that is read here is passed to the caller.
         unsafe {
             if inw(EVENT_STATUS) & EVENT == 0 {
                 return News::default();

@@ -3,7 +3,7 @@
 #[derive(Default)]
 pub struct Stats {
     pub ticks: u64,
-    /// Ticks that did not happen because the guest was not running or too late.
+    /// The number of ticks that were skipped, because the guest was not running or woke up too late.
     pub missed: u64,
     pub late_ns_max: u64,
     pub passes: u64,

@@ -22,7 +22,7 @@ impl<T> Lock<T> {
         while self.held.swap(true, Ordering::Acquire) {
             spin_loop();
         }
-        // SAFETY: the flag was clear and is ours now.
+        // SAFETY: the lock was free and this call now holds it, so no other reference to the value exists.
         let result = body(unsafe { &mut *self.value.get() });
         self.held.store(false, Ordering::Release);
         result

@@ -1,4 +1,5 @@
-//! Memory-mapped configuration space of PCI bus 0 (located by ACPI's MCFG table), compared with port I/O.
+//! Checks that PCI bus 0 has the same configuration space through memory-mapped access as through port I/O. ACPI's MCFG
+//! table gives the address of the mapping.
 
 use core::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 

@@ -42,7 +42,7 @@ async fn follow_one(incarnation: Incarnation, who: usize, record: Shared) {
     );
 }
 
-/// Whether the VMM may still start or respond again, which is the case as long as its directory exists.
+/// Whether the VMM may still start or respond again. That is possible as long as the directory of its socket exists.
 fn may_answer(socket: &Path) -> bool {
     socket.parent().is_some_and(Path::exists)
 }
@@ -53,7 +53,8 @@ async fn read_console(socket: &Path, who: usize, record: &Shared) {
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while may_answer(socket) {
         pace.tick().await;
-        // An error means that the VMM has exited or has not started yet. The loop's condition tells which.
+        // An error means that the VMM has exited or has not started yet. The loop ends in the first case, and retries
+        // in the second.
         let _ = attach(socket, &mut reader, record).await;
     }
 }
@@ -64,7 +65,7 @@ async fn attach(socket: &Path, reader: &mut Reader, record: &Shared) -> Result<(
     let (_input, receiver) = tokio::sync::mpsc::channel::<v1::ConsoleInput>(1);
     let input = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut output = client.console(input).await?.into_inner();
-    // A newly attached console starts with the contents of its ring buffer.
+    // A newly attached console first replays the earlier output that is in the VMM's ring buffer.
     let mut position = 0;
     while let Some(frame) = output.next().await {
         let frame = frame?;

@@ -54,7 +54,7 @@ impl Watch {
         self.record().lines.len()
     }
 
-    /// Waits for a line that comes (or came) after a mark.
+    /// Waits for a matching line after `mark`. A line that has already arrived counts too.
     pub async fn await_line_since(
         &self,
         mark: usize,
@@ -98,12 +98,13 @@ impl Watch {
         self.record().check()
     }
 
-    /// Allows the VMMs that exist now to run beside those of another site, as they may after a forced failover.
+    /// Tells the checks that the current VMMs may run at the same time as VMMs of another site. A forced failover
+    /// permits that.
     pub fn expect_forced_failover(&self) {
         self.record().expect_forced_failover();
     }
 
-    /// The largest time without a tick after a mark, by the guest's clock and by the host's.
+    /// The longest gap between two ticks after `mark`, measured by both the guest's clock and the host's.
     pub fn largest_gap(&self, mark: usize) -> Option<Gap> {
         self.record().largest_gap(mark)
     }
@@ -128,7 +129,8 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.task.abort();
-        // Report a violation whatever the test's result, so that `cargo xtask test` does not accept a pass on retry.
+        // Print any violation, whatever the test's result. `cargo xtask test` sees this line, and then does not accept
+        // a retry that passes.
         if let Err(error) = self.check() {
             eprintln!("broken promise: VM {}: {error:#}", self.vm_id);
         }

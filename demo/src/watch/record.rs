@@ -8,11 +8,11 @@ use anyhow::{Result, bail};
 use crate::lines::Line;
 use crate::vmm::Incarnation;
 
-/// A line that a VMM had printed before it was killed may be read a little later than the first
-/// line of its successor.
+/// The tolerance for late console output. The last line of a killed VMM may be read a little after the first line of
+/// the next VMM.
 const DRAIN: Duration = Duration::from_millis(500);
 
-/// In a record that covers several sites, each site's node numbers are offset by this times the site's index.
+/// Keeps node numbers unique across sites: the record adds `site index * NODES_PER_SITE` to each node's number.
 pub const NODES_PER_SITE: usize = 100;
 
 /// One line of the guest's output, with its origin and time of arrival.
@@ -35,7 +35,8 @@ pub struct Tick {
 }
 
 impl Tick {
-    /// The host time at which the guest's clock was zero. The tick's latency makes the estimate slightly late.
+    /// Estimates the host time at which the guest's clock was zero. The tick takes time to arrive, so the estimate is
+    /// slightly late.
     fn zero(&self) -> Instant {
         self.at.checked_sub(Duration::from_nanos(self.ns)).unwrap_or(self.at)
     }
@@ -71,9 +72,10 @@ pub struct Seen {
     pub incarnation: Incarnation,
     /// When the first "running" reply arrived.
     first_running: Option<Instant>,
-    /// When the last query that was answered with "running" was sent.
+    /// The sending time of the last status query to which the VMM replied "running".
     last_running: Option<Instant>,
-    /// The number of forced failovers since this VMM was found. It may run alongside the VMMs that those start.
+    /// The number of forced failovers since this VMM was first seen. This VMM may run at the same time as the VMMs that
+    /// those failovers start.
     failovers_since: u32,
 }
 
@@ -91,7 +93,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The index of an incarnation, and whether it is new.
+    /// Adds an incarnation unless it is already known. Returns its index, and whether it was added.
     pub(super) fn enter(&mut self, incarnation: &Incarnation) -> (usize, bool) {
         let known = self.incarnations.iter().position(|seen| seen.incarnation == *incarnation);
         if let Some(index) = known {
@@ -182,7 +184,8 @@ impl Record {
     pub fn gap_at_move(&self, mark: usize) -> Option<Gap> {
         let mut gaps = self.gaps(mark).into_iter().skip_while(|gap| gap.from == gap.to);
         let mut gap = gaps.next()?;
-        // A guest that is paused between reading its clock and printing it shows the pause one tick later.
+        // The guest may have been paused after reading its clock but before printing the tick. Its clock then shows the
+        // pause only in the next gap, so add that gap.
         if let Some(next) = gaps.next().filter(|_| gap.inside < gap.outside / 2) {
             (gap.inside, gap.outside) = (gap.inside + next.inside, gap.outside + next.outside);
         }
@@ -209,8 +212,8 @@ impl Record {
         self.check_one_runner()
     }
 
-    /// Checks that an incarnation never runs again once its successor has: in epoch order, their running times must not
-    /// overlap.
+    /// Checks that no incarnation runs after the next one has started. Sorted by epoch, the periods in which the
+    /// incarnations ran must not overlap.
     fn check_one_runner(&self) -> Result<()> {
         let outputs = self.output_of_each();
         let order = self.order(&outputs);

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! `paused` is not a separate state: it is `running` with the vCPU gate closed. An operator, the lease and a failed
-//! load can each pause the guest independently. `lock` may precede `start`, in `created` and in `loaded`. The
-//! driver owns the state. A crash leaves nothing to recover, because the locks end with the process and an unsealed
-//! file is ignored.
+//! load can each pause the guest independently. In `created` and `loaded`, a `lock` request may come before `start`.
+//! The VMM's driver thread owns the state. A crash leaves nothing to recover, because the locks end with the process
+//! and an unsealed state file is ignored.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -148,7 +148,7 @@ mod tests {
         Verb::Stop,
     ];
 
-    /// Spells out the whole table, so that it cannot change by accident.
+    /// Lists every allowed pair of phase and request, so that the rules cannot change by accident.
     #[test]
     fn each_phase_allows_exactly_the_documented_verbs() {
         let allowed = |phase| -> Vec<Verb> {

@@ -1,5 +1,5 @@
-//! Measures the time that compressing a state file costs and the space that it saves. One run saves the same memory
-//! in each form in turn.
+//! Measures how much time the compression of a state file costs, and how much space it saves. One run saves the same
+//! memory with each set of format options in turn.
 //!
 //! `cargo run --release -p bellwether-memory --example pack_cost -- [dir] [MiB] [rounds] [content]`
 //!

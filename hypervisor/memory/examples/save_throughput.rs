@@ -1,5 +1,5 @@
-//! Compares a save with a plain O_DIRECT writer: same storage, same run, alternating. The save is measured
-//! twice: direct, and through the page cache as where a file system refuses O_DIRECT.
+//! Compares a save with a plain O_DIRECT writer, alternating between them on the same storage. The save is measured
+//! twice: with direct I/O, and with the buffered I/O that it uses if a file system refuses O_DIRECT.
 //!
 //! `cargo run --release -p bellwether-memory --example save_throughput -- [dir] [MiB] [rounds] [threads]`
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]

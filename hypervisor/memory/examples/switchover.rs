@@ -1,5 +1,6 @@
-//! Measures the work on memory and its tables that the source and destination do during a migration's downtime, for
-//! several memory sizes. It should not grow with the size. There is no guest, and so no KVM dirty log.
+//! Measures how much of a migration's downtime the source and the destination spend on memory and the state file's
+//! tables. It tries several memory sizes, and the time should not grow with the size. There is no guest, and so no KVM
+//! dirty log.
 //!
 //! `cargo run --release -p bellwether-memory --example switchover -- [dir] [MiB,..] [rounds] [pages of each] [pages of the residue]`
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]
@@ -28,8 +29,8 @@ use crate::no_guest::NoGuest;
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const REPEATS: u64 = 7;
-/// Number of pages in use. They are spread evenly, so the tables are as long as for full memory but the file is
-/// faster to write.
+/// Number of pages in use. They are spread evenly over the memory, so the tables are as long as for full memory, while
+/// the file is faster to write.
 const PAGES_IN_USE: u64 = 4096;
 const PARTS: [&str; 4] = ["residue", "seal", "open", "start"];
 
@@ -77,7 +78,7 @@ fn write(ram: &GuestRam, pages: u64, byte: u8) -> Outcome<()> {
     Ok(())
 }
 
-/// Runs a pre-copy with prefetch, and returns the duration of each of its final [`PARTS`] in microseconds.
+/// Runs a pre-copy with prefetch. Returns the microseconds that each step of the downtime took (see [`PARTS`]).
 fn measure(
     directory: &Path,
     ram: &Arc<GuestRam>,

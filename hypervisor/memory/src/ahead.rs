@@ -6,9 +6,9 @@
 //!   \-> discard: memory is empty again                        loads the rest
 //! ```
 //!
-//! Nothing uses the memory meanwhile. Prefetched data is valid only if the sealed tables contain the same
-//! checksums: the table entry for a chunk, the header checksum for a segment. An announced segment that is missing
-//! from the sealed table invalidates its whole round, because it may have overwritten other segments of that round.
+//! Nothing uses the memory during the prefetch. A prefetched chunk or segment is valid only if the sealed file's tables
+//! list the same checksum for it. If an announced segment is missing from the sealed table, its whole round is invalid,
+//! because the segment may have overwritten pages from other segments of that round.
 
 mod states;
 
@@ -69,21 +69,23 @@ pub struct Ahead {
     buffers: Pool<AlignedBuf>,
 }
 
-/// The record of the prefetched pages. Pages are copied into memory under its lock, so the two always agree.
+/// Records which pages have been prefetched. Pages are copied into guest memory only while this record is locked, so
+/// the record always matches the memory.
 #[derive(Debug)]
 pub(crate) struct Placed {
     /// The table entry of each prefetched chunk. The other chunks have the entry of an all-zero chunk.
     chunks: Arc<ChunkTable>,
-    /// Whether the last chunk or a later round has been announced. After that, only chunks that were written
-    /// concurrently with the last one can still arrive.
+    /// Whether the source has announced the file's last chunk, or a segment of a later round. From then on, the only
+    /// chunks that can still arrive are those that other threads wrote at the same time as the last chunk.
     is_at_end: bool,
     /// The chunk states, assuming that the sealed file contains exactly what was prefetched. They are updated while
     /// the guest still runs, which leaves less to compare during the downtime.
     states: States,
-    /// For each page, the later round that overwrote it, or 0.
+    /// For each page, the number of the pre-copy round whose version is in memory. 0 if no later round overwrote it.
     rounds: SparsePages,
     segments: SegmentTable,
-    /// The page index of `segments`, until it is passed to the reader of the sealed file.
+    /// The index from each page to its newest version in `segments`. `None` once it has been handed to the reader of
+    /// the sealed file.
     index: Option<Rounds>,
     /// Rounds with a segment that was only partly copied into memory. Their pages cannot be trusted.
     torn: HashSet<u32>,
@@ -128,8 +130,8 @@ impl Ahead {
         self.file.header().identity
     }
 
-    /// Prefetches `pieces`. An unreadable piece is skipped and read after the seal; that is not an error, because
-    /// nothing depends on it yet. Returns early if `is_cancelled` returns true.
+    /// Prefetches `pieces`. Returns early if `is_cancelled` returns true. An unreadable piece is not an error, because
+    /// nothing depends on it yet: it is skipped now, and read after the seal.
     pub fn load(&self, pieces: &[Piece], is_cancelled: &(dyn Fn() -> bool + Sync)) -> AheadStats {
         let mut stats = AheadStats::default();
         // Later rounds overwrite earlier ones, so the rounds are loaded one at a time.
@@ -166,14 +168,14 @@ impl Ahead {
             }
             Ok(())
         };
-        // The calling thread only waits, because other threads may need it promptly.
+        // Leave the work to new threads, because the calling thread may have a raised scheduling priority.
         let threads = THREADS.min(pieces.len());
         let Ok(()) = workers::run::<Infallible>("ram-ahead", threads, Caller::Waits, work);
         done.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a piece is already in memory. Pieces can be announced twice, because the announcing process starts over
-    /// after a crash.
+    /// Whether a piece is already in memory. A piece can be announced twice, because the announcements restart from the
+    /// beginning if the process that sends them crashes.
     fn has(&self, piece: &Piece) -> bool {
         let placed = self.placed();
         match piece {
@@ -193,7 +195,8 @@ impl Ahead {
         match piece {
             Piece::Chunks { first, entries } => {
                 self.file.read_chunks(*first, entries, buffer).map_err(|e| text(&e))?;
-                // Allocating a huge page is slower than copying its data. It changes no contents, so it needs no lock.
+                // Allocate the huge page before taking the lock, because that takes longer than copying the data. The
+                // allocation does not change the memory's contents, so it needs no lock.
                 if let Some(place) = self.file.layout().place(*first) {
                     self.huge.ensure_for(&self.ram, place, entries);
                 }
@@ -252,7 +255,7 @@ impl Ahead {
         data: &[u8],
     ) -> Result<(), RamError> {
         let mut data = data.chunks(PAGE);
-        // The round counts as torn until all pages of the segment have been copied.
+        // Mark the round as torn (partly copied) until all pages of this segment have been copied.
         let was_torn = !placed.torn.insert(segment.at.round);
         for version in &segment.pages {
             let bytes = if version.offset.is_some() { data.next() } else { Some(&ZEROS[..PAGE]) };
@@ -269,8 +272,9 @@ impl Ahead {
             placed.torn.remove(&segment.at.round);
         }
         placed.segments.insert(segment.at);
-        // The index rejects a segment that overlaps another of its round. The sealed table lists only one of the two,
-        // and if the index lacks that one, its header is read after the seal.
+        // The index rejects a segment that shares a page with another segment of the same round. That is harmless. The
+        // sealed table lists only one of the two segments, and if that is the rejected one, its header is read again
+        // after the seal.
         if let Some(index) = &mut placed.index
             && let Err(error) = index.insert(segment)
         {
@@ -283,8 +287,8 @@ impl Ahead {
         self.placed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the cached tables, for [`StateFile::open_knowing`]. The page index can be taken only once, so opening
-    /// a second file reads its segment headers again.
+    /// Takes the cached tables, for [`StateFile::open_knowing`]. Only the first call gets the page index. After a
+    /// second call, opening the file has to read the segment headers again.
     pub fn take_index(&mut self) -> Known {
         let placed = self.placed.get_mut().unwrap_or_else(PoisonError::into_inner);
         let rounds = placed.index.take().unwrap_or_default();
@@ -309,8 +313,7 @@ impl Ahead {
 }
 
 impl Placed {
-    /// Computes the chunk table's checksum as soon as the table may be complete, so that this happens before the
-    /// guest is paused.
+    /// Computes the chunk table's checksum as soon as the table may be complete, to keep that work out of the downtime.
     fn sum_up_after(&mut self, pieces: &[Piece]) {
         let count = self.chunks.len() as u64;
         self.is_at_end |= pieces.iter().any(|piece| match piece {
@@ -330,8 +333,8 @@ impl Placed {
         foreign.iter().map(|at| at.round).chain(self.torn.iter().copied()).collect()
     }
 
-    /// Updates the chunk states to match the sealed file. They are already correct wherever the file contains
-    /// exactly what was prefetched, so the cost depends on the amount that was not prefetched.
+    /// Updates the chunk states to match the sealed file. Where the file contains exactly what was prefetched, the
+    /// states are already correct. So the cost depends only on how much was not prefetched.
     fn compare(&mut self, file: &StateFile) {
         let Differences { foreign, late } = self.segments.differences(file.segments());
         let spoiled = self.spoiled(&foreign);
@@ -398,9 +401,9 @@ impl Compared {
         self.missing().filter_map(|(chunk, _)| file.layout().place(chunk))
     }
 
-    /// Punches holes for the missing pages, so that the guest faults on them. These are stale pages, and pages that
-    /// were never loaded but exist as zeros within a huge page. Returns false if a page could not be removed and
-    /// remains as zeros.
+    /// Punches holes where pages still have to be loaded, so that the guest faults on them. Two kinds of page are in
+    /// the way: stale pages, and zero pages that were allocated as part of a huge page. Returns false if a page could
+    /// not be removed and was only zeroed.
     pub(crate) fn take_out_missing(
         &self,
         ram: &GuestRam,
@@ -415,8 +418,8 @@ impl Compared {
         Ok(true)
     }
 
-    /// Zeroes the stale pages that are zero in the file. Short runs are overwritten, because punching a hole would
-    /// split their huge page.
+    /// Zeroes the prefetched pages that have become zero in the sealed file. Short runs of such pages are overwritten
+    /// with zeros, because punching a hole would split their huge page.
     pub(crate) fn clear_zero(&self, ram: &GuestRam, file: &StateFile) -> Result<(), RamError> {
         for (region, from, length) in self.runs(file, |state| state.stale() & !state.want) {
             match ZEROS.get(..length as usize) {

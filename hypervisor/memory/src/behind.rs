@@ -8,9 +8,9 @@
 //! not in memory          -> the same, or a page of zeros
 //! ```
 //!
-//! A page is written, through the memfd, only while its chunk is loading, and is mapped only afterwards. So no
-//! thread sees a partly written page, and no guest write is overwritten. Stale pages add no downtime, because they
-//! are not removed.
+//! A page is written only while its chunk is loading, and only through the memfd. The page is mapped after that. So no
+//! thread sees a partly written page, and no guest write is overwritten. Stale pages do not have to be removed before
+//! the guest starts, so they add no downtime.
 
 use std::io;
 
@@ -22,8 +22,8 @@ use crate::ram::GuestRam;
 use crate::restore::{LoadError, UserfaultSource};
 use crate::userfault::Userfaultfd;
 
-/// Chunks are batched into one read until they have this many pages. A thread that faults on one of them waits for
-/// the whole batch.
+/// A batch of chunks, which is read in one go, grows until it has this many pages to load. A thread that faults on one
+/// of those pages waits for the whole batch.
 const BATCH_PAGES: u32 = 256;
 
 /// The maximum number of ranges registered with userfaultfd. Each is a separate kernel mapping until the load ends.
@@ -37,8 +37,9 @@ struct Held {
     to: u64,
 }
 
-/// Unmaps the ranges that cover `chunks` and registers them for both missing and minor faults. The guest accesses all
-/// other memory without userfaultfd. On failure, returns the `UserfaultSource` for the caller's fallback.
+/// Unmaps the ranges that cover `chunks`, and registers them with userfaultfd for both missing and minor faults. The
+/// guest accesses all other memory without userfaultfd. On failure, returns a `UserfaultSource` from which the caller
+/// can still get a descriptor for its fallback.
 pub(crate) fn hold_back(
     ram: &GuestRam,
     chunks: impl Iterator<Item = ChunkPlace>,
@@ -68,7 +69,8 @@ pub(crate) fn hold_back(
     }
 }
 
-/// Merges the chunks into ranges, including the gaps between nearby chunks, to stay within `STRETCHES_MAX`.
+/// Merges the chunks into at most `STRETCHES_MAX` ranges. To achieve that, a range may span the gaps between nearby
+/// chunks.
 fn stretches(chunks: impl Iterator<Item = ChunkPlace>) -> Vec<Held> {
     let held = |place: ChunkPlace| {
         let ChunkPlace { region, offset: from, length, .. } = place;

@@ -13,19 +13,19 @@ use crate::mapping::Mapping;
 /// Number of bitmap words per summary flag in `marks`. They cover 16 MiB of memory.
 const GROUP_WORDS: usize = 64;
 
-/// Records the pages that the VMM itself writes. Tracking is always on: it costs two locked instructions per write,
-/// little more than a race-free check of an on/off flag would.
+/// Records the pages that the VMM itself writes. Tracking is always on. It costs two atomic instructions per write, and
+/// checking an on/off flag without races would cost almost as much.
 ///
-/// Unlike vm-memory's `AtomicBitmap`, it can be drained without scanning every word, which would add to the
-/// downtime (ADR 0035). A writer sets the bits and then their group's mark. `take` clears the mark and then the
-/// bits. So no set bit is left in an unmarked group.
+/// vm-memory's `AtomicBitmap` must scan every word to find the dirty pages, which would add to the downtime (ADR 0035).
+/// Here each group of words has a *mark*, and only marked groups are scanned. A writer sets the bits first and the mark
+/// second. `take` clears the mark first and the bits second. So no set bit is left in an unmarked group.
 #[derive(Debug, Default)]
 pub struct DirtyBitmap {
     pages: u64,
     words: Vec<AtomicU64>,
     marks: Vec<AtomicBool>,
-    /// Keeps the region's mapping alive. vm-memory unmaps only what it mapped itself, and this bitmap is our only
-    /// value that lives as long as the region.
+    /// Keeps the region's mapping alive. vm-memory does not own a mapping that it did not create, so one of our values
+    /// must. This bitmap is the only one that lives as long as the region.
     _mapping: Option<Mapping>,
 }
 

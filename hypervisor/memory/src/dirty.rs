@@ -29,8 +29,8 @@ pub fn dirty_words(bitmap: &[u64]) -> DirtyWords {
 /// The dirty log of the guest's own writes. `region` is an index into the guest's memory regions. Each bit of a
 /// word is one page, starting at the least significant bit.
 pub trait DirtyLog: Sync {
-    /// Returns the pages of a region that were written since they were last cleared. A log that does not support
-    /// separate clearing also clears them all.
+    /// Returns the pages of a region that were written since they were last cleared. If the log cannot clear pages in a
+    /// separate step, this call also clears them all.
     fn collect(&self, region: usize) -> io::Result<DirtyWords>;
 
     /// Clears these pages, so that their next write is logged. `words` starts at word `first` of the region.
@@ -134,9 +134,9 @@ fn bits(mut word: u64) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Adds the pages that the guest or the VMM has written since they were last cleared to `into`. This clears the
-/// VMM's bitmap. It does not clear the guest's log if that supports separate clearing: the caller must clear those
-/// pages just before it copies them.
+/// Adds to `into` the pages that the guest or the VMM has written since they were last cleared. This clears the VMM's
+/// bitmap. If the guest's dirty log can be cleared in a separate step, it is left as it is, and the caller must clear
+/// each page there just before copying the page.
 pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> io::Result<()> {
     for (region, set) in into.regions.iter_mut().enumerate() {
         set.add(ram.take_own_writes(region));

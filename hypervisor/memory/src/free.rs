@@ -1,9 +1,9 @@
 //! Free page hints: pages that the guest reports as free during a pre-copy need not be written to the file.
 //!
-//! The guest may reuse such a page at any time, even before the hint arrives. So no page is removed from its
-//! memory, and a page is skipped only while it has not been written since the hints were requested: **start dirty
-//! logging, then request hints, then skip**. The dirty log is not cleared for skipped pages, so one that was
-//! written anyway shows up as dirty and is copied in the next round.
+//! The guest may reuse such a page at any time, even before the hint arrives. So no page is removed from guest memory,
+//! and the order matters: **start dirty logging, then request hints, then skip pages**. The dirty log is not cleared
+//! for skipped pages. If the guest has written to one since the hints were requested, the page shows up as dirty and is
+//! copied in the next round.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -39,7 +39,8 @@ pub fn probe_huge_pages() -> Result<(), HugePageError> {
     GuestRam::new(HUGE_PAGE)?.make_huge(0, 0).map_err(HugePageError::Refused)
 }
 
-/// Whether the host allows transparent huge pages. `MADV_COLLAPSE` ignores that policy, so it is read here, once.
+/// Whether the host allows transparent huge pages. `MADV_COLLAPSE` ignores the host's setting, so this function reads
+/// the setting itself, once.
 pub(crate) fn are_enabled() -> bool {
     static ARE_ENABLED: LazyLock<bool> = LazyLock::new(|| {
         std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
@@ -47,7 +48,7 @@ pub(crate) fn are_enabled() -> bool {
     *ARE_ENABLED
 }
 
-/// Tracks which 2 MiB ranges of a guest's memory have already had a huge page requested.
+/// Records for which 2 MiB ranges of guest memory a huge page has already been requested.
 #[derive(Debug)]
 pub(crate) struct HugePages {
     /// One entry per 2 MiB of the memfd. Empty if the host has disabled huge pages.
@@ -61,9 +62,9 @@ impl HugePages {
         Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
     }
 
-    /// Backs the piece that starts at chunk `first` with a huge page before it is filled, if the piece is dense enough.
-    /// A thread that loads the other half of the same huge page waits until it is allocated, so that the kernel does
-    /// not have to copy that thread's data again.
+    /// Allocates a huge page for the piece that starts at chunk `first`, if the piece has enough non-zero pages. Call
+    /// it before filling the piece. A piece covers half of a huge page, and a thread that loads the other half waits
+    /// here for the allocation. If it wrote first, the kernel would have to copy its data into the huge page.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
         let pages = entries.iter().map(ChunkEntry::page_count).sum();
         self.ensure(ram, (first.region, first.offset), pages);

@@ -1,4 +1,5 @@
-//! Loads chunks, for both the fault threads and the fill threads.
+//! Loads chunks of a state file into guest memory. Two kinds of thread use it: *fault threads* load the chunks that the
+//! guest is waiting for, and *fill threads* load the rest in the background.
 //!
 //! ```text
 //!   untouched --claimed--> loading ----------> loaded      its checksum matches
@@ -40,7 +41,7 @@ const UNREAD: u8 = 4;
 /// The initial and maximum delay before a failed read is retried.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
-/// Number of chunks that a fill thread takes at a time when only a few pages are missing.
+/// Number of chunks that a background (fill) thread takes at a time when only a few pages are missing.
 const SPARSE_CHUNKS: u64 = 64;
 
 /// How pages get into guest memory.
@@ -82,9 +83,10 @@ pub(crate) struct Loader {
     /// An eventfd that becomes readable when the fault threads must exit.
     pub(crate) ended: OwnedFd,
     pub(crate) wanted: Wanted,
-    /// The state of each chunk that is wanted.
+    /// The load state of each chunk in `wanted`, in the same order.
     chunks: Vec<AtomicU8>,
-    /// The chunk groups in fill order. The fill threads compute them, to keep that work out of the downtime.
+    /// The groups of chunks, in the order in which the background (fill) threads load them. Those threads compute the
+    /// list themselves, to keep that work out of the downtime.
     groups: OnceLock<Vec<Range<u64>>>,
     /// The index of the next group for a fill thread to take.
     next: AtomicUsize,
@@ -110,9 +112,9 @@ pub(crate) struct LoadSettings {
 struct Status {
     /// Chunks with pages that are not loaded yet.
     remaining: u64,
-    /// Number of faults being served. The fill threads yield while it is not zero.
+    /// Number of faults being served. Background loading pauses while this is not zero.
     urgent: usize,
-    /// Number of threads that wait in `need` for a specific chunk.
+    /// Number of threads that are blocked in `Loader::need`, waiting for a specific chunk.
     needing: usize,
     /// A caller needs all of the memory, so the rate limit no longer applies.
     is_hurried: bool,
@@ -256,7 +258,8 @@ impl Loader {
         let Some(first) = chunks.first().copied() else { return 0 };
         match self.read(chunks, buffer) {
             Ok(()) => {
-                // With `Sink::Behind` the pages are already in guest memory, so the buffer may be too short.
+                // With `Sink::Behind` the pages were read straight into guest memory. The buffer is then unused and may
+                // be too short, so pad it with empty slices.
                 let bytes = buffer.as_slice().chunks(CHUNK_SIZE as usize).chain(repeat(&[][..]));
                 chunks.iter().zip(bytes).map(|(chunk, bytes)| self.place(*chunk, bytes)).sum()
             }
@@ -311,8 +314,8 @@ impl Loader {
         waited.unwrap_or_else(PoisonError::into_inner).0.failed.is_some()
     }
 
-    /// Restarts a load that failed with a read error. Returns false if the load has not failed. `accepted` runs
-    /// before a new failure can be reported.
+    /// Restarts a load that failed with a read error. Returns false if the load has not failed. On a restart it calls
+    /// `accepted`, before any new failure can be reported.
     pub(crate) fn begin_again(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let mut status = self.status();
         let Some(error) = status.failed.clone() else { return Ok(false) };
@@ -400,7 +403,7 @@ impl Loader {
         }
     }
 
-    /// Runs `work` while the fill threads yield.
+    /// Runs `work`, and pauses background loading meanwhile.
     pub(crate) fn urgently(&self, work: impl FnOnce()) {
         self.status().urgent += 1;
         work();
@@ -440,7 +443,7 @@ impl Loader {
         loaded + self.load(&row, buffer)
     }
 
-    /// Whether `chunk` can be read in the same batch as `row`.
+    /// Whether `chunk` can be added to `row`, a batch of chunks that are read together.
     fn joins(&self, row: &[u64], chunk: u64) -> bool {
         let Some(last) = row.last() else { return true };
         let region = |chunk| self.file.layout().place(chunk).map(|place| place.region);
@@ -450,8 +453,8 @@ impl Loader {
         }
     }
 
-    /// Waits until no fault is being served and the rate limit allows another read. Returns false if the fill must
-    /// stop.
+    /// Waits until no fault is being served and the rate limit allows another read. Returns false if background loading
+    /// must stop.
     fn wait_turn(&self) -> bool {
         let mut status = self.status();
         loop {
@@ -464,7 +467,8 @@ impl Loader {
             if status.urgent == 0 && delay.is_zero() {
                 return true;
             }
-            // The end of a fault notifies the condition variable. The rate limit needs a timeout.
+            // The condition variable is notified when a fault has been served. Nothing notifies it when the rate limit
+            // allows the next read, so that wait needs a timeout.
             let longest = if delay.is_zero() { Duration::from_secs(1) } else { delay };
             status = self
                 .changed
@@ -497,8 +501,8 @@ impl Loader {
             status.completing = true;
         }
         if let Err(source) = self.release() {
-            // All pages are loaded and faults on zero pages are still served, but the state of the registration is
-            // unknown, so it is not safe to continue.
+            // A failed unregistration leaves the registration in an unknown state. So it is not safe to continue,
+            // although all pages are loaded and faults on zero pages are still served.
             return self.fail(LoadError::Userfault { operation: "UFFDIO_UNREGISTER", source });
         }
         {
@@ -519,8 +523,8 @@ impl Loader {
         for region in self.ram.mapped() {
             let length = region.guest.length as usize;
             userfaultfd.unregister(region.host, length)?;
-            // The kernel wakes the waiters before it unregisters the range. A fault that holds only the per-VMA
-            // lock can arrive in between, and would block forever (seen on Linux 6).
+            // Wake the waiters once more. The kernel wakes them before it unregisters the range, and a fault that holds
+            // only the per-VMA lock can arrive in between. That fault would block forever (seen on Linux 6).
             userfaultfd.wake(region.host, length)?;
         }
         rustix::io::write(&self.ended, &1u64.to_ne_bytes())?;

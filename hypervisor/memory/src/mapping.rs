@@ -1,5 +1,5 @@
-//! A mapping that is aligned to a huge page. Only an aligned mapping can use huge pages, and the kernel aligns it
-//! by itself only on hosts that enable them for all shared memory.
+//! A memory mapping that is aligned to a huge page. Only an aligned mapping can use huge pages. The kernel aligns a
+//! mapping by itself only on hosts that enable huge pages for all shared memory.
 
 use std::fs::File;
 use std::io;

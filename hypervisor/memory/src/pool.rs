@@ -1,5 +1,5 @@
-//! A pool of reusable buffers. A new buffer must first be zeroed and mapped, which would add to the downtime while
-//! the last pages of a migration are written and read.
+//! A pool of reusable buffers. A new buffer must first be zeroed and mapped. That would add to a migration's downtime
+//! if it happened while the last pages are written and read.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -28,8 +28,8 @@ impl<T> Pool<T> {
 }
 
 impl Pool<AlignedBuf> {
-    /// Creates a pool of buffers that fit the longest read. A new buffer is touched before it is handed out, so
-    /// that its page fault happens before the caller claims a chunk that other threads may wait for.
+    /// Creates a pool of buffers that fit the longest read. A new buffer is touched before it is handed out. Its page
+    /// fault thus happens before the caller claims a chunk, and does not delay the threads that wait for that chunk.
     pub(crate) fn for_reads() -> Self {
         let make = || {
             let mut buffer = AlignedBuf::for_bulk(STRETCH_MAX);

@@ -6,10 +6,10 @@
 //! final     the same for the remaining dirty memory, with the guest paused
 //! ```
 //!
-//! **Clear, then copy**: a write after the clearing is logged again, whether or not the copy includes it. **Copy,
-//! then checksum**: the guest keeps writing, so only a copy has a stable checksum. An interrupted round returns the
-//! pages that it did not reach to the dirty set. Round 0 skips the pages that the guest reports as free
-//! ([`FreePages`]), and does not clear their log.
+//! A page is **cleared in the dirty log before it is copied**, so any later write is logged again, whether or not the
+//! copy includes it. A page is **copied before it is checksummed**, because the guest keeps writing and only a copy has
+//! a stable checksum. An interrupted round puts its uncopied pages back into the dirty set. Round 0 skips the pages
+//! that the guest reports as free ([`FreePages`]), and does not clear them in the log.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -132,16 +132,17 @@ impl<'a> Copier<'a> {
             Content::Loading => return Err(PreCopyError::StillLoading),
             Content::Failed => return Err(PreCopyError::LoadFailed),
         }
-        // Round 0 copies all of the VMM's earlier writes, so their dirty bits can be dropped. With free page hints
-        // they must be kept, because the VMM may have written to a page that is skipped.
+        // Round 0 copies every page that the VMM has written so far, so the VMM's dirty bits can be dropped. With free
+        // page hints the bits must be kept, because round 0 may skip a page that the VMM has written.
         if self.free.is_none() {
             (0..self.ram.mapped().len()).for_each(|region| drop(self.ram.take_own_writes(region)));
         }
         Ok(())
     }
 
-    /// Clears the dirty log for a range that round 0 is about to copy, and returns the bitmap of its pages that are
-    /// not free. Returns `None` if all pages are free or the range was never touched.
+    /// Clears the dirty log for a range that round 0 is about to copy. Returns a bitmap of the pages to copy, which are
+    /// those that the guest has not reported as free. Returns `None` if all pages are free or the range was never
+    /// touched.
     pub(crate) fn reset_dirty_log(
         &self,
         region: usize,
@@ -196,7 +197,8 @@ impl<'a> Copier<'a> {
         })
     }
 
-    /// Appends the pages of `set` as round `round`, and removes the written ones from `set`.
+    /// Appends the pages in `set` to the file as pre-copy round `round`. Each page that is written is removed from
+    /// `set`.
     pub fn round(
         &self,
         writer: &StateFileWriter,
@@ -224,8 +226,8 @@ impl<'a> Copier<'a> {
         Ok(RoundStats { pages: written.len() as u64, bytes, busy, is_whole: done == parts.len() })
     }
 
-    /// Runs `work` on items until none is left, the copy is stopped, or one fails. `work` returns the bytes that it
-    /// wrote, and the rate limit delays the next item accordingly.
+    /// Runs `work` on one item after another, until no item is left, the copy is stopped, or `work` fails. `work`
+    /// returns the number of bytes that it wrote, and the rate limit delays the next item accordingly.
     fn take_each<T>(
         &self,
         progress: &Progress,
@@ -265,7 +267,8 @@ impl<'a> Copier<'a> {
         Ok(Some(writer.memory().write_copy(group.first_chunk, bytes)?))
     }
 
-    /// Copies the pages of a group whose bit is set in `words`. The other pages are zero in the copy.
+    /// Copies part of `group` into `into`. `words` is a bitmap with one bit per page: a page is copied if its bit is
+    /// set, and is zero in the copy otherwise.
     fn copy_pages(
         &self,
         group: &Group,
@@ -321,8 +324,8 @@ impl<'a> Copier<'a> {
         Ok(pages.len() as u64 * PAGE_SIZE)
     }
 
-    /// Announces a group. Skipped groups are not announced, except for the last group, which tells the reader that
-    /// round 0 is ending.
+    /// Announces a group of chunks to the destination. A skipped group is not announced, unless it is the file's last
+    /// group. That announcement tells the destination that round 0 is ending.
     fn announce_group(
         &self,
         writer: &StateFileWriter,
@@ -356,7 +359,7 @@ impl<'a> Copier<'a> {
 /// The progress of a round, shared by its threads.
 #[derive(Default)]
 struct Progress {
-    /// The index of the next item to take. It ends up beyond the last item.
+    /// The index of the next item to take. At the end of the round it is past the last item.
     next: AtomicUsize,
     busy_ns: AtomicU64,
 }

@@ -1,4 +1,4 @@
-//! The memory of a guest: one sealed memfd, mapped shared.
+//! The memory of a guest: one memfd whose size is sealed, mapped with `MAP_SHARED`.
 
 use std::fs::File;
 use std::io;
@@ -225,8 +225,9 @@ impl GuestRam {
         Ok(self.next_data(at)?.is_none_or(|data| data >= at + length))
     }
 
-    /// Punches a hole in the memory. The next access reads zeros or, during an on-demand restore, blocks until the
-    /// page is loaded. Pages of a huge page that the kernel cannot split stay allocated, and are zeroed.
+    /// Punches a hole in the memory. The next access reads zeros or, during an on-demand restore, blocks until the page
+    /// is loaded. If the range is part of a huge page that the kernel cannot split, the range is zeroed but stays
+    /// allocated.
     pub(crate) fn punch(&self, region: usize, offset: u64, length: u64) -> Result<(), RamError> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let at = self.regions[region].file_offset + offset;
@@ -239,8 +240,8 @@ impl GuestRam {
         self.advise(region, range, Advice::Unmap).map_err(self.io_error("unmapping"))
     }
 
-    /// Collapses the 2 MiB at `offset` in a region into one huge page. Existing data is preserved. Holes become
-    /// zero pages, so an access to them no longer faults to userfaultfd. Fails before Linux 6.1.
+    /// Collapses the 2 MiB at `offset` in a region into one huge page. Existing data is preserved. Holes become zero
+    /// pages, so userfaultfd no longer reports accesses to them. Fails before Linux 6.1.
     pub(crate) fn make_huge(&self, region: usize, offset: u64) -> io::Result<()> {
         // The kernel does not collapse a range that is entirely a hole, so populate one page first.
         self.advise(region, offset..offset + PAGE_SIZE, Advice::Populate)?;
@@ -261,8 +262,9 @@ impl GuestRam {
         }
     }
 
-    /// Frees the whole pages within a range that the guest has released. They read as zeros afterwards, and state
-    /// files omit them. Does nothing during an on-demand restore, when a hole means a page that is not loaded yet.
+    /// Frees the whole pages within a range that the guest has released. They read as zeros afterwards, and state files
+    /// omit them. Does nothing during an on-demand restore, because a hole would be mistaken for a page that is not
+    /// loaded yet.
     pub fn free_pages(&self, address: u64, length: u64) -> Result<(), RamError> {
         let Some((region, range)) = self.whole_pages(address, length)? else { return Ok(()) };
         match self.content() {
@@ -331,7 +333,7 @@ fn bad_region(region: &MemoryRegion, why: &'static str) -> RamError {
     RamError::BadRegion { start: region.start, length: region.length, why }
 }
 
-/// Checks the conditions that mapping the regions would not detect, and returns their total size.
+/// Checks the regions for errors that mapping them would not reveal. Returns their total size.
 fn check_regions(regions: &[MemoryRegion]) -> Result<u64, RamError> {
     let (mut size, mut end) = (0u64, 0u64);
     for region in regions {
@@ -347,9 +349,9 @@ fn check_regions(regions: &[MemoryRegion]) -> Result<u64, RamError> {
     if size == 0 || size > RAM_MAX { Err(RamError::BadSize { size }) } else { Ok(size) }
 }
 
-/// Where each region begins in the memfd. A huge page needs a file offset that is a multiple of its
-/// size, so regions of whole huge pages come first and the others, such as the firmware's, last.
-/// There are no gaps, and state files do not depend on this order.
+/// Returns the offset of each region in the memfd. A huge page needs a file offset that is a multiple of 2 MiB. So the
+/// regions whose size is such a multiple come first, and the others, such as the firmware's, come last. There are no
+/// gaps, and state files do not depend on this order.
 fn file_offsets(regions: &[MemoryRegion]) -> Vec<u64> {
     let mut order: Vec<usize> = (0..regions.len()).collect();
     order.sort_by_key(|index| !regions[*index].length.is_multiple_of(HUGE_PAGE));
@@ -388,8 +390,8 @@ fn map_region(
         .with_file_offset(FileOffset::from_arc(memfd, file_offset))
         .with_mmap_prot(mapping::PROTECTION)
         .with_mmap_flags(mapping::FLAGS);
-    // SAFETY: `length` bytes are mapped at `start`, as the builder was told. The region's bitmap owns the mapping,
-    // so it stays valid as long as the region.
+    // SAFETY: `length` bytes are mapped at `start`, and the builder was given that length. The region's bitmap owns the
+    // mapping, so the mapping stays valid as long as the region.
     let region = unsafe { builder.with_raw_mmap_pointer(start) }.build();
     let mapping = region.map_err(|error| failed(io::Error::other(error)))?;
     GuestRegion::new(mapping, GuestAddress(guest.start))

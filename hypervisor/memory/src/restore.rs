@@ -78,15 +78,15 @@ pub struct LazyOptions {
     pub fault_threads: usize,
     /// Number of threads that load the rest in the background, at least one.
     pub fill_threads: usize,
-    /// The combined rate limit of the fill threads while the guest runs. Faults are not limited.
+    /// The combined rate limit of the background (fill) threads while the guest runs. Faults are not limited.
     pub fill_bytes_per_s_max: Option<u64>,
     pub userfaultfd: UserfaultSource,
-    /// If at most this many bytes are missing after a prefetch, they are loaded before the guest runs. The guest
-    /// touches exactly these pages first. They are contiguous in the file and so quick to read together, whereas on
-    /// demand the guest would wait for them one by one.
+    /// If at most this many bytes are missing after a prefetch, they are loaded before the guest runs. The guest wrote
+    /// these pages last, so it will touch them first. They are contiguous in the file, so reading them together is
+    /// quick. On demand, the guest would wait for them one by one.
     pub at_once_bytes_max: u64,
-    /// Like `at_once_bytes_max`, for kernels without userfaultfd minor faults. Up to this size, reading the missing
-    /// pages is faster than removing the stale ones individually.
+    /// The same limit as `at_once_bytes_max`, for kernels whose userfaultfd lacks minor faults. There, loading on
+    /// demand requires removing each stale page first. Up to this size, reading all missing pages is faster.
     pub at_once_instead_bytes_max: u64,
     /// How long a failed read is retried before the load fails.
     pub read_timeout: Duration,
@@ -134,9 +134,9 @@ pub struct Progress {
     pub loaded_bytes: u64,
     /// The total size of the pages in the file, excluding zero pages.
     pub total_bytes: u64,
-    /// Faults that read a chunk.
+    /// The number of faults that had to read a chunk from the file.
     pub faults_loaded: u64,
-    /// Faults on pages that are zero.
+    /// The number of faults on zero pages, which need no read.
     pub faults_zero: u64,
     /// The longest time from reading a fault event to providing the page.
     pub fault_micros_max: u64,
@@ -215,9 +215,9 @@ impl LazyRestore {
         Self::begin(ram, file, way, options, wanted)
     }
 
-    /// Like [`Self::start`], for memory that was prefetched from the same file. A small remainder is loaded before
-    /// this returns, and a larger one on demand. The threshold is higher if the kernel lacks userfaultfd minor
-    /// faults.
+    /// Like [`Self::start`], for memory that was prefetched from the same file. If few pages are still missing, they
+    /// are loaded before this returns. Otherwise they are loaded on demand. The threshold is higher if the kernel's
+    /// userfaultfd lacks minor faults.
     pub fn start_after(
         ahead: Ahead,
         file: StateFile,
@@ -305,8 +305,8 @@ impl LazyRestore {
         self.loader.progress()
     }
 
-    /// Blocks until the page at a guest-physical address is loaded, or returns the load's error. Call it before an
-    /// access that would block uninterruptibly on a corrupt page, such as one by the kernel within a system call.
+    /// Blocks until the page at a guest-physical address is loaded, or returns the load's error. Some accesses, such as
+    /// the kernel's within a system call, would block uninterruptibly if the page is corrupt. Call this before them.
     pub fn wait_page(&self, address: u64) -> Result<(), RestoreError> {
         let regions = self.loader.ram.regions();
         let within = |start: u64, length| address.checked_sub(start).filter(|at| *at < length);
@@ -323,7 +323,7 @@ impl LazyRestore {
         self.loader.hurry();
     }
 
-    /// Waits until all is loaded, or until it has failed.
+    /// Waits until all memory is loaded, or until the load has failed.
     pub fn wait_done(&self) -> Result<(), RestoreError> {
         self.loader.wait_done(None).unwrap_or(Ok(()))
     }
@@ -333,8 +333,9 @@ impl LazyRestore {
         self.loader.wait_done(Some(longest))
     }
 
-    /// Restarts a load that failed with a read error. Returns false if the load has not failed. `accepted` runs
-    /// before a new failure can be reported. An error means that a chunk is corrupt, so the memory is lost.
+    /// Restarts a load that failed with a read error. Returns false if the load has not failed. On a restart it calls
+    /// `accepted`, before any new failure can be reported. An error means that a chunk is corrupt, so the memory is
+    /// lost.
     pub fn retry(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let again = self.loader.begin_again(accepted)?;
         if again {

@@ -1,9 +1,11 @@
 //! Saves guest memory to a state file.
 //!
-//! The threads take pieces of up to 1 MiB in order, skip ranges that the memfd never allocated (`SEEK_DATA`), omit
-//! zero pages, checksum the rest, and write it straight from guest memory with O_DIRECT. `SEEK_HOLE` is not used,
-//! because on memory in use it scans page by page to the end of the data before the first byte can be written. The
-//! cost is that a hole inside a 256 KiB chunk with data is read, and so allocated.
+//! The threads take the memory in order, up to 1 MiB at a time. They skip ranges that the memfd never allocated (found
+//! with `SEEK_DATA`), and omit zero pages. They checksum the rest, and write it straight from guest memory with
+//! O_DIRECT.
+//!
+//! `SEEK_HOLE` is not used: it scans allocated memory page by page up to the next hole, which would delay the first
+//! write. The price is that a hole inside a 256 KiB chunk with data is read, and reading it allocates it.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,7 +86,7 @@ pub fn save_memory(
     }
     let before = writer.counts();
     let save = Save { ram, writer, position: Mutex::new(Some(0)), pages: AtomicU64::new(0) };
-    // The calling thread only waits, because other threads may need it promptly.
+    // Leave the work to new threads, because the calling thread may have a raised scheduling priority.
     workers::run("save", options.threads, Caller::Waits, || save.work())?;
     let present_pages = save.pages.into_inner();
     let counts = writer.counts();
@@ -101,8 +103,8 @@ pub fn save_memory(
 struct Save<'a> {
     ram: &'a GuestRam,
     writer: &'a StateFileWriter,
-    /// The memfd offset at which to look for the next group. `None` at the end or after an error, which stops all
-    /// threads.
+    /// The memfd offset at which to look for the next group. It becomes `None` at the end of the memory or after an
+    /// error, and `None` stops all threads.
     position: Mutex<Option<u64>>,
     pages: AtomicU64,
 }

@@ -1,12 +1,13 @@
 //! Guest memory as a stream of batches, for a migration over the network.
 //!
-//! A batch covers an aligned MiB of one region. Its head is followed by the pages of `data`, in ascending order:
+//! A batch covers an aligned MiB of one region. Its head contains two page bitmaps, `data` and `zero`. The contents of
+//! the pages that are set in `data` follow the head, in ascending order. The head is:
 //!
 //! ```text
 //! u64 region, u64 offset in the region, 4 x u64 data, 4 x u64 zero      little-endian; one bit for each page
 //! ```
 //!
-//! The pages of `zero` have become zero since an earlier batch. A later batch overwrites an earlier one.
+//! The pages that are set in `zero` have become zero since an earlier batch. A later batch overwrites an earlier one.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -64,7 +65,7 @@ impl Head {
     }
 }
 
-/// The bitmap of a batch's pages that exist, given that `bytes` remain in its region.
+/// The bitmap of the pages that a batch can contain if its region ends `bytes` after the batch's start.
 fn all_pages(bytes: u64) -> Words {
     std::array::from_fn(|word| match bytes.saturating_sub(word as u64 * CHUNK_SIZE) / PAGE_SIZE {
         pages @ ..64 => (1 << pages) - 1,

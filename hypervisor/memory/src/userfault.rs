@@ -1,7 +1,7 @@
 //! userfaultfd, through which the kernel reports missing pages (`userfaultfd(2)`, `ioctl_userfaultfd(2)`).
 //!
-//! The descriptor also handles faults in kernel mode (KVM, and system calls on guest memory), so it needs
-//! `/dev/userfaultfd` or, for the system call, `CAP_SYS_PTRACE`.
+//! The descriptor must also handle faults in kernel mode, from KVM and from system calls on guest memory. Opening such
+//! a descriptor needs either access to `/dev/userfaultfd` or `CAP_SYS_PTRACE`.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -16,7 +16,8 @@ const USERFAULTFD_IOC_NEW: libc::c_ulong = 0xAA00;
 /// The maximum number of retries when the kernel temporarily rejects a page (EAGAIN or EINTR).
 const RETRIES_MAX: u32 = 10_000;
 const PAGE: usize = 4096;
-/// A restore uses one descriptor, and a second if its first registration fails. This is enough for two restores.
+/// How many descriptors are opened in advance: enough for two restores. A restore uses one descriptor, and a second if
+/// its first registration fails.
 const RESERVED_MAX: usize = 4;
 
 /// Descriptors that were opened before the process dropped its privileges.
@@ -51,8 +52,9 @@ impl Userfaultfd {
         reserved.map_or_else(Self::open_new, Ok)
     }
 
-    /// Opens descriptors for later calls of [`Self::open`]. Before Linux 6.1 there is no device that a jailer could
-    /// pass on, and a descriptor serves only the process that opened it.
+    /// Opens descriptors in advance, for later calls of [`Self::open`] inside the jail. The jailer cannot provide them
+    /// on older kernels: `/dev/userfaultfd` exists only since Linux 6.1, and a userfaultfd serves only the process that
+    /// opened it.
     pub(crate) fn reserve() -> io::Result<()> {
         let opened = (0..RESERVED_MAX).map(|_| Self::open_new()).collect::<io::Result<_>>()?;
         *RESERVED.lock().unwrap_or_else(PoisonError::into_inner) = opened;
@@ -77,7 +79,7 @@ impl Userfaultfd {
             features: u64::from(sys::UFFD_FEATURE_MISSING_SHMEM | minor),
             ioctls: 0,
         };
-        // SAFETY: the ioctl reads and writes one uffdio_api, which `api` is.
+        // SAFETY: the ioctl reads and writes one `uffdio_api`, and `api` has that type.
         unsafe { this.ioctl(ioctl::UFFDIO_API, &mut api) }?;
         Ok(this)
     }

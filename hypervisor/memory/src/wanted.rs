@@ -14,9 +14,10 @@ pub(crate) struct Wanted {
     pub(crate) chunks: Vec<(u64, u64)>,
     /// The size of all non-zero pages in the file, including those already in memory.
     pub(crate) total_bytes: u64,
-    /// Read buffers for the fill threads. After a prefetch, its buffers are reused.
+    /// Read buffers for the background (fill) threads. After a prefetch, these are the buffers that the prefetch used.
     pub(crate) buffers: Pool<AlignedBuf>,
-    /// The prefetch's bookkeeping. It is large, so it is freed with the load rather than during the downtime.
+    /// The prefetch's bookkeeping, which is no longer needed. It is large, and freeing it would add to the downtime, so
+    /// it is kept until the load is dropped.
     pub(crate) _spent: Option<Placed>,
 }
 
@@ -44,8 +45,9 @@ impl Wanted {
         self.position(chunk).map_or(0, |position| self.chunks[position].1)
     }
 
-    /// Splits the wanted chunks into ranges of at most `group` chunks, in fill order. The newest round comes first,
-    /// because the guest resumes working on what it wrote last. Within a round, they are in address order.
+    /// Splits the wanted chunks into ranges of at most `group` chunks, in the order in which to load them. Chunks of
+    /// the newest pre-copy round come first, because the guest resumes working on what it wrote last. Chunks of the
+    /// same round are in address order.
     pub(crate) fn hottest_first(&self, file: &StateFile, group: u64) -> Vec<Range<u64>> {
         let with_round = |chunks: &[(u64, u64)]| {
             let round = chunks.iter().map(|(chunk, _)| file.last_round(*chunk)).max()?;

@@ -8,8 +8,8 @@ use std::thread;
 pub(crate) enum Caller {
     /// The calling thread is one of the workers.
     Works,
-    /// The calling thread only waits, because other threads may need it promptly. It does the work only if no thread
-    /// can be spawned.
+    /// The calling thread only waits. It may have a raised scheduling priority, and long work at that priority would
+    /// delay other threads. It does the work itself only if no thread can be spawned.
     Waits,
 }
 

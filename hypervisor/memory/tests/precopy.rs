@@ -331,8 +331,8 @@ fn source(seed: u64) -> UserfaultSource {
     }
 }
 
-/// Chooses restore options by seed. Six consecutive seeds combine each `source` with both eager and on-demand loading
-/// of the missing pages.
+/// Chooses restore options by seed. Six consecutive seeds cover all combinations of the three results of `source` with
+/// eager and on-demand loading of the missing pages.
 fn way(seed: u64) -> LazyOptions {
     let most = if seed.is_multiple_of(2) { 0 } else { u64::MAX };
     LazyOptions {
@@ -395,7 +395,7 @@ fn prefetch_skips_wrongly_announced_pieces() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// The end of this memory was never touched, and its pieces may arrive out of order.
+/// Most of this memory was never touched, so the last piece is empty. That piece may arrive before earlier ones.
 #[test]
 fn chunk_table_checksum_is_computed_once_round_zero_is_prefetched() {
     let ram = Arc::new(GuestRam::new(8 << 20).unwrap());
@@ -484,7 +484,7 @@ fn huge_kib(ram: &GuestRam, region: usize) -> u64 {
     kib.trim_end_matches("kB").trim().parse().unwrap()
 }
 
-/// True on Linux 6.1 or newer if transparent huge pages are enabled, but not automatically for shared memory.
+/// True on Linux 6.1 or newer, if transparent huge pages are enabled but shared memory does not get them automatically.
 fn host_gives_huge_pages() -> bool {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let release = read("/proc/sys/kernel/osrelease");
@@ -635,7 +635,7 @@ fn half_stale() -> (Copying, Arc<GuestRam>, Ahead) {
     copying.round_zero();
     let (target, ahead) = copying.ahead();
     ahead.load(&copying.take_pieces(), &never);
-    // Half of what was loaded becomes stale, and some of it zero.
+    // Make half of the prefetched memory stale, and turn some of those pages into zeros.
     fill(20, 68);
     for at in 60..64 {
         ram.memory().write_slice(&vec![0; MIB as usize], GuestAddress(at * MIB)).unwrap();
@@ -662,7 +662,7 @@ fn discarded_prefetch_leaves_memory_empty_and_reusable() {
 }
 
 /// Measures how long a guest waits for its memory when all but 8 MiB is prefetched, and the cost of encryption. It
-/// reports the minimum of several attempts, because other load can only slow them down.
+/// reports the fastest of several runs, because other load on the machine can only slow a run down.
 /// `cargo nextest run -p bellwether-memory --run-ignored only --no-capture measure_residue`
 #[test]
 #[ignore = "a measurement"]

@@ -349,7 +349,8 @@ fn failed_load_can_be_retried() {
     assert!(!restore.retry(|| panic!("there is nothing to retry")).unwrap());
 }
 
-/// KVM touches some pages within an ioctl, which would hang on a corrupt page. So the VMM must be able to check first.
+/// KVM touches some pages within an ioctl, which would hang on a corrupt page. So the VMM must be able to check a page
+/// before the ioctl.
 #[test]
 fn wait_page_returns_an_error_for_a_corrupt_page() {
     let directory = tempfile::tempdir().unwrap();

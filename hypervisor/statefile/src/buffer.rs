@@ -31,9 +31,9 @@ impl AlignedBuf {
 
     /// Like `new`, but backed by huge pages if the host has them. Use it for buffers that serve many large requests.
     ///
-    /// A direct I/O request needs one scatter-gather segment per contiguous range of physical memory: 256 for a MiB
-    /// of scattered pages, but only one here (ADR 0034). The first access zeroes 2 MiB, so it does not pay for a
-    /// buffer that is used once.
+    /// A direct I/O request needs one scatter-gather segment per contiguous range of physical memory. A MiB of small
+    /// pages needs up to 256 segments, and a MiB of a huge page only one (ADR 0034). The first access zeroes 2 MiB, so
+    /// huge pages are not worthwhile for a buffer that is used once.
     pub fn for_bulk(length: usize) -> Self {
         let pages = length.next_multiple_of(HUGE_PAGE);
         let Ok(mapping) = MmapMut::map_anon(pages + HUGE_PAGE) else { return Self::new(length) };

@@ -1,14 +1,13 @@
 //! Memory chunks: the unit of checksums, of on-demand loading, and of the chunk table.
 //!
-//! A chunk is 256 KiB of one region. That is 64 pages, so one word records which of its pages are present. An
-//! absent page is all zero, and the file's content at its offset is never read. The checksum is XXH3-64 over the
-//! present pages in order. It is seeded with the chunk's index, which also detects misplaced data from another
-//! chunk.
+//! A chunk is 256 KiB of one region. That is 64 pages, so one word records which of its pages are present. An absent
+//! page is all zero, and the file's content at its offset is never read. The checksum is XXH3-64 over the present pages
+//! in order. The chunk's index is the seed, so data that belongs to another chunk fails the check too.
 //!
-//! Why 256 KiB: a page fault of a running guest costs the read of one chunk. Measured with O_DIRECT: 64 KiB in 0.21 ms,
-//! 256 KiB in 0.61 ms, 1 MiB in 1.5 ms. 1 MiB makes each fault 2.5 times slower, and 64 KiB makes the table four times
-//! larger and halves the throughput. Bulk transfers handle [`crate::GROUP_CHUNKS`] chunks (1 MiB) at once, and are not
-//! affected.
+//! The size is a compromise, because each page fault of a running guest costs the read of one chunk. With O_DIRECT,
+//! reading 64 KiB took 0.21 ms, 256 KiB took 0.61 ms, and 1 MiB took 1.5 ms. So 1 MiB chunks would make each fault 2.5
+//! times slower. 64 KiB chunks would make the table four times larger and halve the throughput. Bulk transfers handle
+//! [`crate::GROUP_CHUNKS`] chunks (1 MiB) at once, and are not affected.
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
@@ -78,7 +77,7 @@ impl ChunkEntry {
     }
 }
 
-/// The bitmap of the pages that have a byte other than zero. Takes at most one chunk.
+/// The bitmap of the non-zero pages in `memory`, which must be at most one chunk long.
 pub(crate) fn present_pages(memory: &[u8]) -> u64 {
     let mut present = 0;
     for (page, bytes) in memory.chunks(PAGE).take(64).enumerate() {
@@ -87,7 +86,7 @@ pub(crate) fn present_pages(memory: &[u8]) -> u64 {
     present
 }
 
-/// Whether all bytes are zero. It stops at the first 256-byte block that is not.
+/// Whether all bytes are zero. The scan stops at the first 256-byte block that has a non-zero byte.
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(256).all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
@@ -110,7 +109,7 @@ pub(crate) fn checksum(chunk: u64, present: u64, memory: &[u8]) -> u64 {
     }
 }
 
-/// Runs `work` on a chunk's present pages as one contiguous slice, and keeps the changes that it makes.
+/// Passes a chunk's present pages to `work` as one contiguous slice. Changes to that slice end up in `chunk`.
 fn in_a_row<T>(present: u64, chunk: &mut [u8], work: impl FnOnce(&mut [u8]) -> T) -> T {
     let end = |run: (usize, usize)| (run.0 + run.1) * PAGE;
     let mut all = runs(present);
@@ -178,7 +177,7 @@ pub(crate) fn encode_table(entries: impl Iterator<Item = ChunkEntry>) -> Vec<u8>
     encoder.into_bytes()
 }
 
-/// Encodes the second halves of the chunks' tags, for an encrypted file.
+/// Encodes the table that holds the second half of each chunk's authentication tag, for an encrypted file.
 pub(crate) fn encode_rests(entries: impl Iterator<Item = ChunkEntry>) -> Vec<u8> {
     let mut encoder = Encoder::default();
     entries.for_each(|entry| {

@@ -8,9 +8,9 @@
 //! generation                                          piece's offset in the file
 //! ```
 //!
-//! Each file has its own key, even when a save is retried, and each offset of a file is written once, so no nonce
-//! is reused. A piece from another save or another offset fails authentication. The tag replaces the checksum. It
-//! is split into two halves because the tables have space for only one; the other is stored separately.
+//! Each file has its own key, even when a save is retried, and each offset of a file is written once, so no nonce is
+//! reused. Data from another save or another offset fails authentication. The 128-bit authentication tag replaces the
+//! checksum. The tables have space for only 64 bits, so the second half of each tag is stored separately.
 
 use std::fmt;
 use std::io;
@@ -56,12 +56,12 @@ impl StateKey {
         Self(Holder::ThisProcess(ClusterKey(key)))
     }
 
-    /// The key that this process's jailer holds.
+    /// Refers to the key that this process's jailer holds. The key itself stays in the jailer.
     pub fn brokered() -> Self {
         Self(Holder::Jailer)
     }
 
-    /// Like `brokered`, but returns `None` if there is no jailer or it has no key.
+    /// Like [`Self::brokered`], but returns `None` if this process has no jailer, or if the jailer has no key.
     pub fn brokered_if_any() -> io::Result<Option<Self>> {
         if bellwether_broker::is_jailed() {
             Ok(keys::id_of_jailer()?.map(|_| Self::brokered()))
@@ -146,7 +146,8 @@ impl FileKey {
 }
 
 impl Cipher {
-    /// Encrypts `bytes` in place for the file offset `place`. The offset is the nonce, so each may be used only once.
+    /// Encrypts `bytes` in place, for writing at the file offset `place`. The offset is the nonce, so each offset may
+    /// be used only once.
     pub(crate) fn seal(&self, place: u64, bytes: &mut [u8]) -> TagHalves {
         let Ok(tag) = self.0.seal_in_place_separate_tag(nonce(place), Aad::empty(), bytes) else {
             unreachable!("no piece of a file is as long as 64 GiB");

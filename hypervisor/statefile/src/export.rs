@@ -1,7 +1,8 @@
 //! Copies a state file to another cluster, byte for byte, while it is being written.
 //!
-//! Memory is written once at each offset, so a piece that the writer has announced is final. The other cluster gets
-//! the key of this one file, and stores it under its own key in header slot A, which a sealed file no longer needs:
+//! Each offset of memory in the file is written only once, so a piece that the writer has announced is final. The other
+//! cluster gets the key of this one file, and *adopts* the file: it encrypts that key with its own cluster key, and
+//! stores the result in header slot A. A sealed file no longer needs that slot. The slot then contains:
 //!
 //! | offset | size | field |
 //! |---|---|---|
@@ -60,7 +61,8 @@ impl Export {
         fs::stat(path).is_ok_and(|named| Some(named.inode) == open)
     }
 
-    /// The key of a file that this cluster has written or adopted. `None` if the file is not encrypted.
+    /// The key of a file that this cluster has written or has received from another. `None` if the file is not
+    /// encrypted.
     pub fn key(&self, key: &StateKey) -> Result<Option<FileKey>, StateFileError> {
         let identity = &self.header.identity;
         let of_file = |it: Encryption| {
@@ -88,7 +90,8 @@ impl Export {
     }
 }
 
-/// Lets the cluster with `key` open a sealed file of another cluster. The caller flushes the file.
+/// Adopts a sealed file of another cluster: stores `file_key` in the file, masked with this cluster's `key`, so that
+/// this cluster can open it. The caller flushes the file.
 pub fn adopt(file: &File, vm: VmId, file_key: &FileKey, key: &StateKey) -> io::Result<()> {
     let (salt, masked) = key.derive(vm, Derivation::Mask(file_key.0))?;
     let mut slot = [&MAGIC[..], &key.id()?, &salt, &masked].concat();
@@ -96,7 +99,7 @@ pub fn adopt(file: &File, vm: VmId, file_key: &FileKey, key: &StateKey) -> io::R
     file.write_all_at(&slot, 0)
 }
 
-/// The key of a file that this cluster has adopted.
+/// Recovers the key that [`adopt`] stored in a file from another cluster. `None` if there is none for this cluster.
 pub(crate) fn adopted(file: &DirectFile, vm: VmId, key: &StateKey) -> Option<FileKey> {
     let mut slot = [0; 64];
     file.read_exact_at("reading the header", &mut slot, 0).ok()?;
@@ -106,7 +109,7 @@ pub(crate) fn adopted(file: &DirectFile, vm: VmId, key: &StateKey) -> Option<Fil
     Some(FileKey(file_key))
 }
 
-/// Whether the file was adopted from another cluster. Also true if the slot cannot be read.
+/// Whether the file came from another cluster (see [`adopt`]). Also true if header slot A cannot be read.
 pub(crate) fn is_adopted(file: &DirectFile) -> bool {
     let mut magic = [0; MAGIC.len()];
     file.read_exact_at("reading the header", &mut magic, 0).is_err() || magic == *MAGIC

@@ -19,7 +19,7 @@
 //! | 136 | 8 | length of the file |
 //! | 144 | 4 | number of memory regions |
 //! | 148 | 16 each | memory regions: guest physical start, length |
-//! | .. | 8, 16 | from format 3 on: the name of the cluster's key, the file's salt; in format 4 zero without |
+//! | .. | 8, 16 | from format 3 on: the ID of the cluster's key, the file's salt; zero if format 4 is unencrypted |
 //! | .. | | zero |
 //! | 4088 | 8 | XXH3-64 over the 4088 bytes before * |
 //!
@@ -45,9 +45,9 @@ use crate::layout::{Layout, MemoryRegion, REGIONS_MAX};
 
 /// The newest format that this build reads.
 pub const FORMAT_VERSION: u32 = FORMAT_PACKED;
-/// All memory is at fixed offsets. Files that need no feature of a later format are still written in this one.
+/// Format 1: all memory is at fixed offsets. It is still used for files that need no feature of a later format.
 pub const FORMAT_FIXED: u32 = 1;
-/// Memory at fixed offsets, then segments of pages that were written again (pre-copy).
+/// Format 2: memory at fixed offsets, followed by segments with the pages that later pre-copy rounds wrote again.
 pub const FORMAT_ROUNDS: u32 = 2;
 /// Format 2 with encryption.
 pub const FORMAT_ENCRYPTED: u32 = 3;
@@ -60,7 +60,7 @@ pub(crate) const HEADER_AREA: u64 = 2 * SLOT as u64;
 
 const MAGIC: [u8; 8] = *b"BWSTATE\n";
 const SEALED: u64 = u64::from_le_bytes(*b"SEALED!\n");
-/// The offset of the first field that may move in a later format.
+/// The offset of the `sealed` field. It is the first field whose offset may change in a later format.
 const SEALED_AT: usize = 24;
 const CHECKSUM_AT: usize = SLOT - 8;
 /// The architecture of this build, as the format numbers it.

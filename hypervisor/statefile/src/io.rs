@@ -15,7 +15,8 @@ use crate::error::{StateFileError, io_error};
 
 /// A file that is opened twice: for buffered I/O, and with O_DIRECT if the file system supports it.
 ///
-/// Unaligned requests use buffered I/O. After the file system rejects a direct request with EINVAL, all requests do.
+/// Unaligned requests use buffered I/O. Once the file system has rejected a direct request with EINVAL, all requests
+/// use buffered I/O.
 #[derive(Debug)]
 pub(crate) struct DirectFile {
     path: PathBuf,
@@ -39,7 +40,7 @@ impl DirectFile {
         &self.path
     }
 
-    /// Whether its path still names this file.
+    /// Whether the path that was opened still refers to this file.
     pub(crate) fn is_at_its_path(&self) -> bool {
         fs::open(&self.path, Open::read()).is_ok_and(|there| same_file(&there, &self.buffered))
     }

@@ -1,6 +1,7 @@
 //! Derives the keys of files from a cluster's key, in this process or in its jailer.
 //!
-//! A jailed process never gets the cluster's key. It gets the keys of single files, and only for the VMs in its grants.
+//! A jailed process never gets the cluster's key. It gets only the keys of single files, and only for the VMs that its
+//! jailer's grants list.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,7 +21,7 @@ pub type Salted = ([u8; 16], [u8; 32]);
 pub enum Derivation {
     /// Derives the key of a file that this cluster writes.
     File { salt: [u8; 16], epoch: u64, generation: u64 },
-    /// Masks the key of another cluster's file, under a new salt.
+    /// Encrypts (masks) the key of another cluster's file with this cluster's key and a new salt.
     Mask([u8; 32]),
     /// Reverses `Mask`.
     Unmask(Salted),
@@ -57,8 +58,8 @@ impl ClusterKey {
         (salt, std::array::from_fn(|at| key[at] ^ pad.as_bytes()[at]))
     }
 
-    /// Binds a salt to one VM, by replacing its second half with a keyed hash of the first half and the VM's ID. This
-    /// is needed because the mask itself does not depend on the VM.
+    /// Binds a salt to one VM, by replacing the salt's second half with a keyed hash of its first half and the VM's ID.
+    /// This is needed because `Self::mask` does not take the VM into account.
     fn salt_of(&self, vm: VmId, salt: &[u8; 16]) -> [u8; 16] {
         let mut hasher =
             blake3::Hasher::new_derive_key("Bellwether 2026-12-26 VM of an adopted file");
@@ -92,8 +93,8 @@ pub(crate) fn id_of_jailer() -> io::Result<Option<[u8; 8]>> {
     }
 }
 
-/// Asks the jailer to derive a key, and caches the last result. The destination of a migration has already derived the
-/// file's key for the prefetch, so it makes no call during the downtime.
+/// Asks the jailer to derive a key, and caches the last result. The destination of a migration derives the file's key
+/// for the prefetch, so the cache saves it a call to the jailer during the downtime.
 pub(crate) fn derive_in_jailer(vm: VmId, derivation: Derivation) -> io::Result<Salted> {
     static LAST: Mutex<Option<(VmId, Derivation, Salted)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -112,7 +113,7 @@ pub(crate) fn no_key() -> io::Error {
     io::Error::other("the jailer has no key for state files")
 }
 
-/// The jailer's half of [`crate::StateKey::brokered`].
+/// Runs in the jailer, and answers the requests that a [`crate::StateKey::brokered`] key sends from inside the jail.
 pub struct KeyService(Option<ClusterKey>);
 
 impl KeyService {

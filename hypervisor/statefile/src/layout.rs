@@ -12,7 +12,7 @@ pub const MEMORY_MAX: u64 = 2 << 40;
 /// Memory starts at a multiple of this file offset, so that requests do not needlessly straddle storage stripes.
 const DATA_ALIGNMENT: u64 = 64 << 10;
 
-/// A piece of guest physical memory.
+/// A contiguous range of guest physical memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryRegion {
     /// The guest physical address of the first byte, a multiple of the page size.

@@ -47,7 +47,8 @@ pub(crate) fn unpack(present: u64, packed: &[u8], memory: &mut [u8]) -> bool {
     })
 }
 
-/// Builds the table entry for a compressed chunk at the file offset `place`. With a cipher, also encrypts it in place.
+/// Builds the table entry for a compressed chunk at the file offset `place`. With a cipher, also encrypts the chunk in
+/// place.
 pub(crate) fn close(
     cipher: Option<&Cipher>,
     present: u64,

@@ -37,8 +37,8 @@ pub struct Expect {
     pub hash: [u8; 32],
 }
 
-/// Tables that were read or announced before the file was sealed. They are reused where the sealed file has the
-/// same checksums, and everything else is read from the file.
+/// Tables that were read or announced before the file was sealed. A table is reused if the sealed file has the same
+/// checksum for it. Everything else is read from the file.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     pub chunks: Arc<ChunkTable>,
@@ -157,7 +157,8 @@ impl StateFile {
         self.file.refuse_direct();
     }
 
-    /// A chunk's table entry, which ignores later rounds. `None` if the index is out of range.
+    /// A chunk's entry in the chunk table. It describes round 0 only, not later pre-copy rounds. `None` if the index is
+    /// out of range.
     pub fn chunk(&self, chunk: u64) -> Option<ChunkEntry> {
         self.chunks.get(usize::try_from(chunk).ok()?).copied()
     }
@@ -184,7 +185,8 @@ impl StateFile {
         self.rounds.pages_of(segments)
     }
 
-    /// Whether `chunks` is the table that was passed to `open_knowing`, and matched the sealed checksums.
+    /// Whether this file uses `chunks` as its chunk table. That is so if `chunks` was passed to `open_knowing` and
+    /// matched the sealed checksums.
     pub fn has_confirmed(&self, chunks: &Arc<ChunkTable>) -> bool {
         Arc::ptr_eq(&self.chunks, chunks)
     }
@@ -255,7 +257,8 @@ impl StateFile {
         ChunkFailure { chunk, error: invalid(self.path())(problem) }
     }
 
-    /// Whether later rounds replace all of a chunk's round 0 pages, so that those need not be read.
+    /// Whether later pre-copy rounds replace every page that round 0 wrote for a chunk. If so, the round 0 data need
+    /// not be read.
     fn is_rewritten(&self, chunk: u64) -> bool {
         let Some(pages) = self.layout.pages(chunk).filter(|_| !self.rounds.is_empty()) else {
             return false;
@@ -289,8 +292,8 @@ impl StateFile {
         rounds::stretches(pages.filter_map(|page| self.rounds.newest(page)))
     }
 
-    /// Reads a stretch into `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes. Verifies each
-    /// page, and calls `place` with its number and data.
+    /// Reads a [`Stretch`] of nearby pages into `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes.
+    /// Verifies each page, and calls `place` with the page's number and data.
     pub fn read_stretch(
         &self,
         stretch: &Stretch<'_>,
@@ -305,8 +308,8 @@ impl StateFile {
         ChunkFailure { chunk: self.layout.chunk_of_page(page).unwrap_or(u64::MAX), error }
     }
 
-    /// Reads page versions from later rounds, each into the slice paired with it. If they are sorted by page, the
-    /// pages of one round need few requests.
+    /// Reads pages from later pre-copy rounds. Each page version is paired with the slice that receives it. If the
+    /// pairs are sorted by page number, the pages of one round need few read requests.
     pub fn read_newest<'a>(
         &'a self,
         pages: impl Iterator<Item = (&'a PageVersion, &'a mut [u8])>,
@@ -387,7 +390,7 @@ pub(crate) fn read_header(file: &DirectFile) -> Result<(Inspection, u64), StateF
     Ok((Inspection { header, hash }, length))
 }
 
-/// The file's cipher, or `None` if the file is not encrypted, even if a key is given.
+/// The file's cipher. For an unencrypted file it is `None`, even if a key is given.
 pub(crate) fn cipher(
     header: &Header,
     key: Option<&StateKey>,
@@ -395,7 +398,8 @@ pub(crate) fn cipher(
     header.encryption.map(|encryption| encryption.cipher(key, &header.identity)).transpose()
 }
 
-/// Returns the chunk table, including the second halves of the tags. Reads both tables unless `known` matches them.
+/// Returns the chunk table. In an encrypted file, its entries are completed from a second table with the other half of
+/// each authentication tag. If `known` matches the sealed checksums, neither table is read.
 fn read_chunks(
     file: &DirectFile,
     table: &TableRef,
@@ -421,8 +425,8 @@ fn table_of(record: &Record) -> TableRef {
     TableRef { offset: record.offset, length: record.length, checksum: record.checksum }
 }
 
-/// Reads the compressed length of each chunk. A valid checksum does not prove that they are sane, so each must also
-/// be less than the size of the chunk's present pages.
+/// Reads the compressed length of each chunk. A valid checksum does not prove that the lengths make sense. So each
+/// length is also checked to be less than the size of the chunk's present pages.
 fn read_lengths(
     file: &DirectFile,
     record: &Record,
@@ -505,7 +509,7 @@ fn read_table(
     }
 }
 
-/// Checks that the table names only pages that exist, which a valid checksum does not prove.
+/// Checks that the chunk table lists only pages that exist. A valid checksum does not prove that.
 fn check_chunks(layout: &Layout, chunks: &[ChunkEntry]) -> Result<(), FormatError> {
     let inconsistent = FormatError::Inconsistent { what: "chunk table" };
     if chunks.len() as u64 != layout.chunk_count() {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// State files leave a tenth of the storage free for disks, up to `RESERVE_BYTES_MAX`.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// Free space is checked this many times per reserve-sized amount of data written.
+/// How often free space is checked: once for every `reserve / CHECKS_PER_RESERVE` bytes written.
 const CHECKS_PER_RESERVE: u64 = 8;
 
 /// Keeps the writes to one file from using the free space that is reserved for disks.
@@ -34,13 +34,13 @@ impl SpaceReserve {
         Self { kept: (bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX), unseen: AtomicU64::new(0) }
     }
 
-    /// Fails if `bytes` more in this directory would use reserved space.
+    /// Fails if writing `bytes` more bytes in this directory would use reserved space.
     pub fn check(directory: &Path, bytes: u64) -> io::Result<()> {
         let space = bellwether_broker::fs::space(directory)?;
         Self::of_size(space.total_bytes).take_of(bytes, || Ok(space.available_bytes))
     }
 
-    /// Fails if `bytes` more would use reserved space.
+    /// Fails if writing `bytes` more bytes to `file` would use reserved space.
     pub fn take(&self, file: &File, bytes: u64) -> io::Result<()> {
         self.take_of(bytes, || {
             let left = rustix::fs::fstatvfs(file)?;

@@ -69,8 +69,8 @@ impl Rounds {
         Ok(())
     }
 
-    /// Removes the `foreign` segments, which the sealed file does not list. Usually there are none, and the index does
-    /// not have to be rebuilt.
+    /// Removes the segments in `foreign`, which were prefetched but are not in the sealed file. Usually there are none,
+    /// and the index does not have to be rebuilt.
     fn without(self, foreign: &BTreeSet<SegmentRef>, page_count: u64) -> Result<Self, FormatError> {
         if foreign.is_empty() && self.newest.page_count() == page_count {
             return Ok(self);
@@ -101,7 +101,7 @@ impl Rounds {
         Some((place / PLACES, place % PLACES))
     }
 
-    /// The last round that has a page.
+    /// The number of the last round that wrote this page.
     fn round(&self, page: u64) -> Option<u32> {
         let (segment, _) = self.place(page)?;
         Some(self.segments.get(segment)?.at.round)
@@ -118,7 +118,8 @@ impl Rounds {
         self.newest.has_any(pages)
     }
 
-    /// Yields the newest version of each page of a chunk that is in a later round, with its index in the chunk.
+    /// For each page of `pages` that a later round wrote, yields its index within the range and its newest version.
+    /// `pages` is the range of one chunk.
     pub(crate) fn among(&self, pages: Range<u64>) -> impl Iterator<Item = (usize, &PageVersion)> {
         let pages = if self.has_any(pages.clone()) { pages } else { 0..0 };
         pages.enumerate().filter_map(|(index, page)| Some((index, self.newest(page)?)))
@@ -224,8 +225,8 @@ pub(crate) fn stretches<'a>(versions: impl Iterator<Item = &'a PageVersion>) -> 
     stretches
 }
 
-/// Reads a stretch into `buffer`, which must hold [`STRETCH_MAX`] bytes. Verifies each page, and calls `place` with
-/// its number and data.
+/// Reads a [`Stretch`] of nearby pages into `buffer`, which must hold [`STRETCH_MAX`] bytes. Verifies each page, and
+/// calls `place` with the page's number and data.
 pub(crate) fn read_stretch(
     file: &DirectFile,
     cipher: Option<&Cipher>,

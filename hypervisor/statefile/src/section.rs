@@ -25,7 +25,7 @@ const KIND_DEVICE: u32 = 1;
 const KIND_MEMORY_FIXED: u32 = 2;
 /// The table of the segments that hold pages which were written again during pre-copy.
 const KIND_MEMORY_ROUNDS: u32 = 3;
-/// The second halves of the chunks' tags: 8 bytes per chunk.
+/// The second half of each chunk's authentication tag, in an encrypted file: 8 bytes per chunk.
 const KIND_MEMORY_TAGS: u32 = 4;
 /// The compressed lengths: 4 bytes per chunk.
 const KIND_MEMORY_LENGTHS: u32 = 5;
@@ -138,9 +138,9 @@ pub(crate) struct Table {
     pub(crate) devices: Vec<Record>,
     /// The segment table of a file with later rounds.
     pub(crate) rounds: Option<Record>,
-    /// The second halves of the chunks' tags, in an encrypted file.
+    /// The record of the table with the second half of each chunk's authentication tag, in an encrypted file.
     pub(crate) tags: Option<Record>,
-    /// The lengths of the chunks that are compressed.
+    /// The record of the table with each chunk's compressed length, in a compressed file.
     pub(crate) lengths: Option<Record>,
 }
 

@@ -35,7 +35,7 @@ use crate::tables::SegmentTable;
 pub const SEGMENT_PAGES_MAX: usize = 1020;
 /// The size of a row of the segment table.
 pub(crate) const ROW_SIZE: u64 = 24;
-/// The maximum size of a segment table that is read, enough for 4 TiB of later rounds.
+/// The largest segment table that a reader accepts. It is enough for 4 TiB of data in later pre-copy rounds.
 pub(crate) const TABLE_MAX: u64 = (1 << 20) * ROW_SIZE;
 
 const MAGIC: [u8; 8] = *b"BWROUND\n";
@@ -50,8 +50,8 @@ const ZERO: u64 = 1 << 63;
 /// An upper bound for file offsets, far beyond any real file.
 const OFFSET_MAX: u64 = 1 << 60;
 
-/// The location and header checksum of a segment. It is a row of the segment table, and also what the source
-/// announces for a new segment. The ordering is that of the table: by round, then by offset.
+/// The location and header checksum of a segment. It is a row of the segment table, and also what the source announces
+/// for a new segment. Values sort as in the table: by round, then by offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SegmentRef {
     /// The round that wrote the segment, 1 or higher.
@@ -182,8 +182,8 @@ fn decode_pages(d: &mut Decoder<'_>, fixed: &Fixed, data: u64) -> Option<Vec<Pag
     (next == u64::from(fixed.data_pages)).then_some(pages)
 }
 
-/// Decodes and validates a segment table. The rows must be complete, unique and ordered by round, and must point
-/// between the memory and the section table.
+/// Decodes and validates a segment table. The rows must be complete, unique and ordered by round. Each segment must lie
+/// after the fixed-offset memory and before the section table.
 pub(crate) fn decode_table(
     bytes: &[u8],
     between: std::ops::Range<u64>,
@@ -263,8 +263,8 @@ impl SegmentBuffer {
         self.pages.is_empty()
     }
 
-    /// Adds a page, which `copy` writes into the slice that it is given. The checksum covers that copy, so the
-    /// guest may keep writing to the original.
+    /// Adds a page. The callback `copy` must copy the page's contents into the slice that it receives. The checksum
+    /// covers that copy, so the guest may keep writing to the original.
     ///
     /// Panics if the segment is full or the pages are not in ascending order. Both are bugs in the caller.
     pub fn push(&mut self, page: u64, copy: impl FnOnce(&mut [u8])) {
@@ -296,7 +296,8 @@ impl SegmentBuffer {
         }
     }
 
-    /// Encrypts the pages in place for the file offset `data`, and returns the second halves of their tags.
+    /// Encrypts the pages in place, for writing at the file offset `data`. Returns the second half of each page's
+    /// authentication tag.
     fn seal_pages(&mut self, cipher: &Cipher, data: u64) -> Vec<u64> {
         let bytes = self.bytes.as_mut_slice()[HEAD_MAX..].chunks_mut(PAGE);
         let mut places = (data..).step_by(PAGE).zip(bytes);

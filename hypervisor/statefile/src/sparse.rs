@@ -5,8 +5,8 @@ use std::ops::Range;
 /// Number of pages per summary flag in `marks`.
 const PAGES_PER_MARK: usize = 64;
 
-/// Stores a `u32` for each page, 0 by default. A lookup in an empty range reads only the range's flag in `marks`, which
-/// avoids faulting in `numbers` when memory is large.
+/// Stores a `u32` for each page, 0 by default. Each range of pages has a flag in `marks`. A lookup in a range without
+/// values reads only that flag. This avoids page faults on `numbers`, which is large if guest memory is.
 #[derive(Clone, Debug, Default)]
 pub struct SparsePages {
     numbers: Vec<u32>,

@@ -1,5 +1,5 @@
-//! A reader's in-memory copy of a file's tables. A reader that has prefetched the file has them before the seal,
-//! and only needs to verify that the sealed tables match (ADR 0035).
+//! A reader's in-memory copy of a file's tables. A reader that has prefetched the file already has the tables before
+//! the seal, and only needs to verify that the sealed tables match (ADR 0035).
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -11,7 +11,8 @@ use crate::chunk::{self, ChunkEntry};
 use crate::header::TableRef;
 use crate::segment::SegmentRef;
 
-/// The entries of all chunks. Their checksums are computed on demand, and cached until an entry changes.
+/// The entries of all chunks. The checksums of the encoded table are computed on demand, and cached until an entry
+/// changes.
 #[derive(Clone, Debug, Default)]
 pub struct ChunkTable {
     entries: Vec<ChunkEntry>,
@@ -45,7 +46,7 @@ impl ChunkTable {
         self.sums().chunks == (table.length, table.checksum)
     }
 
-    /// Whether the encoded tag halves match the length and checksum in `table`.
+    /// Whether the second halves of the authentication tags, once encoded, match the length and checksum in `table`.
     pub(crate) fn has_tags(&self, table: &TableRef) -> bool {
         self.sums().tags == (table.length, table.checksum)
     }

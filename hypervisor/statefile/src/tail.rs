@@ -1,7 +1,7 @@
 //! Reads a file that is still being written, limited to the pieces that its writer has announced.
 //!
-//! The reader is given offsets and checksums, and infers nothing from the file's length or its other content. What
-//! it reads is not trusted until the sealed tables contain the same checksums.
+//! The reader is given offsets and checksums, and infers nothing from the file's length or its other content. The data
+//! is trusted only after the seal, and only if the sealed tables contain the same checksums.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -97,8 +97,8 @@ impl TailFile {
         Ok(())
     }
 
-    /// Reads an announced segment, and verifies its header and each page. Returns the data of its non-zero pages in
-    /// order, in `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes.
+    /// Reads an announced segment into `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes. Verifies
+    /// the header and each page. Returns the segment, and the data of its non-zero pages in order.
     pub fn read_segment<'a>(
         &self,
         at: &SegmentRef,

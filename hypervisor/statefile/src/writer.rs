@@ -42,9 +42,9 @@ use crate::tables::SegmentTable;
 
 /// The maximum number of chunks per request: 1 MiB.
 pub const GROUP_CHUNKS: u64 = 4;
-/// The longest run of absent pages that is written or read together with its neighbours, because an extra request
-/// costs more (about 70 us, against 2 us per page). The pages stay absent in the table, and their contents are
-/// never used.
+/// The longest run of absent (zero) pages that a read or write request spans instead of being split. An extra request
+/// costs about 70 us, and an extra page only 2 us. The pages stay absent in the table, and their contents are never
+/// used.
 pub(crate) const GAP_PAGES_MAX: usize = 16;
 
 /// The format options of a file. With the defaults, it can be restored on the widest range of hosts.
@@ -100,7 +100,7 @@ struct EntryCell {
 }
 
 thread_local! {
-    /// Scratch space for encrypting memory that must not be modified.
+    /// Scratch space for encryption. Guest memory must not be modified, so a copy of it is encrypted here.
     static COPY: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::for_bulk(GROUP_CHUNKS as usize * CHUNK));
     /// Scratch space for compressing a chunk.
     static PACKED: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::new(packed::room()));
@@ -120,11 +120,11 @@ pub struct StateFileWriter {
     segments: Mutex<SegmentTable>,
     /// The end of the allocated part of the file, where the next item is appended.
     tail: AtomicU64,
-    /// The checksum of the chunk table, once it is written and no chunk may change any more.
+    /// The checksum of the chunk table. It is set when the table is written, and no chunk may change after that.
     fixed: Option<u64>,
-    /// The second halves of the chunks' tags, in an encrypted file.
+    /// The record of the table with the second half of each chunk's authentication tag, in an encrypted file.
     tags: Option<Record>,
-    /// The lengths of the chunks, in a file that is compressed.
+    /// The record of the table with each chunk's compressed length, in a compressed file.
     lengths: Option<Record>,
     bytes_written: AtomicU64,
     room: SpaceReserve,
@@ -220,7 +220,7 @@ impl StateFileWriter {
         }
     }
 
-    /// Adds the state of a device. The kind is unique, like `virtio-blk.0`.
+    /// Adds the state of a device. `kind` is the device's name, such as `virtio-blk.0`, and must be unique in the file.
     pub fn add_section(
         &mut self,
         kind: &str,
@@ -251,7 +251,7 @@ impl StateFileWriter {
         self.header.version == FORMAT_PACKED
     }
 
-    /// A chunk's table entry. It is available only until [`Self::freeze_fixed`].
+    /// A chunk's table entry. Returns `None` after [`Self::freeze_fixed`], which frees the entries.
     pub fn chunk_entry(&self, chunk: u64) -> Option<ChunkEntry> {
         Some(self.entries.get(usize::try_from(chunk).ok()?)?.load())
     }
@@ -286,7 +286,7 @@ impl StateFileWriter {
         self.sync("fdatasync of the memory")
     }
 
-    /// Makes the data written so far readable from other hosts. With direct I/O it already is.
+    /// Makes the data written so far readable from other hosts. With direct I/O, nothing needs to be done.
     pub fn publish(&self) -> Result<(), StateFileError> {
         if self.file.is_direct() { Ok(()) } else { self.flush() }
     }
@@ -369,7 +369,7 @@ impl StateFileWriter {
 
 impl Drop for StateFileWriter {
     fn drop(&mut self) {
-        // Another attempt may have created a new file at the same path.
+        // Remove the path only if it still names this file. Another attempt at the same save may have replaced it.
         if !self.sealed && self.file.is_at_its_path() {
             // If the removal fails, the file is still unsealed, so no reader accepts it.
             let _removed = fs::remove_file(self.file.path());
@@ -484,7 +484,8 @@ impl MemoryWriter<'_> {
         cell.packed.store(packed, Ordering::Release);
     }
 
-    /// Appends a segment of this round, 1 or higher. Segments of one round must not share pages.
+    /// Appends a segment to pre-copy round `round`, which must be at least 1. Segments of one round must not share
+    /// pages.
     pub fn append(
         &self,
         round: u32,

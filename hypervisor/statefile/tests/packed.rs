@@ -87,7 +87,7 @@ fn corruption_is_detected_in_a_compressed_file() {
     }
 }
 
-/// The hash of the golden file of format 4, encrypted as a cluster's are.
+/// The hash of the golden file of format 4. That file is encrypted, like the files that a cluster writes.
 const GOLDEN_HASH: &str = "d782bb6ba856f4bf9fc00ab51211a513bcb518fd3dd6960c64fa170c06d85fff";
 
 fn golden_path() -> PathBuf {

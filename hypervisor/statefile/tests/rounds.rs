@@ -14,7 +14,7 @@ use proptest::prelude::*;
 /// Maps each page number of a round to the seed of its contents. Seed 0 gives a page of zeros.
 type Round = BTreeMap<u64, u8>;
 
-/// A file being written, and the memory that it must restore to.
+/// A state file being written, and the memory contents that restoring it must produce.
 struct Model {
     writer: StateFileWriter,
     memories: Vec<Vec<u8>>,
@@ -130,8 +130,8 @@ fn known_segments_are_reused_only_if_they_match_the_sealed_table() {
         segment.at.checksum ^= u64::from(index == 0);
         other.insert(segment).unwrap();
     }
-    // Corrupt a segment header. A reader that has it cached does not read it again, and so notices nothing. A reader
-    // whose cached checksum differs from the sealed table reads it, and fails.
+    // Corrupt a segment header in the file. A reader that has cached the header does not read it again, and so notices
+    // nothing. If the cached checksum differs from the sealed table, the reader does read the header, and fails.
     let at = open(&sealed).segments()[0];
     let file = OpenOptions::new().read(true).write(true).open(&sealed.path).unwrap();
     flip(&file, at.offset + 60, 1);

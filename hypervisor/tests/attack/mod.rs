@@ -58,7 +58,8 @@ pub fn write_table(ram: &GuestRam, address: u64, descriptors: &[Descriptor]) {
     }
 }
 
-/// Writes empty rings, the descriptor table and the available `heads`, and sets the available index to `available`.
+/// Writes a queue into guest memory: clears its rings, writes `descriptors` to the descriptor table and `heads` to the
+/// available ring, and sets the available index to `available`.
 pub fn write_queue(ram: &GuestRam, descriptors: &[Descriptor], heads: &[u16], available: u16) {
     let memory = ram.memory();
     memory.write_slice(&[0; 0x6000], GuestAddress(TABLE)).unwrap();
@@ -69,7 +70,7 @@ pub fn write_queue(ram: &GuestRam, descriptors: &[Descriptor], heads: &[u16], av
     memory.write_obj(available, GuestAddress(AVAILABLE + 2)).unwrap();
 }
 
-/// The queue as the transport would build it.
+/// Builds the device's view of the queue, as the virtio PCI transport would.
 pub fn queue() -> Queue {
     let mut queue = Queue::new(QUEUE_SIZE).unwrap();
     queue.try_set_desc_table_address(GuestAddress(TABLE)).unwrap();

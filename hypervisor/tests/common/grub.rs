@@ -7,8 +7,8 @@
 //! sector 2048  the partition, with GRUB's modules, that loader, and a text
 //! ```
 //!
-//! GRUB's normal mode is omitted, because loading it takes ten seconds where guest code at privilege level 0 is
-//! emulated. GRUB still has a prompt, and the commands whose modules are loaded there.
+//! GRUB's normal mode is omitted, because it takes ten seconds to load on hosts that emulate guest code at privilege
+//! level 0. GRUB still shows a prompt, at which a command works once its module has been loaded.
 
 use std::path::Path;
 use std::process::Command;

@@ -278,8 +278,8 @@ async fn connect(socket: &Path) -> VmmClient<Channel> {
     VmmClient::new(wait_for_ok("the VMM does not answer on its socket", connect).await)
 }
 
-/// Removes escape sequences, each with a preceding carriage return. On a busy machine a boot loader sets the cursor
-/// to its current position in the middle of a word, and some firmware first returns to the start of the line.
+/// Removes escape sequences, and any carriage return directly before one. They can split a word: on a busy machine, a
+/// boot loader may move the cursor to where it already is. Some firmware sends a carriage return before that move.
 fn drop_cursor_moves(text: &mut String) {
     const BEGIN: &str = "\x1b[";
     while let Some(start) = text.find(BEGIN) {
@@ -304,8 +304,8 @@ impl Console {
         self.input.send(ConsoleInput { data: format!("{line}\n").into_bytes() }).await.unwrap();
     }
 
-    /// Types a line to a program that reads keys through the firmware. The firmware buffers 15 keys and drops the
-    /// rest, so this waits for the program's echo.
+    /// Types a line to a program that reads keys through the firmware. The firmware buffers 15 keys and drops the rest,
+    /// so this waits for the program to echo the keys as it types.
     pub async fn type_line(&mut self, line: &str) {
         const AHEAD: usize = 8;
         let keys = format!("{line}\r");

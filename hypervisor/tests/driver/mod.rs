@@ -28,7 +28,8 @@ const QUEUE_SIZE: u16 = 256;
 const TABLE: u64 = 0x1000;
 const AVAILABLE: u64 = 0x2000;
 const USED: u64 = 0x3000;
-/// The address of the slots' control data. Each slot has a 16-byte header, a 16-byte range and a status.
+/// The guest address of the control data of the request slots. Each slot has a 16-byte request header, a 16-byte sector
+/// range (for discard and write-zeroes) and a status byte.
 const HEADERS: u64 = 0x4000;
 const HEADER_BYTES: u64 = 64;
 const DATA: u64 = 1 << 20;
@@ -161,7 +162,7 @@ impl Driver {
         found.unwrap()
     }
 
-    /// The queue as the transport would build it.
+    /// Builds the device's view of the queue, as the virtio PCI transport would.
     pub fn queue(&self) -> Queue {
         let mut queue = Queue::new(QUEUE_SIZE).unwrap();
         queue.try_set_desc_table_address(GuestAddress(self.base + TABLE)).unwrap();
@@ -172,7 +173,7 @@ impl Driver {
     }
 }
 
-/// The block device under test, with its own gate, which is initially open.
+/// The block device under test. It has a vCPU gate of its own, which is initially open.
 pub struct Device {
     pub block: Block,
     pub gate: Arc<Gate>,
@@ -209,7 +210,7 @@ impl Device {
         self.ring();
     }
 
-    /// Restores the device from the state of another one, and notifies it.
+    /// Restores this device from another device's saved state, and then notifies this device's queue.
     pub fn take_over(&self, state: &BlockV2) {
         self.block.restore(state).unwrap();
         self.ring();
@@ -219,7 +220,7 @@ impl Device {
         self.block.queue_events()[0].write(1).unwrap();
     }
 
-    /// Closes the gate, and waits until nothing is in flight.
+    /// Closes the vCPU gate, and waits until no request is in flight.
     pub fn stop(&self) {
         self.gate.hold(Hold::Save);
         assert!(self.gate.wait_disks_idle(LONG), "requests are still in flight");

@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::*;
 
-/// A relay to a destination that can be stalled: both connections then stay open, but no data passes.
+/// A TCP relay between the source and the destination. When it is stalled, both connections stay open but no data
+/// passes.
 struct Relay {
     target: MigrationTarget,
     stall: oneshot::Sender<()>,
@@ -47,7 +48,7 @@ impl Relay {
         Self { target: MigrationTarget { address, ticket: destination.ticket }, stall, task }
     }
 
-    /// Returns the connections, which close when they are dropped.
+    /// Stops forwarding data. Returns the two connections, which stay open until they are dropped.
     async fn stall(self) -> [tokio::net::TcpStream; 2] {
         self.stall.send(()).expect("the link has closed");
         self.task.await.unwrap()
@@ -112,9 +113,9 @@ async fn a_busy_guest_arrives_intact_and_no_file_is_written() {
     }
 }
 
-/// The link's bandwidth is a third of the guest's measured dirty rate, and the allowed downtime is enough to send half
-/// of its patterned memory. So on any host the pre-copy diverges without throttling, and converges with a threefold
-/// margin at maximum throttling.
+/// The link's bandwidth is a third of the guest's measured dirty rate. The allowed downtime is enough to send half of
+/// the memory that the guest keeps rewriting. So on any host the pre-copy diverges without throttling, and converges
+/// with a threefold margin at maximum throttling.
 #[tokio::test]
 async fn a_guest_that_outruns_its_link_converges_by_being_slowed() {
     let mut busy = Busy::new(100_000).await;

@@ -15,8 +15,9 @@ use crate::plug::plug;
 const BLOCK: usize = 2048;
 const FIRST_LABEL: usize = 20;
 
-/// Builds an El Torito CD whose boot image is the test loader. The loader reads 2048-byte blocks, so it prints
-/// every fourth label.
+/// Builds an El Torito CD that boots the test loader. Every 512-byte sector of the image carries a label, and the
+/// loader prints the first label of each block that it reads. CD blocks have 2048 bytes, so it prints every fourth
+/// label.
 fn bootable_cd() -> Vec<u8> {
     let mut image = vec![0; 4 << 20];
     loader::label(&mut image, 4 * FIRST_LABEL);
@@ -24,7 +25,7 @@ fn bootable_cd() -> Vec<u8> {
         image[block * BLOCK + at..][..bytes.len()].copy_from_slice(bytes);
     };
     put(16, 0, b"\x01CD001\x01");
-    // The boot record names the catalog, whose default entry names four sectors to load without emulation.
+    // The boot record points to the boot catalog. The catalog's default entry loads four sectors without emulation.
     put(17, 0, b"\0CD001\x01EL TORITO SPECIFICATION");
     put(17, 0x47, &[18]);
     put(18, 0, &[1]);
@@ -106,6 +107,6 @@ async fn a_shared_cd_boots_and_is_swapped_and_other_images_are_refused() {
     let wanted = Devices { disks: vec![on("cdrom", &second)], nics: vec![] };
     let swapped = plug(&mut target, wanted).await;
     assert_eq!((swapped.disks, swapped.problems), (vec![second.display().to_string()], vec![]));
-    // The loader prints `!` when a read fails, which the first read after a CD change does.
+    // The first read after a CD change fails, and the loader prints `!` for a failed read.
     console.wait_text("!").await;
 }

@@ -31,7 +31,7 @@ pub fn read(image: &NamedTempFile, sector: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// A running controller with one SATA disk, which has these further options.
+/// Starts a controller with one SATA disk. `words` are additional options for the disk.
 pub fn started(image: &NamedTempFile, words: &str) -> (Hba, Arc<Block>) {
     let hba = Hba::new();
     let disk = hba.attach(image.path(), &format!("bus=sata{words}"));
@@ -195,7 +195,7 @@ fn bad_commands_fail_and_change_nothing() {
     ] {
         assert_eq!(hba.execute(PORT, &table, &[(buffer, 1024)]), Err(error), "{what}");
     }
-    // A table outside memory halts the port, and later commands wait.
+    // A command table outside guest memory halts the port, and later commands stay pending.
     hba.put(Hba::list(PORT) + 8, &RAM.to_le_bytes());
     hba.prepare(PORT, 1, &ata(WRITE_DMA_EXT, 0, 0, 1), &[(DATA, 512)]);
     hba.set(PORT, CI, 3);

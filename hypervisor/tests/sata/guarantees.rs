@@ -52,7 +52,7 @@ fn nothing_is_written_or_completed_while_the_gate_is_closed() {
     let image = image(MIB);
     let (hba, disk) = started(&image, "");
     let slots = prepare_writes(&hba, 8);
-    // A vCPU may still issue commands when the gate has just closed.
+    // A vCPU may still issue commands just after the vCPU gate has closed.
     hba.pause();
     hba.issue_queued(PORT, slots);
     hba.ahci.wake();

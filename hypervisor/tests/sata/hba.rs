@@ -68,7 +68,7 @@ pub struct Hba {
 }
 
 impl Hba {
-    /// Creates a controller on this memory, with an open gate of its own.
+    /// Creates a controller on this guest memory. It has a vCPU gate of its own, which is open.
     pub fn on(ram: Arc<GuestRam>) -> Self {
         let gate = Arc::new(Gate::new());
         gate.release(Hold::NotStarted);
@@ -172,8 +172,8 @@ impl Hba {
         self.set(port, CI, slots);
     }
 
-    /// Waits until all commands are complete, or one fails. Then it restarts the port, and returns the error
-    /// register.
+    /// Waits until all commands are complete, or one fails. After a failure it restarts the port, and returns the error
+    /// register as `Err`.
     pub fn wait(&self, port: u64) -> Result<(), u8> {
         let has_failed = || self.get(port, IS) & (TASK_FILE_ERROR | HOST_BUS_ERROR) != 0;
         let is_idle = || self.get(port, CI) | self.get(port, SACT) == 0;
@@ -199,7 +199,7 @@ impl Hba {
         Ok(self.bytes(DATA, count as usize))
     }
 
-    /// Closes the gate, and waits until nothing is in flight.
+    /// Closes the vCPU gate, and waits until no command is in flight.
     pub fn pause(&self) {
         self.gate.hold(Hold::Save);
         assert!(self.gate.wait_disks_idle(LONG), "requests are still in flight");

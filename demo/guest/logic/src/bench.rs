@@ -78,8 +78,8 @@ impl Job {
     }
 }
 
-/// The headers of a TCP frame of this length. Its checksum is left to the receiver, and so is its segmentation if it
-/// is longer than one segment.
+/// Builds the headers of a TCP frame of `frame_bytes` bytes. The checksum is left to the receiver. If the frame is
+/// longer than one TCP segment, splitting it is left to the receiver too.
 pub fn headers(source: [u8; 6], destination: [u8; 6], frame_bytes: u64) -> [u8; HEADERS_BYTES] {
     const NEEDS_CHECKSUM: u8 = 1;
     const GSO_TCP_V4: u8 = 1;

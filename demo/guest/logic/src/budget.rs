@@ -3,7 +3,7 @@
 use crate::pages::PAGE_BYTES;
 
 const NS_PER_S: u128 = 1_000_000_000;
-/// The most time for which credit accumulates, so that the guest does not work in a long burst after a pause.
+/// Credit accumulates for at most this long, so that the guest does not work in a long burst after a pause.
 const CREDIT_NS_MAX: u64 = 100_000_000;
 
 /// A rate in MiB/s, and its unspent credit.

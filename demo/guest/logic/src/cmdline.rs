@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Params {
     pub tick_ms: u64,
-    /// Print only one tick per this interval, and any pauses between ticks. 0 prints every tick.
+    /// The minimum interval between printed tick lines. Pauses between ticks are reported too. 0 prints every tick.
     pub tick_quiet_ms: u64,
     pub mem_mib: u64,
     pub dirty_mib_s: u64,

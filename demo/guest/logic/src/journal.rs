@@ -30,7 +30,7 @@
 
 use crate::journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode, encode};
 
-/// How much one read of the scan covers.
+/// The number of sectors that one request reads while the journal is scanned at boot.
 pub const SCAN_SECTORS: u64 = 512;
 
 /// A disk request. `Write` holds its data inline, because there is no heap and only one request exists at a time.
@@ -94,12 +94,12 @@ pub struct Journal {
     config: Config,
     state: State,
     in_flight: bool,
-    /// The newest acknowledged (or found) record, and its checksum.
+    /// The sequence number of the newest record that was acknowledged or found at boot. `previous` is its checksum.
     last: u64,
     previous: u64,
     /// The highest boot number found so far. After the scan, this boot's number, which is higher.
     boot: u64,
-    /// The record that is being written, kept as it is until it is acknowledged.
+    /// The record that is being written. It stays unchanged until it is acknowledged, so a retry writes the same bytes.
     pending: Option<[u8; SECTOR_BYTES]>,
     due_ns: u64,
 }

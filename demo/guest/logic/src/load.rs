@@ -8,7 +8,7 @@ pub const WRITE_BYTES: u64 = 4096;
 pub const EXTENT_BYTES: u64 = 256 * 1024;
 
 const NS_PER_S: u64 = 1_000_000_000;
-/// After a pause, the load catches up on at most this much time's worth of missed writes.
+/// After a pause, the load makes up for missed writes, but only for those of the last this many nanoseconds.
 const BACKLOG_NS_MAX: u64 = 100_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

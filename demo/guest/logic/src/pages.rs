@@ -31,7 +31,7 @@ impl PageSet {
         self.pages
     }
 
-    /// Address and length of each part that is contiguous.
+    /// The address and length in bytes of each contiguous range of pages.
     pub fn extents(&self) -> impl Iterator<Item = (u64, u64)> {
         self.extents[..self.count].iter().map(|extent| (extent.start, extent.pages * PAGE_BYTES))
     }

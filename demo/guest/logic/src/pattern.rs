@@ -1,7 +1,8 @@
-//! Patterned memory: writing it, rewriting it under a new generation, and verifying it.
+//! Patterned memory: pages with predictable contents, which the guest keeps rewriting and verifying. Each rewrite of a
+//! page raises the page's *generation*, on which the contents depend.
 //!
-//! The expected generations are stored separately, so that a page which reverts to an
-//! older version is detected although it is well-formed.
+//! The expected generations are stored outside the pages. So a page that reverts to an older version is detected,
+//! although its contents are well-formed.
 
 use crate::page_stream::{Key, WORDS};
 use crate::pages::PageSet;
@@ -75,7 +76,7 @@ pub struct Pattern {
 
 impl Pattern {
     /// # Safety
-    /// The pages are mapped and belong to the pattern alone.
+    /// The pages are mapped, and only this `Pattern` uses them.
     pub unsafe fn new(seed: u64, pages: PageSet, generations: &'static mut [u32]) -> Self {
         assert!(generations.len() as u64 == pages.pages());
         generations.fill(0);
@@ -123,11 +124,11 @@ impl Pattern {
         let Some(address) = self.pages.address(page) else { return Ok(()) };
         let key = self.key(page);
         if key.generation != 0 {
-            // SAFETY: the pages are the pattern's own.
+            // SAFETY: only this `Pattern` uses these pages.
             unsafe { verify_page(address, key) }?;
         }
         let generation = key.generation.wrapping_add(1).max(1);
-        // SAFETY: the pages are the pattern's own.
+        // SAFETY: only this `Pattern` uses these pages.
         unsafe { write_page(address, Key { generation, ..key }) };
         self.generations[page as usize] = generation;
         self.generation_max = self.generation_max.max(generation);
@@ -136,12 +137,12 @@ impl Pattern {
         Ok(())
     }
 
-    /// Verifies the next page; pages not yet written pass.
+    /// Verifies the next page. A page that has not been written yet counts as correct.
     pub fn verify_next(&mut self) -> Result<Verified, Mismatch> {
         let page = self.verify_next;
         let key = self.key(page);
         if let Some(address) = self.pages.address(page).filter(|_| key.generation != 0) {
-            // SAFETY: the pages are the pattern's own.
+            // SAFETY: only this `Pattern` uses these pages.
             unsafe { verify_page(address, key) }?;
             self.verified += 1;
         }
@@ -155,8 +156,8 @@ impl Pattern {
     }
 }
 
-/// The step between rewritten pages. It scatters the writes as real programs do, and is coprime with the number of
-/// pages so that it reaches all of them.
+/// The distance in pages from one rewritten page to the next. It scatters the writes as real programs do. It is coprime
+/// with the number of pages, so every page is reached.
 fn stride(pages: u64) -> u64 {
     const HOPS: [u64; 3] = [7919, 7927, 1];
     HOPS.into_iter().find(|hop| !pages.is_multiple_of(*hop)).unwrap_or(1)
@@ -170,12 +171,13 @@ pub struct Fill {
     verify_next: Option<u64>,
 }
 
-/// Keeps the keys of fill pages distinct from those of pattern pages.
+/// `Fill` numbers its pages from this value, and `Pattern` from 0. A page's contents depend on its number, so the two
+/// never write the same contents.
 const FILL_PAGE_BASE: u64 = 1 << 40;
 
 impl Fill {
     /// # Safety
-    /// The pages are mapped and belong to the fill alone.
+    /// The pages are mapped, and only this `Fill` uses them.
     pub unsafe fn new(seed: u64, pages: PageSet) -> Self {
         Self { seed, pages, written: 0, verify_next: None }
     }
@@ -191,7 +193,7 @@ impl Fill {
     /// Writes one page. Returns true when it was the last.
     pub fn write_next(&mut self) -> bool {
         if let Some(address) = self.pages.address(self.written) {
-            // SAFETY: the pages are the fill's own.
+            // SAFETY: only this `Fill` uses these pages.
             unsafe { write_page(address, self.key(self.written)) };
             self.written += 1;
         }
@@ -215,7 +217,7 @@ impl Fill {
             return Ok(true);
         }
         if let Some(address) = self.pages.address(page) {
-            // SAFETY: the pages are the fill's own.
+            // SAFETY: only this `Fill` uses these pages.
             unsafe { verify_page(address, self.key(page)) }?;
         }
         self.verify_next = Some(page + 1);

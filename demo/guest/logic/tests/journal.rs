@@ -82,7 +82,7 @@ fn record_layout_matches_the_documented_table() {
     assert_eq!(&sector[..8], b"BWJRNL02");
     let words: Vec<u8> = (8..48).step_by(8).map(|at| sector[at]).collect();
     assert_eq!((words, sector[9]), (vec![2, 3, 4, 5, 6], 1));
-    // Golden: disks written by an older guest must stay readable.
+    // The checksum is pinned, because disks written by an older guest must stay readable.
     assert_eq!(checksum(&sector), GOLDEN_CHECKSUM);
 }
 

@@ -85,7 +85,7 @@ fn a_stale_page_is_found_although_it_is_well_formed() {
 #[test]
 fn exchanged_pages_are_found() {
     let (memory, mut pattern) = pattern(2);
-    // SAFETY: pages 0 and 2 of the allocation are the two of the set.
+    // SAFETY: pages 0 and 2 are within the allocation. They are the two pages that the pattern uses.
     unsafe { memory.swap(memory.add(2)) };
     assert_eq!(full_pass(&mut pattern).unwrap_err().found_page, 1);
 }

@@ -16,9 +16,9 @@ use bellwether_guest_logic::journal_format::SECTOR_BYTES;
 use core::iter::once;
 
 const SECTORS_PER_BLOCK: u64 = BLOCK_BYTES / SECTOR_BYTES as u64;
-/// The data of a large request is in pieces of this size.
+/// The data of a large request is split into buffers of this size.
 const SEGMENT_BYTES: u64 = 64 << 10;
-/// Each slot has a cache line for its header and its status.
+/// The space for one request's header and status byte: one cache line per request slot.
 const CONTROL_BYTES: u64 = 64;
 const HEADER_BYTES: u64 = 16;
 const ONE_WRITE: DiskJob =
@@ -50,8 +50,8 @@ impl Disk {
             data,
             blocks: transport.device_u64(0) / SECTORS_PER_BLOCK,
             position: 0,
-            // Seed from the TSC, so that two guests on one disk do not hit blocks that the other has brought into a
-            // cache.
+            // Seed from the TSC, so that two guests on one disk choose different blocks. Otherwise one guest would read
+            // blocks that the other has already brought into a cache.
             random: crate::gates::rdtsc() | 1,
             first_blocks: [0; DEPTH_MAX as usize],
         })

@@ -1,6 +1,7 @@
 //! The load generator, which replaces the main loop under `bench=1`. It runs one job for each line of input.
 //!
-//! Its drivers use virtio as Linux's do, because a device's speed depends on that: see `ring.rs`.
+//! Its drivers use virtio in the same way as Linux's drivers, because a device's speed depends on how it is driven. See
+//! `ring.rs`.
 
 mod disk;
 mod dma;
@@ -71,8 +72,8 @@ fn perform(
     }
 }
 
-/// Negotiates with the first device of this kind, and returns the negotiated features. They include `optional` and
-/// the ring's features if the device offers them.
+/// Negotiates with the first device of this kind, and returns the negotiated features. The `optional` features and the
+/// virtqueue features are included only if the device offers them.
 fn negotiate(vendor_device: u32, required: u64, optional: u64) -> Result<(Transport, u64), Reason> {
     let mut functions = pci::functions();
     let function =

@@ -67,7 +67,8 @@ impl Nic {
         Ok(nic)
     }
 
-    /// Keeps the transmit queue full. When it is full, the CPU halts until three quarters of it are sent.
+    /// Keeps the transmit queue full. Whenever no slot is free, the CPU halts until three quarters of the queued frames
+    /// have been sent.
     pub fn send(&mut self, frame_bytes: u64, ms: u64, waiter: &mut Waiter) -> Totals {
         self.packet.write(0, headers(self.mac, HOST_MAC, frame_bytes));
         let packet = self.packet.pieces(0..HEADER_BYTES + frame_bytes, FRAGMENT_BYTES, false);
@@ -95,8 +96,8 @@ impl Nic {
         Totals { requests, bytes: requests * frame_bytes, ns, notifications }
     }
 
-    /// Polls while there are frames, and halts when there are none. Those that arrived before the job do not count
-    /// in the totals.
+    /// Polls while there are frames, and halts when there are none. Frames that arrived before the job began do not
+    /// count in the totals.
     pub fn receive(&mut self, frames: u64, waiter: &mut Waiter) -> Totals {
         let mut early = Totals::default();
         let mut emptied = [0u16; ring::SIZE_MAX as usize];
@@ -138,7 +139,7 @@ impl Nic {
             .add(slot, self.buffers.pieces(start..start + self.buffer_bytes, PAGE_BYTES, true));
     }
 
-    /// Counts the next filled buffer, and returns its slot.
+    /// Adds the next received buffer to `totals`, and returns the buffer's slot.
     fn take(&mut self, totals: &mut Totals) -> Option<u64> {
         let (slot, mut bytes) = self.receive.pop()?;
         if self.rest_of_frame == 0 {

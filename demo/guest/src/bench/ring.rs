@@ -1,8 +1,8 @@
 //! A split virtqueue with many requests in flight (virtio 1.2, 2.7).
 //!
-//! Like Linux, it puts every chain of several buffers into an indirect table, notifies the device only if the device
-//! asks for that, and suppresses interrupts while it polls. If the device offers event indexes, they control both
-//! notifications and interrupts.
+//! Like Linux, this driver puts every chain of several buffers into an indirect table. It notifies the device only if
+//! the device asks for that, and it suppresses interrupts while it polls. If the device offers event indexes, they
+//! control both notifications and interrupts.
 //!
 //! A request occupies a *slot*, which owns a fixed part of the descriptors.
 
@@ -41,7 +41,7 @@ pub struct Ring {
     has_event_index: bool,
     notifier: QueueNotifier,
     next_available: u16,
-    /// `next_available` at the last call of `notify`.
+    /// The value that `next_available` had when `notify` was last called.
     notified: u16,
     next_used: u16,
     notifications: u64,
@@ -146,15 +146,16 @@ impl Ring {
         Some((head / self.stride, written))
     }
 
-    /// Suppresses interrupts. With event indexes this needs no write, because the device interrupts only once, when it
-    /// passes the index.
+    /// Suppresses interrupts. With event indexes nothing has to be written: the device interrupts only once, when its
+    /// used index passes the event index.
     pub fn disable_interrupts(&self) {
         if !self.has_event_index {
             self.available.write(FLAGS, SUPPRESS);
         }
     }
 
-    /// Requests an interrupt once more than `skip` requests are complete. Returns false if they already are.
+    /// Requests an interrupt for when more than `skip` requests are complete. Returns false if that is already the
+    /// case.
     pub fn enable_interrupts(&self, skip: u16) -> bool {
         if self.has_event_index {
             self.available.write(ENTRIES + self.size * 2, self.next_used.wrapping_add(skip));

@@ -5,7 +5,8 @@ use crate::lapic::Lapic;
 use crate::{boot, gates, interrupts};
 use core::sync::atomic::Ordering;
 
-/// The period of the timeout timer. It is long because arming the timer for each wait would cost more than a request.
+/// The period of the timer that detects a hung device. One long period covers many waits, because arming the timer for
+/// each wait would cost more than a request.
 const WATCH_NS: u64 = 1_000_000_000;
 /// A device that is silent for this many periods has lost a request or an interrupt.
 const SILENT_PERIODS_MAX: u32 = 10;
@@ -37,7 +38,7 @@ impl Waiter {
         gates::idle();
     }
 
-    /// Starts the timer that bounds [`Self::wait`].
+    /// Starts the timer that keeps [`Self::wait`] from blocking forever.
     pub fn watch(&mut self) {
         self.seen_timer = interrupts::counts().timer;
         self.lapic.arm(WATCH_NS);

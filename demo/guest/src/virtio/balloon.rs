@@ -17,7 +17,7 @@ const HINTS: u16 = 3;
 const TAG_FREE: u16 = 4;
 const TAG_TOTAL: u16 = 5;
 const TAG_AVAILABLE: u16 = 6;
-/// Page numbers in one buffer.
+/// The number of 32-bit page numbers that fit into one buffer.
 const BATCH: u64 = BUFFER_BYTES as u64 / 4;
 
 static PLACES: [Place; 3] = [const { Place::new() }; 3];
@@ -31,13 +31,14 @@ pub struct Balloon {
     /// The pages that the balloon can use. The first `given` of them currently belong to the host.
     spare: PageSet,
     given: u64,
-    /// The pages from `given` up to this one are being deflated, and the host has not acknowledged that yet.
+    /// The end of the range `given..returning`: pages that the guest is taking back from the balloon. The host has not
+    /// acknowledged them yet.
     returning: u64,
 }
 
 impl Balloon {
-    /// Starts the driver, which takes over the `spare` pages. With `gives_hints`, it first writes to all of them.
-    /// Returns `None` without such a device. Call it only once.
+    /// Starts the driver, which takes over the `spare` pages. With `gives_hints`, the driver first writes to all of
+    /// those pages. Returns `None` if there is no balloon device. Call this function only once.
     pub fn start(spare: PageSet, gives_hints: bool) -> Option<Self> {
         let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
         match Self::begin(function, spare, gives_hints) {
@@ -95,7 +96,7 @@ impl Balloon {
     fn use_returned(&mut self) {
         for address in (self.given..self.returning).filter_map(|page| self.spare.address(page)) {
             let word = with_exposed_provenance_mut::<u64>(address as usize);
-            // SAFETY: a page of RAM that was taken for this balloon, and is not the host's.
+            // SAFETY: the page is RAM that was allocated for this balloon, and the host does not hold it now.
             let found = unsafe {
                 word.write_volatile(address);
                 word.read_volatile()

@@ -18,7 +18,7 @@ pub const FEATURE_FLUSH: u64 = 1 << 9;
 pub const TYPE_IN: u32 = 0;
 pub const TYPE_OUT: u32 = 1;
 pub const TYPE_FLUSH: u32 = 4;
-/// The status byte's value before the device writes it. It is not a valid status in the specification.
+/// The value that the driver puts in the status byte before a request. The specification defines no such status.
 pub const STATUS_UNWRITTEN: u8 = 0xff;
 const DATA_BYTES: usize = SCAN_SECTORS as usize * SECTOR_BYTES;
 
@@ -47,7 +47,7 @@ static DMA: Dma = Dma {
     status: UnsafeCell::new(0),
 };
 
-/// The first virtio disk of bus 0.
+/// A virtio disk on PCI bus 0.
 pub struct Blk {
     pub slot: u8,
     transport: Transport,
@@ -61,7 +61,8 @@ pub struct Blk {
 }
 
 impl Blk {
-    /// Returns `None` without a disk, and an error if it cannot be used. No other `Blk` may exist.
+    /// Starts the disk with this index. Returns `None` if there is no such disk, and an error if the disk cannot be
+    /// used. No other `Blk` may exist.
     pub fn find(index: usize) -> Option<Result<Self, Reason>> {
         let function =
             pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)?;
@@ -159,7 +160,7 @@ impl Blk {
         self.notifier.ring();
     }
 
-    /// The status of the request in flight and what it read, once the device has completed it.
+    /// Returns the status and the read data of the request in flight, or `None` if the device has not completed it yet.
     pub fn take_completion(&mut self) -> Option<(u8, &[u8])> {
         if !self.queue.take_completion() {
             return None;

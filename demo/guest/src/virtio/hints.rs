@@ -1,7 +1,8 @@
 //! Free page hints, for a host that is copying this guest's memory.
 //!
-//! All hinted pages were used before, so the host would otherwise copy them. Some are reused immediately, before
-//! the hint can have reached the host, to test that those writes are preserved.
+//! The guest has written to every page that it reports as free, so without the hints the host would copy them. The
+//! guest reuses some of the pages at once, before the hint can have reached the host. That tests whether the host
+//! preserves such writes.
 
 use super::lane::{Lane, Place};
 use super::transport::{Reason, Transport};
@@ -11,7 +12,7 @@ use core::ptr::with_exposed_provenance_mut;
 
 const STOP: u32 = 0;
 const DONE: u32 = 1;
-/// One page in this many is reused after it was hinted.
+/// After reporting its pages as free, the guest writes again to one page in this many.
 const TAKEN_BACK: u64 = 8;
 
 static PLACE: Place = Place::new();
@@ -71,10 +72,11 @@ impl Hints {
         };
     }
 
-    /// Writes a marker to one page in every `of`.
+    /// Writes a marker to every page whose number is a multiple of `of`.
     fn write(&self, of: u64, command: u32) {
         for (page, word) in self.words().filter(|(page, _)| page % of == 0) {
-            // SAFETY: a page of RAM that was taken for the balloon, which has given none to the host.
+            // SAFETY: the page is RAM that was allocated for the balloon. In this mode the balloon gives no page to the
+            // host.
             unsafe { word.write_volatile(mark(page, command)) };
         }
     }

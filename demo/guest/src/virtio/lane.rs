@@ -13,7 +13,7 @@ pub struct Place {
     buffer: UnsafeCell<[u8; BUFFER_BYTES]>,
 }
 
-// SAFETY: only its `Lane`, of which there is one, touches the buffer, and not while it is in flight.
+// SAFETY: each `Place` has one `Lane`. Only that `Lane` touches the buffer, and never while the device holds it.
 unsafe impl Sync for Place {}
 
 impl Place {

@@ -38,8 +38,8 @@ impl Net {
         Ok(Self { transport, control })
     }
 
-    /// Acknowledges an announcement request, each tick. No request is acknowledged twice, because the device clears the
-    /// status bit before it returns the command's buffer.
+    /// Called on each tick. Acknowledges the device's request for an announcement, if there is one. No request is
+    /// acknowledged twice, because the device clears the status bit before it completes the acknowledgement.
     pub fn drive(&mut self) {
         let is_asked = || self.transport.device_u64(0) >> STATUS_SHIFT & STATUS_ANNOUNCE != 0;
         if self.control.is_free() && is_asked() {

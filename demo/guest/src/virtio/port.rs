@@ -1,5 +1,5 @@
-//! The two ports of a virtio console device: a console that echoes its input, and the guest agent's port.
-//! Each has one buffer in each direction, and control messages set up the ports. Polled.
+//! The two ports of a virtio console device: a console that echoes its input, and the guest agent's port. Each port has
+//! one buffer in each direction. Control messages set up the ports. All queues are polled.
 
 use super::lane::{Lane, Place};
 use super::transport::{DRIVER_OK, FEATURE_VERSION_1, Reason, Transport};

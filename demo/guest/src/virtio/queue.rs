@@ -1,7 +1,7 @@
 //! A split virtqueue that carries one request at a time, always in the same descriptors.
 //!
-//! One at a time is all that a journal with ordered records needs, and it makes every unexpected completion
-//! visible: a device that completes a request twice, or completes an unknown one, is faulty.
+//! The journal writes its records in order, so it needs no more than that. A single request also makes every unexpected
+//! completion visible: a device that completes a request twice, or completes an unknown one, is faulty.
 
 use core::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering, fence};
 
@@ -117,7 +117,7 @@ impl Queue {
         self.memory.used[last][1].load(Ordering::Relaxed) as usize
     }
 
-    /// Returns true once when the request in flight has completed.
+    /// Returns true if the request in flight has completed. Each completion is reported only once.
     pub fn take_completion(&mut self) -> bool {
         let used = self.memory.used_index.load(Ordering::Acquire);
         let before = if self.in_flight { self.index.wrapping_sub(1) } else { self.index };

@@ -1,7 +1,8 @@
 //! virtio-vsock streams to the host. The guest echoes the data of every incoming connection. It also connects to
 //! the host once, and echoes on that connection too.
 //!
-//! Each stream buffers one packet. A host that sends more violates flow control, and the guest tells it so.
+//! Each stream buffers one packet. A host that sends more violates flow control, which the guest reports as a fatal
+//! error.
 
 use super::lane::{BUFFER_BYTES, Lane, Place};
 use super::transport::{DRIVER_OK, FEATURE_VERSION_1, Reason, Transport};
@@ -114,7 +115,8 @@ impl Stream {
             }
             RESPONSE => {
                 self.bytes[..GREETING.len()].copy_from_slice(GREETING);
-                // The greeting did not come from the host, so it must not count in `passed`.
+                // `passed` must count only bytes from the host. Sending the greeting will add to it, so subtract that
+                // now.
                 self.len = GREETING.len();
                 self.passed = self.passed.wrapping_sub(GREETING.len() as u32);
             }

@@ -15,7 +15,7 @@ use crate::steps::{STEP_TIMEOUT, VM};
 
 const DATA_BYTES: usize = 28 << 20;
 
-/// The test data that is written to the disk after the guest's journal.
+/// Test data for the part of the disk that follows the guest's journal.
 fn data() -> Vec<u8> {
     let piece = |number| format!("{number:63}\n").repeat(1024).into_bytes();
     (0..DATA_BYTES >> 16).map(piece).collect::<Vec<_>>().concat()
@@ -26,7 +26,8 @@ pub fn add_data(disk: &Path) -> Result<()> {
     written.with_context(|| format!("write {}", disk.display()))
 }
 
-/// Returns a journal record that the guest had flushed before the last backup.
+/// Backs up the running VM twice. Returns the number of a journal record that the guest had flushed before the second
+/// backup.
 pub async fn back_up(cluster: &Cluster, watch: &Watch, report: &mut Report) -> Result<u64> {
     report.step("Back up the running VM twice, into an encrypted repository");
     let [path, key] = ["backups", "backup.key"].map(|it| cluster.root().join(it));

@@ -20,7 +20,7 @@ const RPO: Duration = Duration::from_secs(5);
 const EAST: usize = 0;
 const WEST: usize = 1;
 
-/// Runs all steps, and returns the two sites. With `keep`, the sites are finally connected directly, because the
+/// Runs all steps, and returns the two sites. With `keep`, a last step connects the sites directly, because the
 /// simulated link ends with this process.
 pub async fn all(report: &mut Report, keep: bool) -> Result<[Cluster; 2]> {
     let mut demo = Demo::create(report).await?;

@@ -96,7 +96,8 @@ impl Demo {
 
     async fn migrate(&mut self, report: &mut Report) -> Result<()> {
         let home = self.cluster.home_of(VM).await?;
-        // The node that is killed next should not be the leader, because that case is measured separately.
+        // Avoid the leader as the destination. A later step kills the VM's node, and the loss of the leader is measured
+        // separately.
         let leader = self.cluster.leader().await?;
         let to = self.cluster.other_than(&[home, leader])?;
         report.step(&format!("Live-migrate the VM to node{to} under load"));
@@ -208,7 +209,7 @@ impl Demo {
         )
     }
 
-    /// Returns the seconds from `killed` until a surviving controller accepts a write.
+    /// Returns the seconds from the instant `killed` until a surviving controller accepts a write.
     async fn first_write(&self, dead: usize, killed: Instant) -> Result<f64> {
         let living: Vec<usize> = (1..=self.cluster.nodes().len()).filter(|n| *n != dead).collect();
         wait_for("a write to be accepted", STEP_TIMEOUT, async || {

@@ -16,7 +16,8 @@ pub(super) struct ChunkState {
 }
 
 impl ChunkState {
-    /// Updates the page at `bit`, given its newest version in the sealed file and the round that memory holds.
+    /// Updates the state of the page that the mask `bit` selects. `newest` is the page's newest version in the sealed
+    /// file's later rounds. `round` is the round whose version of the page is in memory.
     pub(super) fn judge(
         &mut self,
         bit: u64,
@@ -49,8 +50,8 @@ impl ChunkState {
     }
 }
 
-/// The states of all chunks. The summaries that are needed during the downtime are updated on every change, so that
-/// no full scan is necessary then.
+/// The states of all chunks, with summaries of them. Every change updates the summaries, so that no scan of all chunks
+/// is needed during the downtime.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct States {
     all: Vec<ChunkState>,
@@ -80,8 +81,8 @@ impl States {
         };
     }
 
-    /// Yields each chunk, in ascending order, with the stale or missing pages that `which` selects. Chunks without
-    /// such pages are skipped.
+    /// Yields (chunk, page bitmap) for the chunks with stale or missing pages, in ascending order. `which` computes the
+    /// bitmap from a chunk's state. Chunks with an empty bitmap are skipped.
     pub(super) fn unsettled(
         &self,
         which: fn(&ChunkState) -> u64,

@@ -1,5 +1,5 @@
-//! For any announced pieces in any order, the fast comparison agrees with the full one, and memory ends up equal to
-//! the sealed file.
+//! Property tests of the prefetch. Whichever pieces are announced, and in whichever order, the incremental comparison
+//! with the sealed file must agree with a full one, and memory must end up equal to that file.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ struct Save {
     segment_pages: usize,
 }
 
-/// One prefetch of a piece, from either the correct file or a foreign one.
+/// One prefetch of a piece, read either from the file that gets sealed or from a different file.
 #[derive(Clone, Debug)]
 struct Placing {
     is_foreign: bool,
@@ -105,7 +105,7 @@ fn read(file: &TailFile, piece: &Piece) -> Read {
     }
 }
 
-/// Copies a piece into memory. For a torn segment, the last page is recorded but not copied.
+/// Copies a piece into memory. With `is_torn`, a segment's last page is recorded as loaded but is not copied.
 fn place(ahead: &Ahead, read: Read, is_torn: bool) {
     let placed = &mut *ahead.placed();
     match read {
