@@ -1,4 +1,5 @@
-//! Embeds the built web console, each file also compressed. Without `web/dist` there is no console.
+//! Embeds the built web console, with a plain and a compressed copy of each file. If `web/dist` is missing, the
+//! controller has no web console.
 
 use std::error::Error;
 use std::io::Write;

@@ -1,11 +1,13 @@
 //! A fake VMM for the agent's tests, which misbehaves on demand. It runs no guest, but it holds the real claim, so
 //! takeovers are real.
 //!
-//! The VM's kernel command line selects the fault: `create=refused`, `start=hang`, `save=full`, `save=hang`,
-//! `stop=hang`, `load=mute` (it loads, creates the file `loaded` next to its exit file, and never replies),
-//! `late=created` and `late=sealed` (a start in that state creates the file `starting`, and is executed when the
-//! next start arrives, which is then refused), `start=superseded` (after any `late`, a start is refused because a
-//! higher epoch holds the claim).
+//! The VM's kernel command line selects the fault:
+//!
+//! - `create=refused`, `start=hang`, `save=full`, `save=hang`, `stop=hang`: that call fails or hangs.
+//! - `load=mute`: the VMM loads the state, creates the file `loaded` next to its exit file, and never replies.
+//! - `late=created`, `late=sealed`: a start in that state creates the file `starting`, and waits. It is executed when a
+//!   second start arrives, and the second start is refused.
+//! - `start=superseded`: a start is refused because a higher epoch holds the claim. Any `late` fault applies first.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -28,7 +30,7 @@ struct State {
     created: v1::CreateRequest,
     claim: Option<Claim>,
     sealed: Option<v1::SealedState>,
-    /// The epoch of a start that waits for the next one.
+    /// The epoch of a delayed start, which is executed when the next start arrives.
     late: Option<u64>,
 }
 

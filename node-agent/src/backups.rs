@@ -24,10 +24,11 @@ use crate::node::Node;
 use crate::own_files::OwnFiles;
 use crate::{guests, wire};
 
-/// The limit on concurrent movers. It exceeds the number of VMs in one group, because they all need their movers at
-/// once. For the same reason, a job beyond the limit is refused rather than queued.
+/// The limit on concurrent movers. All VMs of a backup group need their movers at the same time, so the limit exceeds
+/// the size of a group. For the same reason, a job beyond the limit is refused rather than queued.
 const MOVERS_MAX: usize = 48;
-/// Guests wait for the movers of instant restores, so those have a limit of their own.
+/// The limit on movers for instant restores. It is separate from the other limits, because running guests wait for
+/// these movers.
 const FEEDERS_MAX: usize = 64;
 /// The limit on replication movers. Each replicated VM has a sender, and each replica a receiver, for as long as the
 /// link is up.
@@ -86,7 +87,8 @@ impl BackupsService {
                 job = self.admit(&mut inputs) => job?,
                 () = outputs.closed() => return Ok(()),
             };
-            // Await the start outside any `select!`: if it were cancelled, its process would never be reaped.
+            // Await the start outside any `select!`. If the start were cancelled, the mover's process would never be
+            // reaped.
             let mover = mover.insert(self.start(job).await?);
             tokio::select! {
                 outcome = mover.relay(inputs, &outputs, &self.files) => outcome,

@@ -47,8 +47,8 @@ pub async fn capabilities(vmm: &Path) -> Vec<String> {
         Ok(capabilities) => capabilities,
         // The VMM of the first release does not have this subcommand.
         Err(NoAnswer::Refused(_)) => Vec::new(),
-        // Assume the capabilities of this release, since the VMM is packaged with the agent. With no capabilities this
-        // node would get no migrations.
+        // The query failed. Assume the capabilities of this release, since the VMM is packaged with the agent. An empty
+        // list would keep VMs from migrating to this node.
         Err(NoAnswer::Failed(_)) => capability::OF_VMM.iter().map(|&name| name.into()).collect(),
     }
 }

@@ -36,7 +36,8 @@ pub struct AgentConfig {
     pub vcpu_overcommit: u32,
     /// Whether VMMs and data movers are jailed, if this host can do that.
     pub jail: bool,
-    /// Whether failover on NFS changes the owner of a VM's files, where the server has passed the probe.
+    /// Whether a failover on NFS may fence the old runner by changing the owner of the VM's files. This applies only to
+    /// storages that have passed the ownership probe.
     pub owner_fencing: bool,
     /// Whether the agent may set up managed networks and firewalls on this host.
     pub manage_networks: bool,

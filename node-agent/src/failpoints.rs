@@ -1,6 +1,6 @@
-//! Failpoints at which a test can block or kill an agent: `agent.<order>.before` and `agent.<order>.after`. The
-//! first is reached before the command is examined, the second when the work is done and only the reply is left to
-//! send.
+//! Failpoints at which a test can block or kill an agent: `agent.<command>.before` and `agent.<command>.after`. The
+//! first is reached before the command is examined. The second is reached when the work is done, just before the reply
+//! is sent.
 
 use bellwether_agent_core::AgentCommand;
 use bellwether_failpoint::{active, hold};

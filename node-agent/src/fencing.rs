@@ -1,4 +1,5 @@
-//! Connects the fencer to the controllers: reports its watchdog guarantee, and passes their grants back to it.
+//! Connects the fencer to the controllers. The agent reports the fencer's watchdog guarantee to the leader, and passes
+//! back the leader's *grants*: time-limited permissions to pet the watchdog.
 //!
 //! ```text
 //!   fencer --facts.json--> agent --renewal--> leader        (re-read before each renewal)
@@ -18,7 +19,7 @@ use bellwether_proto::v1;
 #[derive(Debug)]
 pub struct Fencing {
     directory: PathBuf,
-    /// The grant page, which is opened once a fencer exists.
+    /// The shared file through which watchdog grants reach the fencer. It is opened once a fencer exists.
     page: Mutex<Option<LeasePage>>,
 }
 
@@ -37,7 +38,7 @@ impl Fencing {
         }
     }
 
-    /// The node's current watchdog promise, or why it has none.
+    /// The watchdog guarantee that this node can currently give to the leader, or the reason why it can give none.
     pub fn promise(&self) -> v1::Watchdog {
         let facts = match self.facts() {
             Ok(facts) => facts,
@@ -52,8 +53,8 @@ impl Fencing {
         }
     }
 
-    /// Passes a grant to the fencer, which may pet the watchdog for `pet_ms` after `stamp`. A quorum has confirmed,
-    /// after `stamp`, that the leader of `term` leads.
+    /// Allows the fencer to pet the watchdog until `pet_ms` after `stamp`. Call this only if a quorum has confirmed the
+    /// leader of `term` at some time after `stamp`.
     pub fn granted(&self, term: u64, stamp: Stamp) {
         // No fencer is running.
         let Ok(facts) = self.facts() else { return };

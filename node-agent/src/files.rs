@@ -87,7 +87,8 @@ impl FilesService {
         self.check(storage.path.clone(), move |cluster| storage.check(cluster)).await
     }
 
-    /// Checks that a storage is mounted, as every call of this service does. It is for work that another process does.
+    /// Checks that a storage is mounted, as every call of this service does. Use this before another process, such as a
+    /// data mover, works on the storage.
     pub(crate) async fn require_mounted(&self, storage: v1::StorageRef) -> Result<(), Status> {
         self.check_mounted(Storage::parse(storage)?).await.map(drop)
     }
@@ -105,7 +106,7 @@ impl FilesService {
         self.threads.run(lane, move |report| work(&target, report)).await
     }
 
-    /// [`Self::on_file`] for work that reads `source`, which must not be one of the cluster's own files.
+    /// Checks that `source` is not one of the cluster's own files, and then runs `work` as [`Self::on_file`] does.
     async fn on_file_from<T: Send + 'static>(
         &self,
         file: FileRef,
@@ -125,7 +126,7 @@ impl FilesService {
         self.on_file(file, checked).await?.map_err(Status::failed_precondition)
     }
 
-    /// [`Self::on_file`] with a timeout, for a call whose caller sees no progress.
+    /// Like [`Self::on_file`], but with a timeout. It is for calls that report no progress to their caller.
     async fn on_file_briefly<T: Send + 'static>(
         &self,
         file: FileRef,

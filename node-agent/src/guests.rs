@@ -121,8 +121,8 @@ pub(crate) fn find_capture_socket(runtime: &RuntimeDir, vm: VmId) -> io::Result<
     Ok(homes.get(&vm).map(|epoch| runtime.home(vm, *epoch).capture_socket()))
 }
 
-/// The newest epoch of each VM that has a directory. Unlike [`RuntimeDir::incarnations`], it does not touch a directory
-/// that an owner task is still filling.
+/// The newest epoch of each VM that has an incarnation directory. Unlike [`RuntimeDir::incarnations`], this never
+/// removes a directory, so it is safe while an owner task is still creating one.
 pub(crate) fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
     let parse = |name: &str| {
         let (vm, epoch) = name.split_once('.')?;

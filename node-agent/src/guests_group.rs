@@ -1,8 +1,8 @@
 //! The cgroup of the VMMs (`cgroups(7)`).
 //!
-//! A VMM starts in the cgroup of the agent's unit, and a service manager that stops a unit kills every process in
-//! its cgroup. `KillMode=process` prevents that only while systemd knows the unit, so not after `systemctl mask`.
-//! VMMs are therefore moved to the cgroup of a separate unit, which stays active until the host shuts down.
+//! A VMM starts in the cgroup of the agent's unit, and a service manager that stops a unit kills every process in its
+//! cgroup. `KillMode=process` prevents that, but stops applying after `systemctl mask`. VMMs are therefore moved to the
+//! cgroup of a separate unit, which stays active until the host shuts down.
 
 use std::path::PathBuf;
 
@@ -22,7 +22,7 @@ impl GuestsGroup {
     /// Moves a VMM into the cgroup with all its threads. A failure is only logged: the VMM still runs, but may be
     /// killed together with the agent's unit.
     ///
-    /// For a jailed VMM it moves the jailer, and leaves the VMM in the cgroup that has its limits.
+    /// For a jailed VMM, only the jailer is moved. The VMM stays in its own cgroup, which enforces its resource limits.
     pub fn take_in(&self, process: &Process) {
         if let Some(jailer) = process.jailer() {
             self.add(jailer.pid());
@@ -45,7 +45,8 @@ impl GuestsGroup {
     }
 }
 
-/// Whether the process is in a VMM's cgroup of the v2 hierarchy, where it can be in only one.
+/// Whether the process is in a per-VMM cgroup of the v2 hierarchy. In that hierarchy, a process can be in only one
+/// cgroup.
 fn has_own_group(pid: u32) -> bool {
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     groups.lines().filter(|line| line.starts_with("0::")).any(jail::is_vmm_group)

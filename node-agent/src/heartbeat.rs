@@ -12,8 +12,9 @@
 //!                              each VM: Seal -> HandOver (claim) -> its VMM ends, the locks are free
 //! ```
 //!
-//! Storage I/O runs on separate threads, so hung storage delays only the isolation verdict. On CephFS, reading a dead
-//! node's heartbeat blocks until that node is evicted, so no read may hold up the write or another read.
+//! Storage I/O runs on separate threads, so hung storage delays only the detection of isolation. On CephFS, reading a
+//! dead node's heartbeat blocks until that node is evicted, so a read must never hold up this node's own write or
+//! another read.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -60,7 +61,7 @@ struct Heartbeat {
     boot_id: BootId,
     /// The latest pulse that the node received.
     pulse: Option<Pulse>,
-    /// VMs under the lease arbiter that have not been observed paused.
+    /// The number of VMs under the lease arbiter that have not been observed paused.
     #[serde(default)]
     leased_running: u32,
     /// A copy of `beat`. If the two differ, the read overlapped a write.
@@ -122,8 +123,8 @@ impl HeartbeatTask {
             handover_after,
             isolation: Isolation::default(),
             verdict: Connectivity::InTouch,
-            // Start above the count of any earlier agent of this boot, which also started at the uptime in
-            // milliseconds, and added at most one per second.
+            // Start at the uptime in milliseconds. That exceeds the count of any earlier agent of this boot, because
+            // that agent started the same way and added at most one per second.
             beat: clock::now().boot_ns / 1_000_000,
             done: BTreeSet::new(),
             handing_over: None,
@@ -139,7 +140,8 @@ impl HeartbeatTask {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Before the first registration there is nothing to be cut off from.
+            // Skip this round if the node has not registered yet: it does not know the storage, and has no contact to
+            // lose.
             let Some(storage) = self.node.session.storage() else { continue };
             let verdict = self.look(&storage).await;
             self.tell(verdict);
@@ -212,7 +214,7 @@ impl HeartbeatTask {
         }
     }
 
-    /// Records the verdict, and logs it if it has changed.
+    /// Records the node's connectivity, and logs it if it has changed.
     fn tell(&mut self, verdict: Connectivity) {
         let old = std::mem::replace(&mut self.verdict, verdict);
         if std::mem::discriminant(&old) == std::mem::discriminant(&verdict) {
@@ -257,7 +259,7 @@ impl HeartbeatTask {
     }
 }
 
-/// Hands over every VM that is running or sealed here. Returns false if one is left.
+/// Hands over every VM that is running or sealed here. Returns false if any VM could not be handed over.
 async fn hand_over_all(
     node: &Node,
     registry: &Registry,
@@ -374,10 +376,11 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(heartbeat)?;
     bytes.resize(HEARTBEAT_BYTES - 1, b' ');
     bytes.push(b'\n');
-    // Avoid an NFS delegation. If this node died holding one, every node that reads this file would block, and so would
-    // its own heartbeats.
+    // Avoid an NFS delegation. If this node died holding one, other nodes would block when they read this file, and
+    // their own heartbeat writes would block too.
     let open = |how: Open| open_undelegated(path, how.flags(libc_nofollow()));
-    // O_CREAT locks the directory, and so would wait for a blocked read of another heartbeat.
+    // Try without O_CREAT first. O_CREAT locks the directory, so it would wait behind a blocked read of another node's
+    // heartbeat.
     let file = match open(Open::write()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => open(Open::write().create(0o600)),
         opened => opened,

@@ -1,7 +1,8 @@
-//! The `HostCommands` service: runs the commands of `agent.toml` for a rolling maintenance. A request only names one.
+//! The `HostCommands` service: runs the commands of `agent.toml` for a rolling maintenance. A request carries only the
+//! name of a command.
 //!
 //! A command may restart this agent, so a separate process runs it ([`runner`]), and the two share only files
-//! ([`records`]). Under systemd the runner is a transient unit, because it would otherwise inherit the restrictions
+//! ([`records`]). Under systemd that process is a transient unit, because it would otherwise inherit the restrictions
 //! of the agent's unit: no setuid programs, no writable executable memory, no kernel modules.
 
 mod config;
@@ -103,8 +104,8 @@ impl CommandsService {
         Ok(v1::RunCommandReply { state: "starting".into(), ..Default::default() })
     }
 
-    /// Starts a runner process for the record. Repeating this is harmless: only a record's first runner runs its
-    /// command.
+    /// Starts the process that runs the record's command. Repeating this is harmless: only the first process started
+    /// for a record runs the command.
     async fn launch(&self, record: &Record) -> io::Result<()> {
         let arguments: [OsString; 2] = [runner::SUBCOMMAND.into(), record.dir().into()];
         if !self.is_unit {

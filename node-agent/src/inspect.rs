@@ -194,7 +194,8 @@ fn bus_problem(bus: DiskBus, file: &File, bytes: u64) -> Result<(), String> {
 /// The directories whose entries name the same device on every host, and after every reboot.
 const STABLE_DEVICE_DIRS: [&str; 2] = ["/dev/disk/by-id", "/dev/mapper"];
 
-/// Opens a whole SAN LUN, which all nodes see and which one node can reserve against the others.
+/// Opens a SAN LUN. Its path must be the same on all nodes and, if the disk is writable, it must be a whole LUN that
+/// one node can reserve.
 fn open_device(disk: &DiskSpec) -> Result<File, String> {
     if !STABLE_DEVICE_DIRS.iter().any(|names| disk.path.starts_with(names)) {
         let remedy = "use its path in /dev/disk/by-id";

@@ -143,7 +143,8 @@ pub fn limits(spec: &VmSpec, storage: &Path, share: v1::CpuShare) -> Limits {
     Limits { memory_bytes, tasks: TASKS_BASE.saturating_add(spec.vcpus), cpu: cpu(share) }
 }
 
-/// The device and size of the tmpfs that holds this file. What a VMM writes there is never reclaimed.
+/// If the file is on a tmpfs, returns that file system's device number and size. The kernel cannot reclaim the memory
+/// that a VMM fills by writing there.
 fn tmpfs(path: &Path) -> Option<(u64, u64)> {
     // Skip device nodes, although they are on a tmpfs too.
     let file = std::fs::metadata(path).ok().filter(|it| it.is_file() || it.is_dir())?;

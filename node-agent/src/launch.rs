@@ -112,8 +112,8 @@ fn open_log(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(0o600).open(path)
 }
 
-/// Bounds the log: copies its newest part to `vmm.log.1`, and truncates it. A line that is written in between is lost,
-/// which is acceptable for a log.
+/// Limits the log's size: copies its newest part to `vmm.log.1`, and truncates the log. A line written between the two
+/// steps is lost, which is acceptable for a log.
 pub fn bound_log(home: &Home) -> io::Result<()> {
     let path = home.log();
     if std::fs::metadata(&path)?.len() <= LOG_BYTES_MAX {

@@ -1,7 +1,7 @@
 //! `bellwether-agent leave`: tells the cluster that this host is shutting down, and waits until its VMs are gone.
 //!
 //! It is a process of its own, which uses the node's certificate. The leader decides everything, and the running agent
-//! does the work. Whatever is left when this exits is powered off by `bellwether-guests.service`.
+//! does the work. Any VM that is left when this process exits is powered off by `bellwether-guests.service`.
 
 use std::path::Path;
 use std::sync::Arc;

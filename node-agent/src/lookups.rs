@@ -1,4 +1,5 @@
-//! Runs file system lookups that may block for minutes, without one path delaying another or threads piling up.
+//! Runs file system lookups that may block for minutes. A blocked path delays no other path, and uses at most one
+//! thread.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,8 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         Self { look, pending: Mutex::default() }
     }
 
-    /// The result for each path, or `None` if it takes longer than `patience`. A later call then collects it.
+    /// Returns the result for each path, or `None` for a lookup that takes longer than `patience`. Such a lookup keeps
+    /// running, and a later call collects its result.
     pub async fn all(&self, paths: &[PathBuf], patience: Duration) -> Vec<Option<Found<T>>> {
         self.change(|pending| {
             pending.retain(|_, it| it.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < KEPT));

@@ -35,8 +35,8 @@ pub fn ports(node: &Node, network: &str) -> Result<Ports, Status> {
     Ok(Ports { ip, first, last })
 }
 
-/// This host's addresses in a network. One whose duplicate address detection has not succeeded cannot be bound, and
-/// is left out.
+/// This host's addresses in a network. An address that has not passed duplicate address detection is left out, because
+/// it cannot be bound.
 fn host_addresses(network: Cidr) -> io::Result<impl Iterator<Item = IpAddr>> {
     let addresses = if_addrs::get_if_addrs()?.into_iter().map(|interface| interface.ip());
     Ok(addresses.filter(move |ip| contains(network, *ip) && UdpSocket::bind((*ip, 0)).is_ok()))

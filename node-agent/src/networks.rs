@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn an_older_network_configuration_changes_nothing() {
-        // The path is below a regular file, so applying a network fails at writing its record, before any program runs.
+        // The path is below a regular file. So applying a network fails when its record is written, before any external
+        // program runs.
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut applier = Applier::new(Networks::new(file.path().join("networks")));
         let full = config(&wire()).unwrap();

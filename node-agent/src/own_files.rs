@@ -1,4 +1,5 @@
-//! Recognises the cluster's own files, which no VM may have as a disk, kernel, initrd or firmware.
+//! Recognises the cluster's own files, such as its keys and claims. No VM may use one as a disk, kernel, initrd or
+//! firmware.
 //!
 //! Directories are compared by device and inode, so a symbolic link or a bind mount hides nothing. A file with
 //! several names is also searched for in those directories. The contents are never examined, because a guest
@@ -22,7 +23,7 @@ const KEYS: &str = "a member's keys and databases";
 const BLOCK_DEVICES: &str = "/sys/dev/block";
 /// How many entries one search for a hard link looks at.
 const ENTRIES_MAX: usize = 1_000_000;
-/// The most siblings of the agent's data directory that are checked for being a controller's data directory.
+/// The search for a controller's data directory looks at no more than this many siblings of the agent's data directory.
 const NEIGHBOURS_MAX: usize = 1_000;
 
 /// Where this node keeps the cluster's files, apart from the shared storage.
@@ -131,7 +132,8 @@ fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
     is_named && fs::canonicalize(path).ok().is_none_or(|real| real == states.join(below))
 }
 
-/// The data directory of any member among a file's ancestors, or the directory of an administrator's identity.
+/// Finds a directory with keys among a file's `ancestors`, which start with the file itself. That is the data directory
+/// of a controller or agent or, if the file is an administrator's private key, the key's directory.
 fn keys_among(ancestors: &[&Path]) -> Option<Place> {
     if let Some(directory) = ancestors.iter().find(|it| it.join(MEMBER_FILE).exists()) {
         return Some((directory.to_path_buf(), KEYS));
@@ -145,7 +147,8 @@ fn in_sysfs(device: u64) -> PathBuf {
     Path::new(BLOCK_DEVICES).join(format!("{}:{}", major(device), minor(device)))
 }
 
-/// Whether `upper` is `lower`, or is built on it through partitions, LVM, RAID or the like. Both are in sysfs.
+/// Whether the block device `upper` is `lower`, or is built on `lower` through partitions, LVM, RAID or the like. Both
+/// arguments are sysfs paths.
 fn is_stored_on(upper: &Path, lower: &Path) -> bool {
     let Ok(real) = fs::canonicalize(upper) else { return upper == lower };
     let disk = real.parent().filter(|_| real.join("partition").exists()).map(Path::to_path_buf);

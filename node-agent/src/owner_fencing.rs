@@ -57,8 +57,8 @@ impl OwnerFencing {
         Self { off, file, results, saving: Mutex::default(), real_paths: Arc::default() }
     }
 
-    /// The storages on which a new VMM can be fenced by ownership. There are none for a VMM without a pause promise,
-    /// because it could be shut out while its guest runs.
+    /// The storages on which a new VMM can be fenced by ownership. The list is empty for a VMM without a pause promise
+    /// (`pause_ms` is 0), because such a VMM could be shut out while its guest runs.
     pub fn by_owner(&self, pause_ms: u32) -> Vec<PathBuf> {
         if pause_ms == 0 || self.off.is_some() {
             return Vec::new();

@@ -25,7 +25,8 @@ const SCAN_MAX: usize = 4_194_304;
 /// A field number of `/proc/<pid>/stat`.
 pub(crate) const START_TIME_FIELD: usize = 22;
 const PARENT_FIELD: usize = 4;
-/// How long a jailer may take after its child's exit to release the claim and the reservations, before it is killed.
+/// How long a jailer has to release the claim and the LUN reservations after its child has exited. After that, the
+/// jailer is killed.
 const JAILER_EXIT_MAX: Duration = Duration::from_secs(5);
 
 /// A process that is held by a pidfd.
@@ -79,8 +80,8 @@ impl Process {
         self.start_ticks
     }
 
-    /// Sends SIGKILL, and succeeds if the process is already gone. Its jailer is not killed: it keeps the claim until
-    /// it exits by itself.
+    /// Sends SIGKILL, and succeeds if the process is already gone. The process's jailer is not killed, and holds the
+    /// claim until it exits by itself.
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(self.fd.get_ref().as_fd(), Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -101,7 +102,7 @@ impl Process {
         jailer.exited_alone().await
     }
 
-    /// Waits until this process has ended, and leaves it to its [`std::process::Child`] to reap it.
+    /// Waits until this process has ended, without reaping it. The owner of its [`std::process::Child`] reaps it.
     pub async fn ended(&self) -> io::Result<()> {
         self.fd.readable().await.map(drop)
     }
@@ -162,8 +163,8 @@ pub fn serves_socket(pid: u32, socket: &Path) -> bool {
     arguments(pid).iter().any(|argument| argument == socket.as_os_str().as_bytes())
 }
 
-/// All processes that were started to serve on this socket. Only this finds a VMM whose agent died before it had
-/// recorded the PID.
+/// Finds all processes that were started to serve on this socket. This is the only way to find a VMM whose agent died
+/// before recording the PID.
 pub fn find_by_socket(socket: &Path) -> io::Result<Vec<u32>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")?.take(SCAN_MAX) {
@@ -221,8 +222,8 @@ mod tests {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // A new process shows its arguments only some time after spawn returned: once it has
-        // echoed, they are there.
+        // A new process's arguments appear in `/proc` only some time after `spawn` returns. Wait for the child to echo
+        // a byte, by which time they are visible.
         child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let found = find_by_socket(Path::new(&marker)).unwrap();

@@ -43,7 +43,8 @@ pub struct Registry {
 #[derive(Clone, Debug)]
 struct Handle {
     inbox: mpsc::Sender<Message>,
-    /// Raised when a release is queued, to cancel the command that it waits behind.
+    /// Updated when a release is queued. The update cancels the command in progress, so that the release does not wait
+    /// for it.
     releases: Arc<watch::Sender<LastRelease>>,
 }
 
@@ -109,8 +110,8 @@ impl Registry {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The owner task of a VM. It is created, and its floor read, on first use, because a node may have seen very many
-    /// VMs.
+    /// Returns the handle of a VM's owner task. The task is created, and the VM's floor is read, only on first use,
+    /// because a node may have floors for very many past VMs.
     fn handle(&self, vm: VmId) -> Result<Handle, RuntimeError> {
         let mut owners = self.lock();
         if let Some(handle) = owners.get(&vm) {
@@ -193,7 +194,7 @@ fn lost(vm: VmId) -> Status {
     ))
 }
 
-/// Of two incarnations of one VM, returns the one to keep and then the other.
+/// Chooses between two incarnations of one VM. Returns the one to keep first, and the one to discard second.
 fn choose(one: Body, other: Body, floor: Epoch) -> (Body, Body) {
     let rank = |body: &Body| {
         let (record, lives) = (body.record(), body.process().is_some());

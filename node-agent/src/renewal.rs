@@ -9,8 +9,9 @@
 //! ```
 //!
 //! The lease's timestamp is taken before the request is sent. A follower forwards the request to the leader, so any
-//! controller will do. To spread the connections, the pause between two renewals is sometimes used for an extra one
-//! through the node's home controller ([`Rotation`]). It never delays the next regular one.
+//! controller will do. To spread the connections, each node has a preferred *home* controller ([`Rotation`]). A node
+//! that uses another controller sometimes tries its home with an extra renewal, which never delays the next regular
+//! renewal.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -36,17 +37,21 @@ use crate::config::AgentConfig;
 use crate::node::Node;
 use crate::wire;
 
-/// The bounds of the timeout for one controller, which is a sixth of the lease. The pause before a renewal is another
-/// sixth. That leaves the next controller time to answer before half a lease has passed, which is when this node would
-/// be marked unknown. So one dead controller never makes a healthy node look lost. The timeout must cover two round
-/// trips: forwarding to the leader, and its quorum check. It need not cover an election, after which another controller
-/// may know the new leader.
+/// The lower and upper bound of the timeout for a request to one controller. Within them, the timeout is a sixth of the
+/// lease.
+///
+/// The pause before a renewal is another sixth, and a node is marked unknown after half a lease. So after one timeout
+/// the next controller still has time to answer, and one dead controller never makes a healthy node look lost.
+///
+/// The timeout must cover two round trips: forwarding to the leader, and the leader's quorum check. It need not cover
+/// an election, because the next controller may know the new leader.
 const ANSWER_MIN: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// The most distinct errors that are logged while no controller answers.
 const REASONS_MAX: usize = 8;
-/// The delay before a requested registration, which prevents a busy loop if a controller keeps requesting one.
+/// The delay before registering again when a controller asks for that. It prevents a busy loop if the controller keeps
+/// asking.
 const REGISTER_PAUSE: Duration = Duration::from_millis(50);
 
 /// A client that connects at its first call.
@@ -81,7 +86,7 @@ pub struct Renewal {
     in_touch: bool,
     /// The errors that have been logged since a controller last answered.
     reasons: BTreeSet<String>,
-    /// The term of the last recovery whose controllers were added to the rotation.
+    /// The term of the last cluster recovery whose controllers were added to the list of controllers to try.
     recovery_term: u64,
 }
 
@@ -173,8 +178,10 @@ impl Renewal {
         }
     }
 
-    /// If a probe of the home controller is due, renews through it, and on success switches to it. Cancel-safe: nothing
-    /// that the next renewal depends on changes before the reply arrives.
+    /// If it is time to probe this node's preferred (home) controller, renews the lease through that controller, and
+    /// switches to it on success.
+    ///
+    /// Cancel-safe: nothing that the next renewal depends on changes before the reply arrives.
     async fn try_home(&mut self) -> Result<(), Status> {
         let Some(home) = self.rotation.begin_trial() else { return Ok(()) };
         let (address, tls) = (home.api_addr(), self.tls.current());
@@ -191,7 +198,7 @@ impl Renewal {
         self.accept_renewal(stamped, reply).map(drop)
     }
 
-    /// Adds the controllers of a new recovery, which may have addresses that this node has never known.
+    /// After a cluster recovery, adds the recovered controllers to the list. Their addresses may be new to this node.
     fn follow_recovery(&mut self) {
         let notice = self.node.terms.recovery();
         if notice.term > std::mem::replace(&mut self.recovery_term, notice.term) {
@@ -243,7 +250,7 @@ impl Renewal {
     }
 
     /// Adds the controllers that a leader has reported to this agent, so that the node finds them even if all their
-    /// addresses have changed. No controller is removed, because that leader may have been deposed.
+    /// addresses have changed. No controller is removed, because the reporting leader may have been deposed.
     fn add_reported_controllers(&mut self) {
         if !self.told.has_changed().unwrap_or(false) {
             return;
@@ -296,7 +303,8 @@ impl Renewal {
             vms: self.observations(),
             replaces: self.replaces.clone(),
             processor: self.processor.as_ref().map(v1::Processor::from),
-            // A registration requests no lease, so a task that waits for one waits for the next renewal.
+            // The reply to a registration grants no lease. An owner task that is waiting for a lease gets it from the
+            // next renewal.
             nonce: self.node.session.request().nonce,
             capabilities: self.capabilities(),
         };
@@ -412,7 +420,8 @@ impl Renewal {
             self.client = None;
         }
         self.member.controllers.clone_from(&controllers);
-        // Start from the file on disk, which may hold a new address of this host for the next start.
+        // Reload the file instead of using the copy in memory. The file may have been given a new address for this
+        // host, which takes effect at the next start.
         let on_disk = MemberConfig::load(&self.data_dir).unwrap_or_else(|_| self.member.clone());
         let saved = MemberConfig { controllers, ..on_disk }.save(&self.data_dir);
         if let Err(error) = saved {

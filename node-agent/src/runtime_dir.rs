@@ -70,7 +70,7 @@ impl RuntimeError {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IncarnationRecord {
     pub vm_id: VmId,
-    /// The epoch of its Prepare, which names the directory.
+    /// The epoch under which the incarnation was prepared. It is part of the directory's name.
     pub home: Epoch,
     /// The incarnation's current epoch.
     pub epoch: Epoch,
@@ -127,7 +127,8 @@ pub struct RuntimeDir {
 impl RuntimeDir {
     /// Creates the directory and its subdirectories if necessary, and locks it against a second agent.
     pub fn open(root: &Path) -> Result<Self, RuntimeError> {
-        // Check the longest possible socket path now, so that no VM is refused for its length later.
+        // Check the longest possible socket path now, so that no VM fails to start later because its socket path is too
+        // long.
         let longest = root.join("vms").join(format!("{}.{}", "x".repeat(36), u64::MAX));
         let len = longest.join("api.sock").as_os_str().len();
         if len > SOCKET_PATH_MAX {
@@ -160,7 +161,7 @@ impl RuntimeDir {
         Home { dir: self.homes().join(format!("{vm}.{home}")) }
     }
 
-    /// The floor of a VM: the epochs that this boot has released.
+    /// Reads a VM's persisted state for this boot, including its floor: the highest epoch that this node has released.
     pub fn floor(&self, vm: VmId) -> Result<Durable, RuntimeError> {
         let path = self.floor_file(vm);
         match std::fs::read(&path) {
@@ -214,8 +215,8 @@ impl RuntimeDir {
         self.root.join(format!("term.{cluster}.json"))
     }
 
-    /// All incarnations that earlier agents left. A directory without a record belongs to one that
-    /// was never started, and is removed.
+    /// All incarnations that earlier agents left. A directory without a record is removed, because its VMM was never
+    /// started.
     pub fn incarnations(&self) -> Result<Vec<(Home, IncarnationRecord)>, RuntimeError> {
         let mut found = Vec::new();
         for dir in entries(&self.homes(), ENTRIES_MAX)? {
@@ -270,7 +271,8 @@ impl Home {
     pub fn socket(&self) -> PathBuf {
         self.dir.join("api.sock")
     }
-    /// The socket for a data mover. A jailed VMM has one that serves only `Capture`.
+    /// The VMM's socket for data movers. A jailed VMM has a separate socket for them, which serves only the `Capture`
+    /// service.
     pub fn capture_socket(&self) -> PathBuf {
         if self.is_jailed() { self.dir.join("api.cap") } else { self.socket() }
     }

@@ -29,7 +29,8 @@ use crate::{inspect, storage, wire};
 
 /// The longest wait for locks that a command may request.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(600);
-/// The timeout for inspecting the kernel, the disks and the storage. A slower storage is itself a problem.
+/// The timeout for inspecting the kernel, the disks and the storage. If the storage is slower than this, that is
+/// reported as a problem.
 const INSPECT_MAX: Duration = Duration::from_secs(10);
 /// How long the storage may take to answer a request that needs no VMM.
 const STORAGE_MAX: Duration = Duration::from_secs(10);
@@ -75,7 +76,7 @@ fn wait_of(ms: u64) -> Duration {
     Duration::from_millis(ms).min(LOCK_WAIT_MAX)
 }
 
-/// Runs `work` in a thread that the storage may block. `which` names that storage in the error.
+/// Runs `work` on a separate thread, because a storage may block it. `which` names that storage in the error.
 async fn blocking<T: Send + 'static>(
     which: &str,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,

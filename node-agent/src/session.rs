@@ -1,4 +1,5 @@
-//! This node's session with the controllers: its lease, its grants, and the lease pages that pass them to the VMMs.
+//! This node's session with the controllers. It holds the node's lease and the *grants*: the epoch under which the
+//! leader allows each VM to run. Both reach a VMM through its lease page, a shared file.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -51,7 +52,7 @@ pub struct Access {
     pub taken: Stamp,
     /// Why heartbeat writes fail; empty if they succeed.
     pub problem: String,
-    /// The heartbeats of the nodes that are watched.
+    /// The heartbeats of the nodes that the leader has asked this node to watch.
     pub beats: Vec<v1::Beat>,
 }
 
@@ -103,7 +104,8 @@ impl NodeSession {
         self.lock().pulse
     }
 
-    /// Records the handover holds in the reply to a renewal, which last while failover is suspended.
+    /// Records, from the reply to a renewal, how long this node must not hand its VMs over because failover is
+    /// suspended.
     pub fn record_handover_hold(&self, reply: &v1::RenewReply) {
         let vms = reply.vm_handover_holds_ms.iter();
         let vms_ms = vms.filter_map(|(vm, ms)| Some((vm.parse().ok()?, *ms))).collect();
@@ -149,7 +151,7 @@ impl NodeSession {
         inner.last_contact.is_some_and(|at| clock::now().since(&at) < lease_ns)
     }
 
-    /// A new request, stamped before it is sent.
+    /// Creates a lease request with the current time as its timestamp. Call this before sending the request.
     pub fn request(&self) -> LeaseRequest {
         let mut inner = self.lock();
         let request = inner.lease.request(clock::now());
@@ -162,8 +164,8 @@ impl NodeSession {
         self.lock().asked
     }
 
-    /// Applies the reply to a renewal: extends the lease, and writes the pages of the granted VMs. The page of any
-    /// other VM is left unchanged, so its deadline expires.
+    /// Applies the reply to a renewal: extends the lease, and writes the new deadline to the lease page of each VM in
+    /// `grants`. The pages of other VMs are left unchanged, so their deadlines expire.
     pub fn answer(&self, nonce: u64, lease_ms: u64, grants: HashMap<VmId, Epoch>) -> LeaseAnswer {
         let mut inner = self.lock();
         let answer = inner.lease.answer(nonce, lease_ms);
@@ -205,16 +207,17 @@ impl NodeSession {
         self.lock().pages.remove(&vm);
     }
 
-    /// Writes a VMM's epoch to its lease page before it starts. Under the storage arbiter the VMM reads only the epoch.
-    /// The page's deadline is that of the node's lease, or long past if the node has no lease.
+    /// Writes a VMM's epoch to its lease page, before the guest starts. The deadline in the page is set to the end of
+    /// the node's lease, or to a time long past if the node has no lease. Under the storage arbiter, the VMM reads only
+    /// the epoch.
     pub fn show_epoch(&self, vm: VmId, epoch: Epoch) {
         let inner = self.lock();
         let deadline_ns = inner.deadline_ns();
         inner.write_page(vm, epoch, deadline_ns);
     }
 
-    /// Waits until a live lease for this VM and epoch is on its page, granted in reply to a request later than `after`.
-    /// Returns false on a timeout.
+    /// Waits until the VM's lease page has an unexpired lease for `epoch`. Only a reply to a request whose nonce is
+    /// higher than `after` counts. Returns false on a timeout.
     pub async fn granted(&self, vm: VmId, epoch: Epoch, after: u64, at_most: Duration) -> bool {
         let mut answers = self.answers.subscribe();
         let granted = async {

@@ -8,14 +8,15 @@ use bellwether_agent_core::Observation;
 use bellwether_types::{VmId, VmState};
 use tokio::sync::Notify;
 
-/// The average interval between two early reports of VM boots, per VM on the node. An early report is a renewal that is
-/// sent ahead of schedule. The interval grows with the number of VMs, because each report lists all of them.
+/// When a VM boots, the node reports it early by renewing its lease ahead of schedule. The average interval between
+/// such early reports is this duration times the number of VMs on the node, because each report lists all of them.
 const BOOT_REPORT_GAP_PER_VM: Duration = Duration::from_millis(10);
 /// The burst size of early reports. One VM's boot causes two reports.
 const BOOT_REPORTS_BURST: u32 = 8;
 
-/// Rate-limits the early reports when many VMs boot, because their total cost would grow with the square of the number
-/// of VMs. A boot that gets no early report appears in the next regular one.
+/// Rate-limits the renewals that are sent early to report a VM's boot. Without a limit, booting many VMs would have a
+/// cost that grows with the square of their number. A boot that is not reported early appears in the next regular
+/// renewal.
 #[derive(Debug, Default)]
 struct BootBudget {
     full_at: Option<Instant>,
@@ -33,8 +34,8 @@ impl BootBudget {
     }
 }
 
-/// Whether a change of state is a step of a VM's boot. The leader also learns of such steps from the replies to its
-/// commands.
+/// Whether a change of state is a step of a VM's boot. Reporting such a step is less urgent, because the leader also
+/// learns of it from the replies to its commands.
 fn is_boot(old: Option<VmState>, new: Option<VmState>) -> bool {
     use VmState::{Running, Starting};
     matches!((old, new), (None, Some(Starting)) | (Some(Starting), Some(Running)))

@@ -112,8 +112,8 @@ pub fn require_arbiter(path: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// The epoch in the name `<vm-id>.<epoch>.<generation>.state` of a file of this VM, if it is one.
-/// A file that is still being written has no such name.
+/// If `path` is named `<vm-id>.<epoch>.<generation>.state` for this VM, returns the epoch. A file that is still being
+/// written has a different name.
 pub fn state_file_epoch(vm: VmId, path: &Path) -> Option<Epoch> {
     let name = path.file_name()?.to_str()?;
     let numbers = name.strip_prefix(&format!("{vm}."))?.strip_suffix(".state")?;
@@ -155,8 +155,7 @@ pub fn remove_states(
     Ok(removed)
 }
 
-/// The directory of the checkpoint that a task has taken. It is inside the state directory, which `bell cluster init`
-/// made.
+/// The directory of the checkpoint that `task` has taken. It is a subdirectory of the state directory.
 pub fn checkpoint_dir(storage: &Path, vm: VmId, task: u64) -> PathBuf {
     state_dir(storage).join(format!("{vm}.checkpoint.{task}"))
 }

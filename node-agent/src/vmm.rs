@@ -27,7 +27,7 @@ const CONNECT_PAUSE_MIN: Duration = Duration::from_millis(2);
 const CONNECT_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The timeout for a new VMM to open its socket. That takes milliseconds, but a busy host may need longer.
 pub const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// The timeout of a status call. None of a VMM's work delays it.
+/// The timeout of a status call. It is short, because a VMM answers the call even while it is busy.
 const STATUS_MAX: Duration = Duration::from_secs(2);
 
 /// Why a call to a VMM failed.
@@ -108,8 +108,8 @@ impl Vmm {
         Self { client: VmmClient::new(channel(socket)), socket: socket.into() }
     }
 
-    /// The same VMM over a connection of its own, for a stream that may stall. One stalled stream uses up the
-    /// flow-control window of a connection to a VMM, and would block every other call on it.
+    /// Returns a client of the same VMM with its own connection, for a stream that may stall. On a shared connection,
+    /// one stalled stream would use up the HTTP/2 flow-control window and block every other call.
     pub fn separate_connection(&self) -> Self {
         Self::at(&self.socket)
     }
@@ -129,8 +129,8 @@ impl Vmm {
     }
 }
 
-/// The pause before the next attempt to connect, which grows with the time waited. The agent has real-time priority, so
-/// on a slow CPU a short, fixed pause would starve the VMM that it waits for.
+/// The pause before the next attempt to connect. It grows with the time already waited. The agent has real-time
+/// priority, so on a slow CPU a short, fixed pause would leave no CPU time for the starting VMM.
 fn connect_pause(waited: Duration) -> Duration {
     (waited / 8).clamp(CONNECT_PAUSE_MIN, CONNECT_PAUSE_MAX)
 }
@@ -157,8 +157,8 @@ pub struct LastRelease {
     pub epoch: Epoch,
 }
 
-/// Cancels a wait for a VMM when its epoch is about to be released. A release from an older leader than the one
-/// that sent the command does not count, because it will be refused.
+/// Cancels a command's wait for the VMM when a release of the command's epoch is queued. A release is ignored if its
+/// term is lower than the command's, because it will be refused.
 #[derive(Clone, Debug)]
 pub struct Cancellation {
     pub releases: watch::Receiver<LastRelease>,
@@ -171,7 +171,7 @@ impl Cancellation {
         let (term, epoch) = (self.term, self.epoch);
         let counts = |last: &LastRelease| last.term >= term && last.epoch >= epoch;
         if self.releases.wait_for(counts).await.is_err() {
-            // The sender lives as long as the owner; without it nobody can release.
+            // The sender is dropped only with the owner task. No release can arrive after that, so wait forever.
             std::future::pending::<()>().await;
         }
     }
@@ -201,9 +201,11 @@ pub async fn bounded<T>(
     }
 }
 
-/// Distinguishes a refusal by the VMM from a lost call. After a transport error the VMM may have executed the call,
-/// whatever the code: a reset stream arrives as INTERNAL or RESOURCE_EXHAUSTED. A status that the VMM really sent has
-/// headers and no source error. A transport error has a source error, and a truncated reply has no headers.
+/// Decides whether an error is a refusal by the VMM or a lost call. The status code cannot tell: a reset stream arrives
+/// as INTERNAL or RESOURCE_EXHAUSTED, and the VMM may still have executed the call.
+///
+/// A status that the VMM really sent has headers and no source error. A transport error has a source error, and a
+/// truncated reply has no headers.
 fn classify(what: &'static str, status: Status) -> CallError {
     let unsent = status.source().is_some() || status.metadata().is_empty();
     let lost = unsent || status.code() == Code::Cancelled;

@@ -14,12 +14,13 @@ use bellwether_types::{
 const TEXT_BYTES_MAX: usize = 1 << 10;
 const PATH_BYTES_MAX: usize = 4 << 10;
 
-/// Shortens a text from a VMM. One renewal carries the texts of all VMMs, and is refused if it is too large.
+/// Truncates a message from a VMM. One renewal carries the messages of all VMMs, and the controller refuses a renewal
+/// that is too large.
 pub fn cut(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
-/// Truncates the lists and texts in a VMM's reply to a hotplug, because the leader writes the reply to its log.
+/// Truncates the lists and texts in a VMM's reply to a hotplug, because the leader writes the reply to the Raft log.
 pub fn plugged(reply: v1::PlugReply) -> v1::PlugReply {
     // Devices that the guest has not released yet may be listed beside their replacements.
     let (disks_max, nics_max) = (2 * DISKS_MAX, 2 * NICS_MAX);

@@ -21,7 +21,7 @@ use tonic::{Code, Status, Streaming};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Creates a node with a repository, on which every backup hangs once it is prepared.
+/// Creates a node with a backup repository. Every backup hangs once it reaches the stage `PREPARED`.
 async fn lab() -> Lab {
     let mut lab = Lab::without_agent(stand_in()).await;
     lab.environment = vec![(ENV.into(), format!("dir:{}", lab.dir.path().display()))];

@@ -231,7 +231,7 @@ async fn a_cancelled_download_releases_the_disk() {
     tokio::task::spawn_blocking(start_vm).await.unwrap().unwrap();
 }
 
-/// Opening a FIFO blocks as a hung mount does.
+/// The test uses a FIFO, because opening one blocks as a hung mount does.
 #[test]
 fn a_hung_storage_times_out_and_holds_one_thread() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();

@@ -133,7 +133,7 @@ async fn a_refusal_promises_nothing_while_an_earlier_start_is_unanswered() {
     assert!(refused.message().contains("superseded"), "{refused}");
 }
 
-/// The VMM refuses the second start because the guest already runs. The agent must not kill it for that.
+/// The VMM refuses the second start because the guest already runs. That refusal must not make the agent kill the VMM.
 #[tokio::test]
 async fn a_repeated_start_succeeds_if_the_first_one_completes_meanwhile() {
     let mut lab = Lab::new().await;
@@ -192,7 +192,7 @@ async fn a_deleted_vm_leaves_nothing_on_the_storage() {
     }
 }
 
-/// A deletion must not succeed while the claim is held and stays behind.
+/// Deleting a VM must fail while a VMM holds its claim, because the claim could not be removed.
 #[tokio::test]
 async fn a_claim_that_is_held_is_not_purged() {
     let mut lab = Lab::new().await;
@@ -457,7 +457,7 @@ async fn the_serial_and_virtio_consoles_are_relayed() {
     }
 }
 
-/// The stand-in echoes its input, so consoles whose output nobody reads stall in both directions.
+/// The stand-in VMM echoes a console's input. So if nobody reads the output, the console stalls in both directions.
 #[tokio::test]
 async fn stalled_consoles_delay_no_command() {
     /// The number of consoles, which is enough to use up the default flow-control window of either end of a connection.

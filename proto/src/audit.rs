@@ -32,7 +32,7 @@ macro_rules! convert {
 convert!(Entry => v1::AuditEntry, Vec::from);
 convert!(v1::AuditEntry => Entry, hash);
 
-/// Converts bytes to a hash. Bytes of the wrong length become a hash that fails verification.
+/// Converts bytes to a hash. If the length is wrong, the result is a hash that fails verification.
 fn hash(bytes: Vec<u8>) -> [u8; 32] {
     bytes.try_into().unwrap_or([0xff; 32])
 }

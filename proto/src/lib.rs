@@ -11,8 +11,8 @@ pub mod rules;
 pub use convert::{ConvertError, cpu_model, restart_policy};
 pub use progress::ProgressReply;
 
-/// The gRPC metadata key under which a recovered controller sends the term of its recovery, for members that may not
-/// know of the recovery yet.
+/// The gRPC metadata key under which a recovered controller sends the Raft term of its recovery. It lets members that
+/// have not yet heard of the recovery accept that controller.
 pub const RECOVERY_TERM_KEY: &str = "bellwether-recovery-term";
 
 /// The term that a request names under [`RECOVERY_TERM_KEY`].

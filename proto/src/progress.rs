@@ -4,7 +4,7 @@ use crate::v1;
 
 /// A progress message that a long-running request streams.
 pub trait ProgressReply: Default + Send + 'static {
-    /// Wraps the message as the update that `AwaitTask` sends, without filling in the update's task.
+    /// Wraps the message as an update for `AwaitTask`. The update's task field is left unset.
     fn into_update(self) -> v1::TaskProgress;
     /// Wraps the message as the final result of the work. Its task number is cleared, because REST would otherwise
     /// answer 202, as if the work were still in progress.
@@ -12,8 +12,8 @@ pub trait ProgressReply: Default + Send + 'static {
     /// Extracts the message from an update. Returns `None` if the update holds another kind of message, or none.
     fn from_update(update: v1::TaskProgress) -> Option<Self>;
 
-    /// Like `from_update`, for work that is known to report in this kind of message. A missing message gives the
-    /// default.
+    /// Like `from_update`, for a task that is known to report its progress with this message type. Returns the default
+    /// value if the update has no such message.
     fn from_message(update: v1::TaskProgress) -> Self {
         Self::from_update(update).unwrap_or_default()
     }

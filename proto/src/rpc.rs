@@ -1,8 +1,8 @@
 //! The code that all RPCs share.
 //!
-//! tonic is generic over the messages, so each program would compile its framing once for every RPC.
-//! Here it works on bytes and boxed messages instead, and `build.rs` points the generated
-//! clients and servers to it. Each message's encoder and decoder is compiled once, in this crate.
+//! tonic is generic over the message types, so each program would compile tonic's framing code once for every RPC. This
+//! module uses tonic with bytes and boxed messages instead, and `build.rs` makes the generated clients and servers call
+//! this module. Each message's encoder and decoder is compiled once, in this crate.
 
 use std::convert::Infallible;
 use std::marker::PhantomData;

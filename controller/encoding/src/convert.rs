@@ -35,8 +35,9 @@ macro_rules! required {
 }
 
 /// Converts between a struct and a message whose fields have the same names. All fields of the struct must be listed.
-/// In this macro and the following ones, `as { ours: released }` lists the fields that were renamed in Rust but keep
-/// their released name in the `.proto` file.
+///
+/// Some fields were renamed in Rust but keep their released name in the `.proto` file. In this macro and the following
+/// ones, list those as `as { rust_name: proto_name }`.
 macro_rules! message {
     ($rust:ty => $wire:ident { $($field:ident),* $(,)? } $(as { $($ours:ident: $released:ident),* })?) => {
         impl $crate::Convert<pb::$wire> for $rust {

@@ -11,7 +11,7 @@ use bellwether_types::{ClusterId, Epoch, VmId};
 
 use crate::{Convert, DecodeError, pb};
 
-/// Converts between a map whose key type Protocol Buffers do not allow and a list of key-value messages.
+/// Converts between a map and a list of key-value messages. It is for key types that a protobuf `map` does not allow.
 macro_rules! entries {
     ($key:ty, $value:ty => $wire:ident { $first:ident, $second:ident }) => {
         impl Convert<Vec<pb::$wire>> for BTreeMap<$key, $value> {

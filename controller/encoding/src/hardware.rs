@@ -9,8 +9,8 @@ enumeration!(Firmware { Bios, Uefi });
 enumeration!(Display { None, Vga });
 enumeration!(BootDevice { Disk, Cdrom, Network });
 
-/// Default hardware is encoded as an unset field, so that a VM created by the first release can still be encoded in
-/// that release's format.
+/// Default hardware is encoded as an unset field. That way, a VM that the first release created can still be encoded in
+/// the first release's format.
 impl Convert<Option<pb::Hardware>> for Hardware {
     fn to_wire(&self) -> Option<pb::Hardware> {
         let Self { machine, firmware, display, tpm, hyperv, boot_order } = self;

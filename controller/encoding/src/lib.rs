@@ -6,7 +6,7 @@
 //!                                             +------ mod postcard --> bytes     cluster version 1; frozen
 //! ```
 //!
-//! A new field needs a line in a `.proto` file and its name in the table of that file; the compiler insists on both.
+//! A new field must be added to a `.proto` file and to the conversion macro of its type; the compiler enforces both.
 //! The `postcard` module never changes.
 #![forbid(unsafe_code)]
 
@@ -94,7 +94,8 @@ pub enum DecodeError {
 
 /// A top-level message, which is stored or sent on its own.
 pub trait Stored: Message + Default + PartialEq {
-    /// Encodes in postcard. Data that the first release does not know is either dropped or makes this return `None`.
+    /// Encodes in postcard. If the message has data that the first release does not know, this either drops that data
+    /// or returns `None`.
     fn to_postcard(&self) -> Option<Vec<u8>>;
     fn from_postcard(bytes: &[u8]) -> Result<Self, DecodeError>;
 }
@@ -125,7 +126,8 @@ pub fn decode_state(encoding: Encoding, bytes: &[u8]) -> Result<State, DecodeErr
     State::from_wire(decode::<pb::State>(encoding, bytes)?)
 }
 
-/// Refuses data of a later cluster version, whose new fields prost would drop silently.
+/// Refuses data of a later cluster version, because prost would silently drop the fields that this release does not
+/// know.
 pub fn check_version(cluster_version: u32) -> Result<(), DecodeError> {
     if cluster_version > version::LATEST {
         Err(DecodeError::TooNew(cluster_version))

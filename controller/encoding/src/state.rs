@@ -93,8 +93,8 @@ fn vm_to_wire(vm: &Vm) -> pb::Vm {
     pb::Vm { profile: unless_empty(wire.profile), ..wire }
 }
 
-/// Drops a message that has only default values. Postcard has no field for the message, so a state of cluster version 1
-/// could otherwise not be encoded in postcard.
+/// Turns a message that has only default values into `None`. Postcard has no field for such a message, so keeping it
+/// would prevent a state of cluster version 1 from being encoded in postcard.
 fn unless_empty<M: Default + PartialEq>(message: Option<M>) -> Option<M> {
     message.filter(|message| *message != M::default())
 }

@@ -110,7 +110,7 @@ fn changes(state: &State) -> Vec<DrChange> {
     ]
 }
 
-/// Encodes and decodes the command as replication does, for a leader whose preferred encoding is postcard.
+/// Encodes and decodes the command as Raft replication does on a leader whose preferred encoding is postcard.
 fn replicated(change: DrChange) -> Command {
     let command = Command { at: 1, change: Change::Dr(change) };
     assert_eq!(command.change.min_version(), version::DR);

@@ -34,7 +34,7 @@ pub fn answer(head: &Head) -> Result<Response<Body>, ApiError> {
     if path.starts_with(HASHED) {
         return Err(missing("this release of the console has no such file; reload the page"));
     }
-    // The console does its own routing, so every other path serves its page.
+    // The console does its own routing in the browser, so any other path gets the console's HTML page.
     let unbuilt = "this controller was built without the web console; build `web/dist` first";
     Ok(page(&find(PAGE).ok_or_else(|| missing(unbuilt))?.plain))
 }

@@ -97,7 +97,7 @@ impl Replies {
     }
 }
 
-/// Passes on a gRPC request, such as `bell` sends with a token. The session cookie is ignored here.
+/// Forwards a native gRPC request, such as one that `bell` sends with a token. The session cookie is ignored here.
 pub async fn pass_through(
     gateway: &Gateway,
     head: Head,

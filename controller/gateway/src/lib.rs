@@ -1,4 +1,5 @@
-//! The HTTPS port of a controller. It only translates: the leader authenticates, authorises and audits.
+//! The HTTPS port of a controller. It only translates requests to gRPC: the leader authenticates, authorises and
+//! audits.
 //!
 //! ```text
 //! listener --> limits --+-- application/grpc ----------------+--> the gRPC stack, in process
@@ -54,7 +55,8 @@ pub trait Local: Send + Sync {
     /// Whether this controller follows a leader, or is a leader with a quorum.
     fn has_leader(&self) -> bool;
 
-    /// Whether `secret` belongs to a valid session or token. A follower learns of a new one after a short delay.
+    /// Whether `secret` belongs to a valid session or token. A follower learns of a new session or token only after a
+    /// short delay.
     fn knows(&self, secret: &str) -> bool;
 
     /// This controller's own metrics, if the holder of the secret may see them.
@@ -66,7 +68,7 @@ pub struct Gateway {
     api: Api,
     local: Box<dyn Local>,
     limits: Limits,
-    /// The console's origin behind a proxy, which the `Host` header may not show.
+    /// The web console's public origin when it is behind a reverse proxy. The `Host` header may then show another name.
     public_url: Option<String>,
     /// The peers whose `X-Forwarded-For` is trusted.
     trusted_proxies: Vec<IpAddr>,
@@ -141,7 +143,7 @@ impl Gateway {
     }
 }
 
-/// A body that keeps `held` alive until it has been sent.
+/// Wraps `body` so that `held` is not dropped until the whole body has been sent.
 fn holding(body: Body, held: impl Send + 'static) -> Body {
     Body::new(body.map_err(move |error| {
         let _ = &held;

@@ -84,7 +84,7 @@ impl Rates {
         }
     }
 
-    /// Counts a request, or refuses it if the rate is exceeded. After a refusal, the next one is allowed within a
+    /// Counts a request, or refuses it if the rate is exceeded. A refused client may send another request within a
     /// second.
     pub fn take(&self, address: IpAddr, secret: Option<&str>) -> Result<(), ApiError> {
         let now = self.begun.elapsed();
@@ -113,7 +113,8 @@ impl Rates {
     }
 }
 
-/// The address under which a client is counted. One IPv6 host can use any address of its /64.
+/// The address under which a client's requests are counted. For IPv6 it is the /64 prefix, because one host can use any
+/// address in its /64.
 pub fn client_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
@@ -126,7 +127,7 @@ pub fn too_many_requests() -> ApiError {
     ApiError::new(ErrorCode::RateLimited, text)
 }
 
-/// Counts the slots in use, in total and per client.
+/// Counts the connections or requests in progress (*slots*), in total and per client.
 pub struct Slots {
     total_max: u32,
     each_max: u32,

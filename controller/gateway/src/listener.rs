@@ -26,7 +26,7 @@ use crate::request::Head;
 use crate::{Gateway, holding, session};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection without a request for this long is closed. That includes the time for a request's headers.
+/// A connection is closed if it has no request for this long. A request's headers must also arrive within this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection without a valid secret is closed at this age, because its client may never read the responses.
 const UNAUTHENTICATED_AGE_MAX: Duration = Duration::from_secs(90);
@@ -119,7 +119,8 @@ struct Visitor {
 #[derive(Default)]
 struct Login {
     is_known: bool,
-    /// The latest secret. It is checked again later, because this controller may not have replicated it yet.
+    /// The latest secret that the client sent. An unknown secret is checked again later, because its session or token
+    /// may not have been replicated to this controller yet.
     secret: Option<String>,
 }
 
@@ -134,7 +135,8 @@ impl Visitor {
         login.is_known
     }
 
-    /// Returns after `time` if the client is still unauthenticated, and otherwise never.
+    /// Sleeps for `time`, and returns if the client is still unauthenticated. For an authenticated client it never
+    /// returns.
     async fn still_unknown(&self, time: Duration) {
         sleep(time).await;
         if self.note(None) {
@@ -182,7 +184,7 @@ async fn handshake(
     TlsAcceptor::from(tls).accept(stream).await
 }
 
-/// A connection that counts against the limits for as long as it exists, also as a WebSocket.
+/// A connection that counts against the connection limits until it is closed, even after an upgrade to a WebSocket.
 struct Counted<T> {
     io: T,
     _slot: Slot,

@@ -43,7 +43,7 @@ pub fn add_security_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Sets a header, unless the value is not valid in one.
+/// Sets a header. Does nothing if `value` is not a valid header value.
 pub fn set(response: &mut Response<Body>, name: impl IntoHeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         response.headers_mut().insert(name, value);
@@ -62,7 +62,8 @@ pub fn full(content_type: &str, body: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-/// Builds a streaming response. An error in the stream aborts it, so that the client sees that it is incomplete.
+/// Builds a streaming response. An error in the stream aborts the response, so that the client can tell that the body
+/// is incomplete.
 pub fn streamed(
     content_type: &str,
     parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
@@ -113,8 +114,8 @@ pub async fn work<T: Send + 'static>(
     len: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    // Queue the work on this semaphore, so that it is cancelled when its request is dropped. Work in the blocking
-    // pool's own queue cannot be cancelled.
+    // Wait on this semaphore, not in the blocking pool's own queue. Work that waits here is cancelled when its request
+    // is dropped; work in the pool's queue cannot be cancelled.
     static FREE_THREADS: Semaphore = Semaphore::const_new(THREADS);
     if len <= INLINE_LEN_MAX {
         return work();

@@ -16,8 +16,8 @@ use crate::error::ApiError;
 
 /// The timeout for reading a whole body, and for each part of an upload.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The size limit of a body or message from a caller whom this controller cannot authenticate. Smaller ones are
-/// forwarded, and the leader authenticates them.
+/// The size limit of a body or message from a caller whom this controller cannot authenticate. A request within the
+/// limit is forwarded to the leader, which authenticates the caller.
 pub const UNAUTHENTICATED_LEN_MAX: usize = 32 << 10;
 
 /// A request without its body.
@@ -36,7 +36,7 @@ impl Head {
         self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    /// The elements of a header that is a list, over all of its lines.
+    /// The elements of a list-valued header. If the header occurs several times, all occurrences are included.
     pub fn list(&self, name: HeaderName, separator: char) -> impl Iterator<Item = &str> {
         let lines = self.parts.headers.get_all(name).into_iter();
         lines

@@ -1,4 +1,4 @@
-//! Credentials: bearer secrets, and the cookie of a browser with its protection against forged requests.
+//! Credentials: bearer secrets, browser session cookies, and the protection against cross-site request forgery.
 
 use bellwether_schema::ErrorCode;
 use http::header::{AUTHORIZATION, COOKIE, HOST, ORIGIN, SET_COOKIE, UPGRADE};

@@ -22,7 +22,7 @@ impl Notice {
         self.events.is_empty() && self.dropped == 0
     }
 
-    /// One line, which quotes the first of the most severe events.
+    /// A one-line summary that quotes the most severe event, or the first of several equally severe ones.
     pub(crate) fn summary(&self) -> String {
         let first = |level: &str| self.events.iter().find(|event| event.level == level);
         let text = match first("error").or(first("warn")).or(self.events.first()) {
@@ -39,7 +39,7 @@ impl Notice {
         format!("[{}] {text}", self.cluster)
     }
 
-    /// A line for each of the first events, and counts of the others.
+    /// One line for each of the first `events_max` events, and lines that count the omitted and the dropped events.
     pub(crate) fn lines(&self, events_max: usize) -> Vec<String> {
         let mut lines = Vec::new();
         if self.is_test() {

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// `events` has all of them.
 const TEXT_EVENTS_MAX: usize = 10;
 
-/// The scheme, host and port of a URL, which are not secret.
+/// The scheme, host and port of a URL. Unlike the rest of a webhook's URL, they are not secret.
 pub fn origin(url: &str) -> String {
     Url::parse(url).map(|url| url.origin().ascii_serialization()).unwrap_or_default()
 }

@@ -127,7 +127,7 @@ impl Switch {
         }
     }
 
-    /// Powers the host on. Not part of any proof.
+    /// Powers the host on. Fencing never relies on this action.
     pub fn on(&self) -> Result<(), PowerError> {
         let finished = self.run("on", self.config.off_timeout())?;
         done(finished.ended).map_err(|source| self.failed("on", source, &finished))

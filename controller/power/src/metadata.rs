@@ -10,7 +10,7 @@ use crate::parameters::{Parameters, boolean};
 const XML_MAX: usize = 1 << 20;
 /// The actions that power fencing needs.
 const NEEDED: [&str; 2] = ["off", "status"];
-/// The flag that makes an agent report a plug that it cannot find as off.
+/// With this flag, a fence agent reports the status `off` for a plug that it cannot find.
 const MISSING_AS_OFF: &str = "missing_as_off";
 
 /// A fence agent's description of itself.
@@ -132,9 +132,11 @@ impl Metadata {
 
     /// Removes the flags that are set to false and are off by default.
     ///
-    /// The agents' library stores `name=0` like any other value, and most agents only test whether a flag is present,
-    /// so sending it would turn the flag on. A flag that is on by default is present anyway. There `0` is the only way
-    /// to turn it off, for the agents that read its value (`lanplus` of `fence_ilo4`, `ssl` of `fence_zvmip`).
+    /// The fence agents' library stores `name=0` like any other value, and most agents only test whether a flag is
+    /// present. Sending `name=0` would therefore turn the flag on.
+    ///
+    /// A flag that is on by default is kept, because it is present anyway. Sending `0` is the only way to turn such a
+    /// flag off, and works with the agents that read the value (`lanplus` of `fence_ilo4`, `ssl` of `fence_zvmip`).
     pub(crate) fn omit_unset_flags(&self, settings: &mut Parameters) {
         let is_off_by_default = |it: &Parameter| it.kind == Kind::Boolean && !it.is_on_by_default();
         settings.retain(|name, value| {
@@ -176,7 +178,7 @@ impl Metadata {
             || self.parameters.iter().filter(newer).any(|other| given(&other.name))
     }
 
-    /// Suggests a parameter whose name contains `name`, or is contained in it.
+    /// Suggests a parameter for an unknown `name`: one of the two names must be a substring of the other.
     fn nearest(&self, name: &str) -> Option<String> {
         let near = |other: &&Parameter| other.name.contains(name) || name.contains(&other.name);
         self.parameters.iter().find(near).map(|parameter| parameter.name.clone())

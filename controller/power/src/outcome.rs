@@ -42,7 +42,7 @@ pub enum Ended {
     Timeout,
 }
 
-/// The exit statuses of fence-agents, `fencing.py`.
+/// Describes an exit status, as defined in `fencing.py` of the fence-agents package.
 fn meaning(code: i32) -> &'static str {
     match code {
         1 => "the agent failed",

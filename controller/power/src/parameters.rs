@@ -47,7 +47,7 @@ impl Parameters {
         self.0.get(name).map(Value::text)
     }
 
-    /// Keeps the parameters for whose name and value `keep` returns true.
+    /// Keeps only the parameters for which `keep(name, value)` returns true.
     pub(crate) fn retain(&mut self, keep: impl Fn(&str, &str) -> bool) {
         self.0.retain(|name, value| keep(name, &value.text()));
     }

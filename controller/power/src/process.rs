@@ -32,8 +32,8 @@ pub struct Finished {
     pub took: Duration,
 }
 
-/// Runs a program with this input, for at most `at_most`. It inherits no environment variables, because an agent's
-/// settings come only from its input.
+/// Runs a program with `input` on its standard input, and kills it after `at_most`. The program inherits no environment
+/// variables, because a fence agent's settings must come only from its input.
 pub fn run(program: &Path, input: &str, at_most: Duration) -> io::Result<Finished> {
     if input.len() > INPUT_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the parameters are too long"));
@@ -50,8 +50,8 @@ pub fn run(program: &Path, input: &str, at_most: Duration) -> io::Result<Finishe
         .stderr(Stdio::piped())
         .spawn()?;
     let followed = follow(&mut child, input, started, at_most);
-    // Kill the group even after an error, so that none of its processes survives. Reap only afterwards, because that
-    // frees the PID for reuse.
+    // Kill the process group even after an error, so that none of its processes survives. Reap the child only after the
+    // kill, because reaping frees the PID for reuse.
     kill_group(&child);
     let status = child.wait()?;
     let (in_time, output, errors) = followed?;
@@ -63,7 +63,8 @@ pub fn run(program: &Path, input: &str, at_most: Duration) -> io::Result<Finishe
     Ok(Finished { ended, output, errors, took: started.elapsed() })
 }
 
-/// Writes the program's input and collects its output until it exits. The flag is false if it timed out.
+/// Writes the program's input, and collects its output until it exits. The returned boolean is false if the program
+/// timed out.
 fn follow(
     child: &mut Child,
     input: &str,

@@ -153,7 +153,8 @@ fn only_the_locks_of_that_host_are_dropped() {
     assert_eq!([0, 1, 2].map(|number| client(number).join("ctl").exists()), [true, true, false]);
 }
 
-/// An earlier version of the script replaced the host's name with its address on every path, and kept no record.
+/// An earlier version of the script replaced the host's name with its address in every export, and kept no record of
+/// the change.
 #[test]
 fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
     let server =

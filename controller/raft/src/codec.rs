@@ -1,9 +1,9 @@
 //! The framing of records on disk and of payloads on the wire. `bellwether-encoding` makes the bodies; the
 //! `encoding` byte is 1 for postcard and 2 for Protocol Buffers.
 //!
-//! A *record* (one log entry, the vote, …) is `encoding: u8, checksum: u64 LE, body`. The checksum is XXH3-64 of
-//! the body, seeded with the record's location, so that a valid record in the wrong location is detected as
-//! corrupt. Without it, many bit flips would decode to another valid value: redb verifies its pages only when the
+//! A *record* (one log entry, the vote, …) is `encoding: u8, checksum: u64 LE, body`. The checksum is XXH3-64 of the
+//! body, seeded with the record's location, so that a valid record in the wrong location is detected as corrupt.
+//! Without the checksum, many bit flips would decode to another valid value: redb verifies its pages only when the
 //! database is opened.
 //!
 //! An *envelope* (one RPC payload) is `encoding: u8, body`; TLS guards its bytes.
@@ -105,7 +105,7 @@ pub(crate) fn verify_snapshot(bytes: &[u8]) -> Result<(Encoding, &[u8]), CodecEr
     Ok((encoding, body))
 }
 
-/// Whether a released controller could read this snapshot image.
+/// Whether the snapshot image is in postcard, which is the only encoding that the first release can read.
 pub(crate) fn is_postcard_snapshot(image: &[u8]) -> bool {
     image.get(SNAPSHOT_MAGIC.len()) == Some(&(Encoding::Postcard as u8))
 }

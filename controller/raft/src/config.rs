@@ -10,7 +10,7 @@ use crate::store::FatalHook;
 /// The configuration of one controller's Raft.
 #[derive(Clone)]
 pub struct RaftConfig {
-    /// This controller's ID. The database stores it, and refuses to open under another.
+    /// This controller's ID. The database stores the ID, and cannot be opened with a different one.
     pub node_id: u64,
     /// The name of the cluster, for logs.
     pub cluster_name: String,
@@ -49,18 +49,18 @@ impl RaftConfig {
             install_snapshot_timeout: millis(self.timers.snapshot_timeout),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.limits.snapshot_entries),
             max_in_snapshot_log_to_keep: self.limits.kept_entries,
-            // A follower that lags by less than this is replicated from the log. It must exceed the entries kept
-            // after a snapshot, or each snapshot transfer would make another one necessary.
+            // A follower that lags by fewer entries than this catches up from the log. The threshold must exceed the
+            // number of entries kept after a snapshot, or each snapshot transfer would make another one necessary.
             replication_lag_threshold: self.limits.snapshot_entries + self.limits.kept_entries,
             max_payload_entries: self.limits.append_entries_max,
             purge_batch_size: 64,
             api_channel_size: Some(4096),
             notification_channel_size: Some(4096),
-            // Followers are sent an entry while the leader's own disk still writes it.
+            // Send an entry to the followers while the leader is still writing it to its own disk.
             broadcast_submitted_on_append: Some(true),
             enable_pre_vote: Some(true),
-            // A restarted leader has lost its volatile state (granted leases, timers), so it must be elected again.
-            // One term is then one uninterrupted leadership.
+            // A restarted leader has lost its volatile state (granted leases, timers), so it must be elected again. As
+            // a result, each term is one uninterrupted leadership.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };
@@ -74,11 +74,11 @@ pub struct Timers {
     pub heartbeat_interval: Duration,
     pub election_timeout_min: Duration,
     pub election_timeout_max: Duration,
-    /// How long one `AppendEntries` that carries entries may take, the peer's disk included.
+    /// The timeout for an `AppendEntries` call that carries entries. It includes the peer's disk write.
     pub append_timeout: Duration,
     /// How long connecting may take. An RPC may time out earlier without cancelling the attempt.
     pub connect_timeout: Duration,
-    /// The timeout for transferring a whole snapshot, and (next field) how long its stream may stall.
+    /// The timeout for transferring a whole snapshot. The next field limits how long the stream may stall.
     pub snapshot_timeout: Duration,
     pub snapshot_idle_timeout: Duration,
     /// How long a proposal waits before its outcome is reported as unknown.
@@ -93,8 +93,10 @@ pub struct Timers {
 
 impl Timers {
     /// How long periodic heartbeats are suppressed after a follower has answered another message. Lease renewals cause
-    /// such messages several times a second. Suppression can double the time between two messages, so it is disabled if
-    /// that would use up half of the election timeout.
+    /// such messages several times a second.
+    ///
+    /// Suppression can double the time between two messages. It is disabled if the doubled time would come close to
+    /// half of the election timeout.
     fn heartbeat_suppression(&self) -> Duration {
         let has_room = self.heartbeat_interval.saturating_mul(5) <= self.election_timeout_min;
         if has_room { self.heartbeat_interval } else { Duration::ZERO }
@@ -124,7 +126,8 @@ impl Default for Timers {
 pub struct Limits {
     /// The number of entries between snapshots. A cluster with more VMs than this number skips some snapshots.
     pub snapshot_entries: u64,
-    /// The number of entries that stay in the log although a snapshot covers them, for followers that lag a little.
+    /// How many entries stay in the log although a snapshot covers them. They let a slightly lagging follower catch up
+    /// without a snapshot.
     pub kept_entries: u64,
     /// The most entries in one `AppendEntries`. Its size is also bounded by `message_bytes`.
     pub append_entries_max: u64,

@@ -48,7 +48,7 @@ pub enum ProposeError {
     /// Nothing was written: the command does not fit into a message.
     #[error("propose: the command has {bytes} bytes, but the limit is {max}")]
     TooLarge { bytes: usize, max: usize },
-    /// Nothing was written: a controller at the present cluster version might not understand it.
+    /// Nothing was written: the command needs this cluster version, and the cluster is still at a lower one.
     #[error("propose: the command needs cluster version {0}")]
     NeedsVersion(u32),
     /// Raft has stopped. The outcome is unknown, and this process must exit.

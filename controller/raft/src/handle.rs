@@ -26,7 +26,7 @@ use crate::store::{Store, StoreOptions};
 use crate::types::{Applied, ControllerNode, Proposal, TypeConfig};
 use crate::versions::Release;
 
-/// A generous bound on the bytes that a message adds to a command.
+/// A generous upper bound on the overhead, in bytes, of the Raft message that carries a command.
 const ENTRY_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Evidence that a quorum confirmed this controller as the leader after the confirmation was requested.
@@ -34,7 +34,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 64 << 10;
 pub struct ConfirmedLeadership {
     /// The term identifies the leadership: no other controller ever leads in it.
     pub term: u64,
-    /// The local state has applied at least this index, and so every write that was acknowledged before the request.
+    /// The local state has applied the log at least up to this index. It therefore includes every write that was
+    /// acknowledged before the confirmation was requested.
     pub read_index: u64,
 }
 
@@ -159,7 +160,7 @@ impl RaftHandle {
         }
     }
 
-    /// Refuses a command that a follower could not decode, or that fits into no message. Either would stop
+    /// Refuses a command that a follower could not decode, or that is too large for an RPC message. Either would stop
     /// replication permanently.
     fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let cluster_version = self.view.borrow().state.version;
@@ -194,8 +195,9 @@ impl RaftHandle {
         sleep(self.config.timers.heartbeat_interval / 4).await;
     }
 
-    /// Confirms with a quorum, after this call began, that this controller still leads, and waits until the local
-    /// state has caught up with the read index. Clock-based lease reads are never used for this.
+    /// Confirms with a quorum that this controller is still the leader, and waits until the local state has caught up
+    /// with the read index. Only replies to messages sent after this call began count; a clock-based leader lease is
+    /// never used.
     pub async fn confirm_leadership(&self) -> Result<ConfirmedLeadership, ConfirmError> {
         let waited = self.config.timers.confirm_timeout;
         let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(waited);
@@ -282,8 +284,8 @@ impl RaftHandle {
 
     /// Waits until Raft has stopped, and returns the reason. The controller must then exit.
     pub async fn stopped(&self) -> String {
-        // Watch the server metrics, because the full status changes with every message. They seldom change, and their
-        // channel closes when Raft stops.
+        // Watch the server metrics instead of the full status, which changes with every message. The server metrics
+        // seldom change, and their channel closes when Raft stops.
         let mut server = self.raft.server_metrics();
         while WatchReceiver::changed(&mut server).await.is_ok() {}
         match self.watch_status().wait_for(|status| status.stopped.is_some()).await {

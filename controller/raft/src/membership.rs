@@ -31,8 +31,8 @@ impl RaftHandle {
     /// Adds a voter. It becomes a learner first, so that the quorum never waits for a controller with an empty log.
     pub async fn add_voter(&self, id: u64, node: ControllerNode) -> Result<(), MembershipError> {
         self.add_learner(id, node).await?;
-        // While the log is short, openraft treats a learner that has never replied as up to date. As the second
-        // voter, such a learner would cost the cluster its quorum.
+        // Wait until the learner really has the log. While the log is short, openraft treats even a learner that has
+        // never replied as up to date. Making such a learner the second voter would cost the cluster its quorum.
         let (mut watch, known) = (self.watch_status(), self.status().last_applied);
         let has_log = watch.wait_for(|status| {
             status.node_id == id || status.replicated.get(&id).copied().flatten() >= known
@@ -77,11 +77,12 @@ impl RaftHandle {
         self.bounded(apply).await
     }
 
-    /// Attempts a change, and retries while this leader briefly cannot write, or while the entries of an election or
-    /// of another change are uncommitted. Each change states its target, so a retry completes one that was half done.
+    /// Attempts a membership change. It retries while this leader is briefly unable to write, or while the log entries
+    /// of an election or of another change are uncommitted. A retry completes a half-done change, because each change
+    /// describes the desired result.
     ///
-    /// An attempt is boxed, because the compiler cannot prove openraft's bare futures `Send` in a task that the
-    /// caller spawns.
+    /// Each attempt is a boxed future. Otherwise the compiler cannot prove that openraft's futures are `Send`, and
+    /// callers could not spawn this as a task.
     async fn bounded(&self, change: impl Fn(Raft) -> Change) -> Result<(), MembershipError> {
         let waited = self.config.timers.admin_timeout;
         let deadline = Instant::now() + waited;

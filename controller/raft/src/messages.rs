@@ -121,8 +121,8 @@ impl Message for Entry {
             Kind::Blank(_) => EntryPayload::Blank,
             Kind::Command(command) => {
                 let command = Command::from_wire(command)?;
-                // Stop here if the new version is unsupported: everything that needs it follows this entry in the
-                // log.
+                // Fail if this controller does not support the new cluster version. Checking here is enough, because
+                // every entry that needs the new version comes after this one in the log.
                 if let Change::RaiseVersion { to, .. } = command.change {
                     check_version(to)?;
                 }

@@ -30,7 +30,7 @@ pub struct RaftService {
     limits: Limits,
     idle_timeout: Duration,
     release: Release,
-    /// Allows only one incoming snapshot at a time, because each may use a large part of the memory.
+    /// Allows only one incoming snapshot at a time, because a snapshot may use a large part of the host's memory.
     receiving: Arc<Semaphore>,
 }
 

@@ -36,14 +36,14 @@ pub struct RaftStatus {
     pub snapshot: Option<u64>,
     /// The last index that was purged from the local log.
     pub purged: Option<u64>,
-    /// The voters. During a change of voters (joint consensus) these are the old ones, because a quorum still needs
-    /// their majority. An interrupted change therefore appears as not made, and is repeated.
+    /// The voters. During a change of voters (joint consensus) this is the old set, because a quorum still needs a
+    /// majority of the old set. So an interrupted change looks as if it was never made, and the caller repeats it.
     pub voters: BTreeMap<u64, ControllerNode>,
     pub learners: BTreeMap<u64, ControllerNode>,
     /// On the leader: the last index that each other controller is known to have.
     pub replicated: BTreeMap<u64, Option<u64>>,
-    /// On the leader: for each other controller, the age of the last request that it answered. A controller that has
-    /// not answered this leader yet is absent.
+    /// On the leader: for each other controller, how long ago the last request that it answered was sent. A controller
+    /// that has not answered this leader yet is absent.
     pub heard_ago: BTreeMap<u64, Duration>,
     /// Why Raft has stopped, if it has.
     pub stopped: Option<String>,
@@ -117,13 +117,13 @@ impl StatusWatch {
         RaftStatus::new(&self.metrics.borrow_watched())
     }
 
-    /// Waits until something changed since the last call, and returns the status then.
+    /// Waits until the status has changed since the last call, and returns the new status.
     pub async fn changed(&mut self) -> Result<RaftStatus, Stopped> {
         self.metrics.changed().await.map_err(|_| Stopped)?;
         Ok(self.current())
     }
 
-    /// Waits until the status satisfies a condition; it may do so already.
+    /// Waits until the status satisfies a condition. Returns at once if it already does.
     pub async fn wait_for(
         &mut self,
         mut condition: impl FnMut(&RaftStatus) -> bool,

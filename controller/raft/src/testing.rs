@@ -35,7 +35,7 @@ pub fn has(state: &State, number: u64) -> bool {
     state.tokens.contains_key(&trace(number))
 }
 
-/// The first of these numbers that a view has not applied.
+/// The first of `numbers` whose command has not been applied in `view`.
 pub fn first_missing(view: &StateView, numbers: std::ops::Range<u64>) -> Option<u64> {
     numbers.into_iter().find(|number| !has(&view.state, *number))
 }

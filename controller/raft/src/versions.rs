@@ -1,6 +1,6 @@
 //! Tracks the cluster version in effect here, and the versions that the other controllers support.
 //!
-//! Every answer to a Raft call carries its sender's release, so a leader learns them with its heartbeats.
+//! Every reply to a Raft call names its sender's release, so a leader learns its peers' releases from its heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -34,7 +34,7 @@ impl Release {
 pub(crate) struct Versions {
     /// The highest cluster version that this controller has applied.
     cluster: AtomicU32,
-    /// Each peer's release, with the time at which the call that it answered was sent.
+    /// Each peer's release, and the time at which we sent the call whose reply named that release.
     peers: Mutex<BTreeMap<u64, (Instant, Release)>>,
 }
 
@@ -43,8 +43,8 @@ impl Versions {
         self.cluster.fetch_max(version, Ordering::Relaxed);
     }
 
-    /// The encoding in which to write and send. Just after a start it lags behind the log, which is harmless because
-    /// both encodings can be read.
+    /// The encoding in which to write and send. Just after startup, this may be an older encoding than the log already
+    /// uses. That is harmless, because both encodings can be read.
     pub fn encoding(&self) -> Encoding {
         Encoding::of_version(self.cluster.load(Ordering::Relaxed))
     }
@@ -55,7 +55,8 @@ impl Versions {
         self.lock().insert(id, (asked_at, release));
     }
 
-    /// The peers that have answered a call which was sent at `since` or later; with `None`, all that ever have.
+    /// The releases of the peers that have answered a call sent at or after `since`. With `None`, every peer that has
+    /// ever answered is included.
     pub fn peers(&self, since: Option<Instant>) -> BTreeMap<u64, Release> {
         let peers = self.lock();
         let fresh = peers.iter().filter(|(_, (at, _))| Some(*at) >= since);

@@ -13,8 +13,9 @@ pub struct Leftover {
 }
 
 impl Leftover {
-    /// The incarnation with the higher rank is kept. A released one ranks lowest. Otherwise a live one that may have
-    /// run its guest wins, and then the newer epoch.
+    /// The sort key for choosing between two incarnations; the higher one is kept. A released incarnation (epoch at or
+    /// below `floor`) ranks lowest. Next, a live one that may have run its guest is preferred. The newer epoch breaks a
+    /// tie.
     pub fn rank(&self, floor: Epoch) -> impl Ord + use<> {
         (self.epoch > floor, self.lives && self.may_have_run, self.epoch)
     }

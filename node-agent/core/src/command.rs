@@ -11,7 +11,7 @@ pub enum AgentCommand {
     Prepare {
         arbiter: Arbiter,
     },
-    /// Take the claim and the disk locks: the proof that no other VMM can write.
+    /// Lock the claim and the disks. Holding these locks proves that no other VMM can write.
     TakeOver,
     /// Load a sealed state file, without running it.
     LoadState {
@@ -26,7 +26,7 @@ pub enum AgentCommand {
     PreCopy,
     /// Cancel the pre-copy, and remove its file.
     EndPreCopy,
-    /// Tell the source of a pre-copy how far its destination has read.
+    /// Tell the source of a pre-copy how much of the state file the destination has read.
     Acknowledge,
     /// Prefetch parts of a state file that is not sealed yet.
     LoadAhead,
@@ -36,14 +36,15 @@ pub enum AgentCommand {
     Checkpoint,
     /// Revert the disks to a checkpoint.
     Revert,
-    /// Run a guest that was sealed here, under the command's higher epoch.
+    /// Resume a guest that was sealed on this node. It runs under the command's epoch, which is higher than
+    /// `sealed_epoch`.
     ClaimBack {
         sealed_epoch: Epoch,
     },
     /// Make sure that no VMM of this epoch or a lower one runs here, ever again.
     Release,
-    /// Record in the claim that the sealed guest is released, and stop its VMM. The node issues this command itself
-    /// when it is isolated; no controller sends it.
+    /// Record in the claim that another node may resume the sealed guest, and stop the VMM. The node issues this
+    /// command itself when it is isolated; no controller sends it.
     HandOver,
     Pause,
     Resume,
@@ -87,7 +88,7 @@ impl AgentCommand {
     }
 }
 
-/// A command with its sender's term and the runner that it applies to.
+/// A command, together with the Raft term of its sender and the runner that the command applies to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stamped {
     /// The Raft term of the leader.
@@ -101,8 +102,9 @@ pub struct Stamped {
 }
 
 impl Stamped {
-    /// Refuses a command that was meant for another boot of this host. The command may be stale, and the floor that
-    /// would have detected that was lost in the reboot (docs/dev/model.md, `OrdersWithoutBoot`).
+    /// Refuses a command that was meant for another boot of this host. Such a command may be for an epoch that this
+    /// node has already released. The floor cannot detect that, because a reboot erases it (docs/dev/model.md,
+    /// `OrdersWithoutBoot`).
     pub fn check_boot(&self, vm: VmId, here: BootId) -> Result<(), Refusal> {
         let (order, meant) = (self.order.word(), self.boot);
         if meant == here { Ok(()) } else { Err(Refusal::OtherBoot { vm, order, meant, here }) }
@@ -135,7 +137,7 @@ pub struct SealedState {
 }
 
 impl SealedState {
-    /// A sealed state without its timings. They are not persisted, so a restarted agent cannot report them.
+    /// Creates a sealed state without timings. A restarted agent cannot report timings, because they are not persisted.
     pub fn without_timings(file: StateFileRef) -> Self {
         Self { file, timings: SaveTimings::default() }
     }
@@ -174,24 +176,27 @@ pub enum Answer {
 pub enum Action {
     /// Only send this reply: the command has already been executed.
     Answer(Answer),
-    /// Create a VMM. `replace` names an incarnation that must first be killed, reaped and cleaned up: one that never
-    /// ran a guest, or whose process has exited.
+    /// Create a VMM. `replace` is the epoch of an old incarnation that must first be killed, reaped and cleaned up.
+    /// That incarnation either never ran a guest or has already exited.
     Prepare {
         replace: Option<Epoch>,
     },
     Lock,
-    /// Give the caller the connection to the VMM. The requests on it change no phase, and may take long.
+    /// Give the caller the connection to the VMM. The caller's requests on that connection may take long, and do not
+    /// change the incarnation's phase.
     Connect,
     Load,
     Start,
-    /// Check that the storage is available, and give the caller the connection, because a pre-copy takes minutes.
+    /// Check that the storage is available, and give the caller the connection to the VMM. The caller runs the pre-copy
+    /// itself, because it can take minutes.
     PreCopy,
     EndPreCopy,
     Save,
     ClaimBack,
     /// Stop, kill and reap the VMM; the raised floor is made durable before the answer.
     Release,
-    /// The guest has not run and cannot run, for the given reason. Release its VMM, so that the guest never will.
+    /// The guest has not run and cannot run, for the given reason. Release the VMM, which guarantees that the guest
+    /// never runs under this epoch.
     GiveUp(&'static str),
     HandOver,
     Pause,

@@ -7,7 +7,7 @@
 //! | any reply is sent | the floor, the last release and the last seal ([`Saved`]) |
 //! | a start or a load is sent to a VMM | the incarnation's record ([`Action::needs_record`]) |
 //!
-//! This module is pure: it says what must be written. The shell writes it, and records here when it is durable.
+//! This module is pure: it says what must be written. The caller does the writing, and reports back when it is durable.
 
 use crate::command::Action;
 use crate::machine::Durable;
@@ -28,8 +28,10 @@ impl Saved {
         *durable != Durable { term: durable.term, ..self.0.clone() }
     }
 
-    /// Whether `durable` must be persisted before `action` is executed. A release is exempt, and persists its raised
-    /// floor only before it replies: another node may be waiting for the VMM's locks, and the sync takes milliseconds.
+    /// Whether `durable` must be persisted before `action` is executed.
+    ///
+    /// A release is exempt: it kills the VMM first, and persists the raised floor afterwards, before it replies. The
+    /// sync takes milliseconds, and another node may be waiting for the VMM's locks.
     pub fn is_due_before(&self, durable: &Durable, action: &Action) -> bool {
         *action != Action::Release && self.is_due(durable)
     }
@@ -55,8 +57,8 @@ impl Terms {
         Self { highest: on_disk, saved: on_disk }
     }
 
-    /// Records a term, which takes effect at once. Returns the term that must be persisted before acting on it, if
-    /// any.
+    /// Records a term, which takes effect at once. If the highest term is not on disk yet, returns it; the caller must
+    /// persist it before acting.
     pub fn record_term(&mut self, term: u64) -> Option<u64> {
         self.highest = self.highest.max(term);
         (self.highest > self.saved).then_some(self.highest)

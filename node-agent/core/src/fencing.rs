@@ -1,6 +1,8 @@
 //! The fencer's decisions: when to pet the watchdog, and which VMMs to kill. They are pure functions of the time
 //! and of what the agent and the VMMs wrote.
 //!
+//! A *grant* is the leader's permission to pet the watchdog for the pet period, P. Twd is the watchdog's timeout.
+//!
 //! ```text
 //!                    +-------------------- a fresh grant -------------------+
 //!                    v                                                      |
@@ -35,19 +37,20 @@ impl Dependents {
     }
 }
 
-/// The state of the grant in the grant page.
+/// The state of the watchdog grant: the leader's time-limited permission to pet the watchdog. The agent passes it to
+/// the fencer in a shared file, the *grant page*.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Grant {
     Fresh,
     /// No grant was ever given, or the page is corrupt.
     Missing,
     Stale,
-    /// The deadline is further ahead than any real grant's can be, so it is invalid.
+    /// The deadline is more than one pet period ahead. No real grant lasts that long, so this one is invalid.
     TooFarAhead,
 }
 
-/// Classifies the grant page's deadline, which is the renewal's timestamp plus the pet period (`t_s + P`). `None`
-/// means a corrupt page.
+/// Classifies the deadline in the grant page. A valid deadline is the time at which the renewal was sent, plus the pet
+/// period `pet_ns`. A `deadline_ns` of `None` means that the page is corrupt.
 pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
     match deadline_ns.unwrap_or(0) {
         0 => Grant::Missing,
@@ -77,8 +80,8 @@ pub fn petting(grant: Grant, dependents: Dependents) -> Petting {
 /// A VMM under the lease arbiter that may have started its guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Vmm {
-    /// The deadline in its lease page, or 0 before any grant. `None` if the page is corrupt or missing, which counts
-    /// as expired long ago.
+    /// The deadline in the VMM's lease page, or 0 if it was never granted a lease. `None` if the page is corrupt or
+    /// missing; that counts as a lease that expired long ago.
     pub deadline_ns: Option<u64>,
     /// The VMM reports that its guest is paused and its I/O drained.
     pub held: bool,

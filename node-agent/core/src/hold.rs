@@ -9,7 +9,7 @@ use bellwether_types::VmId;
 
 use crate::lease::Stamp;
 
-/// The suspension times from the last renewal.
+/// The remaining failover suspensions, as reported in the reply to the last renewal.
 #[derive(Clone, Debug, Default)]
 pub struct HandoverHold {
     pub heard: Stamp,

@@ -113,15 +113,16 @@ pub struct Incarnation {
     pub locked: bool,
     /// The hash of the state file that is loaded.
     pub loaded: Option<[u8; 32]>,
-    /// The hash of the state file for which a Load was sent and has no definite outcome yet.
+    /// The hash of a state file that the VMM may be loading: a Load was sent, and its outcome is not known yet.
     pub loading: Option<[u8; 32]>,
-    /// A Load once got no reply, so a later refusal does not prove that nothing was loaded.
+    /// An earlier Load got no reply. So even if the VMM refuses a later Load, a file may have been loaded.
     pub load_lost: bool,
     /// Start has been sent at least once: the guest may have run and may have written.
     pub may_have_run: bool,
-    /// A Start once got no reply, so a later refusal does not prove that the guest never ran.
+    /// An earlier Start got no reply. So even if the VMM refuses a later Start, the guest may have run.
     pub start_lost: bool,
-    /// During a claim back: the higher epoch under which the sealed guest's Start has been sent.
+    /// Set during a claim back, once Start has been sent: the new, higher epoch under which the sealed guest is to
+    /// resume.
     pub claiming: Option<Epoch>,
     /// A command got no reply, so the VMM's status must be read before the next one.
     pub uncertain: bool,
@@ -133,7 +134,7 @@ pub struct Incarnation {
     /// The state that the VMM sealed. This is kept after the process exits: the guest has not run since, so the file
     /// holds the VM's current state.
     pub sealed: Option<SealedState>,
-    /// The epoch that was sealed here and then claimed back under the current one.
+    /// After a claim back, the earlier epoch under which the guest had been sealed.
     pub claimed_from: Option<Epoch>,
     /// The handover that the VMM found in the claim.
     pub handover: Option<Handover>,
@@ -206,7 +207,8 @@ impl Incarnation {
         matches!(self.phase, Phase::Prepared | Phase::Locked | Phase::Loaded)
     }
 
-    /// The phase before the first Start, from what is locked and loaded.
+    /// The phase that applies before the first Start. It depends on whether the locks are held and a state file is
+    /// loaded.
     pub(crate) fn idle_phase(&self) -> Phase {
         match (self.loaded.is_some(), self.locked) {
             (true, _) => Phase::Loaded,
@@ -215,8 +217,8 @@ impl Incarnation {
         }
     }
 
-    /// Adopts the VMM's status, which is more reliable than the agent's record of its requests. It does not cancel
-    /// a release in progress.
+    /// Updates this record from the VMM's reported status, which is more reliable than what the agent remembers of its
+    /// own requests. A release in progress is not cancelled.
     pub fn see(&mut self, report: &VmmReport) {
         if self.phase == Phase::Releasing || self.phase == Phase::Ended {
             return;
@@ -225,8 +227,9 @@ impl Incarnation {
         self.locked = report.locked;
         self.handover = report.handover;
         self.predecessor = report.predecessor;
-        // A claim back may have reached the VMM although its reply was lost. Any other higher epoch is bogus, and
-        // accepting it would let the VMM survive the release of its real epoch.
+        // Accept a higher epoch only if a claim back asked for it; the request may have reached the VMM although the
+        // reply was lost. Any other higher epoch is bogus, and accepting it would let the VMM survive the release of
+        // its real epoch.
         let was_asked = self.claiming.is_some_and(|asked| report.epoch <= asked);
         if was_asked && report.epoch > self.epoch && self.may_have_run {
             self.claimed_from = Some(self.epoch);
@@ -241,7 +244,7 @@ impl Incarnation {
             VmmState::Empty => self.phase = Phase::Preparing,
             VmmState::Created => self.phase = self.idle_phase(),
             VmmState::Loaded => {
-                // At most one Load is pending, so the loaded file is that one.
+                // At most one Load is pending, so the VMM must have loaded the file of that request.
                 self.loaded = self.loaded.or(self.loading.take());
                 self.phase = Phase::Loaded;
             }

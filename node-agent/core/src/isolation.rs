@@ -22,11 +22,11 @@ use crate::lease::Stamp;
 
 /// A pulse that has not advanced for this long is no longer evidence of a quorum.
 const STALE_NS: u64 = 15_000_000_000;
-/// A longer gap between two checks means that the host was suspended or the agent stalled. It equals the storage's
-/// timeout for a heartbeat.
+/// If two checks are further apart than this, the host was suspended or the agent stalled. The value equals the timeout
+/// for writing a heartbeat to the storage.
 const GAP_NS_MAX: u64 = 5_000_000_000;
 
-/// A leader's timestamp of a moment at which a quorum confirmed it. Later pulses compare greater.
+/// A leader's timestamp, taken when a quorum confirmed its leadership. Later pulses compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Pulse {
     pub term: u64,
@@ -54,14 +54,14 @@ pub struct Isolation {
     seen: Option<Pulse>,
     /// When this node first and last saw the pulse advance.
     advancing: Option<(Stamp, Stamp)>,
-    /// The time of the previous check, and the time of the last controller reply that was known at that check.
+    /// The time of the previous check, and the `contact` time that was passed to that check.
     previous: Option<(Stamp, Option<Stamp>)>,
 }
 
 impl Isolation {
-    /// Evaluates the node's connectivity. `contact` is the time of the last reply from a controller, and `silent_ns` is
-    /// its maximum age. `pulse` is the highest pulse in the other nodes' heartbeats, or an error if the storage did not
-    /// answer.
+    /// Evaluates the node's connectivity. `contact` is the time of the last reply from a controller; the node is in
+    /// touch while that reply is younger than `silent_ns`. `pulse` is the highest pulse in the other nodes' heartbeats,
+    /// or an error if the storage did not answer.
     pub fn look(
         &mut self,
         now: Stamp,
@@ -76,8 +76,8 @@ impl Isolation {
             return Connectivity::InTouch;
         }
         if contact != known_contact {
-            // A controller replied between two checks that were more than a lease apart. Pulses from before that
-            // reply are no evidence about the silence after it.
+            // A controller has replied since the previous check, but that reply is already older than a lease. Start
+            // over, because pulses from before the reply say nothing about the silence after it.
             self.restart();
         }
         let Ok(pulse) = pulse else {
@@ -87,7 +87,8 @@ impl Isolation {
             return Connectivity::Blind;
         };
         if now.since(&looked_at) > GAP_NS_MAX {
-            // The pulse may have advanced, or been read, at any time in the gap. The next check is the new baseline.
+            // The checks were interrupted for a long time, so the age of this pulse is unknown. Ignore it, and let the
+            // next check set a new baseline.
             self.seen = None;
         } else if pulse > self.seen {
             // The first check only sets the baseline.

@@ -8,22 +8,23 @@
 //!                                 later answer         matching answer to a newer request
 //! ```
 //!
-//! The renewal task owns the lease. This node timestamps each request before sending it, and a reply extends the
-//! lease to that timestamp plus L, so network delay can only shorten it. A reply counts only for the newest
-//! request, and only once; the deadline never moves back. A crash of the agent loses the lease: the next agent
-//! starts at `never granted` and requests one. The VMMs keep the deadline in their lease pages.
+//! The renewal task owns the lease. This node timestamps each request before sending it, and a reply extends the lease
+//! to that timestamp (`t_s`) plus the lease's length (L), so network delay can only shorten it. A reply counts only for
+//! the newest request, and only once; the deadline never moves back. A crash of the agent loses the lease: the next
+//! agent starts at `never granted` and requests one. The VMMs keep the deadline in their lease pages.
 //!
-//! *Two clocks.* The VMMs get the deadline in CLOCK_BOOTTIME and set their timers on it: it counts time in suspend,
-//! and cannot be set. It can be slewed, though, so the agent also reads CLOCK_MONOTONIC_RAW and treats the lease as
-//! expired as soon as *either* clock has advanced by L since the request. Only the time since the request is
-//! compared, never the time since boot: the difference between the clocks grows without bound (500 ppm is 43 s a
-//! day), and a deadline that included it would be late by that much. Over one lease, the rates differ by far less
-//! than the drift d = 0.1 that the waiting formulas of the lease protocol allow.
+//! *Two clocks.* The VMMs get the deadline in CLOCK_BOOTTIME, because that clock counts time in suspend and cannot be
+//! set. It can be slewed, though, so the agent also reads CLOCK_MONOTONIC_RAW. The lease expires as soon as *either*
+//! clock has advanced by L since the request.
+//!
+//! Only the time since the request is compared, never the time since boot: the difference between the clocks grows
+//! without bound (500 ppm is 43 s a day), and a deadline that included it would be late by that much. Over one lease,
+//! the rates differ by far less than the drift d = 0.1 that the waiting formulas of the lease protocol allow.
 
 use bellwether_types::BootId;
 
-/// The longest lease that an agent accepts from a controller. A longer one is truncated: it can only be a mistake,
-/// and would invalidate the formulas for how long the leader waits.
+/// The longest lease that an agent accepts from a controller. A longer lease can only be a mistake, and is shortened to
+/// this. Accepting it would break the leader's calculation of how long to wait before a failover.
 pub const LEASE_MS_MAX: u64 = 60_000;
 
 /// Contact with a controller counts as recent for this many lease periods, and for at least [`CONTACT_NS_MIN`].
@@ -104,8 +105,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Creates a lease that was never granted. `first_nonce` keeps replies to an earlier agent of this boot from
-    /// matching a request.
+    /// Creates a lease in the state `never granted`. Request nonces start from `first_nonce`, so that a late reply to
+    /// an earlier agent process does not match a new request.
     pub fn new(boot_id: BootId, first_nonce: u64) -> Self {
         Self { boot_id, nonce: first_nonce, pending: None, granted: None }
     }

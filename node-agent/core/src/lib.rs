@@ -1,7 +1,7 @@
 //! The pure core of the agent: VM and lease state machines.
 //!
 //! Nothing here does I/O or reads a clock. The input is a command, a reply or a clock reading, the output is a
-//! decision, and the shell (`bellwether-agent`) executes it.
+//! decision, and the `bellwether-agent` crate executes it.
 //!
 //! - [`adoption`]: which of two incarnations a new agent keeps.
 //! - [`durability`]: what must be persisted before each step.

@@ -36,8 +36,9 @@
 //!   released and the floor is raised to the epoch. So "the guest has not run and never will" is true when it is
 //!   reported, and stays true.
 //! - The highest leader term that this node has seen is kept ([`AdmissionState::term`]), so that a deposed leader is
-//!   refused. So is the highest task that sealed the VM, so that a late Seal from a finished task does not stop a
-//!   guest that nothing would resume.
+//!   refused.
+//! - The highest number of a task that sealed the VM is kept too. Otherwise a late Seal from a finished task would
+//!   stop the guest, and nothing would resume it.
 
 use bellwether_types::{Arbiter, Epoch, VmId};
 
@@ -50,7 +51,7 @@ use crate::refusal::Refusal;
 pub struct Durable {
     pub floor: Epoch,
     pub term: u64,
-    /// The highest task for which a Seal or a PreCopy was admitted; 0 for none.
+    /// The highest task number for which a Seal or a PreCopy was admitted; 0 for none.
     pub seal_task: u64,
     /// The last incarnation that was released, so that a repeated release gets the same reply.
     pub released: Option<Released>,
@@ -60,11 +61,11 @@ pub struct Durable {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Released {
     pub epoch: Epoch,
-    /// The floor at the time of the release. A release of any epoch from `epoch` to this one refers to this
-    /// incarnation.
+    /// The floor at the time of the release. A repeated release refers to this incarnation if its epoch is in
+    /// `epoch..=up_to`.
     pub up_to: Epoch,
     pub reason: String,
-    /// The epoch under which the guest was to start and provably never ran.
+    /// If the guest provably never ran under the epoch that it was meant to start with, that epoch.
     pub never_ran: Option<Epoch>,
 }
 
@@ -131,9 +132,10 @@ impl Machine {
         self.current.as_ref().is_some_and(|current| current.phase == Phase::Releasing)
     }
 
-    /// Records that the VMM's process exited by itself and was reaped. Called only between commands, so a VMM that
-    /// is releasing has outlived its release; [`Machine::finish_release`] completes that release once the floor is
-    /// durable.
+    /// Records that the VMM's process exited by itself and was reaped.
+    ///
+    /// This is called only between commands. So if the phase is still `Releasing`, the release timed out before the
+    /// process exited. [`Machine::finish_release`] completes that release once the floor is durable.
     pub fn ended(&mut self, reason: &str) {
         if let Some(current) = &mut self.current {
             current.end(reason);
@@ -227,7 +229,8 @@ impl Machine {
             },
             Some(current) => Some(self.replaceable(current, epoch)?),
         };
-        // Replacing an incarnation with a higher epoch releases it, so its epoch is never admitted again.
+        // If the new epoch is higher, replacing the old incarnation also releases it, so that the old epoch is never
+        // admitted again.
         if let Some(old) = replace.filter(|old| *old < epoch) {
             self.raise_floor(old);
         }
@@ -312,7 +315,7 @@ impl Machine {
         Ok(action)
     }
 
-    /// Chooses the action for a command to the current incarnation, which is alive.
+    /// Chooses the action for a command that is addressed to the current incarnation. That incarnation is alive.
     fn action_on(&self, stamped: &Stamped, current: &Incarnation) -> Result<Action, Refusal> {
         use Phase::{Active, Loaded, Locked, Prepared, Sealed};
         let wrong = |needs| Err(self.wrong_phase(stamped, current, needs));
@@ -402,8 +405,8 @@ impl Machine {
         }
     }
 
-    /// The reply to a start that was not executed although the guest runs under its epoch: an earlier start, whose
-    /// reply was lost, arrived first.
+    /// Called when the VMM refuses a start. If the guest already runs under the command's epoch, returns a success
+    /// reply. That happens when an earlier start, whose reply was lost, reached the VMM first.
     pub fn started_before(&self, stamped: &Stamped) -> Option<Answer> {
         let runs = |it: &&Incarnation| it.phase == Phase::Active && it.epoch == stamped.epoch;
         let current = self.current.as_ref().filter(runs).filter(|_| starts(&stamped.order))?;
@@ -475,8 +478,8 @@ impl Machine {
     }
 
     /// Called after a refused start. If the guest provably never ran under the command's epoch, ensures that it never
-    /// will, and returns true. The caller then releases the incarnation and replies [`Answer::GivenUp`], which lets
-    /// the cluster start the VM elsewhere at once.
+    /// will, and returns true. The caller then releases the incarnation and replies [`Answer::GivenUp`]. That reply
+    /// lets the cluster start the VM elsewhere at once.
     pub fn give_up(&mut self, stamped: &Stamped) -> bool {
         let Some(current) = &mut self.current else { return false };
         if !current.never_ran(stamped.epoch) {
@@ -576,7 +579,8 @@ impl Machine {
     }
 }
 
-/// Whether the command acts on its task's state file. A delayed one must not interrupt a newer task.
+/// Whether the command acts on the state file that its task is writing. A delayed command of this kind must not
+/// interrupt a newer task.
 fn writes_state(order: &AgentCommand) -> bool {
     matches!(
         order,
@@ -592,8 +596,8 @@ fn starts(order: &AgentCommand) -> bool {
     matches!(order, AgentCommand::Activate { .. } | AgentCommand::ClaimBack { .. })
 }
 
-/// The epoch that the incarnation must have for the command to apply to it. A claim back carries the new epoch but
-/// applies to the sealed one; a repeated claim back applies to the new one.
+/// The epoch that the incarnation must have for the command to apply. This is usually the command's own epoch. A claim
+/// back carries the new epoch, but expects the sealed epoch, unless it has already been executed.
 fn runner_of(stamped: &Stamped, current: &Incarnation) -> Epoch {
     match stamped.order {
         AgentCommand::ClaimBack { sealed_epoch }

@@ -4,11 +4,11 @@ use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState, VmmReaso
 
 use crate::incarnation::{Incarnation, Phase, VmmReport, VmmState};
 
-/// The exit reasons of an orderly stop. Any other is a failure, even a guest's own reset, because the VM must be
-/// started again to keep running.
+/// The exit reasons that count as an orderly stop. Any other reason counts as a failure. That includes a reset by the
+/// guest itself, because the controllers must then start the VM again.
 const CLEAN_EXITS: [VmmReason; 2] = [VmmReason::GuestShutdown, VmmReason::Stopped];
 
-/// The reason for an unknown state: the guest may have run, and its VMM has not reported since.
+/// The reason that is reported with an unknown state: the guest may have run, but the VMM has not sent a status since.
 const STATE_NOT_REPORTED: &str = "the VMM has not reported its state yet";
 
 /// The agent's latest observation of one incarnation.
@@ -27,7 +27,8 @@ pub struct Observation {
 }
 
 impl Observation {
-    /// Whether the guest may still execute after its lease expires, because it has not been observed paused.
+    /// Whether the guest might keep running after the node's lease expires: the VM is under the lease arbiter, and has
+    /// not been observed paused or stopped.
     pub fn outruns_a_lease(&self) -> bool {
         use VmState::{Failed, Paused, Saved, Stopped};
         self.arbiter == Arbiter::Lease && !matches!(self.state, Paused | Saved | Stopped | Failed)
@@ -67,8 +68,9 @@ pub fn observe(incarnation: &Incarnation, report: Option<&VmmReport>) -> Observa
 
 fn active(report: Option<&VmmReport>) -> (VmState, String) {
     match report {
-        // A takeover whose result never reached the leader can leave this VMM as the VM's runner. It will never
-        // run again, so the controllers must restart the VM.
+        // Another VMM has taken the claim, so this guest will never run again. The leader may still list this VMM as
+        // the runner, if the result of that takeover never reached it. Report a failure, so that the controllers
+        // restart the VM.
         Some(report)
             if report.state == VmmState::Paused
                 && VmmReason::of(&report.reason) == VmmReason::ClaimLostPermanently =>

@@ -1,4 +1,5 @@
-//! Decides whether a node has stopped writing to CephFS. Another node, the watcher, reads its heartbeat and claims.
+//! Decides whether a node has stopped writing to CephFS. Another node, the watcher, reads that node's heartbeat and
+//! claims.
 //!
 //! Reading a file that a dead client has written blocks until that client is evicted. So a read that does not return
 //! counts as silence, but only while the watcher's own writes return promptly, which shows that Ceph works. On NFS the
@@ -23,8 +24,8 @@ pub struct EvictionWatch {
     quiet_ms: u64,
     /// The contents of each file at its first read, by the file's index.
     first: BTreeMap<usize, Vec<u8>>,
-    /// The latest time at which a file's first read returned. Silence is counted from then, because nothing is known
-    /// about that file before.
+    /// The latest time at which any file was read for the first time. Silence is counted from this time, because that
+    /// file may have changed unnoticed until then.
     since_ms: u64,
     has_changed: bool,
 }

@@ -96,8 +96,8 @@ impl Refusal {
     pub fn kind(&self) -> RefusalKind {
         match self {
             Self::NeverRan { .. } => RefusalKind::NeverRan,
-            // The sender of a command with an old term may be the leader again by now. It must not mistake this
-            // refusal for the outcome of the same command in an earlier term.
+            // These refusals are transient. That includes `OldTerm`: the sender may have been re-elected by now, and
+            // must not take the refusal as the final outcome of its command.
             Self::OldTerm { .. }
             | Self::OtherBoot { .. }
             | Self::Uncertain { .. }

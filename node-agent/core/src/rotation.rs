@@ -12,11 +12,11 @@ use bellwether_types::backoff::Backoff;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The backoff doubles up to this. It is short because a new leader is elected within a second or two.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// The number of consecutive successful requests before the home controller is probed, counted from a failure or from
-/// the previous probe.
+/// The home controller is probed after this many consecutive successful requests. The count restarts after a failure or
+/// a probe.
 const SUCCESSES_PER_PROBE: u32 = 20;
-/// The timeout of a probe, including its TLS handshake, is a renewal's timeout divided by this. A distant or overloaded
-/// controller therefore fails the probe.
+/// A renewal's timeout is divided by this to get the timeout for probing the home controller, including the TLS
+/// handshake. A distant or overloaded controller therefore fails the probe.
 pub const PROBE_TIMEOUT_DIVISOR: u32 = 4;
 
 /// Cycles through the known controllers. It stays with one that replies, tries the next at once after a failure, and
@@ -69,7 +69,8 @@ impl<T: PartialEq> Rotation<T> {
         self.controllers.get(home)
     }
 
-    /// Switches to the home controller, after it has renewed the lease.
+    /// Switches to the home controller. Call this after a probe has successfully renewed the lease through that
+    /// controller.
     pub fn pass_trial(&mut self) {
         self.next = self.home().unwrap_or(self.next);
     }
@@ -116,7 +117,7 @@ mod tests {
         assert_eq!(rotation.failed(), BACKOFF_MIN);
     }
 
-    /// Has each node renew `times` times. Returns the number of nodes on each controller, and of failed renewals.
+    /// Makes each node renew `times` times. Returns how many nodes use each controller, and how many renewals failed.
     fn renew(nodes: &mut [Rotation<usize>], times: u32, down: Option<usize>) -> ([u32; 3], u32) {
         let (mut connections, mut failures) = ([0; 3], 0);
         for node in nodes {

@@ -1,6 +1,6 @@
-//! Tests the state machine against a model of the node's processes: random commands from several leaders,
-//! reordered, repeated and delayed, with VMMs that fail, die or do not reply, and agents that crash. Invariant 1 is
-//! checked after every step.
+//! Tests the state machine against a model of the node's processes. Several leaders send random commands, which are
+//! reordered, repeated and delayed. VMMs fail, die or do not reply, and agents crash. After every step, the test checks
+//! that two VMMs never run the VM at once (invariant 1 in `ARCHITECTURE.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ struct Process {
 struct World {
     machine: Machine,
     processes: BTreeMap<Epoch, Process>,
-    /// The name of the current incarnation's directory: the epoch of its Prepare.
+    /// The epoch under which the current incarnation was prepared. It names the incarnation's directory.
     home: Epoch,
     /// The runtime directory: the floor, and what is recorded of the incarnation.
     durable: Durable,
@@ -248,7 +248,7 @@ impl World {
                     return Outcome::Failed;
                 }
             }
-            // The shell answers a release only when the process is reaped.
+            // The agent answers a release only once the process has been reaped.
             Action::Release => {
                 if !matches!(completion, Completion::Works) {
                     return Outcome::Unknown;
@@ -421,7 +421,7 @@ proptest! {
     fn an_old_term_is_refused(steps in proptest::collection::vec(steps(), 1..30), late in stamped()) {
         let mut world = World::new();
         for step in steps {
-            // No leader of this history is newer than the one that takes over at its end.
+            // Cap each command's term at `late.term`, so that the leader that takes over at the end is the newest.
             world.step(&match step {
                 Step::Order(stamped, completion) => {
                     Step::Order(Stamped { term: stamped.term.min(late.term), ..stamped }, completion)
@@ -540,7 +540,8 @@ fn a_start_that_went_unanswered_is_never_given_up() {
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
     world.step(&Step::Order(activate.clone(), Completion::UndoneUnanswered));
-    // Neither an agent that saw no answer nor its successor may trust a later refusal.
+    // A later refusal does not prove that the guest never ran, either to the agent that got no reply or to a restarted
+    // agent.
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         world.step(&between);
         world.step(&Step::Order(activate.clone(), Completion::Fails));
@@ -666,7 +667,8 @@ fn sealed_world() -> World {
     world
 }
 
-/// The seal may not be committed yet, and the file is all that is left of the memory.
+/// The file must still be reported: it is the only copy of the guest's memory, and the leader may not have committed
+/// the seal yet.
 #[test]
 fn sealed_file_is_reported_after_vmm_exit_and_agent_restart() {
     for end in [vec![Step::VmmDies], vec![Step::VmmDies, Step::AgentCrashes]] {

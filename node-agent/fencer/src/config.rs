@@ -24,12 +24,12 @@ pub struct FencerConfig {
     /// Whether to accept the kernel's software watchdog. It cannot reset the host if the kernel hangs, so it never
     /// provides a fence proof.
     pub software_watchdog: bool,
-    /// Whether a watchdog provides a fence proof before it has reset this host in a drill.
+    /// Whether to trust a watchdog as a fence proof even if no drill has shown that it resets this host.
     pub untried_watchdog: bool,
-    /// The pet period, P: the maximum age of a grant under which the watchdog is petted. A grant whose deadline is
-    /// more than P ahead is invalid.
+    /// The pet period, P: how long the fencer may pet the watchdog after the lease renewal that granted it. A grant
+    /// whose deadline is more than P ahead is invalid.
     pub pet_ms: u64,
-    /// How long a VMM may take to stop after its deadline, before it is killed.
+    /// How long a VMM may take to pause its guest after its lease has expired. After that, the VMM is killed.
     pub stop_ms: u64,
     /// Real-time priority (SCHED_RR), 1 to 99.
     pub priority: u8,
@@ -113,7 +113,8 @@ impl FencerConfig {
         Ok(())
     }
 
-    /// The interval between two steps: short enough that a grant, which lasts for P, is seen while it is fresh.
+    /// The interval between two iterations of the fencer's loop. It is short enough that the fencer sees each watchdog
+    /// grant before the grant expires.
     pub fn tick(&self) -> Duration {
         Duration::from_millis((self.pet_ms / 4).clamp(25, 250))
     }

@@ -119,8 +119,8 @@ pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> 
     Err(DrillError::DidNotFire(survival_ms(period_ms)))
 }
 
-/// How long after the last pet a watchdog with this timeout counts as failed: the timeout plus 10 %, plus time for
-/// the reset.
+/// How long after the last pet a drill counts as failed if the host is still up: the watchdog's timeout plus 10 %, plus
+/// time for the reset.
 pub const fn survival_ms(period_ms: u64) -> u64 {
     period_ms + period_ms / 10 + 2_000
 }

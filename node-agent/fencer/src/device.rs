@@ -106,7 +106,7 @@ pub fn look_up(path: &Path) -> Result<Unopened, WatchdogError> {
 }
 
 impl Watchdog {
-    /// Arms a watchdog with this timeout, or with the one that it chooses instead.
+    /// Arms a watchdog and requests `timeout_s`. The device may choose a different timeout.
     pub fn arm(path: &Path, timeout_s: u32, software: bool) -> Result<Self, WatchdogError> {
         let unopened = look_up(path)?;
         if let Some(identity) = unopened.identity.filter(|it| it == SOFTWARE && !software) {
@@ -127,7 +127,8 @@ impl Watchdog {
         let behaviour = Behaviour::of(&info, Path::new(SYSFS));
         if behaviour.can_set_timeout {
             let seconds = i32::try_from(timeout_s).unwrap_or(i32::MAX);
-            // The watchdog is already armed. If it refuses this timeout it keeps its own, which is read back below.
+            // Continue after an error, because the watchdog is already armed. It then keeps its own timeout, which is
+            // read back below.
             if let Err(error) = set_timeout_s(&file, seconds) {
                 log(
                     Level::Warn,

@@ -7,9 +7,9 @@
 //!                                                                                         still failed
 //! ```
 //!
-//! A driver only claims that its watchdog resets the host. A firmware or hypervisor setting can make that false,
-//! and with it the fence proof `watchdog`: the VM would start elsewhere while it still runs here. A watchdog that
-//! has failed a drill provides no proof until a later drill succeeds.
+//! A firmware or hypervisor setting can keep a watchdog from resetting the host, whatever its driver reports. The fence
+//! proof `watchdog` would then be false: a VM would start elsewhere while it still runs here. A watchdog that has
+//! failed a drill provides no proof until a later drill succeeds.
 //!
 //! A manual reset during the drill is indistinguishable from a reset by the watchdog.
 
@@ -64,7 +64,7 @@ impl Record {
         }
     }
 
-    /// The drill's result as seen by a fencer that starts in this boot, with this watchdog.
+    /// The drill's result, as judged by a fencer that starts in the boot `boot_id` with the watchdog `identity`.
     fn outcome(&self, boot_id: &str, identity: &str) -> Option<Drill> {
         match self.ended {
             _ if self.identity != identity => None,
@@ -75,8 +75,10 @@ impl Record {
     }
 }
 
-/// Returns the result of this watchdog's last drill. A fencer calls this once at startup. It records the result of an
-/// unfinished drill, or removes its record, so that a later reboot is not mistaken for the watchdog's reset.
+/// Returns the result of this watchdog's last drill. A fencer calls this once at startup.
+///
+/// If the record shows a drill in progress, this stores the drill's result, or removes the record if there is no
+/// result. Otherwise a later ordinary reboot would be mistaken for a reset by the watchdog.
 pub fn conclude(directory: &Path, boot_id: &str, identity: &str) -> io::Result<Option<Drill>> {
     let Some(record) = Record::read(directory)? else { return Ok(None) };
     let ended = record.outcome(boot_id, identity);

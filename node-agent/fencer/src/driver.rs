@@ -23,7 +23,8 @@ pub struct Unopened {
 impl Unopened {
     /// Looks up the character device with this major and minor number.
     pub(crate) fn read(sysfs: &Path, (major, minor): (u32, u32)) -> Self {
-        // `/dev/watchdog` is the same device as `/dev/watchdog0`, unless a driver outside the core has taken it.
+        // `/dev/watchdog` is the same device as `/dev/watchdog0`, unless it belongs to a driver that does not use the
+        // kernel's watchdog core.
         let is_misc = (major, minor) == (10, 130);
         let directory = if is_misc {
             sysfs.join("class/watchdog/watchdog0")

@@ -1,5 +1,5 @@
-//! The status that the fencer reports to the agent, and through it to the controller: the fencing time bound that
-//! this node can guarantee.
+//! The fencer's status, which the agent passes on to the controller. It says how soon this node is guaranteed to be
+//! fenced after it loses its lease.
 //!
 //! `<runtime>/fencer/facts.json` is written once, when setup is complete, and removed when the watchdog is
 //! disarmed. A fencer that dies leaves its watchdog armed, so the file stays accurate: either the next fencer pets
@@ -24,7 +24,7 @@ pub struct Facts {
     pub start_ticks: u64,
     /// The armed watchdog; `None` where none is configured.
     pub watchdog: Option<WatchdogFacts>,
-    /// The pet period, P, that this fencer enforces.
+    /// The pet period, P: how long this fencer pets the watchdog under one grant from the leader.
     pub pet_ms: u64,
     /// How long a VMM may take to stop.
     pub stop_ms: u64,
@@ -76,17 +76,18 @@ pub enum NoProof {
     NotLocked,
 }
 
-/// The times from which the leader computes its wait for the `watchdog` proof.
+/// The durations from which the leader computes how long it must wait before the `watchdog` fence proof applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bound {
     /// The watchdog's timeout, Twd, as read back from the device.
     pub watchdog_ms: u64,
-    /// The pet period, P.
+    /// The pet period, P: how long the fencer pets the watchdog under one grant from the leader.
     pub pet_ms: u64,
 }
 
 impl Facts {
-    /// Returns the bound with which this node can provide the `watchdog` proof, or why it cannot.
+    /// Returns the durations that this node guarantees for the `watchdog` fence proof, or why it cannot provide that
+    /// proof.
     pub fn proof(&self) -> Result<Bound, NoProof> {
         match &self.watchdog {
             None => Err(NoProof::NotArmed),

@@ -26,7 +26,8 @@ use crate::journal::{Level, log};
 use crate::record::start_ticks;
 use crate::roster::{Found, Roster};
 
-/// The grant page's name in the fencer's directory.
+/// The name of the grant page in the fencer's directory. The agent writes to this file until when the watchdog may be
+/// petted.
 pub const GRANT_FILE: &str = "grant";
 /// How many killed VMMs are remembered, so that each is logged only once.
 const KILLED_MAX: usize = 64;
@@ -150,9 +151,10 @@ impl Fencer {
         })
     }
 
-    /// Runs steps until the watchdog may be petted. Arming the watchdog also pets it, which must not postpone a reset
-    /// that the leader is waiting for after an earlier fencer died. Calls `waits` once if it has to wait. Returns false
-    /// if a stop was requested and is allowed.
+    /// Runs the fencer's loop until petting the watchdog is allowed. Call this before arming, because arming also pets
+    /// the watchdog. If an earlier fencer died, that pet could postpone a reset that the leader is waiting for.
+    ///
+    /// Calls `waits` once if it has to wait. Returns false if the fencer was asked to stop and may do so.
     pub fn await_leave(&mut self, waits: impl FnOnce()) -> Result<bool, FencerError> {
         let mut waits = Some(waits);
         loop {
@@ -302,7 +304,7 @@ impl Fencer {
         }
         let page = self.grants.view();
         let grant = grant(page.map(|view| view.deadline_ns), now, self.pet_ns);
-        // With a fresh grant, pet before scanning the VMMs, so that the scan cannot delay it.
+        // If the grant is fresh, pet the watchdog before scanning the VMMs, so that a slow scan cannot delay the pet.
         let petted_before = grant == Grant::Fresh;
         if petted_before {
             self.pet(page.map_or(0, |view| view.deadline_ns));
@@ -315,7 +317,7 @@ impl Fencer {
         self.report(grant, petting, dependents);
     }
 
-    /// Scans all VMMs, and kills those that are overdue.
+    /// Scans all VMMs, and kills those that have not paused their guest in time after their lease expired.
     fn look(&mut self, now: u64) -> Dependents {
         let (seen, stop_ns) = (&mut self.seen, self.stop_ns);
         self.roster.scan(|found| {
@@ -337,7 +339,8 @@ impl Fencer {
             );
         }
         self.seen.pet_failed = failed.is_some();
-        // Any amount of time may pass between reading the clock and the write, if the host is frozen.
+        // Check whether the pet came too late. If the host froze, any amount of time may have passed between the last
+        // clock reading and the write.
         let late_ns = now_ns().saturating_sub(deadline_ns);
         if late_ns > 0 {
             let late_ms = late_ns / 1_000_000;
@@ -459,7 +462,7 @@ fn take_lock(directory: &Path) -> Result<File, FencerError> {
     }
 }
 
-/// Opens the grant page, which the agent writes. Whichever of the two starts first creates it.
+/// Opens the grant page, which the agent writes. The fencer or the agent creates the file, whichever starts first.
 fn grant_page(path: &Path) -> Result<LeasePage, LeaseError> {
     if !path.exists() {
         match LeasePage::create(path) {

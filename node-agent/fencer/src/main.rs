@@ -47,7 +47,8 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
     let mut fencer = Fencer::prepare(config)?;
     let real_time = enter_real_time(config.priority);
     if config.watchdog {
-        // Notify systemd before waiting: the agent starts only after that, and the wait may be for the agent's grants.
+        // Tell systemd that the fencer is ready before waiting. The wait may need a grant from the agent, and systemd
+        // starts the agent only after that notification.
         if !fencer.await_leave(notify_ready)? {
             return Ok(());
         }

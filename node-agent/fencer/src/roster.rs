@@ -50,8 +50,8 @@ impl Roster {
         })
     }
 
-    /// Scans all VMMs. `each` is called for every live one under the lease arbiter that may have run its guest, and
-    /// returns whether it depends on the lease.
+    /// Scans all VMMs, and calls `each` for those that are alive, use the lease arbiter, and may have run their guest.
+    /// `each` returns whether that VMM still depends on the lease.
     pub fn scan(&mut self, mut each: impl FnMut(&Found) -> Dependents) -> Dependents {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let Ok(directory) = openat(CWD, self.path.as_c_str(), flags, Mode::empty()) else {
@@ -109,7 +109,7 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Reads the VMM's lease page. An unreadable page counts as expired and not held.
+    /// Reads the VMM's lease page. An unreadable page counts as an expired lease with a guest that is not paused.
     fn lease(&self, page: &mut [u8; PAGE_BYTES]) -> Vmm {
         for _ in 0..PAGE_TRIES {
             let whole =

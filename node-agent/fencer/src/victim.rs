@@ -1,5 +1,5 @@
-//! The process of one VMM. It is held by a pidfd, which is opened *before* its identity is checked, so PID reuse
-//! cannot confuse it with another process.
+//! The process of one VMM, referred to by a pidfd. The pidfd is opened *before* the process's identity is checked, so a
+//! reused PID can never make it refer to another process.
 
 use std::os::fd::{AsFd, OwnedFd};
 

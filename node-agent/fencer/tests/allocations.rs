@@ -35,7 +35,8 @@ fn no_step_allocates_whatever_it_finds() {
     drop(std::hint::black_box(vec![1]));
     assert_eq!(region.change().allocations, 1, "the allocator counts allocations");
 
-    // First a valid grant. Then a VMM is overdue and killed, and a record and the grant page are corrupted.
+    // Start with a valid grant. Later steps kill a VMM whose lease has expired, and see a corrupt record and a corrupt
+    // grant page.
     let deadline = now_ns() + 10_000 * MS;
     for vmm in &vmms {
         vmm.page.grant(7, deadline).unwrap();

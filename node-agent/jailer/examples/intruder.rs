@@ -82,7 +82,7 @@ fn ask_broker(words: &[&str]) -> Outcome {
             (result == [0; 4]).then_some(()).ok_or("swtpm did not start the TPM")?;
         }
         ["key", vm] => {
-            // The key service's `Derive(vm, File { salt, epoch, generation })`, as it is sent.
+            // The wire format of the key service's request `Derive(vm, File { salt, epoch, generation })`.
             let request = (1u8, vm.parse::<VmId>()?, 0u8, [0u8; 16], 1u64, 1u64);
             call::<_, (u8, [u8; 16], [u8; 32])>(Service::Keys, &request, &[])?;
         }

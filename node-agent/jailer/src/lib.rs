@@ -54,7 +54,8 @@ pub struct Spawned {
     pub pid: u32,
 }
 
-/// Starts a jailer, and waits until it has started its child. The child inherits what `configure` sets.
+/// Starts a jailer, and waits until the jailer has started its child. The child inherits the settings that `configure`
+/// makes on the jailer's command.
 pub fn spawn(
     agent_exe: impl AsRef<Path>,
     plan: &Plan,

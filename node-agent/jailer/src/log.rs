@@ -1,4 +1,4 @@
-//! Copies a child's output into its log, with a size limit. If the child wrote to the file directly, it could fill the
+//! Copies a child's output into its log file, with a size limit. A child that wrote to the file directly could fill the
 //! runtime directory.
 
 use std::fs::File;
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 /// A log that reaches this size is truncated. The agent normally rotates it earlier.
 const LOG_BYTES_MAX: u64 = 2 << 20;
-/// How long to wait for the end of a child's output. A child can keep the pipe open after its exit, by sending the
-/// descriptor to the broker.
+/// How long to wait for the end of a child's output. The pipe may never close, because a child can keep it open beyond
+/// its own exit by sending the descriptor to the broker.
 const FINISH_MAX: Duration = Duration::from_millis(200);
 
 pub struct Copier {

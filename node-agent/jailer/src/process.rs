@@ -61,14 +61,15 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
     let mut command = Command::new(&plan.program);
     pass_socket(command.args(&plan.arguments), theirs);
     let log = plan.limits_log.then(|| Copier::start(&mut command)).transpose()?;
-    // If joining the cgroup at spawn cannot be prepared, the child is added afterwards, which reports the error.
+    // Prefer to spawn the child directly into its cgroup. If that cannot be set up, ignore the error: the child is then
+    // added after the spawn, and that step reports any problem.
     let joins =
         |group: &&bellwether_jail::Group| group.join_at_spawn(&mut command).unwrap_or(false);
     let has_joined = plan.group.as_ref().filter(joins).is_some();
     let to_add = plan.group.as_ref().filter(|_| !has_joined);
     let failure = Mutex::new(None);
     let admit = |host_pid| {
-        // The child waits for this message, so it does nothing outside its cgroup.
+        // The child waits for the `Confinement` message, so it does nothing before it is in its cgroup.
         let admitted = (to_add.map_or(Ok(()), |group| group.add(host_pid)))
             .and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
         match admitted {

@@ -18,7 +18,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use crate::SUBCOMMAND;
 use crate::log::Copier;
 
-/// Set for the process that is to become swtpm.
+/// The environment variable that tells a child of the jailer to execute swtpm.
 pub const VARIABLE: &str = "BELLWETHER_JAILER_SWTPM";
 
 pub struct TpmService {

@@ -332,7 +332,8 @@ fn a_vmm_gets_one_confined_swtpm_that_ends_with_it() {
     assert!(!swtpm.exists());
 }
 
-/// Checks the layers of confinement behind seccomp directly, because seccomp refuses most attempts before they apply.
+/// Inspects the other layers of confinement directly. The intruder's attempts cannot test them, because seccomp refuses
+/// most attempts first.
 fn assert_is_confined(intruder: &Intruder) {
     let process = Path::new("/proc").join(intruder.pid.to_string());
     assert_has_no_privileges(&process, intruder);

@@ -16,9 +16,10 @@ pub fn version(file: &Source) -> Result<Option<DiskVersion>> {
     Ok(DiskVersion::of(&file.file).map_err(|source| VolumeError::Io { operation, path, source })?)
 }
 
-/// Returns the epoch of the VM's last runner for a writable disk (one with a `slot`), and 0 for any other file. A power
-/// loss can undo a new modification time but keep the data, so every run of the VM counts as a new version of its
-/// disks.
+/// Returns the epoch of the VM's last runner for a writable disk (one with a `slot`), and 0 for any other file.
+///
+/// The epoch is part of a disk's version, because the modification time is not enough. After a power loss, a disk can
+/// have new data but its old modification time.
 pub fn last_epoch(storage: &Path, vm: VmId, slot: Option<u32>) -> u64 {
     let claim = slot.and_then(|_| Claim::peek(&claim_path(storage, vm)).ok()?.record);
     claim.map_or(0, |record| record.epoch.0)

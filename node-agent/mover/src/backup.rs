@@ -4,8 +4,9 @@
 //! open files --PREPARED--> freeze --FROZEN--> cut --CUT--> read, upload --UPLOADED--> commit
 //! ```
 //!
-//! The mover waits for the leader at each stage. A single VM resumes right after the cut, and one of a group after
-//! `CUT`. The backup exists only with the commit; whatever ends the mover earlier also ends the VMM's point.
+//! The mover waits for the leader at each stage. The *cut* is the instant at which the VMM takes its point-in-time view
+//! of the disks. A VM that is backed up alone resumes right after the cut; a VM of a group resumes when the leader
+//! confirms `CUT`. The backup exists only once it is committed. If the mover ends earlier, the VMM drops the view.
 
 mod at_rest;
 mod file;
@@ -32,7 +33,8 @@ pub fn run(
     link: &Link,
 ) -> Result<v1::BackupProgress> {
     link.meter.begin(format!("preparing {}", job.vm_name), 0);
-    // Create the writer first: from then on, a prune keeps the data that the writer may reuse.
+    // Create the writer before reading the previous backup. While the writer exists, a prune keeps the data that it may
+    // reuse.
     let mut writer = catalog.repository.writer(job.bytes_per_s)?;
     let previous = catalog.repository.list()?.backups.into_iter().rfind(|it| it.vm_id == job.vm_id);
     let (mut live, mut at_rest) = (Vec::new(), Vec::new());
@@ -123,8 +125,8 @@ impl Run<'_> {
         point::plan(live, ready.disks, everything)
     }
 
-    /// Uploads all files. The point's disks go first, because the VMM has to preserve overwritten data for as long as
-    /// the point lasts.
+    /// Uploads all files. The running VM's disks go first, because the VMM has to preserve overwritten data until they
+    /// have been read.
     fn upload(
         &mut self,
         writer: &Writer,

@@ -13,7 +13,7 @@ use crate::link::{Inputs, Link};
 const REPORTED_MAX: usize = 1000;
 const NOTED_MAX: usize = 10;
 
-/// An open repository, and the name that the caller knows it by.
+/// An open repository, and the caller's name for it.
 pub struct Catalog {
     pub repository: Repository,
     name: String,
@@ -38,7 +38,8 @@ impl Catalog {
         self.repository.id()
     }
 
-    /// Chooses a backup. Also returns the reasons why it may not be the one that was meant.
+    /// Finds the backup that `choice` selects. Also returns warnings if the user may have meant another one, for
+    /// example because a possibly newer backup is unreadable.
     pub fn choose(&self, choice: &v1::BackupChoice) -> Result<(Manifest, Vec<String>)> {
         let vm = choice.vm.as_str();
         if !choice.id.is_empty() {
@@ -214,8 +215,8 @@ pub fn probe(job: &v1::MoverJob, expected: &[String], link: &Link) -> Result<v1:
     Ok(<_>::default())
 }
 
-/// Tells the leader which backups are to be deleted, and waits until it has recorded that. From then on no instant
-/// restore reads them, however late this mover deletes them.
+/// Tells the leader which backups are about to be deleted, and waits until the leader has recorded the list. After
+/// that, no instant restore reads those backups, so the deletion is safe however late it happens.
 fn ask_to_delete(backups: &[Manifest], mut inputs: Inputs, link: &Link) -> Result<()> {
     for backup in backups {
         let named = v1::Backup { id: backup.id.clone(), ..<_>::default() };

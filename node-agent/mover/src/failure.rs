@@ -22,7 +22,7 @@ pub fn no_thread(error: std::io::Error) -> Failure {
     Failure(Status::resource_exhausted(format!("start a thread: {error}")))
 }
 
-/// A failpoint, at which a test can hold or kill the mover, or fail its job.
+/// A failpoint, at which a test can pause or kill the mover, or make its job fail.
 pub fn pass(point: &str) -> Result<()> {
     Ok(bellwether_failpoint::hit_error(point).map_err(Status::internal)?)
 }

@@ -87,7 +87,7 @@ fn supply(
     blocks: &mpsc::Sender<v1::FillBlock>,
 ) -> Result<()> {
     let data = read::answer(reader, offset, length)?.data;
-    // If the call has ended, its request stream carries the reason.
+    // Ignore a send error: if the call has ended, its request stream says why.
     let _ = blocks.blocking_send(v1::FillBlock { path, offset, data });
     Ok(())
 }

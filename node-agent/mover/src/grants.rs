@@ -14,7 +14,8 @@ use bellwether_volume::marker::MARKER_FILE;
 
 use crate::memory::{incoming_prefix, state_directory};
 
-/// The extensions of the sockets next to a VMM's API socket: one NBD socket for each point that it can have at once.
+/// The file extensions of a VMM's NBD sockets, which are next to its API socket. There is one socket for each point
+/// that the VMM can serve concurrently.
 const NBD_EXTENSIONS: [&str; 4] = ["nbd", "nb1", "nb2", "nb3"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,8 +26,7 @@ enum Access {
 
 use Access::{Read, Write};
 
-/// Derives a job's initial grants. Nothing is granted for an invalid part of the job, and the mover then reports the
-/// error.
+/// Derives a job's initial grants. An invalid part of the job gets no grant; the mover itself reports the error later.
 pub fn of_job(job: &v1::MoverJob) -> Grants {
     let mut grants = Grants::default();
     let mut to = Builder(&mut grants);
@@ -58,7 +58,8 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
         Kind::Mirror(mirror) => to.state_files(&mirror.storage, &mirror.vm_id, Read),
         Kind::Send(send) => {
             let replica = send.replica.clone().unwrap_or_default();
-            // The sender needs write access to delete the journal that was left when this site became the owner.
+            // The sender needs write access, because it deletes the journal that is left from when this site held the
+            // replica.
             to.directories(&replica, Write);
             to.tracking(storage_of(&replica), &send.vm_id, Read);
             to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
@@ -77,7 +78,8 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
     grants
 }
 
-/// Adds the grants that an input needs, and returns whether any were new. The leader sets the paths in these frames.
+/// Adds the grants that an input needs, and returns whether any were new. The paths in an input are trusted, because
+/// the leader sets them.
 pub fn extend(grants: &mut Grants, job: &v1::MoverJob, input: &v1::MoverInput) -> bool {
     let Some(mover_input::Kind::Frame(frame)) = &input.kind else { return false };
     let count = |grants: &Grants| grants.files.len() + grants.keys_of.len();
@@ -102,7 +104,8 @@ impl Builder<'_> {
         for source in &job.sources {
             let path = path_of(source.file.as_ref());
             if job.runner.is_some() && source.slot.is_some() {
-                // The VMM reads the disk itself, so the mover needs only the map of an instant restore.
+                // The mover gets the disk's data from the VMM. It only needs the map that shows which blocks an instant
+                // restore has filled.
                 self.add(map_path(Path::new(path)), Reach::File, Read)
             } else {
                 self.file(path, Read)
@@ -189,7 +192,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Grants a disk, kernel or initrd, together with its temporary name and its instant-restore map.
+    /// Grants access to a disk, kernel or initrd, and also to the file's temporary name and instant-restore map.
     fn file(&mut self, path: &str, access: Access) {
         let path = Path::new(path);
         self.add(path, Reach::File, access);
@@ -200,8 +203,8 @@ impl Builder<'_> {
         }
     }
 
-    /// Grants a VM's changed-block tracking files. They are valid only for the epoch in the VM's claim, which no mover
-    /// can write.
+    /// Grants access to a VM's changed-block tracking files, and read-only access to its claim. Tracking files are
+    /// valid only for the epoch in the claim, and no mover can change that epoch.
     fn tracking(&mut self, storage: &str, vm: &str, access: Access) {
         let Ok(vm) = vm.parse::<VmId>() else { return };
         let claim = claim_path(Path::new(storage), vm);

@@ -25,8 +25,8 @@ use crate::failure::{Failure, Result, cancelled, pass};
 use crate::link::Link;
 use crate::restore::target;
 
-/// The free space that a job must leave on the storage: this much, or a fiftieth of a small storage. An image can
-/// unpack to any size, and a full storage pauses its VMs.
+/// The free space that a job must leave on the storage: this many bytes, or 2 % of the storage if that is less. An
+/// image can unpack to any size, and VMs pause when their storage is full.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -156,7 +156,8 @@ fn read_locked(job: &Job, path: &Path, name: String) -> Result<Image> {
     Ok(Image::unnamed(file, name))
 }
 
-/// Runs `work` with its temporary files in the directory of `file`, and stops it before the storage is full.
+/// Runs `work`, which keeps its temporary files in the same directory as `file`. Aborts the work before the storage is
+/// full.
 fn beside(
     file: &Target,
     link: &Link,

@@ -1,8 +1,8 @@
 //! The data mover, which runs one job on a backup repository, a replica or an image. See `mover.proto`.
 //!
-//! The repository's calls block, possibly indefinitely, so a job has a thread of its own. [`run`] stays responsive
-//! beside it: it reports the progress, and gives up on a cancelled job that does not end. Ending the process at any
-//! moment harms neither the repository nor a guest.
+//! The repository's calls block, possibly indefinitely, so a job has a thread of its own. Meanwhile [`run`] reports the
+//! progress, and stops waiting for a cancelled job that does not end. Ending the process at any moment harms neither
+//! the repository nor a guest.
 #![forbid(unsafe_code)]
 
 mod at_rest;
@@ -45,9 +45,9 @@ const CANCEL_MAX: Duration = Duration::from_millis(1500);
 /// The capacity of the input queue. It exceeds the number of stages of a backup.
 const QUEUED_INPUTS_MAX: usize = 8;
 
-/// Runs one job. `inputs` carries the messages that follow the job's description. Closing it cancels the job, except
-/// that a `ReadJob` answers the pending requests and ends without an error. The last output of a successful job has
-/// `progress.done` set. The caller must keep reading `outputs`.
+/// Runs one job. `inputs` carries the messages that follow the job's description. Closing `inputs` cancels the job. The
+/// exception is a `ReadJob`, which answers the pending requests and ends without an error. The last output of a
+/// successful job has `progress.done` set. The caller must keep reading `outputs`.
 ///
 /// This needs a Tokio runtime, single-threaded or multi-threaded, with I/O and timers enabled.
 pub async fn run(

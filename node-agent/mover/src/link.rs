@@ -58,7 +58,7 @@ impl Link {
         self.send(mover_output::Kind::Frame(v1::ReplicaFrame { kind: Some(frame) }))
     }
 
-    /// The next input of a kind that this release knows.
+    /// Waits for the next input, skipping kinds of input that this release does not know.
     pub fn receive(&self, inputs: &mut Inputs) -> Result<v1::mover_input::Kind> {
         loop {
             if let Some(kind) = self.wait(async { inputs.recv().await.ok_or_else(cancelled) })?.kind

@@ -49,8 +49,8 @@ impl<'a> Point<'a> {
         }
     }
 
-    /// Asks the VMM to take the point. Unless `cut.hold` is set, the `Resume` request is sent along with it, so that
-    /// the VMM need not wait for the leader.
+    /// Asks the VMM to take the point. If `cut.hold` is set, the guest stays paused afterwards. Otherwise `Resume` is
+    /// sent in the same batch, so that the guest resumes without waiting for the leader.
     pub fn cut(&mut self, cut: v1::CutPoint) -> Result<()> {
         self.is_held = cut.hold;
         let resume = (!cut.hold).then(|| Request::Resume(<_>::default()));
@@ -101,7 +101,7 @@ impl<'a> Point<'a> {
             sender
         });
         for request in requests {
-            // If the call has ended, its replies carry the reason.
+            // Ignore a send error: if the call has ended, its reply stream says why.
             let _ = sender.try_send(PointRequest { kind: Some(request) });
         }
         self.link.wait(async {

@@ -22,7 +22,7 @@ pub const GRACE: Duration = Duration::from_secs(2);
 
 const QUEUED_MESSAGES_MAX: usize = 4;
 
-/// Runs the job. A failed job is reported on standard output; an `Err` means that there was no job to run.
+/// Runs the job. A failed job is reported on standard output; an `Err` means that no job could be started.
 pub fn main(settings: Settings) -> io::Result<()> {
     settings.apply()?;
     let v1::MoverInput { kind: Some(mover_input::Kind::Job(job)) } =

@@ -16,8 +16,8 @@ use crate::failure::{Result, pass};
 use crate::link::Link;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
-/// How long an instant restore scans one job's disks for zeros. Anything not scanned by then counts as missing, so that
-/// a large VM starts as quickly as a small one.
+/// The time limit for finding the all-zero parts of a job's disks in an instant restore. Any part not scanned by then
+/// is treated as data that is still to be restored. The limit lets a large VM start as quickly as a small one.
 const SURVEY_MAX: Duration = Duration::from_millis(500);
 
 /// One file to write.
@@ -25,7 +25,7 @@ struct Planned {
     target: Target,
     reader: Reader,
     on_demand: bool,
-    /// The ranges that have data, within the surveyed part.
+    /// The ranges that have data, within the first `surveyed_bytes` of the file.
     data: Vec<Range<u64>>,
     surveyed_bytes: u64,
 }
@@ -91,7 +91,8 @@ impl Planned {
         let file = Restored::create(self.target, bytes)?;
         let mut missing = Vec::new();
         if self.on_demand {
-            // A VMM reads the first block before the guest runs, to refuse images that are not raw.
+            // Write the first chunk now. A VMM reads the first block before the guest runs, to check that the image is
+            // raw.
             file.write(0, &self.reader.read_at(0, CHUNK_BYTES)?)?;
             let all = self.data.into_iter().chain(std::iter::once(self.surveyed_bytes..bytes));
             missing.extend(all.map(|it| it.start.max(CHUNK)..it.end).filter(|it| !it.is_empty()));

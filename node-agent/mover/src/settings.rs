@@ -19,12 +19,12 @@ const USUAL_WEIGHT: u32 = 100;
 /// The mover's `oom_score_adj`. It replaces the OOM protection inherited from the agent, because a host that is short
 /// of memory should kill a mover before a VM.
 const OOM_SCORE: &str = "500";
-/// The memory limit of a mover. It is more than the largest point of a replica needs, including its page cache.
+/// The memory limit of a mover, including its page cache. It is enough for the largest recovery point of a replica.
 const MEMORY_BYTES: u64 = 4 << 30;
 /// The thread limit of a mover. An instant restore needs the most: several for each of its concurrent reads.
 const TASKS_MAX: u32 = 1024;
 
-/// Gives a job the proxy that this host uses for its S3 server or its download, if any.
+/// Adds this host's proxy to the job, if a proxy applies to the job's S3 server or download.
 pub fn choose_proxy(job: &mut v1::MoverJob, settings: &ProxySettings) {
     let location = job.location.as_ref();
     let server = location.and_then(|it| bellwether_backup::s3_endpoint(&it.s3_url, &it.s3_region));

@@ -12,7 +12,7 @@ use tower::service_fn;
 
 use crate::failure::{Failure, Result};
 
-/// The size limit of a reply. A point has two bitmaps for each disk, each of 4 MiB per 8 TiB of the disk.
+/// The size limit of a reply. A point has two bitmaps for each disk, and a bitmap takes 4 MiB for every 8 TiB of disk.
 const REPLY_BYTES_MAX: usize = 128 << 20;
 
 pub async fn connect(socket: &str) -> Result<CaptureClient<Channel>> {

@@ -38,7 +38,7 @@ fn grants_directory(node: &Node) -> PathBuf {
     node.runtime.root().join("movers")
 }
 
-/// Removes the grants that an earlier agent has left. Its movers have ended with it.
+/// Removes the grant files that an earlier agent has left. That agent's movers exited when it did.
 pub fn sweep(node: &Node) {
     let _there_are_none = std::fs::remove_dir_all(grants_directory(node));
 }
@@ -110,7 +110,7 @@ impl Launched {
         self.child.wait()
     }
 
-    /// Kills the mover, and waits for it. Its jailer is not killed, so that it can remove the cgroup.
+    /// Kills the mover, and waits for it to exit. The jailer is left alive, so that it can remove the mover's cgroup.
     pub async fn kill(&mut self) -> io::Result<()> {
         self.jailed.as_ref().unwrap_or(&self.held).kill()?;
         self.wait().await.map(drop)

@@ -19,7 +19,7 @@ use crate::own_files::OwnFiles;
 
 /// How long to wait for a mover to exit before killing it. It normally exits by itself sooner.
 const KILL_AFTER: Duration = process::GRACE.saturating_add(Duration::from_secs(1));
-/// The most original files that a backup can have: its disks, a kernel and an initrd.
+/// The most files that one backup can have been made from: the VM's disks, a kernel and an initrd.
 const ORIGINALS_MAX: usize = DISKS_MAX + 2;
 
 pub struct Mover {
@@ -29,7 +29,8 @@ pub struct Mover {
     pub grants: Option<GrantsFile>,
     pub own_files: OwnFiles,
     pub node: String,
-    /// Held until the process is gone, which on a hung mount may be long after it was killed.
+    /// The mover's slot in the concurrency limit. It is held until the process has exited, which on a hung mount may be
+    /// long after the kill.
     pub _permit: OwnedSemaphorePermit,
 }
 
@@ -100,8 +101,8 @@ async fn relay_inputs(
     let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job.clone())) });
     let mut checked = Vec::<String>::new();
     while let Some(input) = next {
-        // Check the sources only if they have changed: every point lists them again, and the final point does so while
-        // the guest is paused.
+        // Check the source files only if the list has changed. Every point repeats the list, and checking it for a
+        // switchover's final point would keep the guest paused for longer.
         if let Some((paths, storage)) = cut_sources(job, &input).filter(|it| it.0 != checked) {
             checked.clone_from(&paths);
             let outcome = check_sources(own, paths, storage).await;
@@ -118,7 +119,8 @@ async fn relay_inputs(
     Ok(())
 }
 
-/// The files that an input tells a sender to replicate, and the default storage.
+/// If `input` asks a replication sender for a point, returns the paths of the files to replicate, and the path of the
+/// default storage.
 fn cut_sources<'a>(
     job: &'a v1::MoverJob,
     input: &v1::MoverInput,
@@ -131,8 +133,9 @@ fn cut_sources<'a>(
     Some((paths.collect(), storage.map_or("", |storage| storage.path.as_str())))
 }
 
-/// Forwards the mover's outputs, and returns the job's outcome, or an error if the pipe ends first. If `files` is
-/// given, it also checks once which of the backup's original files are unchanged.
+/// Forwards the mover's outputs, and returns the job's outcome. Fails if the pipe ends before the job does.
+///
+/// If `files` is given, this also checks, once, which of the files that the backup was made from are still unchanged.
 async fn relay_outputs(
     mut stdout: ChildStdout,
     outputs: &Outputs,

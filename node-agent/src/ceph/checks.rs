@@ -1,4 +1,4 @@
-//! Checks what fencing needs of Ceph: the permission to evict, and the settings that keep an evicted client out.
+//! Checks that Ceph is set up for fencing: this node may evict clients, and Ceph's settings keep an evicted client out.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ pub async fn blocklists(ceph: &CephCommand) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the blocklist entries of Ceph's own evictions last longer than a host may hang.
+/// Checks that, when Ceph evicts a client by itself, the blocklist entry lasts longer than a host could plausibly hang.
 pub async fn blocklist_lasts(ceph: &CephCommand) -> Result<(), String> {
     let seconds: f64 = ceph.ask(&["config", "get", "mon", EXPIRY]).await?;
     if seconds >= EXPIRY_MIN_S {

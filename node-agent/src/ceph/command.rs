@@ -53,7 +53,7 @@ struct Session {
 }
 
 impl FsDump {
-    /// The daemon of each rank. Fails during an MDS failover.
+    /// The MDS daemon that serves each rank. Fails during an MDS failover.
     fn serving(&self) -> Result<Vec<String>, String> {
         let mut names = Vec::new();
         for MdsMap { ranks, info } in self.filesystems.iter().map(|it| &it.mdsmap) {
@@ -116,8 +116,8 @@ impl CephCommand {
         let mut command = Command::new("ceph");
         command.args(&self.options).args(words).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        // Spawn on a blocking thread: the child closes its copies of our files on the storage, which blocks while
-        // ceph-fuse is stalled.
+        // Spawn on a blocking thread, because spawning can block. The child closes its inherited descriptors of files
+        // on the storage, and that waits while ceph-fuse is stalled.
         let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
         spawned.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
             format!("cannot run `ceph` ({error}); install the package ceph-common")
@@ -157,7 +157,7 @@ impl CephCommand {
         try_join_all(answers).await
     }
 
-    /// The ID and address of each of these clients that has a session with any rank.
+    /// Returns the ID and address of each of `clients` that has a session with an MDS of any rank.
     pub async fn sessions_of(&self, clients: &[u64]) -> Result<Vec<(u64, String)>, String> {
         let ranks: Vec<Vec<Session>> = self.tell_ranks(&["client", "ls"]).await?;
         let sessions = ranks.iter().flatten().filter(|it| clients.contains(&it.id));

@@ -1,7 +1,8 @@
 //! Watches a lost node on the storage, and blocklists its Ceph clients.
 //!
-//! The `ceph` processes start during the watch, so that after the watch only the monitors' commit remains. An MDS that
-//! sees the blocklist entry ends the session, and makes other clients wait for that OSD map before they use the files.
+//! The `ceph` processes start and connect during the watch, so that the eviction itself only waits for the monitors'
+//! commit. An MDS that sees the blocklist entry ends the client's session. Other clients can use that client's files
+//! only once they have the OSD map that contains the entry.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -110,7 +111,7 @@ impl Ceph {
 }
 
 /// Makes the MDS flush its journal repeatedly. The evicted client's files stay blocked until the MDS has journalled
-/// their recovery, and by itself it flushes only every 5 s.
+/// their recovery, and the MDS normally flushes only every 5 s.
 async fn hasten_recovery(probe: Probe, storage: PathBuf) {
     for _ in 0..FLUSHES {
         let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&storage)).await;

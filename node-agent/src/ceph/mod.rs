@@ -1,7 +1,8 @@
 //! Fencing on CephFS: this node's Ceph clients, whether it can evict those of others, and the `HostCeph` service.
 //!
-//! It applies if the default storage is on CephFS, and then covers the named storages in the same Ceph cluster. An
-//! evicted mount reconnects by itself (`recover_session=clean`); the files that were open on it stay unusable.
+//! This module is active only if the default storage is on CephFS. It also covers any other storage in the same Ceph
+//! cluster. An evicted mount reconnects by itself (`recover_session=clean`); the files that were open on it stay
+//! unusable.
 
 mod checks;
 mod command;
@@ -25,8 +26,8 @@ use self::probe::Probe;
 use crate::config::AgentConfig;
 use crate::lookups::{Found, Lookups};
 
-/// The lifetime of our blocklist entries: ten years. A host that hangs for longer than its entry lasts could finish its
-/// writes afterwards.
+/// The lifetime of our blocklist entries: ten years. If an entry expired while its host was still hung, the host could
+/// wake up and finish its writes.
 const BLOCKLIST_S: u64 = 315_360_000;
 /// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -66,7 +67,7 @@ fn client_at(path: &Path) -> Found<Option<Client>> {
 struct Known {
     /// The default storage, then the named ones.
     storages: Vec<PathBuf>,
-    /// The client of each storage on CephFS. It is kept while the mount does not answer.
+    /// The Ceph client of each storage on CephFS. If a mount stops answering, its last known client is kept.
     clients: Vec<(PathBuf, Client)>,
     /// The last result of [`checks::can_evict`].
     can_evict: Option<(Instant, Result<(), String>)>,
@@ -151,13 +152,14 @@ impl Ceph {
         }
     }
 
-    /// Adds this node's Ceph clients to a renewal, and the fencing method of each storage on CephFS.
+    /// Adds to a renewal request this node's Ceph clients and the fencing method of each storage on CephFS.
     pub fn report(&self, request: &mut v1::RenewRequest) {
         let known = self.known();
         request.ceph = known.status();
         let Some(access) = &mut request.storage else { return };
-        // The mount table shows only that a storage is on CephFS. Eviction also needs the client's ID, so report
-        // `locks` here; the next loop corrects that for the known clients.
+        // So far, `eviction` only means that the mount table shows CephFS, but an eviction also needs the client's ID.
+        // Downgrade all these storages to `locks`; the loop below overwrites the entries of those whose client is
+        // known.
         for unknown in access.fencing.iter_mut().filter(|it| it.method == "eviction") {
             unknown.method = "locks".to_owned();
             unknown.reason = "the mount does not give its Ceph client ID".to_owned();

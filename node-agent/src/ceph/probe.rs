@@ -16,7 +16,8 @@ const OBJECTS: u64 = 32;
 /// The object size of CephFS's default layout.
 const OBJECT_BYTES: u64 = 4 << 20;
 
-/// An open file without a name. It is created in advance, because a dead client can block changes to a directory.
+/// An open, unlinked file for test writes. It is created in advance, because a dead client can block changes to a
+/// directory.
 #[derive(Clone, Debug, Default)]
 pub struct Probe(Arc<Mutex<Option<Scratch>>>);
 
@@ -40,7 +41,8 @@ impl Probe {
     async fn write_objects(&self, storage: &Path, objects: u64) -> io::Result<()> {
         let (mut held, storage) = (Arc::clone(&self.0).lock_owned().await, storage.to_owned());
         let write = move || -> io::Result<()> {
-            // After a failure the next call makes a new file: descriptors do not survive this node's own eviction.
+            // After a failure, the next call creates a new file. The old descriptor may be unusable, because this node
+            // may itself have been evicted.
             let mut scratch = held.take().map_or_else(|| Scratch::create(&storage), Ok)?;
             scratch.write(objects)?;
             *held = Some(scratch);

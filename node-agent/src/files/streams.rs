@@ -25,8 +25,8 @@ pub(super) fn progress_channel()
     (move |progress| sender.send(progress).map_err(|_| VolumeError::Cancelled), receiver)
 }
 
-/// Streams the work's latest progress, at once and then at intervals even while the work is blocked. The last message
-/// is the result.
+/// Streams the work's latest progress. The first message is sent at once, and more follow at intervals, even while the
+/// work is blocked. The last message is the result.
 pub(super) fn with_progress(
     work: impl Future<Output = Result<u64, Status>> + Send + 'static,
     reports: watch::Receiver<Progress>,

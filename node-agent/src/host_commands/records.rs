@@ -1,4 +1,5 @@
-//! The files through which the agent and a runner work together. They outlast a reboot.
+//! The files that the agent shares with the *runner*, here the process that runs a maintenance command. They survive a
+//! reboot.
 //!
 //! | below `maintenance/` | written by | meaning |
 //! |---|---|---|
@@ -111,8 +112,8 @@ impl Record {
 
     /// The command's status; `None` if it may be started now.
     pub fn status(&self) -> io::Result<Option<v1::RunCommandReply>> {
-        // Try to take the lock. While it is held here, no runner can be between starting its command and writing its
-        // result.
+        // Try to take the lock. The process that runs a command holds the lock until it has written the result, so
+        // getting the lock proves that no command is running.
         let lock = match self.lock(FlockOperation::NonBlockingLockExclusive) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
@@ -120,8 +121,8 @@ impl Record {
         };
         let (state, error) = match self.ending()? {
             Some(ending) => (ending.state, ending.error),
-            // The lock's holder may belong to an earlier attempt. This attempt then waits for it, and also counts as
-            // running.
+            // Another process holds the lock. It may be running an earlier command; this record's command then waits
+            // for the lock, and is reported as running too.
             None if lock.is_none() => {
                 return Ok(Some(v1::RunCommandReply {
                     state: "running".into(),

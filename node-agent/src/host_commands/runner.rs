@@ -120,8 +120,8 @@ mod tests {
         record
     }
 
-    /// Polls until the command has ended. One check is not enough, because another test's child can hold the lock
-    /// between its fork and its exec.
+    /// Polls until the command has ended. One check is not enough: between fork and exec, another test's child process
+    /// can hold an inherited copy of the lock.
     fn ended(record: &Record) -> RunCommandReply {
         let replies = std::iter::repeat_with(|| record.status().unwrap().unwrap());
         replies.take(100_000).find(|reply| reply.state != "running").unwrap()

@@ -20,7 +20,7 @@ pub struct Body {
     record: IncarnationRecord,
     process: Option<Process>,
     vmm: Option<Vmm>,
-    /// The state file from which its guest was loaded, while it may still be read.
+    /// The state file from which the guest was loaded. It is set for as long as the VMM may still read the file.
     pub loaded_file: Option<PathBuf>,
 }
 

@@ -36,7 +36,7 @@ pub enum Details {
         /// The destination of a migration over the network.
         peer: Option<SocketAddr>,
     },
-    /// The pre-copy has connected to this destination, or has failed to.
+    /// The pre-copy's attempt to connect to this destination has ended, successfully or not.
     Connected(SocketAddr),
     Receive(Ports),
     Seal {
@@ -71,11 +71,12 @@ pub struct Prepare {
     pub storage: PathBuf,
     pub state_key: Secret,
     pub processor: Option<v1::Processor>,
-    /// 0 sets no limit.
+    /// The rate limit for loading the guest's memory in the background; 0 for no limit.
     pub fill_bytes_per_s_max: u64,
     pub cpu: v1::CpuShare,
     pub after_hotplug: Devices,
-    /// The time in the VMM's pause promise, which applies if the storage can shut the VMM out; 0 for no promise.
+    /// The `pause_ms` of the VMM's pause promise; 0 for no promise. The promise applies only on a storage that can shut
+    /// the VMM out.
     pub pause_ms: u32,
     pub may_shut_out: bool,
     /// Set when the Prepare has shut an earlier runner out of the storage, so that the reply can report it.
@@ -143,7 +144,7 @@ pub enum Reply {
     /// A takeover found the locks held, and took none.
     NotHeld {
         holder: String,
-        /// Whether the holder has written its claim meanwhile.
+        /// Whether the holder wrote to the claim during the takeover, which shows that it is alive.
         lives: bool,
     },
     Plugged(v1::PlugReply),

@@ -17,8 +17,8 @@ use crate::storage::{self, StorageError};
 /// The timeout of storage operations. They run on separate threads, so that a hung storage does not block the agent.
 const STORAGE_MAX: Duration = Duration::from_secs(15);
 
-/// Removes old state files; `purge` also removes the claim, the console log, the tracking and the recorded disk moves
-/// of a VM that is being deleted.
+/// Removes old state files. `purge` is for a VM that is being deleted: it also removes the claim, the console log, the
+/// changed-block tracking files and the records of disk moves.
 pub(super) async fn remove_state(
     host: &VmHost,
     command: &Command,
@@ -53,7 +53,8 @@ pub(super) async fn remove_state(
     Ok(Reply::Removed { files: on_storage(storage, remove).await? })
 }
 
-/// Records on the storage that a disk move is committed, before the guest can write its target.
+/// Records on the storage that a disk move is committed. This must happen before the guest can write to the new disk
+/// file.
 pub(super) async fn confirm_switch(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -77,14 +78,14 @@ pub(super) async fn remove_claimed(vm: VmId, file: &Path) {
     }
 }
 
-/// Removes a claim file, and returns false if there is none. A claim that is held is an error: its holder would keep
-/// running the VM unnoticed.
+/// Removes a claim file, and returns false if there is none. Fails if a VMM holds the claim, because that VMM would
+/// keep running the VM unnoticed.
 fn remove_claim(path: &Path, ours: ClaimRecord) -> Result<bool, StorageError> {
     if !path.exists() {
         return Ok(false);
     }
-    // Failed attempts to run the VM may have raised the claim's epoch beyond the VM's, so use a higher one. Only the
-    // lock matters here.
+    // Failed attempts to run the VM may have left a higher epoch in the claim than the VM has. Use an epoch that the
+    // claim accepts; only taking the lock matters here.
     let stored = Claim::peek(path).ok().and_then(|view| view.record).map(|record| record.epoch);
     let epoch = ours.epoch.max(stored.map_or(Epoch(0), Epoch::next));
     let removed = Claim::acquire(path, ClaimRecord { epoch, ..ours }).and_then(Claim::remove);
@@ -126,8 +127,8 @@ pub(super) async fn check_storage(storage: &Path, cluster: ClusterId) -> Result<
     checked(STORAGE_MAX, storage, move || storage::require_dirs(&root, cluster)).await
 }
 
-/// Runs a check that precedes any call to a VMM. Even a timeout is therefore a definite failure, and not an unknown
-/// outcome.
+/// Runs a check with a timeout. No call has been made to the VMM yet, so even a timeout is a definite failure, not an
+/// unknown outcome.
 async fn checked(
     at_most: Duration,
     storage: &Path,

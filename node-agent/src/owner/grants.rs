@@ -42,7 +42,8 @@ impl TryFrom<v1::Devices> for Devices {
     }
 }
 
-/// Refuses the cluster's own files as disks that a running VMM is about to open, with or without a jail.
+/// Fails if any of `paths` is one of the cluster's own files. Call this before a running VMM opens them as disks,
+/// whether or not the VMM is jailed.
 pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<(), Failure> {
     let storage = host.node.session.storage().ok_or_else(|| {
         Failure::failed(Code::Unavailable, "the node has not registered yet; retry".to_owned())
@@ -81,7 +82,7 @@ pub(super) fn initial(
     grants
 }
 
-/// Lets the VMM take the claim under this epoch, which a claim-back raises.
+/// Allows the VMM to take the claim under `epoch`. A claim back needs this, because it raises the epoch.
 pub(super) fn allow_epoch(host: &VmHost, epoch: Epoch) -> Result<(), Failure> {
     update(host, |grants| {
         if let Some(runner) = &mut grants.runner {
@@ -100,7 +101,7 @@ pub(super) fn set_peer(host: &VmHost, peer: Option<SocketAddr>) -> Result<(), Fa
     update(host, |grants| grants.peer = peer)
 }
 
-/// Withdraws a destination, unless a later migration has replaced it.
+/// Withdraws the VMM's permission to connect to `peer`, unless a later migration has already set another destination.
 pub(super) fn withdraw_peer(host: &VmHost, peer: SocketAddr) -> Result<(), Failure> {
     update(host, |grants| grants.peer = grants.peer.filter(|granted| *granted != peer))
 }
@@ -112,14 +113,15 @@ pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(),
     update(host, |grants| add(grants, host.vm, &wanted.disks, &wanted.nics))
 }
 
-/// After a hotplug, withdraws the grants for the devices that the VMM reports as removed, so that it cannot reopen
-/// them. A VMM that is already compromised can keep a descriptor until it exits, even if another VM gets the disk.
+/// After a hotplug, withdraws the grants for the devices that the VMM reports as removed, so that the VMM cannot reopen
+/// them. This does not close descriptors: a compromised VMM can keep one until it exits, even if another VM gets the
+/// disk.
 pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(), Failure> {
     update(host, |grants| withdraw(grants, has))
 }
 
-/// Grants the target of a disk move before the copy. Only the first request of a disk move examines the target, so that
-/// a storage which hangs later does not delay the following requests.
+/// Grants the VMM access to the target file of a disk move, before the copy starts. Only the move's first request
+/// examines the file, so that later requests are not delayed if the storage hangs.
 pub(super) async fn allow_target(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -134,8 +136,8 @@ pub(super) async fn allow_target(
     Ok(())
 }
 
-/// Runs `check` with a timeout, which counts as a definite failure of the disk move. If the outcome were unknown, the
-/// leader would retry for as long as the storage hangs.
+/// Runs `check` with a timeout. A timeout is reported as a definite failure of the disk move. Reporting an unknown
+/// outcome would make the leader retry for as long as the storage hangs.
 async fn unless_hung(
     timeout: Duration,
     target: &str,
@@ -150,8 +152,8 @@ async fn unless_hung(
     })
 }
 
-/// After a disk move has switched or aborted, withdraws the grant for the file that is no longer needed, unless the VMM
-/// still lists that file as a disk.
+/// Called after a disk move has switched to its target or was aborted. Withdraws the grant for whichever file is no
+/// longer needed, unless the VMM still lists that file as a disk.
 pub(super) fn withdraw_unused(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -175,7 +177,7 @@ fn add(grants: &mut Grants, vm: VmId, disks: &[DiskSpec], nics: &[NicSpec]) {
         }
     }
     for (index, nic) in (0..=u8::MAX).zip(nics) {
-        // Grant the NIC with the MAC address that the VMM will give it.
+        // The grant must contain the MAC address that the VMM will assign to the NIC.
         let grant = NicGrant::of(&nic.clone().named_at(vm, index));
         if !grants.nics.contains(&grant) {
             grants.nics.push(grant);

@@ -55,7 +55,8 @@ impl VmHost {
         })
     }
 
-    /// Waits for the VMM's reply to a call that a command makes. A timeout or a queued release ends the wait.
+    /// Waits for the VMM's reply to a call made for a command. The wait ends early on a timeout, or when a release of
+    /// the VMM is queued.
     pub(super) async fn call<T>(
         &self,
         order: &Stamped,
@@ -208,7 +209,8 @@ impl Host for VmHost {
         at_most: Duration,
     ) -> Result<u64, VmmError> {
         let mut client = self.connection()?.client();
-        // Set `fit`, because the VMM that sealed the file may have been interrupted in the middle of a hotplug.
+        // `fit` makes the VMM use the disks and NICs of the saved state. They may differ from the specification,
+        // because the file may have been sealed in the middle of a hotplug.
         let request = v1::LoadRequest { file: Some(file.into()), fit: true, ..Default::default() };
         Ok(self.call(order, at_most, client.load(request)).await?.load_us)
     }
@@ -246,8 +248,8 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let mut client = self.connection()?.client();
-        // Withdraw the destination here too: the command that normally does so is refused if the leader has changed
-        // meanwhile.
+        // Withdraw the VMM's permission to connect to the migration's destination. An earlier command normally does
+        // that, but that command is refused if the leader has changed meanwhile.
         if matches!(verb, Verb::EndPreCopy)
             && let Err(failure) = grants::set_peer(self, None)
         {

@@ -73,7 +73,7 @@ async fn next(host: &VmHost, inbox: &mut mpsc::Receiver<Message>, tick: &mut Int
     tokio::select! {
         message = inbox.recv() => Event::Message(message),
         () = body::exit_of(host.body.as_ref()) => Event::Exited,
-        // Poll only while there is a VMM: a node keeps the owner tasks of many past VMs.
+        // Poll only while there is a VMM. Owner tasks outlive their VMMs, so a node may have many idle ones.
         _ = tick.tick(), if host.body.is_some() => Event::Tick,
     }
 }

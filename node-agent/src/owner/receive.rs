@@ -13,8 +13,8 @@ use super::{Reply, Secret, VmHost, grants};
 /// The timeout for the VMM to bind a port and generate its keys.
 const RECEIVE_MAX: Duration = Duration::from_secs(10);
 
-/// Makes the VMM listen for a migration. The port in its reply must be within `ports`, because the source VMM is then
-/// allowed to connect to that address.
+/// Makes the VMM listen for a migration. The port that the VMM reports must be within `ports`, because the source VMM
+/// will be allowed to connect to that port.
 pub(super) async fn listen(host: &VmHost, order: &Stamped, ports: Ports) -> Result<Reply, Failure> {
     let mut client = host.connection()?.client();
     let Ports { ip, first, last } = ports;

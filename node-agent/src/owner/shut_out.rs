@@ -1,6 +1,6 @@
 //! Shuts a failed runner out of an NFS storage, so that its successor need not wait for the server's lease.
 //!
-//! If the claim cannot be watched, the locks decide, as they do on any other storage.
+//! If the claim cannot be watched, the new VMM waits for the old locks, as it does on any other storage.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,12 +18,13 @@ use crate::clock;
 use crate::storage::StorageError;
 use crate::vmm::CallError;
 
-/// A claim is watched for at most twice `pause_ms` plus this margin, because slow rounds restart the count. The
-/// leader's timeout for Prepare covers that time and [`CHANGE_MAX`].
+/// A claim is watched for at most twice `pause_ms` plus this margin. One `pause_ms` is not enough, because a slow read
+/// restarts the measurement of the holder's silence. The leader's timeout for Prepare covers that time and
+/// [`CHANGE_MAX`].
 const WATCH_EXTRA: Duration = Duration::from_secs(2);
 const CHANGE_MAX: Duration = Duration::from_secs(8);
 
-/// The files of a VM that are fenced by changing their owner.
+/// The files whose owner is changed to fence a VM's old runner.
 #[derive(Clone)]
 struct Files {
     /// The storage that has the claim.
@@ -33,8 +34,8 @@ struct Files {
     writable: Vec<PathBuf>,
 }
 
-/// Shuts out the holder of the VM's claim if it has stopped writing, and returns whether it did. This must happen
-/// before the new VMM opens its disks.
+/// Shuts out the holder of the VM's claim if that holder has stopped writing. Returns true if the holder was shut out.
+/// This must happen before the new VMM opens its disks.
 pub(super) async fn if_quiet(
     host: &VmHost,
     order: &Stamped,
@@ -86,8 +87,8 @@ async fn quiet_holder(files: &Files, ours: Epoch, pause_ms: u32) -> Result<Optio
     watch_holder(ours, pause_ms, || look(&files.root, &files.claim)).await
 }
 
-/// Watches the claim through `look`, and returns its holder's epoch if the holder stays quiet. `pause_ms` is used if
-/// the claim records no pause promise.
+/// Reads the claim repeatedly with `look`, and returns the holder's epoch if the holder does not write for long enough.
+/// `pause_ms` is used if the claim records no pause promise.
 async fn watch_holder<F>(
     ours: Epoch,
     pause_ms: u32,
@@ -110,8 +111,8 @@ where
     }
 }
 
-/// Reads the claim. If the claim has a holder, this also does a test write, so that the call is slow whenever the
-/// holder's writes would be.
+/// Reads the claim. If the claim has a holder, this also does a test write. A storage that stalls the holder's writes
+/// then stalls this call too, so the stall is not mistaken for a dead holder.
 async fn look(root: &Path, claim: &Path) -> Result<Option<ObservedClaim>, Failure> {
     let (root, path) = (root.to_owned(), claim.to_owned());
     let look = move || {

@@ -29,7 +29,7 @@ pub(super) struct Start<'a> {
 }
 
 impl<'a> Start<'a> {
-    /// Refuses a VM that has one of the cluster's own files, with or without a jail.
+    /// Refuses a VM that uses one of the cluster's own files, whether or not its VMM will be jailed.
     pub(super) async fn check(
         node: &Node,
         vm: VmId,
@@ -51,8 +51,8 @@ impl<'a> Start<'a> {
         };
         let (problems, spec, after_hotplug, limits, notice) =
             on_storage(&prepare.storage, look).await?;
-        // Apply the storage's recovery notice. If a recovery has replaced this leader, its further commands are then
-        // refused.
+        // Apply the recovery notice that was found on the storage, if any. If a recovery has replaced the leader that
+        // sent this command, that leader's later commands are refused.
         let applied = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
         applied.map_err(|error| Failure::failed(Code::Unavailable, error))?;
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
@@ -63,8 +63,9 @@ impl<'a> Start<'a> {
         }
     }
 
-    /// On CephFS, refuses a VMM that cannot make a pause promise, because an eviction frees the locks of a VMM whose
-    /// guest may still run. VMs under the lease arbiter are exempt: their fence proof covers that case.
+    /// On CephFS, refuses a VMM that cannot make a pause promise. Without the promise, an eviction could free the VMM's
+    /// locks while its guest still runs. VMs under the lease arbiter are exempt, because their fence proof covers that
+    /// case.
     pub(super) async fn require_promise(
         &self,
         node: &Node,
@@ -101,7 +102,8 @@ impl<'a> Start<'a> {
         Ok(())
     }
 
-    /// The key for the VMM's Create. A jailed VMM gets none: its jailer derives the keys of its own files.
+    /// The state file key to send in the VMM's `Create` request. It is empty for a jailed VMM, whose jailer derives a
+    /// key for each of the VM's files.
     pub(super) fn state_key(&self, node: &Node) -> Vec<u8> {
         if node.jail.is_on() { Vec::new() } else { self.prepare.state_key.0.clone() }
     }
@@ -121,8 +123,8 @@ impl<'a> Start<'a> {
     }
 }
 
-/// Fails if a VMM that has answered is not in its jail. An older executable ignores its jailer, and may have been
-/// installed after the agent asked for its capabilities.
+/// Checks that a VMM, once it answers, has really entered its jail. A VMM of an older release ignores its jailer, and
+/// one may have been installed since the agent queried the VMM's capabilities.
 pub(super) fn require_jail(node: &Node, process: Option<&Process>) -> Result<(), Failure> {
     if node.jail.is_on() && process.is_some_and(Process::is_root) {
         return Err(Failure::internal(format!(

@@ -20,7 +20,7 @@ pub(super) async fn lock(
     let mut client = host.connection()?.client();
     let request =
         v1::LockRequest { epoch: command.stamped.epoch.0, wait_ms: millis(command.lock_wait()) };
-    // Read the serial concurrently, so that a successful takeover does not wait for it.
+    // Read the claim's write counter in a separate task, so that a successful takeover does not wait for the read.
     let before = tokio::spawn(claim_serial(host));
     let locked = host.call(&command.stamped, at_most, client.lock(request)).await;
     let holder = match locked.map_err(VmmError::from) {
@@ -38,7 +38,7 @@ pub(super) async fn lock(
     Ok(Done::Other(Reply::NotHeld { holder, lives }))
 }
 
-/// How often the VM's claim has been written; `None` if it cannot be read.
+/// How many times the VM's claim has been written; `None` if the claim cannot be read.
 fn claim_serial(host: &VmHost) -> impl Future<Output = Option<u64>> + Send + use<> {
     let path = host.node.session.storage().map(|storage| claim_path(&storage, host.vm));
     async move {

@@ -5,7 +5,8 @@ use std::path::Path;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Mount {
     pub fs_type: String,
-    /// The server, the export and the options. A probe's result holds while they stay the same.
+    /// The server, the export and the mount options. The result of an ownership probe stays valid while these are
+    /// unchanged.
     pub key: String,
 }
 

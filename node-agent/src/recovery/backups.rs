@@ -7,7 +7,8 @@ use super::{names_in, write_shared};
 use crate::storage::{StorageError, make_dir, remove_state};
 
 const SUFFIX: &str = ".bwconfig";
-/// The newest `NEWEST_KEPT` backups are kept, and the last of each of the latest `DAYS_KEPT` days that have one.
+/// Two sets of backups are kept: the newest `NEWEST_KEPT`, and the last backup of each day for the latest `DAYS_KEPT`
+/// days that have a backup.
 const NEWEST_KEPT: usize = 10;
 const DAYS_KEPT: usize = 14;
 const DAY_MS: u64 = 86_400_000;
@@ -16,8 +17,8 @@ pub fn backup_dir(storage: &Path) -> PathBuf {
     storage.join("configuration")
 }
 
-/// Writes a backup, and deletes the surplus ones. The file is named after its time in Unix milliseconds, which is
-/// raised if necessary so that the name sorts after all earlier ones.
+/// Writes a backup, and deletes the surplus ones. The file is named after `at_ms` (Unix milliseconds). If necessary,
+/// the number is raised so that the name sorts after those of all existing backups.
 pub fn store(storage: &Path, at_ms: u64, data: &[u8]) -> Result<PathBuf, StorageError> {
     let dir = backup_dir(storage);
     make_dir(&dir)?;

@@ -1,6 +1,7 @@
 //! Records each VMM's hardware, so that a recovery can adopt a VM that the controllers have forgotten.
 //!
-//! As with the grants, only the leader's commands add to the record; a VMM's replies can only select from it.
+//! A VMM is not trusted. Only the leader's commands add devices to the record; a VMM's replies only say which of those
+//! devices it has.
 
 use std::path::PathBuf;
 
@@ -20,7 +21,7 @@ struct Record {
     /// Devices that a hotplug may have added.
     #[prost(message, optional, tag = "2")]
     offered: Option<v1::Devices>,
-    /// The last command of a disk move that has not ended.
+    /// If a disk move is in progress, the last command that was sent for it.
     #[prost(message, optional, tag = "3")]
     moving: Option<v1::MirrorDiskRequest>,
 }
@@ -50,7 +51,7 @@ fn edit(home: &Home, change: impl FnOnce(&mut v1::VmSpec, &mut v1::Devices)) {
     save(home, &record);
 }
 
-/// The specification, and the last command of a disk move that has not ended.
+/// Returns the VM's specification and, if a disk move is in progress, the last command that was sent for that move.
 pub fn read(home: &Home) -> (Option<v1::VmSpec>, Option<v1::MirrorDiskRequest>) {
     load(home).map_or((None, None), |record| (record.spec, record.moving))
 }
@@ -84,8 +85,8 @@ pub fn note_plugged(home: &Home, vm: VmId, wanted: Option<&v1::Devices>, has: &v
     });
 }
 
-/// Records a command of a disk move before it is sent. Once it has the command, the VMM may wait for the leader's
-/// decision, or switch to the target.
+/// Records a command of a disk move. Call this before sending the command, because the VMM may act on it at once: it
+/// may start waiting for the leader's decision, or switch to the target.
 pub fn note_moving(home: &Home, request: &v1::MirrorDiskRequest) {
     let Some(mut record) = load(home) else { return };
     let is_over = record.spec.iter().flat_map(|it| &it.disks).any(|disk| disk.path == request.to);

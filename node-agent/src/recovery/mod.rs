@@ -1,4 +1,5 @@
-//! The `HostRecovery` service: what a recovered cluster asks of a node, and the writing of configuration backups.
+//! The `HostRecovery` service: answers the requests of a cluster that is being recovered, and writes backups of the
+//! cluster's configuration.
 
 mod backups;
 pub(crate) mod hardware;
@@ -21,7 +22,7 @@ use crate::node::Node;
 use crate::renewal::known_controller;
 use crate::storage::{self, StorageError};
 
-/// A configuration backup holds the whole state.
+/// The size limit of a request. It is large, because a configuration backup holds the cluster's whole state.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
 
 type Answered<T> = Result<Response<T>, Status>;
@@ -33,7 +34,7 @@ pub fn server(node: Arc<Node>) -> HostRecoveryServer<RecoveryService> {
 
 pub struct RecoveryService {
     node: Arc<Node>,
-    /// Held by the thread that works on the storage, so that a hung mount blocks only one.
+    /// Held by the thread that works on the storage, so that a hung mount blocks only one thread.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -131,7 +132,7 @@ fn names_in(dir: &Path) -> Result<Vec<String>, StorageError> {
     entries.map(|entry| entry.map(name).map_err(failed)).collect()
 }
 
-/// Writes a file on the storage so that it is whole or absent, also if another node writes it at the same time.
+/// Writes a file on the storage atomically, even if another node writes the same file at the same time.
 fn write_shared(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     let scratch = path.with_extension(format!("new-{}", uuid::Uuid::new_v4()));
     let how = Open::write().create_new(0o600);

@@ -1,10 +1,12 @@
-//! Records disk moves on the storage, so that a recovery from an older state does not start a VM on the source.
+//! Records disk moves on the storage, so that a recovery from an older state does not start a VM on the outdated source
+//! disk.
 //!
 //! ```text
 //!   the leader, before the commit --> claims/VM.moves/TARGET.begun -- after the commit --> TARGET.done
 //! ```
 //!
-//! A command that gives a VMM the target proves the commit, so the record is done before a guest writes that file.
+//! A command that gives a VMM the target disk proves that the move is committed. The agent then renames the record to
+//! `.done`, before the guest can write to that disk.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,9 @@
-//! Shuts out the controllers that a recovery has replaced. They may return and form a quorum of their own.
+//! Refuses the controllers that a recovery has replaced, because they may return and form a quorum of their own.
 //!
 //! The recovered controller announces its term to the agents that it reaches. They keep the notice in their data
 //! directory, where it survives a reboot, and in `claims/recovery.json` on the storage. Every agent reads that file
-//! each second and before it starts a VMM, so one that the lost controllers reach first refuses them too.
+//! each second, and before it starts a VMM. So even an agent that the recovered controller has not reached refuses the
+//! replaced controllers.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -73,7 +74,8 @@ pub fn recall(node: &Node) -> Result<(), crate::runtime_dir::RuntimeError> {
     node.terms.record_term(notice.term).map(drop)
 }
 
-/// Rejects requests from the replaced controllers. Most requests carry no term, such as those for files and networks.
+/// Rejects requests from the controllers that a recovery has replaced. This checks the caller's ID, because most
+/// requests, such as those for files and networks, carry no term.
 pub fn refuse_replaced(node: Arc<Node>) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let id = bellwether_pki::caller(&request)?.id;
@@ -91,7 +93,7 @@ fn shared_path(storage: &Path) -> PathBuf {
 
 /// Reads the recovery notice from the shared storage. This may block.
 pub fn read_shared(storage: &Path) -> Option<Notice> {
-    // An NFS client remembers that a name does not exist, until the directory is opened again.
+    // Open the directory first. Until then, an NFS client may answer from its cache that the file does not exist.
     drop(std::fs::File::open(storage.join("claims")));
     Notice::read(&shared_path(storage))
 }

@@ -24,7 +24,8 @@ pub fn of_node(node: &Node) -> anyhow::Result<v1::NodeSurvey> {
             survey.vmms.push(vmm(&home, &record, seen));
         }
     }
-    // Read the floors after the VMMs, so that a VMM that is released in between is not missing from both.
+    // Read the floors after the VMMs. A VMM that is released between the two reads then appears in at least one of
+    // them.
     for vm in ids_in(&node.runtime.root().join("floors"), ".json")? {
         let durable = node.runtime.floor(vm)?;
         survey.floors.insert(vm.to_string(), durable.floor.0);

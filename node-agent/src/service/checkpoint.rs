@@ -42,8 +42,8 @@ impl AgentService {
         let v1::BringBackVmRequest { order, storage, checkpoint, file } = request;
         let vm = vm_of(order.as_ref())?;
         let StateFileRef { path: file, epoch, hash, .. } = wire::state_file(file)?;
-        // The new name must be a state file name of this VM in the state directory, where any node can clean it up
-        // later.
+        // `file` becomes a second name for the checkpoint's state file. It must be a state file name of this VM in the
+        // state directory, so that any node can clean it up later.
         let (storage, name) = (Path::new(&storage), file.file_name().unwrap_or_default());
         if storage::state_file_epoch(vm, &file).is_none()
             || file != storage::state_dir(storage).join(name)
@@ -51,8 +51,8 @@ impl AgentService {
             let text = format!("`{}` is not a state file of VM {vm}", file.display());
             return Err(Status::invalid_argument(text));
         }
-        // The checkpoint's state file is named with the epoch of the runner that took it. Its second name, `file`, has
-        // the epoch of the restore.
+        // The name of the checkpoint's state file contains the epoch of the runner that took the checkpoint. The name
+        // `file` contains the epoch of the restore instead.
         let from = storage::checkpoint_dir(storage, vm, checkpoint)
             .join(format!("{vm}.{epoch}.{checkpoint}.state"));
         let vmm = self.connection(order, AgentCommand::Revert, Details::Plain).await?;
@@ -67,7 +67,7 @@ fn vm_of(order: Option<&v1::Order>) -> Result<VmId, Status> {
     Ok(wire::vm_id(order.map_or("", |order| &order.vm_id))?)
 }
 
-/// The directory of the checkpoint that a command's task takes, and the task's number.
+/// Returns the directory for the checkpoint that the command's task is taking, and that task's number.
 pub(super) fn directory(
     order: Option<&v1::Order>,
     storage: &Path,

@@ -45,7 +45,7 @@ pub async fn accept(request: v1::AcceptSavedDiskRequest, cluster: ClusterId) -> 
             Some(version) => {
                 version.accept_for(&state_file).map_err(|error| failed(&state_file, error))
             }
-            // A block device has no version to accept, because a restore does not compare block devices.
+            // Nothing to record for a block device: a restore does not check the versions of block devices.
             None => Ok(()),
         }
     })

@@ -19,7 +19,7 @@ use crate::{migration, storage};
 const BEGIN_MAX: Duration = Duration::from_secs(60);
 /// The timeout for an acknowledgement, for which the VMM only records a number.
 const ACKNOWLEDGE_MAX: Duration = Duration::from_secs(10);
-/// The timeout for reading the pieces of one command from a slow storage.
+/// The timeout for one prefetch command to read its pieces of the state file. It allows for a slow storage.
 const LOAD_MAX: Duration = Duration::from_secs(60);
 /// The timeout for measuring the dirty rate: a second of sampling, plus turning dirty logging on and off for a large
 /// guest.
@@ -36,7 +36,8 @@ impl AgentService {
         let peer = target.address.parse().map_err(|_| {
             Status::invalid_argument("the destination's address is not an IP address and port")
         })?;
-        // Connect in a separate task, so that the grant is withdrawn even if the leader disconnects.
+        // Connect in a separate task, which keeps running if the leader disconnects. That ensures that the VMM's
+        // permission to connect to `peer` is withdrawn afterwards.
         let (service, order) = (self.clone(), request.order.clone());
         let connect = async move {
             let stream = service.call_pre_copy(request, Some(peer)).await;

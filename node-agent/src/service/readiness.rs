@@ -24,7 +24,8 @@ pub struct Test {
 }
 
 impl Tests {
-    /// Begins a test, which counts as hung after `limit`. Returns `None` if it would hang like an earlier one.
+    /// Begins a test, which counts as hung after `limit`. Returns `None` if an earlier test of the same directories is
+    /// still hung, or if too many tests are.
     pub fn begin(&self, spec: &VmSpec, limit: Duration) -> Option<Arc<Test>> {
         let files =
             spec.disks.iter().map(|disk| &disk.path).chain(&spec.kernel).chain(&spec.initrd);

@@ -36,8 +36,8 @@ pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::Selfte
     let root = PathBuf::from(request.storage);
     let mut command = Command::new(&node.launcher.vmm);
     command.args(["selftest", "--json"]).stdin(Stdio::null()).kill_on_drop(true);
-    // If the storage is missing, run the self-test without it. The storage check reports that, and the other checks do
-    // not need the storage.
+    // If the storage is missing, run the self-test anyway. The storage check reports the missing storage, and the other
+    // checks do not need it.
     if let Ok(directory) = on_storage(root, node.cluster, |root| Ok(storage::state_dir(root))).await
     {
         command.arg("--dir").arg(directory);
@@ -73,7 +73,7 @@ pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::Selfte
     Ok(v1::SelftestReply { checks: checks.map(to_message).collect() })
 }
 
-/// Checks this host's bridges. `bridges` maps each bridge that a VM uses to its VLANs.
+/// Checks this host's bridges. `bridges` lists the bridges that VMs use, each with its VLANs.
 fn check_bridges(bridges: &BTreeMap<String, BTreeSet<u32>>) -> Vec<Check> {
     if bridges.is_empty() {
         return Vec::new();

@@ -80,7 +80,8 @@ pub async fn read_probe(
     Ok(v1::TrialSight { word: word.to_string(), locked, wall_ms: clock::wall_ms() })
 }
 
-/// Checks the storage as before a start, and then runs `work` in a thread that the storage may block.
+/// Checks the storage in the same way as before starting a VM. Then runs `work` on a separate thread, because the
+/// storage may block.
 async fn on_storage<T: Send + 'static>(
     place: Place,
     cluster: ClusterId,

@@ -69,8 +69,8 @@ impl Failure {
         Self::failed(Code::Internal, text)
     }
 
-    /// The command is known to have had no effect. The controller must not get a code that leaves the outcome open,
-    /// or it would retry indefinitely.
+    /// A failure after which the command is known to have had no effect. The controller must not get a status code that
+    /// means "outcome unknown" for it, or it would retry indefinitely.
     pub fn definite(status: Status) -> Self {
         match status.code {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
@@ -99,7 +99,8 @@ pub enum VmmError {
 }
 
 impl VmmError {
-    /// For a call that takes the locks: the description of the holder, if the claim or a disk was locked.
+    /// If a call that takes the locks was refused because the claim or a disk is locked, returns the description of the
+    /// lock's holder.
     pub fn holder(&self) -> Option<&str> {
         match self {
             Self::Refused(Status { code: Code::FailedPrecondition | Code::Aborted, message }) => {

@@ -11,22 +11,22 @@ use crate::{Code, Command, Done, Failure, Host, Owner, Status, Verb, VmmError};
 
 /// The timeout for taking the locks, in addition to the wait for their holder.
 const LOCK_MAX: Duration = Duration::from_secs(10);
-/// The timeout for loading a state file, which is practically unlimited. Without userfaultfd a load reads all memory,
-/// and the VMM refuses a second load meanwhile. So the leader decides when to give up, and its release cancels the
-/// wait.
+/// The timeout for loading a state file. It is practically unlimited: without userfaultfd a load reads all memory, and
+/// a retry is impossible while that load runs. Instead, the leader decides when to give up, and sends a release, which
+/// cancels the wait.
 const LOAD_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The timeout from holding the locks to the guest's first instruction.
+/// The timeout for starting the guest, counted from when the locks are held until the guest's first instruction.
 const START_MAX: Duration = Duration::from_secs(30);
 /// The timeout for a save, which may write all memory of a large guest to slow storage.
 const SAVE_MAX: Duration = Duration::from_secs(1800);
-/// The timeout for a handover, which writes the claim, and for ending a pre-copy, which waits up to ten seconds for
-/// writes in flight.
+/// The timeout for two operations: a handover, which writes the claim, and the end of a pre-copy, which waits up to ten
+/// seconds for writes in flight.
 const WRITE_MAX: Duration = Duration::from_secs(15);
 /// The timeout for pause, resume and shutdown, which only signal the vCPUs.
 const SHORT_MAX: Duration = Duration::from_secs(10);
 /// The timeout from the close of a VMM's connection to the exit of its process.
 const EXIT_MAX: Duration = Duration::from_secs(2);
-/// How long a start under the lease arbiter waits for the grant of its epoch.
+/// How long a start under the lease arbiter waits for the leader to grant a lease for the start's epoch.
 const GRANT_MAX: Duration = Duration::from_secs(3);
 
 impl<H: Host> Owner<H> {
@@ -97,7 +97,8 @@ impl<H: Host> Owner<H> {
         self.show_page(command.stamped().epoch).await?;
         let at_most = self.host.allow(START_MAX).saturating_add(command.lock_wait());
         match self.host.start(command, consume_state_file, at_most).await {
-            // ABORTED promises the leader that the guest never ran, and only `give_up` can know that.
+            // Replace the code ABORTED. To the leader it means that the guest never ran, and only `give_up` has the
+            // proof for that.
             Err(VmmError::Refused(Status { code: Code::Aborted, message })) => {
                 Err(Failure::failed(Code::FailedPrecondition, message))
             }
@@ -112,9 +113,9 @@ impl<H: Host> Owner<H> {
             self.host.show_epoch(epoch);
             return Ok(());
         }
-        // The node's lease may predate this epoch, and only a grant that names the epoch lets the guest run. The grant
-        // must also answer a renewal that was sent after `may_have_run` was recorded, because from then on the watchdog
-        // that the renewal reported can no longer be disarmed.
+        // Wait for a new renewal, even if the node has a valid lease. The guest may run only once the leader has
+        // granted this very epoch. The renewal must also be sent after `may_have_run` was recorded. From that moment
+        // the fencer refuses to disarm, so the watchdog that the renewal reports stays armed.
         let wait = self.host.allow(GRANT_MAX);
         if self.host.await_grant(epoch, wait).await {
             return Ok(());
@@ -142,7 +143,8 @@ impl<H: Host> Owner<H> {
     /// reported afterwards.
     async fn hand_over(&mut self, order: &Stamped) -> Result<Answer, Failure> {
         let sealed = self.machine.current().and_then(|current| current.sealed.as_ref());
-        // State that was sent over the network is first written to a file, which replaces it as the sealed state.
+        // If the sealed state was sent over the network, it has no file yet. The VMM then writes one first, which takes
+        // as long as a save, and that file becomes the sealed state.
         let is_direct = sealed.is_some_and(|sealed| sealed.file.is_direct());
         self.host.ask(order, Verb::HandOver, if is_direct { SAVE_MAX } else { WRITE_MAX }).await?;
         if is_direct {
@@ -163,8 +165,8 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// Brings the VMM to the state `goal`. The VMM refuses a repeated command, but the agent reports success if the
-    /// state has been reached.
+    /// Brings the VMM to the state `goal`. If the VMM is already in that state it refuses the call, but the agent
+    /// reports success.
     async fn reach(
         &mut self,
         order: &Stamped,

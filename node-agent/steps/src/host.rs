@@ -38,7 +38,7 @@ pub enum Verb {
     Shutdown,
 }
 
-/// Events for the simulator's oracle and coverage counters.
+/// Events that the simulator uses to check invariants and to count coverage.
 pub enum Witnessed<'a> {
     Refused(&'a Refusal),
     Admitted(&'a Stamped),
@@ -73,7 +73,8 @@ pub trait Host {
 
     /// Writes the epoch into the lease page.
     fn show_epoch(&self, epoch: Epoch);
-    /// Waits until a controller grants the epoch, in answer to a request that is made after this call.
+    /// Waits until the leader grants a lease for `epoch`. Only the reply to a renewal that is sent after this call
+    /// counts.
     async fn await_grant(&self, epoch: Epoch, at_most: Duration) -> bool;
 
     /// Checks that the command's storage is mounted. A failure is definite: the command has had no effect.
@@ -86,7 +87,7 @@ pub trait Host {
         in_use: Vec<PathBuf>,
     ) -> Result<Self::Reply, Failure>;
 
-    /// Whether there is a VMM's directory, with or without a process.
+    /// Whether a VMM's directory exists for this VM, whether or not the process is running.
     fn has_vmm(&self) -> bool;
     fn has_process(&self) -> bool;
     /// Creates the directory, starts the process, and has it create the VM.

@@ -110,8 +110,8 @@ impl<H: Host> Owner<H> {
     pub async fn exited(&mut self) {
         let reason = self.host.forget_process();
         tracing::warn!(vm_id = %self.vm, reason, "the VMM exited");
-        // A VMM that outlived its release has now exited. If the floor cannot be persisted, it is only recorded as
-        // ended, and the release must be sent again.
+        // If a release timed out earlier, this exit completes it. But if the floor cannot be persisted, the VMM is only
+        // recorded as ended, and the leader must send the release again.
         if self.machine.is_releasing() && self.save_floor().await.is_ok() {
             self.clean_up();
             self.complete_release(&reason).await;
@@ -120,8 +120,8 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// Adopts the VMM that an earlier agent left, which the host must already have attached. Call it before serving
-    /// any command.
+    /// Adopts the VMM that an earlier agent left. The [`Host`] must already hold that VMM's process and directory. Call
+    /// this before serving any command.
     pub async fn adopt(&mut self, found: Incarnation) {
         if !self.machine.adopt(found) {
             // The earlier agent died during a release: the floor shows that this VMM must be stopped.
@@ -135,7 +135,8 @@ impl<H: Host> Owner<H> {
         } else if self.host.has_process() {
             self.poll_vmm().await;
         }
-        // Publish before the node registers, because a registration without this VM would report it as gone.
+        // Publish the VM's state before the node registers. The leader would take a registration without this VM to
+        // mean that the VM is gone.
         self.publish();
     }
 

@@ -11,8 +11,10 @@ use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
 /// After this many consecutive unanswered status calls, a VMM is reported as unknown.
 const SILENCE_MAX: u32 = 4;
 
-/// The owner of one VM, which executes one command at a time. Its caller must also call [`Self::poll_vmm`] at
-/// intervals, [`exited`](Self::exited) when the VMM has exited, and [`publish`](Self::publish) after each of these.
+/// The owner of one VM, which executes one command at a time.
+///
+/// The caller must also call [`Self::poll_vmm`] at intervals, and [`exited`](Self::exited) when the VMM has exited.
+/// After each of those calls it must call [`publish`](Self::publish).
 pub struct Owner<H> {
     pub host: H,
     pub machine: Machine,
@@ -58,8 +60,8 @@ impl<H: Host> Owner<H> {
         self.settle(order, result).await
     }
 
-    /// Cancels an admitted command that cannot begin. The VMM that a Prepare was to replace is still removed: the
-    /// state machine has already dropped it, and it never ran.
+    /// Cancels an admitted command that cannot begin. If the command is a Prepare that replaces an old VMM, the old VMM
+    /// is still removed, because the state machine has already forgotten it. That VMM never ran a guest or has exited.
     async fn cancel_admitted(&mut self, order: &Stamped) {
         let outcome = match order.order {
             AgentCommand::Prepare { .. } => {
@@ -162,7 +164,8 @@ impl<H: Host> Owner<H> {
         })
     }
 
-    /// Saves the record and ignores errors. Only for changes that the VMM can report again.
+    /// Saves the record and ignores errors. Use this only for changes that a later agent could recover from the VMM's
+    /// status.
     fn note_record(&mut self) {
         let _tried_again_after_the_next_status = self.save_record();
     }

@@ -208,7 +208,7 @@ impl Lab {
             storage: self.storage(),
             bootstrap: false,
             ports: Ports { agent: self.agent_addr.port(), api: 1, raft: 2, join: 3 },
-            // The first controller never answers, so every test starts with the agent trying the next one.
+            // The first controller never answers, so every test also covers the agent's switch to the next controller.
             controllers: vec![dead, controller],
         };
         member.save(&data).unwrap();

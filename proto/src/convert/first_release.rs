@@ -1,4 +1,4 @@
-//! Conversions of the specification types that keep the fields of the first release.
+//! Conversions of the VM, disk and NIC specifications whose structs still have only the fields of the first release.
 
 use bellwether_types::{DiskSpec, NicSpec, VmSpec, vm};
 

@@ -1,8 +1,8 @@
 //! The postcard encoding of cluster version 1. **Frozen: do not edit.**
 //!
 //! Postcard writes no names or tags, so the order of the fields and variants declared here is the format. These types
-//! convert to and from the generated messages, which only ever gain fields; so nothing here follows a change of the core.
-//! A map is declared as a list of pairs where that is simpler: its bytes are the same.
+//! convert to and from the generated messages, which only ever gain fields; so a change of the core's types needs no
+//! change here. A map is declared as a list of pairs where that is simpler: its bytes are the same.
 #![allow(clippy::large_enum_variant, reason = "a value lives only while it is converted")]
 #![allow(clippy::needless_update, reason = "the generated messages will gain fields")]
 

@@ -1,6 +1,8 @@
-//! The specifications of VMs, disks and NICs. Each was extended by turning its last field into an enum whose first
-//! variants encode to the same bytes as that field did. The encoder writes the shortest variant that can hold the
-//! value.
+//! The specifications of VMs, disks and NICs.
+//!
+//! Postcard cannot add a field compatibly. So each specification was extended by turning its last field into an enum,
+//! whose first variants encode to the same bytes as the old field. The encoder writes the shortest variant that can
+//! hold the value.
 
 use serde::{Deserialize, Serialize};
 

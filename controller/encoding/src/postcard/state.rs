@@ -222,7 +222,7 @@ impl Tail {
     }
 }
 
-/// Builds a map with an entry for each of the `items` that has a value.
+/// Builds a map from `items`, skipping the items for which there is no value.
 fn map<I, K: Ord, W, F: Convert<W>>(
     items: &[I],
     entry: impl Fn(&I) -> (K, Option<W>),

@@ -77,7 +77,7 @@ frozen_enum!(TaskKind {
 });
 
 impl VmRules {
-    /// The rules that are assumed for a VM from a format that predates rules.
+    /// The default rules, for a VM that is read from a format older than VM rules.
     pub fn none() -> Self {
         Self {
             preferred_owners: Vec::new(),

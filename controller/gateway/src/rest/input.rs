@@ -70,7 +70,7 @@ pub fn parse(op: &Operation, json: &[u8]) -> Result<DynamicMessage, ApiError> {
     Ok(op.request_from_json(json)?)
 }
 
-/// Sets these fields in the message, replacing its own values.
+/// Sets `fields` in the message, overwriting any values that the message already has for them.
 pub fn merge(mut message: DynamicMessage, fields: &Fields) -> Result<DynamicMessage, ApiError> {
     for (name, text) in fields {
         set_from_text(&mut message, name, text)?;

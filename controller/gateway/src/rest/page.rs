@@ -87,7 +87,7 @@ impl Page {
         }))
     }
 
-    /// Takes the next item of the list, if it belongs on the page.
+    /// Offers the next item of the list to this page, which keeps the item only if it belongs on the page.
     pub fn offer(&mut self, item: Bytes) -> Result<(), ApiError> {
         if !self.is_complete() && self.seen >= self.start && self.selects(&item)? {
             if self.items.len() < self.size {

@@ -46,7 +46,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// Answers the handshake. The call is made afterwards, because a browser cannot read why a handshake failed.
+/// Accepts the WebSocket handshake. The RPC is called only afterwards, so that its errors reach the client: a browser
+/// cannot read why a handshake failed.
 pub fn accept(
     call: Call,
     op: &'static Operation,
@@ -107,7 +108,8 @@ async fn relay(
             output.send(Message::text(error.json())).await?;
         }
         let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
-        // This fails if the client has closed first. Reading then sends the reply to its close frame.
+        // Sending fails if the client has closed the WebSocket first. In that case, the next read sends the reply to
+        // the client's close frame.
         let _sent = output.send(Message::Close(Some(frame))).await;
         while input.next().await.transpose()?.is_some() {}
         Ok::<(), Error>(())
@@ -138,7 +140,7 @@ async fn pass_requests(
         *first = DynamicMessage::decode(op.method.input(), frame.encode_to_vec().as_slice())?;
     }
     while let Some(request) = next {
-        // If the call accepts no more requests, its replies carry the reason.
+        // Ignore a send error: if the call has stopped accepting requests, its reply stream says why.
         let _sent = requests.send(request.encode_to_vec().into()).await;
         next = read(op, input).await?;
     }

@@ -40,7 +40,8 @@ pub async fn upload(
 ) -> Result<Response<Body>, ApiError> {
     let response = relay(call, op, head, &mut body).await;
     if response.is_err() {
-        // Dropping the body resets its stream, and curl 7.88 then reports that instead of the refusal.
+        // Keep reading the body for a while. Dropping it would reset the HTTP stream, and curl 7.88 would report the
+        // reset instead of the refusal.
         tokio::spawn(timeout(LINGER, async move {
             let _slot = slot;
             while let Some(Ok(_)) = body.frame().await {}
@@ -62,8 +63,8 @@ async fn relay(
     let reply = tokio::select! {
         reply = &mut reply => reply?,
         sent = send_body(header, body, frames) => {
-            // Wait for the reply: before sending it, the leader removes the partial data of an upload that cannot be
-            // resumed.
+            // Wait for the leader's reply. If the upload cannot be resumed, the leader removes the partial data before
+            // it replies.
             let reply = reply.await;
             sent.and(reply)?
         }
@@ -110,7 +111,7 @@ async fn send_body(
 ) -> Result<(), ApiError> {
     let (mut offset, total_bytes) = (header.offset, header.bytes);
     let encode = |header, data| Bytes::from(UploadFrame { header, data }.encode_to_vec());
-    // If the call accepts no more frames, its reply carries the reason.
+    // Ignore a send error: if the call has stopped accepting frames, its reply says why.
     let _sent = frames.send(encode(Some(header), None)).await;
     let mut rest = Bytes::new();
     loop {

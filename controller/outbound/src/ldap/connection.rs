@@ -16,7 +16,7 @@ use crate::{Error, Result, Server, tls, within};
 
 /// The timeout for connecting and binding.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The size limit for all replies to one request. A user with 1,000 groups needs a tenth of it.
+/// The limit on the total size of the replies to one request. A user with 1,000 groups needs a tenth of this limit.
 const REPLY_BYTES_MAX: usize = 2 << 20;
 /// The attribute list that asks for no attributes.
 pub const NO_ATTRIBUTES: &[&str] = &["1.1"];
@@ -134,7 +134,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request, and reads its replies up to the response with the tag `last`.
+    /// Sends a request, and reads its replies until one arrives whose BER tag is `last`.
     async fn ask(&mut self, request: Tag, last: u8) -> io::Result<(Vec<Entry>, Outcome)> {
         self.last_id += 1;
         self.stream.write_all(&message::encode(self.last_id, request)?).await?;

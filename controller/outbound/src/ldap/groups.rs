@@ -39,7 +39,8 @@ pub async fn of(
     if terms.is_empty() {
         return Ok(Vec::new());
     }
-    // Find all groups with the same CNs. This also drops the groups in `memberOf` that are outside the group base.
+    // Find all groups that share a CN with one of the user's groups. The search covers only the group base, so it also
+    // filters out the `memberOf` groups that are outside that base.
     let namesakes = search(connection, settings, &format!("(|{})", terms.concat())).await?;
     Ok(names_of(&own, &namesakes))
 }

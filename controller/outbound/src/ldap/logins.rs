@@ -21,7 +21,7 @@ fn done(id: u8, tag: u8, code: u8) -> Vec<u8> {
     message(id, tag, &[&[0x0a, 1, code, 4, 0, 4, 0]])
 }
 
-/// The replies to the five requests of a login, with this result for the user's bind.
+/// The server's replies to the five requests of a login. `code` is the result code of the user's bind.
 fn replies(code: u8) -> Vec<Vec<u8>> {
     let uid = element(0x30, &[b"\x04\x03uid", &element(0x31, &[b"\x04\x03ann"])]);
     let entry = message(2, 0x64, &[b"\x04\x07uid=ann", &element(0x30, &[&uid])]);

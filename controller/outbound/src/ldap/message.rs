@@ -1,7 +1,7 @@
 //! The messages of RFC 4511 that a login needs.
 //!
-//! ldap3 encodes requests, but its decoder panics on malformed replies and recurses without a limit, and either would
-//! end the controller. So replies are read here.
+//! The `ldap3` crate encodes the requests, but this module decodes the replies. The decoder of `ldap3` panics on
+//! malformed replies and recurses without a limit, and either would crash the controller.
 
 use std::fmt;
 
@@ -202,7 +202,8 @@ impl Elements<'_> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| contents)
     }
 
-    /// Reads a number. An empty or overlong one is rejected, so that it is not read as 0, which means success.
+    /// Reads a number. An empty or overlong number is rejected; otherwise it could be read as 0, the result code for
+    /// success.
     fn number(&mut self, tag: u8) -> Option<u32> {
         let digits = self.take(tag)?.0;
         (1..=4).contains(&digits.len()).then(|| big_endian(digits))

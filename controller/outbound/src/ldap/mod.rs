@@ -19,8 +19,8 @@ use crate::{Error, Result, Server, within};
 
 /// The timeout for all operations of a login together, counted from when a server has answered.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// How long to wait for a server before trying the next one in parallel. It is short because a login without
-/// `@DIRECTORY` must finish within 2 s.
+/// How long to wait for a server before trying the next one in parallel. The delay is short, because a login must
+/// finish within 2 s if its user name has no `@DIRECTORY` suffix.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 
 /// A user's account in a directory.

@@ -1,5 +1,5 @@
-//! The state of a login while the browser is at the provider. The client stores it in encrypted form, so that it uses
-//! no memory in the cluster and survives a change of leader.
+//! The state of a login while the browser is at the provider. The client stores this state in encrypted form. So a
+//! pending login uses no memory in the cluster, and survives a change of leader.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -20,7 +20,8 @@ const ENTRA_DOMAINS: [&str; 5] = [
 pub struct Identity {
     pub name: String,
     pub groups: Vec<String>,
-    /// The user has groups that the provider left out, as Entra ID does with more than 200.
+    /// Whether the provider left some of the user's groups out. Entra ID does that for a user with more than 200
+    /// groups.
     pub lacks_groups: bool,
 }
 
@@ -72,7 +73,7 @@ fn names(settings: &OidcSettings) -> [&str; 2] {
         .map(|(given, default)| if given.is_empty() { default } else { given.as_str() })
 }
 
-/// A claim by its name, or a nested one such as `realm_access.roles`.
+/// Looks up a claim by its name, or a nested claim by a dotted path such as `realm_access.roles`.
 fn find<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
     let nested = || name.split('.').try_fold(claims, |value, part| value.get(part));
     claims.get(name).or_else(nested).filter(|value| !value.is_null())

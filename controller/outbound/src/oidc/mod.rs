@@ -39,8 +39,8 @@ use crate::{Error, Result, is_bare};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the provider's discovery document and keys are cached.
 const DISCOVERY_AGE_MAX: Duration = Duration::from_secs(600);
-/// The minimum interval between two discoveries. It applies after a failed one, or when the provider has changed its
-/// keys.
+/// The minimum interval between two fetches of the discovery document. It applies after a failed fetch, or when the
+/// provider has changed its keys.
 const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CALLBACK_PATH: &str = "/oidc/callback";
 const REDIRECT_BYTES_MAX: usize = 512;
@@ -113,7 +113,7 @@ impl Provider {
         Ok((url.into(), attempt))
     }
 
-    /// Redeems the code that the provider sent back, which works only once.
+    /// Redeems the authorization code that the provider sent back. A code can be redeemed only once.
     pub async fn finish(&self, attempt: &Attempt, code: &str) -> Result<Identity> {
         let metadata = self.metadata(DISCOVERY_AGE_MAX).await?;
         let tokens = self.redeem(&metadata, attempt, code).await?;
@@ -151,8 +151,8 @@ impl Provider {
                 return result.clone();
             }
         }
-        // Run the discovery in its own task. Otherwise callers could cancel it by disconnecting, and so start one
-        // discovery after another.
+        // Run the discovery in its own task. Otherwise a client could cancel the discovery by disconnecting, and so
+        // trigger one discovery after another.
         let discovery = discover(self.issuer.clone(), Arc::clone(&self.http));
         let task = tokio::spawn(async move {
             let result = discovery.await;

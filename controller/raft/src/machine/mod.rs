@@ -23,8 +23,8 @@ use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembersh
 
 /// The most entries that are applied between two publications of the state.
 const PUBLISH_ENTRIES: usize = 1024;
-/// The most entries for which snapshots are skipped. This bounds how many a restart replays, and how many are purged at
-/// once.
+/// A snapshot is never skipped once this many entries have been applied since the last one. This bounds how many
+/// entries a restart replays, and how many are purged at once.
 const SNAPSHOT_GAP_MAX: u64 = 50_000;
 
 /// A consistent state, and its position in the log.
@@ -110,8 +110,8 @@ impl StateMachine {
         self.applied.map_or(0, |id| id.index)
     }
 
-    /// Whether enough entries have been applied since the last snapshot. A snapshot encodes every VM, so requiring one
-    /// entry per VM keeps the snapshot cost per entry independent of the cluster's size.
+    /// Whether enough entries have been applied since the last snapshot. A snapshot encodes every VM, so this requires
+    /// as many new entries as there are VMs. That keeps the snapshot cost per entry independent of the cluster's size.
     fn is_snapshot_worthwhile(&self) -> bool {
         let gap = (self.replica.front().vms.len() as u64).min(SNAPSHOT_GAP_MAX);
         self.applied_index() >= self.snapshot_index + gap
@@ -131,7 +131,8 @@ impl StateMachine {
         self.view.send_replace(StateView::new(self.applied, state, self.changes));
     }
 
-    /// Applies a batch, publishes the state, and only then replies, so that a proposer sees its effect in the view.
+    /// Applies a batch, publishes the new state, and only then replies to the proposers. A proposer that gets a reply
+    /// therefore sees its command's effect in the published state.
     fn apply_batch(&mut self, commands: &mut Vec<Command>, steps: &mut Vec<Step>) {
         if steps.is_empty() {
             return;
@@ -251,8 +252,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Vec<u8>,
     ) -> Result<(), io::Error> {
-        // Decode before storing, so that an unreadable image never replaces a good one. Store before installing, so
-        // that a crash in between leaves the old state and its log.
+        // Decode the image before storing it, so that an unreadable image never replaces a good one. Store the image
+        // before installing it in memory, so that a crash before the image is stored leaves the old state and its log.
         let (state, image) = decode(snapshot).await?;
         self.store.write_snapshot(meta, &image).await?;
         self.replace(meta, state);

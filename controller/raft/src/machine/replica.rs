@@ -5,8 +5,9 @@
 //! published, a *spare* catches up on the commands that it missed, and gets the next batch. `apply` is deterministic,
 //! so all copies reach the same state.
 //!
-//! One spare is enough unless a reader still holds it. Then another spare is made, and both are kept for as long as
-//! readers stay that slow. Without this, a busy controller would copy all VMs whenever a reader is preempted.
+//! One spare is enough, unless a slow reader still holds it. In that case another spare is made, and both are kept for
+//! as long as readers stay that slow. Without extra spares, a busy controller would copy all VMs whenever a reader is
+//! preempted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use bellwether_core::{Command, Outcome, State};
 /// cheaper than catching up.
 const MISSED_COMMANDS_MIN: usize = 4096;
 const SPARES_MAX: usize = 3;
-/// An unneeded spare state is dropped after this multiple of its maximum lag, counted in commands.
+/// An unneeded spare state is dropped after a number of commands: this factor times the lag that a spare is allowed.
 const SURPLUS_FACTOR: usize = 4;
 
 #[derive(Default)]
@@ -55,7 +56,7 @@ impl Replica {
         Arc::clone(&self.front)
     }
 
-    /// Applies a batch and publishes the result as the new front.
+    /// Applies a batch of commands, and makes the result the published state.
     pub fn apply(&mut self, commands: Vec<Command>) -> Vec<Outcome> {
         if commands.is_empty() {
             return Vec::new();
@@ -81,7 +82,8 @@ impl Replica {
         outcomes
     }
 
-    /// Brings the oldest free spare up to date. Taking the oldest keeps each of them close to the front.
+    /// Takes the oldest spare that no reader holds, and brings it up to date. Always taking the oldest keeps every
+    /// spare close to the published state.
     fn take_spare(&mut self) -> Option<Arc<State>> {
         let position = self.spares.iter().position(Spare::is_free)?;
         let Spare { state: mut spare, missed, .. } = self.spares.remove(position)?;

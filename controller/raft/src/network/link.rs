@@ -13,8 +13,9 @@ use tonic::transport::Channel;
 
 use crate::types::ControllerNode;
 
-/// The number of consecutive timeouts after which a connection counts as dead. One slow disk must not cost a TLS
-/// handshake per heartbeat, but a connection that silently drops everything must eventually be replaced.
+/// The number of consecutive timeouts after which a connection counts as dead. Reconnecting after every timeout would
+/// cost a TLS handshake per heartbeat to a peer with a slow disk. Never reconnecting would keep a connection that
+/// silently drops everything.
 const TIMEOUTS_MAX: u32 = 3;
 
 /// Why connecting failed.
@@ -61,8 +62,8 @@ enum State {
     Ready { generation: u64, channel: Channel },
 }
 
-/// A connection attempt. It outlives the RPC that started it, whose timeout may be shorter than a handshake, and the
-/// next RPC continues to wait for it.
+/// A connection attempt. An RPC's timeout may be shorter than a handshake, so the attempt outlives the RPC that started
+/// it. The next RPC waits for the same attempt.
 struct Attempt {
     generation: u64,
     task: JoinHandle<Result<Channel, String>>,
@@ -74,7 +75,8 @@ impl Drop for Attempt {
     }
 }
 
-/// A channel, and the generation of the connection that it belongs to.
+/// A gRPC channel, with a generation number that tells its connection from earlier and later ones. It is unrelated to a
+/// node's lease.
 #[derive(Clone)]
 pub(super) struct Lease {
     generation: u64,

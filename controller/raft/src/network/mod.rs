@@ -31,7 +31,7 @@ use crate::status::MetricsReceiver;
 use crate::types::{ControllerNode, Snapshot, TypeConfig, Vote};
 use crate::versions::Versions;
 
-/// A generous bound on the bytes that protobuf and HTTP/2 add to a payload.
+/// A generous upper bound on the overhead, in bytes, of protobuf and HTTP/2 for one payload.
 const FRAME_BYTES: usize = 4096;
 
 /// A class of traffic to a peer. Each lane has its own TCP connection, so that entries never wait behind a snapshot,
@@ -101,7 +101,7 @@ impl NetworkFactory {
         Self { id, links: Arc::new(links), timers, limits }
     }
 
-    /// The cell in which to store Raft's metrics once it is running.
+    /// The cell in which the caller must store Raft's metrics once Raft is running.
     pub fn directory(&self) -> Directory {
         Arc::clone(&self.links.directory)
     }
@@ -231,7 +231,7 @@ impl Network {
         Timeout { action, id: self.id, target: self.target, timeout }
     }
 
-    /// Encodes a request, with fewer entries if all of them do not fit into a message.
+    /// Encodes a request. If it is too large for one message, some of its entries are left out.
     fn fit(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig>,

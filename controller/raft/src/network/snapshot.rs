@@ -57,7 +57,7 @@ impl Network {
         let idle = self.timers.snapshot_idle_timeout;
         let answer = tokio::select! {
             biased;
-            // The peer may answer before the end, for instance because it has seen a later leader.
+            // The peer may answer before the last chunk is sent, for instance because it has seen a newer leader.
             answer = &mut call => answer,
             fed = &mut feed => {
                 fed?;

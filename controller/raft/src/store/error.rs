@@ -27,7 +27,8 @@ pub enum StoreError {
          {supported} at most; start the newer program"
     )]
     NewerFormat { found: u32, supported: u32 },
-    /// The database was lost. The controller must not start, because without its vote it could vote twice in one term.
+    /// The database was lost, and with it the record of this controller's vote. The controller must not start, because
+    /// it could vote twice in one term.
     #[error(
         "open raft database {path}: it is missing or empty, but this controller may already have \
          taken part in its cluster (a complete database or {marker} existed). Restore the data \

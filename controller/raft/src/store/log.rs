@@ -19,7 +19,8 @@ const READ_BYTES: usize = 4 << 20;
 impl Store {
     /// Reads consecutive entries: recent ones from memory, and older ones from disk.
     async fn entries(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, StoreError> {
-        // Read memory first: any entry that it evicts before the disk is read is already on disk.
+        // Read the cache before the disk. The cache evicts only entries that are on disk, so in this order no entry can
+        // be missed by both reads.
         let (recent, disk_end) = {
             let memory = lock(&self.shared.memory);
             let first = memory.recent.first().unwrap_or(range.end);
@@ -114,7 +115,8 @@ impl RaftLogStorage<TypeConfig> for Store {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         lock(&self.shared.memory).committed = committed;
         if let Some(id) = committed {
-            // This job is queued behind the appends of the committed entries, so it never reaches the disk before them.
+            // This job is queued behind the jobs that append the committed entries. So the committed log ID never
+            // reaches the disk before those entries do.
             self.jobs.send(Job::Committed(id)).await.map_err(|_| StoreError::Closed)?;
         }
         Ok(())

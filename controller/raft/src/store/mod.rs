@@ -71,7 +71,7 @@ pub struct StoreOptions {
     pub on_fatal: FatalHook,
 }
 
-/// The state that readers get from memory.
+/// The part of the store's contents that is cached in memory for readers.
 #[derive(Debug, Default)]
 struct Memory {
     vote: Option<Vote>,
@@ -128,8 +128,7 @@ impl Store {
         let path = data_dir.join(DATABASE_FILE);
         make_directory(data_dir)?;
         let marker = Marker::beside(&path);
-        // A database is linked under this name only once it is complete, so an empty file means that its contents were
-        // lost.
+        // A database file gets this name only once it is complete, so an empty file means that the contents were lost.
         match fs::metadata(&path).map(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 marker.require_absent(&path)?;
@@ -302,7 +301,7 @@ fn make_database(data_dir: &Path, path: &Path, options: &StoreOptions) -> Result
         _ => {}
     }
     fs::remove_file(&scratch).map_err(io("remove the temporary link", &scratch))?;
-    // The file's name must survive a power failure as its contents do.
+    // Sync the directory, so that the file's name also survives a power failure.
     sync_directory(data_dir)
 }
 

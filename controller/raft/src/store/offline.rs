@@ -27,7 +27,8 @@ use crate::types::{ControllerNode, LogId, SnapshotMeta, StoredMembership, Vote};
 pub struct OfflineDatabase {
     _lock: Database,
     path: PathBuf,
-    /// The state with the whole log applied, committed or not, because the lost controllers may have committed it.
+    /// The state after applying the whole log. Entries not known to be committed are included, because the lost
+    /// controllers may have committed them.
     pub state: State,
     /// The highest term that the stopped controller has seen.
     pub term: u64,
@@ -75,8 +76,8 @@ impl OfflineDatabase {
         Ok(Self { _lock: db, path, state, term, last_index: last.map_or(0, |id| id.index) })
     }
 
-    /// Replaces this database with one that has a single voter, and keeps the old one as `kept`. A crash leaves
-    /// either the old or the new one under the usual name.
+    /// Replaces this database with one that has a single voter, and keeps the old one at the path `kept`. After a
+    /// crash, the usual file name refers to either the old or the new database.
     pub fn replace(self, state: &State, voter: &SoleVoter, kept: &Path) -> Result<(), StoreError> {
         let old = fs::metadata(&self.path).map_err(io_error("read", &self.path))?;
         let scratch = write_scratch(&self.path, state, voter)?;

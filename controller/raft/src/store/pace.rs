@@ -1,8 +1,9 @@
 //! Makes group commit effective on a fast disk.
 //!
-//! A transaction costs far more CPU than an entry, and so do the replication call and the wake-ups that follow it. A
-//! fast disk ends each transaction before more than a few entries have arrived. So under a steady load from several
-//! proposers, the writer leaves a gap between transactions. A single proposer or a short burst never waits.
+//! Each transaction has a fixed CPU cost, including a replication call and wake-ups, that far exceeds the cost of an
+//! entry. A fast disk finishes each transaction before more than a few new entries have arrived. So under a steady load
+//! from several proposers, the writer leaves a gap between transactions. A single proposer or a short burst never
+//! waits.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};

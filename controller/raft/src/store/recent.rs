@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use crate::types::Entry;
 
-/// How many durable entries, and bytes of them, stay in memory for replication and for applying.
+/// The limits on the number and total size of entries that stay cached after they are on disk. Replication and the
+/// state machine read them from the cache.
 const KEPT_ENTRIES: usize = 2048;
 const KEPT_BYTES: usize = 8 << 20;
 

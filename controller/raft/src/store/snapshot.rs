@@ -1,4 +1,4 @@
-//! The last snapshot, kept as pieces so that votes and appends never wait behind a large write.
+//! Stores the last snapshot. It is written in pieces, so that votes and appends never wait behind one large write.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use super::{Store, lock};
 use crate::codec;
 use crate::types::{Snapshot, SnapshotMeta};
 
-/// The size of a row, and how many rows go into one transaction.
+/// The size of a snapshot piece, which is one table row, and the number of pieces per transaction.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
 const PIECES_PER_JOB: usize = 4;
 

@@ -11,9 +11,9 @@ use crate::codec;
 use crate::messages::{Message, required};
 use crate::types::{Entry, LogId, SnapshotMeta, Vote};
 
-/// A database has this format while everything in it is in postcard, so that the first release can open it.
+/// The format number of a database that contains only postcard records. The first release can open such a database.
 pub(crate) const FIRST_FORMAT: u32 = 1;
-/// The format of a database once it has a record in Protocol Buffers.
+/// The format number of a database that contains at least one Protocol Buffers record.
 pub(crate) const FORMAT: u32 = 2;
 
 /// Log index -> record of the entry.

@@ -302,7 +302,7 @@ async fn a_failed_flush_is_fatal_reported_once_and_never_retried() {
     assert_eq!(store.read_vote().await.unwrap(), None);
 }
 
-/// Power failures at many moments of a workload, with any part of the unflushed writes on disk.
+/// Simulates power failures at many moments of a workload. Any subset of the unflushed writes may reach the disk.
 #[tokio::test]
 async fn a_power_failure_loses_nothing_that_was_acknowledged() {
     let disk = Disk::default();

@@ -33,8 +33,8 @@ pub(crate) type AppendDone = openraft::storage::IOFlushed<TypeConfig>;
 /// A request to the writer.
 pub(crate) enum Job {
     Vote(Vote, Done),
-    /// Records the committed log ID with the next transaction. Losing it only makes a restarted controller wait for the
-    /// leader.
+    /// Records the committed log ID as part of the next transaction. If that record is lost in a crash, the restarted
+    /// controller only has to wait for the leader to send the ID again.
     Committed(LogId),
     Append {
         records: Vec<(u64, Vec<u8>)>,
@@ -72,7 +72,7 @@ impl Job {
         }
     }
 
-    /// Puts what the job writes into an open transaction.
+    /// Performs the job's writes in an open transaction.
     fn write(&self, shared: &Shared, tables: &mut Tables<'_>) -> Result<(), StoreError> {
         let write = |e| StoreError::database("write to the raft database", e);
         match self {
@@ -250,7 +250,8 @@ impl Writer {
         })
     }
 
-    /// Closes the database before acknowledging the `Job::Stop`, so that the requester finds the lock free.
+    /// Closes the database before acknowledging the `Job::Stop`, so that the file lock is free when the requester
+    /// continues.
     fn close(&mut self, stop: Job) {
         self.shared.close();
         stop.answer(&self.shared, self.failed.as_ref().map_or(Ok(()), Err));

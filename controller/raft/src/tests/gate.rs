@@ -66,7 +66,7 @@ impl AsyncWrite for Gated {
     }
 }
 
-/// Connects in plain text through the gates of both ends.
+/// Connects without TLS. The connection drops packets while either of the two `gates` is true.
 pub async fn connect(address: SocketAddr, gates: [Gate; 2]) -> Result<Channel, ConnectError> {
     let connector = service_fn(move |_| {
         let gates = gates.clone();

@@ -1,4 +1,4 @@
-//! Compatibility with the data that the released commit wrote, for every command and variant
+//! Tests compatibility with the data that the released version wrote, for every command and variant
 //! (`tests/golden/README.md`).
 
 use std::fmt::Debug;
@@ -43,7 +43,8 @@ async fn released_database() -> (Snapshot, Vec<Entry>) {
     (snapshot, entries)
 }
 
-/// The lines of a state without its messages, whose wording may change. No other text in it has a space.
+/// Formats a state as lines, leaving out human-readable messages, whose wording may change. Messages are recognised as
+/// the only strings that contain a space.
 fn without_messages(state: &State) -> Vec<String> {
     let is_message = |line: &&str| line.split_once('"').is_some_and(|(_, text)| text.contains(' '));
     format!("{state:#?}").lines().filter(|line| !is_message(line)).map(String::from).collect()

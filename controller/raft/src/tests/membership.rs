@@ -7,7 +7,8 @@ use super::cluster::Cluster;
 use crate::RaftStatus;
 use crate::testing::soon;
 
-/// Two voters, and a third whose promotion was interrupted after the first of its two entries.
+/// Creates a cluster with two voters, and a third controller whose promotion to voter was interrupted after the first
+/// of the promotion's two log entries.
 async fn half_promoted() -> Cluster {
     let mut cluster = Cluster::of(2, |_| {}).await;
     cluster.start(3).await;

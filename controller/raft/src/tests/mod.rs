@@ -163,7 +163,8 @@ async fn an_isolated_leader_confirms_nothing_and_its_writes_are_unknown() {
 async fn write_accepted_by_an_isolated_leader_has_an_unknown_outcome() {
     let cluster = Cluster::of(3, impatient).await;
     cluster.propose(1, 0..5).await;
-    // Just after the cut, the leader's lease is still valid, so it accepts the write but cannot commit it.
+    // Just after it is isolated, the leader still has a valid Raft lease. So it accepts the write, but cannot commit
+    // it.
     cluster.isolate(1, true);
     let error = cluster[1].propose(command(5)).await.unwrap_err();
     assert!(matches!(error, ProposeError::OutcomeUnknown { .. }), "{error}");

@@ -40,8 +40,8 @@ impl AtRest {
                 .map_err(|doubt| doubt.to_string()),
             None => Err("only writable disks are tracked".into()),
         };
-        // Keep the previous backup's tracking token: the changes since that token include all changes since this
-        // backup.
+        // Reuse the previous backup's changed-block tracking token. That is safe, because the changes since that older
+        // token are a superset of the changes since this backup.
         let token = if changed.is_ok() { token.clone() } else { String::new() };
         let data = data_blocks(source, CHUNK)?;
         let upload = file.plan(Survey { bytes: source.bytes, changed, data, token, version });

@@ -15,7 +15,7 @@ use crate::restore::target;
 pub const CHUNK: u64 = CHUNK_BYTES as u64;
 /// The maximum size of one read.
 const READ_BYTES: u64 = 4 << 20;
-/// Every this many backups, a tracked disk is compared in full, to verify its changed-block tracking.
+/// A disk with changed-block tracking is still compared in full once in this many backups, to verify the tracking.
 const SCRUB_EVERY: u32 = 30;
 
 /// A file, and its record in the previous backup.
@@ -23,7 +23,7 @@ pub struct File {
     pub path: PathBuf,
     /// The file's record in the previous backup; empty if there is none.
     pub previous: BackupFile,
-    /// The reason to read the whole file even if its changes are known.
+    /// If set, the whole file must be read even if its changed blocks are known. The text says why.
     pub distrust: Option<&'static str>,
     name: String,
     parent: Option<Parent>,
@@ -48,7 +48,8 @@ pub struct Upload {
     /// from the file, and the others are stored as zeros.
     replaced: Bitmap,
     read: Bitmap,
-    /// The changes that tracking reported, if they can be checked against a comparison.
+    /// The chunks that changed-block tracking reported as changed. Set only if the file is compared in full, so that
+    /// the report can be verified.
     claimed: Option<Bitmap>,
     id: Option<FileId>,
 }
@@ -180,7 +181,8 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    /// Ends the upload. This passes the failpoint `mover-uploading` if the backup had no data to trigger it.
+    /// Ends the upload. If the backup had no data, the failpoint `mover-uploading` has not been reached yet, and is
+    /// triggered here.
     pub fn end(mut self) -> Result<()> {
         self.pass_failpoint()
     }

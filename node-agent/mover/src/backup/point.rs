@@ -1,4 +1,5 @@
-//! Builds a backup's request for a running VM's point, and plans what to read from it.
+//! Builds the request with which a backup takes a point of a running VM's disks, and plans what to read from that
+//! point.
 
 use std::path::Path;
 
@@ -35,7 +36,8 @@ pub fn plan(
         return Err(Status::aborted("the VM's disks were changed while its backup began").into());
     }
     let plan = |((slot, mut file), disk): ((u32, File), v1::PointDisk)| {
-        // With `everything`, the VMM preserves all data of every disk until it is read, so read every disk in full.
+        // If `everything` is set, the VMM preserves all data of every disk until that data has been read. So read every
+        // disk in full.
         file.distrust = file.distrust.or(everything.then_some("another disk had to be compared"));
         let changed = Bitmap::from_bytes(CHUNK, &disk.changed);
         let survey = Survey {

@@ -1,4 +1,5 @@
-//! Receives state files. They have temporary names until the final point, so a broken stream leaves nothing.
+//! Receives state files from the other site. They have temporary names until the switchover's final point is complete,
+//! so a broken stream leaves no usable state file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -35,8 +36,8 @@ struct Part {
 }
 
 impl Incoming {
-    /// Removes the incomplete state files that an earlier stream of this replication has left, and starts with none.
-    /// `storage` is the default storage.
+    /// Creates an empty set, after removing any incomplete state files that an earlier stream of this replication has
+    /// left. `storage` is the default storage.
     pub fn new(storage: &Path, replication: &str, state_key: &[u8]) -> Self {
         let (directory, prefix) = (state_directory(storage), incoming_prefix(replication));
         let entries = fs::read_dir(&directory).into_iter().flatten();
@@ -55,7 +56,8 @@ impl Incoming {
         part.file.write_all_at(&range.data, range.offset).map_err(failed(&part.path))
     }
 
-    /// Flushes a VM's state file. Call it before answering a `mark`.
+    /// Flushes a VM's state file to disk. Call this before answering a `mark` frame, because the answer promises that
+    /// the earlier data is durable.
     pub fn sync(&mut self, vm_id: &str) -> Result<()> {
         let part = self.part(vm_id)?;
         part.file.sync_data().map_err(failed(&part.path))
@@ -68,8 +70,9 @@ impl Incoming {
         Ok(())
     }
 
-    /// Verifies a VM's state file and adopts it into this cluster, so that the VM can resume on the current versions of
-    /// `disks`, which must include the read-only disks. Returns `None` if no state file was sent for the VM.
+    /// Verifies a VM's state file, and adopts the file into this cluster. The VM may then resume from it, but only with
+    /// the current versions of `disks`. That list must include the read-only disks. Returns `None` if no state file was
+    /// sent for the VM.
     pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
         let vm = parse_vm(vm_id)?;
         let Some(part) = self.parts.get(&vm) else { return Ok(None) };
@@ -80,7 +83,7 @@ impl Incoming {
         let hash = described.hash.as_slice().try_into().map_err(|_| incomplete())?;
         fs::set_len(&part.file, described.bytes).map_err(failed(&part.path))?;
         let key = super::state_key(&self.state_key)?;
-        // Adopting also marks the file, so that no VMM opens the other site's paths that it contains.
+        // `adopt` also marks the file as coming from another site, so that no VMM opens the paths stored in the file.
         let file_key = sealed.key.as_slice().try_into().map_err(|_| incomplete())?;
         adopt(&part.file, vm, &FileKey(file_key), &key).map_err(failed(&part.path))?;
         part.file.sync_data().map_err(failed(&part.path))?;
@@ -88,8 +91,8 @@ impl Incoming {
         let opened = StateFile::open_knowing(&part.path, &expect, Some(&key), Known::default())?;
 
         let path = self.directory.join(opened.header().identity.file_name());
-        // Record which local disks the state may resume on. The file itself names the source site's disks, and both
-        // sites may use the same paths.
+        // Record the versions of the local disks with which the guest may resume. The state file itself describes the
+        // source site's disks, and paths cannot tell them apart, because both sites may use the same ones.
         let publish = || {
             let versions = disks.iter().map(|disk| DiskVersion::at(disk));
             let versions: Vec<_> = versions.collect::<io::Result<_>>()?;

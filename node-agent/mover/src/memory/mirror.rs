@@ -1,4 +1,5 @@
-//! Sends a state file: the pieces of a pre-copy as they are announced, and the rest once it is sealed.
+//! Sends a state file to the other site. The pieces of a pre-copy are sent as soon as the VMM announces them, and the
+//! rest once the file is sealed.
 
 use std::ops::Range;
 use std::path::Path;
@@ -17,7 +18,7 @@ use tonic::Status;
 use crate::failure::Result;
 use crate::link::{Inputs, Link};
 
-/// Small, so that disk pages can be interleaved with these frames without a long wait.
+/// The size of a frame of memory. It is small, so that the frames with disk data never wait long behind one.
 const FRAME_BYTES: u64 = 256 << 10;
 
 struct Mirror<'a> {
@@ -107,7 +108,7 @@ impl Mirror<'_> {
         self.send(file, place.file_offset..place.file_offset + place.length)
     }
 
-    /// Sends a range of the file, skipping the parts that were already sent and pages of zeros.
+    /// Sends a range of the file. Pages of zeros, and parts that were already sent, are skipped.
     fn send(&mut self, file: &Export, range: Range<u64>) -> Result<()> {
         const PAGE: usize = PAGE_SIZE as usize;
         for start in range.clone().step_by(FRAME_BYTES as usize) {

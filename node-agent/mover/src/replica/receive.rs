@@ -26,8 +26,8 @@ struct Stream<'a> {
     inputs: Inputs,
     link: &'a Link,
     signals: &'a Signals,
-    /// This field is declared before `receiver` so that it is dropped first: it must clean up while the replica's lock
-    /// is still held.
+    /// Declared before `receiver`, so that it is dropped first. Its cleanup must run while `receiver` still holds the
+    /// replica's lock.
     memory: Incoming,
     receiver: Receiver,
 }
@@ -48,7 +48,7 @@ pub fn run(job: &v1::ReceiveJob, inputs: Inputs, link: &Link) -> Result<()> {
         signals.stop.store(true, Ordering::Relaxed);
         last
     })?;
-    // Release the locks first, because the reply lets a VMM start, which needs them.
+    // Release the locks before replying: the reply lets a VMM start, and that VMM needs the locks.
     drop(stream);
     link.send_frame(Frame::Committed(last))
 }
@@ -59,8 +59,8 @@ impl<'a> Stream<'a> {
         'a: 's,
     {
         let (mut hashing, link) = (None, self.link);
-        // Answer `mark` frames on another thread. The output may be full of hashes, which drain only while this thread
-        // keeps reading.
+        // Answer `mark` frames on another thread, because sending can block and this thread must not. The output queue
+        // may be full of hashes, and it drains only while this thread keeps reading the input.
         let (marks, to_answer) = std::sync::mpsc::channel();
         let answer =
             move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));
@@ -106,7 +106,7 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// The next frame of a kind that this release knows; `None` if hashing has failed.
+    /// Waits for the next frame, skipping kinds that this release does not know. Returns `None` if hashing has failed.
     fn next(&mut self) -> Result<Option<Frame>> {
         let (inputs, failed) = (&mut self.inputs, &self.signals.failed);
         self.link.wait(async {
@@ -135,7 +135,7 @@ impl<'a> Stream<'a> {
         let (link, signals) = (self.link, self.signals);
         signals.stop.store(false, Ordering::Relaxed);
         let work = move || -> Result<()> {
-            // Sending fails only if the job is cancelled, which its own thread notices.
+            // A send fails only if the job is cancelled. The job's thread notices that itself, so just stop hashing.
             let hashed = hasher.run(|hashes| {
                 !signals.stop.load(Ordering::Relaxed)
                     && link.send_frame(Frame::Hashes(hashes)).is_ok()
@@ -152,7 +152,8 @@ impl<'a> Stream<'a> {
         hashing.join().map_err(|_| Status::internal("a thread of the data mover failed"))?
     }
 
-    /// Makes the files of a committed final point ready for the VMs.
+    /// Prepares the replica's files so that the VMs can run on them. Called once a switchover's final point is
+    /// committed.
     fn finish(&mut self, mut point: v1::ReplicaPoint) -> Result<v1::ReplicaPoint> {
         self.receiver.apply()?;
         self.receiver.begin_tracking(&point)?;

@@ -1,5 +1,5 @@
-//! The files of a point that no VMM writes. They are read without a lock, so that replication never keeps a VM from
-//! starting; the leader rejects the point if the VM has run meanwhile.
+//! Reads the files of a recovery point that no VMM is writing. They are read without a lock, so that replication never
+//! keeps a VM from starting. The leader rejects the point if the VM has run meanwhile.
 
 use std::path::PathBuf;
 
@@ -54,7 +54,8 @@ impl Sender<'_> {
                     changes_at_rest(&self.storage, (vm, slot as usize), disk, &base.token);
                 Some((base, changed.ok()?))
             });
-            // Keep the base's tracking token: the changes since that token include all changes since this point.
+            // Reuse the changed-block tracking token of the replica's version (`base`). That is safe, because the
+            // changes since that older token are a superset of the changes since this point.
             if let Some((base, mut changed)) = tracked {
                 file.token.clone_from(&base.token);
                 changed.add(&unpack_blocks(&base.also, bytes).map_err(malformed)?);

@@ -1,4 +1,5 @@
-//! Compares the candidate blocks of a point with the replica's hashes, and sends the pages that differ.
+//! Compares the blocks of a point that may have changed (the *candidates*) with the replica's hashes, and sends the
+//! pages that differ.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -34,7 +35,8 @@ impl<'a> Comparison<'a> {
         Self { vm_id, inputs, link, sent, reported_at: Instant::now(), changes }
     }
 
-    /// Processes all candidates of one file. `read` is called at most once for each block.
+    /// Compares all candidate blocks of one file, and sends the pages that differ. `read` is called at most once for
+    /// each block.
     pub fn send(
         &mut self,
         offer: &Offer,
@@ -95,7 +97,8 @@ impl<'a> Comparison<'a> {
                     let is_bounded = reply.zero_blocks <= u64::from(u32::MAX);
                     return (is_whole && is_bounded).then_some(reply).ok_or_else(out_of_turn);
                 }
-                // Skip the reply for a file that has no blocks.
+                // Skip a `has_file` reply for another file. Nothing has waited for that reply, because the file has no
+                // blocks.
                 Some(Frame::Hashes(reply)) if reply.has_file => {}
                 _ => return Err(out_of_turn()),
             }

@@ -1,5 +1,6 @@
-//! Sends the points of one VM to a replica: it cuts, offers the blocks that may have changed, and sends the pages whose
-//! hashes differ from the replica's. See `replica.proto`.
+//! Sends the recovery points of one VM to a replica. For each one, it takes a point-in-time view of the disks and lists
+//! the blocks that may have changed. It then sends the pages whose hashes differ from the replica's. See
+//! `replica.proto`.
 
 mod at_rest;
 mod compare;
@@ -39,7 +40,7 @@ struct Sender<'a> {
     vmm_socket: &'a str,
     inputs: Inputs,
     link: &'a Link,
-    /// The state that the last point recorded for each file that no VMM was writing, by name.
+    /// For each file that no VMM was writing, the file's state at the last point. The key is the file's name.
     seen: BTreeMap<String, Seen>,
 }
 
@@ -82,7 +83,8 @@ impl<'a> Sender<'a> {
     fn send_point(&mut self, request: &v1::CutRequest) -> Result<()> {
         let is_live = |source: &v1::FileSource| source.slot.is_some() && !request.at_rest;
         let mut offers = BTreeMap::new();
-        // Hashing a read-only file can take long, and must not prolong the point.
+        // Handle the files that no VMM writes before taking the point. Hashing them can take long, and the VMM's point
+        // should be short-lived.
         for source in request.sources.iter().filter(|it| !is_live(it)) {
             offers.insert(&source.name, self.offer_at_rest(request, source)?);
         }
@@ -213,7 +215,7 @@ fn path_of(source: &v1::FileSource) -> &Path {
     Path::new(source.file.as_ref().map_or("", |file| &file.path))
 }
 
-/// The version of a file that the replica already has, if it has a token for changed-block tracking.
+/// The replica's current version of a file. Returns `None` unless that version has a changed-block tracking token.
 fn base_of<'r>(request: &'r v1::CutRequest, source: &v1::FileSource) -> Option<&'r v1::FileBase> {
     request.base.iter().find(|base| base.name == source.name && !base.token.is_empty())
 }

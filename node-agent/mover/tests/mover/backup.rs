@@ -27,7 +27,7 @@ fn begin_tracking(site: &Site, tracked_runs: u32) -> Tracker {
     tracker
 }
 
-/// Simulates a tracked write by the guest, after which its VM stops.
+/// Simulates a guest write that changed-block tracking records, followed by a stop of the VM.
 fn guest_writes(site: &Site, tracker: &Tracker, offset: u64, data: &[u8]) {
     assert!(tracker.note(&site.disk(), DISK_BYTES, &(offset..offset + data.len() as u64)));
     site.write(offset, data);

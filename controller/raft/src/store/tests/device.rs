@@ -18,7 +18,7 @@ pub enum Fault {
     Once,
     /// A write is partly applied, and reported as failed.
     Torn,
-    /// Every operation fails from then on, as a power failure appears to the process.
+    /// Every operation fails from then on. This is how a power failure appears to the process.
     Forever,
     /// Every read fails from then on, and nothing else does.
     Reads,
@@ -49,7 +49,7 @@ impl Device {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Injects a fault `operation` operations from now.
+    /// Injects a fault after `operation` more operations.
     pub fn fail_at(&self, operation: u64, fault: Fault) {
         let mut inner = self.inner();
         inner.fault = Some((inner.operations + operation, fault));

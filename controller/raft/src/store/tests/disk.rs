@@ -25,7 +25,7 @@ struct Contents {
     random: u64,
 }
 
-/// The disk after a power failure, and what had been acknowledged before it.
+/// A disk image after a simulated power failure, and the writes that had been acknowledged before the failure.
 #[derive(Debug)]
 pub struct Crash {
     pub disk: Disk,

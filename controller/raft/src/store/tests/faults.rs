@@ -77,7 +77,7 @@ async fn take(store: &mut Store, contents: &Contents, step: &Step) -> Result<(),
     }
 }
 
-/// Reads everything back, checked as the store checks it.
+/// Reads the store's whole contents back, with the store's own integrity checks.
 async fn contents(store: &Store) -> Result<Contents, io::Error> {
     let mut reader = store.clone();
     let found = reader.try_get_log_entries(0..1000).await?;
@@ -140,9 +140,10 @@ async fn run(device: &Device, script: &[Step]) -> Run {
     run
 }
 
-/// Opens each image that a power failure could leave, and compares it with the acknowledged steps.
+/// Opens each disk image that a power failure could leave, and compares it with the acknowledged steps.
 ///
-/// A database that was still being created has no name yet: see `make_database`.
+/// A half-created database is not checked, because a real one would not have its final file name yet (see
+/// `make_database`).
 async fn check(device: &Device, run: &Run, seed: u64, what: &str) {
     if run.started == 0 {
         return;

@@ -106,7 +106,7 @@ impl History {
         self.read(asked, view);
         let by_place: BTreeMap<u64, u64> =
             order(view).into_iter().map(|(number, place)| (place, number)).collect();
-        // No write may precede one that had already been acknowledged when it was called.
+        // Real-time order: if write A was acknowledged before write B was called, A must come before B in the log.
         let mut called_last = 0;
         for number in by_place.values() {
             let write = &self.writes[number];

@@ -15,12 +15,12 @@ use super::Rng;
 use crate::ConnectError;
 
 const PIPE_BYTES: usize = 64 << 10;
-/// How often a sender that is blocked by a cut checks again.
+/// How often a sender checks whether the partition that blocks it has healed.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Inner {
     inboxes: BTreeMap<u64, mpsc::UnboundedSender<DuplexStream>>,
-    /// Each controller's incarnation number. A connection to an earlier incarnation is dead.
+    /// For each controller, a number that identifies its current run. A connection to an earlier run is dead.
     lives: BTreeMap<u64, u64>,
     cut: BTreeSet<(u64, u64)>,
     delay_ms_max: u64,
@@ -132,7 +132,7 @@ impl Net {
         while let Ok(length @ 1..) = reader.read(&mut buffer).await {
             tokio::time::sleep(self.delay()).await;
             while self.is_cut(from, to) {
-                // A connection that stays cut eventually breaks.
+                // A connection that stays partitioned eventually breaks.
                 if self.inner().rng.below(100) == 0 {
                     return;
                 }
