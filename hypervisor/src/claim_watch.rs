@@ -14,8 +14,8 @@
 //! | hangs, and this host's kernel keeps the locks | runs: the locks last as long as this host |
 //! | hangs for almost the server's lease | is paused (`storage-silent: …`) until one succeeds ([`crate::silence`]) |
 //!
-//! A runner with a promise also renews before its guest starts and while it is sealed, because a holder that does not
-//! write may be shut out.
+//! A runner with a pause promise also renews the claim before its guest starts and while the VM is sealed. Otherwise
+//! its silence would allow another node to shut it out of the storage.
 
 mod luns;
 mod promise;
@@ -51,12 +51,14 @@ struct Shared {
     claim: Mutex<Option<Claim>>,
     is_over: Mutex<bool>,
     ended: Condvar,
-    /// `None` if the locks last as long as this host does, rather than under a server's lease.
+    /// Detects that the storage server's lease on the locks may have expired. `None` if there is no such lease, so that
+    /// the locks last as long as this host runs.
     silence: Option<Silence>,
     promise: Option<Promise>,
     /// Set if the last renewal failed with EIO, which means that the storage server has revoked the lock.
     is_revoked: AtomicBool,
-    /// Started when the VM first has a reserved LUN, which only the holder of a claim can have.
+    /// The thread that watches the VM's SAN LUNs. It starts when the VM first has a reserved LUN. Only the holder of a
+    /// claim can reserve one.
     luns: Mutex<Option<LunWatch>>,
     gate: Arc<Gate>,
     status_cache: Arc<StatusCache>,
@@ -66,7 +68,7 @@ struct Shared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     AfterPeriod,
-    /// Immediately, because the last renewal took so long that it no longer proves that the lock is held.
+    /// Immediately. The last renewal took so long that its success does not prove that the lock is still held.
     AtOnce,
     /// Never, because the claim is lost permanently.
     Never,
@@ -123,8 +125,8 @@ impl WatchedClaim {
         self.0.is_revoked.load(Ordering::SeqCst)
     }
 
-    /// Prepares the claim for running a guest: clears any handover record, and renews the claim unless its last
-    /// write is recent.
+    /// Prepares the claim for running a guest. Clears any handover record, and renews the claim unless it was written
+    /// recently.
     pub fn begin(&self) -> Result<(), ClaimError> {
         let begin = |claim: &mut Claim| {
             claim.consume_handover()?;
@@ -145,7 +147,8 @@ impl Drop for WatchedClaim {
         *lock(&self.0.is_over) = true;
         self.0.ended.notify_all();
         drop(lock(&self.0.luns).take());
-        // Release the claim here, not when a thread drops its reference: the caller relies on it being released.
+        // Release the claim here, because the caller relies on that. Otherwise it would be released only when the last
+        // thread drops its reference.
         drop(self.0.claim().take());
     }
 }
@@ -168,13 +171,14 @@ impl Shared {
         self.promise.as_ref().map_or(PERIOD, Promise::period)
     }
 
-    /// False before the start and while sealed, when there is no guest to pause and the locks may soon be released.
+    /// Whether a guest has been started. False before the start and while the VM is sealed. At those times there is no
+    /// guest to pause, and the locks may soon be released.
     fn has_guest(&self) -> bool {
         !self.gate.is_held(Hold::NotStarted)
     }
 
-    /// The renewal thread. It exits when this runner has been shut out of a disk, so that a successor can take the
-    /// claim too.
+    /// The loop of the renewal thread. It ends once this runner has been shut out of a disk, because a successor can
+    /// take the claim only after the renewals have stopped.
     fn renew(&self) {
         be_prompt();
         let mut pause = self.period();
@@ -206,8 +210,8 @@ impl Shared {
         }
     }
 
-    /// The thread that detects hung renewals. It looks up the lease on every pass, because the server may have
-    /// restarted with a different one.
+    /// The loop of the thread that detects hung renewals. It looks up the storage server's lease time on every
+    /// iteration, because the server may have restarted with a different setting.
     fn listen(&self, current_lease: impl Fn() -> Duration) {
         let Some(silence) = &self.silence else { return };
         be_prompt();
@@ -228,8 +232,8 @@ impl Shared {
     }
 
     fn hold_if_silent(&self, contact: ServerContact) {
-        // Check and set the hold under this lock. The owner releases the hold after ending the watch, so it must not be
-        // set after that.
+        // Keep `is_over` locked while checking it and setting the gate's hold. The owner of the watch releases the hold
+        // after ending the watch, and this thread must not set the hold again afterwards.
         let is_over = lock(&self.is_over);
         if contact == ServerContact::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
             let why =
@@ -269,7 +273,7 @@ impl Shared {
     }
 
     fn hold(&self, reason: String) {
-        // Set the reason first, so that the status never shows a hold without one.
+        // Set the reason before the gate's hold, so that the status never shows a paused guest without a reason.
         self.status_cache.update(|view| view.claim_fault.clone_from(&reason));
         if self.gate.hold(Hold::Claim) {
             tracing::error!(reason, "guest paused: the claim may belong to another runner");
@@ -283,8 +287,9 @@ impl Shared {
     }
 }
 
-/// The delay until the next renewal. The period counts from the start of the last write, as the pause promise does. A
-/// minimum delay lets other threads use the claim.
+/// The delay until the next renewal, after a write that lasted `took`. The period counts from the start of that write,
+/// because the pause promise does too. The delay is at least a tenth of the period, so that other threads can use the
+/// claim.
 fn rest_of(period: Duration, took: Duration) -> Duration {
     period.saturating_sub(took).max(period / 10)
 }

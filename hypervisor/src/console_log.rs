@@ -11,10 +11,10 @@ use crate::devices::console::Console;
 use crate::machine::Machine;
 use crate::periodic::Periodic;
 
-/// The interval between copies. The log lags by at most this, which is also the most that a host crash loses.
+/// The interval between copies. The log lags by at most this long, so a host crash loses at most this much output.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// Starts copying both consoles into the files of `epoch`.
+/// Starts copying the serial and the virtio console into the log files for `epoch`.
 pub fn start(machine: &Machine, directory: PathBuf, epoch: u64) -> io::Result<Periodic> {
     let mut copiers = machine.consoles().map(|(kind, console)| Copier {
         kind,

@@ -71,7 +71,7 @@ pub fn install(path: &Path) {
     }));
 }
 
-/// Updates the fields that a later exit record will contain in addition to its reason.
+/// Updates the VM ID, epoch and state that a later exit record will contain.
 pub fn note(vm_id: &str, epoch: u64, state: &str) {
     if let Some(recorder) = RECORDER.get() {
         let mut last = recorder.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -82,7 +82,7 @@ pub fn note(vm_id: &str, epoch: u64, state: &str) {
 /// Writes the exit record atomically. This is best effort, because the reason is also in the log.
 pub fn record(reason: &str) {
     let Some(recorder) = RECORDER.get() else { return };
-    // A panicking thread may hold the lock itself.
+    // Use `try_lock`, because the panicking thread may already hold this lock.
     let last = recorder.last.try_lock().map(|last| last.clone()).unwrap_or_default();
     let record = ExitRecord {
         reason: reason.to_owned(),

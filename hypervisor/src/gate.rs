@@ -1,4 +1,5 @@
-//! The gate, the single place that decides whether the vCPUs may run and disk I/O may be submitted.
+//! The vCPU gate (or just "the gate"), the single place that decides whether the vCPUs may run and disk I/O may be
+//! submitted.
 //!
 //! ```text
 //! holds: not-started, administrator, lease, superseded, claim, unlocked, io-error, disk-error, lun-paths, save,
@@ -11,8 +12,8 @@
 //! ```
 //!
 //! Each hold is set and released only by its owner, so a renewed lease never resumes a guest that an administrator
-//! paused. The guest resumes in the same way whichever hold is released last: each opening of the gate is numbered,
-//! which tells a vCPU that it was paused. The gate is not persistent and is lost if the process crashes.
+//! paused. The guest resumes in the same way whichever hold is released last. The gate counts its openings, and a vCPU
+//! sees from a new count that it was paused. The gate is not persistent and is lost if the process crashes.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -37,7 +38,7 @@ pub enum Hold {
     Administrator = 1 << 5,
     /// A save is in progress.
     Save = 1 << 6,
-    /// The claim cannot be written or shows a later runner, or its storage is silent.
+    /// The claim cannot be written or shows a later runner, or the claim's storage is not responding.
     Claim = 1 << 7,
     /// The locks were released.
     Unlocked = 1 << 8,
@@ -45,9 +46,10 @@ pub enum Hold {
     DiskError = 1 << 9,
     /// Paths of a LUN are being registered, and its reservation is not yet confirmed.
     LunPaths = 1 << 10,
-    /// A point is being cut for a backup.
+    /// The guest is paused briefly to create a point for a backup.
     Point = 1 << 11,
-    /// There is neither a lease nor a recent write to the claim, so the storage may have shut this runner out.
+    /// The pause promise is due: there is neither a lease nor a recent write to the claim. The storage may have shut
+    /// this runner out.
     Promise = 1 << 12,
     /// The storage has shut this runner out of a disk. This hold is never released.
     ShutOut = 1 << 13,
@@ -137,7 +139,8 @@ impl Gate {
             let _inside = self.lock();
             self.holds.fetch_or(reason as u32, Ordering::SeqCst)
         };
-        // Kick after unlocking. A vCPU that has already entered sees the kick, and a later one sees the hold.
+        // Kick the vCPUs after unlocking. A vCPU that has already entered the gate gets the kick, and one that comes
+        // later sees the hold.
         self.kick_vcpus();
         before & reason as u32 == 0
     }
@@ -191,12 +194,12 @@ impl Gate {
         self.lock().opening > 0
     }
 
-    /// Whether disk I/O may be submitted now. The hold `despite` is ignored.
+    /// Whether disk I/O may be submitted now. If `despite` names a hold, that hold does not count.
     pub fn may_submit(&self, despite: Option<Hold>) -> bool {
         self.is_open_but(despite) && self.permit.get().is_none_or(|permit| permit())
     }
 
-    /// Whether no other runner can have written the disks, even if the guest is paused.
+    /// Whether it is certain that no other runner has written to the disks. This can be true while the guest is paused.
     pub fn owns_disks(&self) -> bool {
         let doubts = [
             Hold::NotStarted,
@@ -215,15 +218,16 @@ impl Gate {
         self.holds.load(Ordering::SeqCst) & !ignored == 0
     }
 
-    /// Waits until the gate is open, then enters as a vCPU. `prepare` runs under the gate's lock, so a kick from
-    /// any later `hold` comes after it and is not lost.
+    /// Waits until the gate is open, then enters as a vCPU. `prepare` runs under the gate's lock. So any later `hold`
+    /// kicks the vCPU only after `prepare` has run, and the kick is not lost.
     pub fn enter(&self, prepare: impl FnOnce()) -> Pass<'_> {
         let mut inside = self.wait_open_locked();
         prepare();
         inside.vcpus += 1;
         let opening = inside.opening;
         drop(inside);
-        // Wake the devices from inside the gate, so that no device acts for a guest that is fully paused.
+        // Wake the devices only after entering the gate. A pause waits for this thread to leave, so no device is woken
+        // once the guest is fully paused.
         let pass = Pass { gate: self, who: Entrant::Vcpu, opening };
         self.wake_devices(opening);
         self.lock().first_entry_ns.get_or_insert_with(clock::boottime_ns);
@@ -231,7 +235,7 @@ impl Gate {
         pass
     }
 
-    /// Wakes the devices once per opening. Other vCPUs block here until that is done.
+    /// Wakes the devices, once each time that the gate opens. Other vCPUs block here until that is done.
     fn wake_devices(&self, opening: u64) {
         let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
         if *woken < opening {
@@ -240,7 +244,7 @@ impl Gate {
         }
     }
 
-    /// Enters as a disk worker, if the gate is open. The hold `despite` is ignored.
+    /// Enters as a disk worker, if the gate is open. If `despite` names a hold, that hold does not count.
     pub fn try_enter(&self, despite: Option<Hold>) -> Option<Pass<'_>> {
         let mut inside = self.lock();
         if !self.is_open_but(despite) {

@@ -15,7 +15,7 @@ use crate::machine::Machine;
 /// Delays the first poll, so that a guest that has just migrated can catch up with its own work.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(100);
 
-/// Waits for the guest to start, and serves it until its heartbeat ends the VM.
+/// Waits for the guest to start, and then runs the guest services. Returns when a missing heartbeat ends the VM.
 pub async fn serve(handle: Handle) {
     handle.started.notified().await;
     tokio::time::sleep(FIRST_POLL_DELAY).await;
@@ -33,7 +33,7 @@ impl Vm for StartedVm {
     fn running_for(&self) -> Option<Duration> {
         let Machine { gate, vcpus, ram, .. } = &*self.machine;
         let since_ns = gate.open_since()?.max(vcpus.throttle().engaged_at_ns());
-        // Until restored memory is loaded, the guest may be waiting for the storage.
+        // Do not count run time until all restored memory is loaded, because the guest may be waiting for the storage.
         let ns = if ram.is_whole() { clock::boottime_ns().saturating_sub(since_ns) } else { 0 };
         Some(Duration::from_nanos(ns))
     }

@@ -61,8 +61,8 @@ pub const PCI_WINDOW_START: u64 = HOLE_START;
 pub const PCI_WINDOW_END: u64 = 0xfec0_0000;
 pub const PCI_SLOT_BYTES: u64 = 0x1_0000;
 
-/// The ECAM (MMCONFIG) window: 4 KiB for each function of bus 0. It is above the IOAPIC, because firmware and
-/// guests place BARs up to that address.
+/// The ECAM (MMCONFIG) window: 4 KiB for each function of bus 0. It lies above the IOAPIC, because firmware and guests
+/// may place BARs anywhere up to the IOAPIC's address.
 pub const PCI_CONFIG_START: u64 = 0xff00_0000;
 pub const PCI_CONFIG_BYTES: u64 = 0x10_0000;
 
@@ -136,7 +136,7 @@ pub const SCI_IRQ: u32 = 9;
 /// On `pc-1` the PM timer follows the control register, and the general events follow the timer.
 pub const PM_TIMER_PORT: u16 = 0x608;
 pub const PC_GENERAL_EVENT_PORT: u16 = 0x60c;
-/// On `pc-1`, the GPE that announces a restore, instead of [`GENERATION_IRQ`].
+/// The general-purpose event that announces a restore on `pc-1`, which does not use [`GENERATION_IRQ`].
 pub const RESTORE_EVENT: u8 = 2;
 /// Where OVMF maps the power management ports a second time.
 pub const OVMF_PM_PORT: u16 = 0xb000;

@@ -6,8 +6,8 @@
 //! [`judge`] interprets the lease page: an expired lease pauses the guest (`lease`) until a new grant, and an epoch
 //! higher than this VMM's pauses it permanently (`superseded`).
 //!
-//! A runner that its storage can shut out also keeps its [`promise`]: the guest is paused (`storage-silent`) while it
-//! has neither a lease nor a recent write to its claim.
+//! If the storage can shut this runner out, the runner also keeps a pause [`promise`]. It pauses the guest
+//! (`storage-silent`) while there is neither a lease nor a recent write to the claim.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -30,7 +30,8 @@ use crate::gate::{Gate, Hold};
 
 /// The polling interval for the lease page while the lease is not valid, to notice a late grant.
 const EXPIRED_POLL: Duration = Duration::from_millis(20);
-/// The interval for polling for a higher epoch when there is no deadline, and for retrying released locks.
+/// The interval at which the lease page is polled for a higher epoch while there is no deadline. Attempts to reacquire
+/// released locks use the same interval.
 const EPOCH_POLL: Duration = Duration::from_millis(200);
 
 /// Enforces the lease of one VMM.
@@ -61,7 +62,7 @@ impl LeaseGuard {
         self.arbiter
     }
 
-    /// Starts the enforcement. Without a page only `Arbiter::Storage` and `Arbiter::None` make sense.
+    /// Starts to enforce the lease. Without a lease page, the arbiter should be `Arbiter::Storage` or `Arbiter::None`.
     pub fn start(
         arbiter: Arbiter,
         page: Option<LeasePage>,
@@ -124,8 +125,8 @@ impl LeaseGuard {
         self.deadline_ns_of(self.epoch.load(Ordering::SeqCst))
     }
 
-    /// The time at which the pause promise pauses the guest. `None` without a promise, and under the lease arbiter,
-    /// where the lease always pauses the guest first.
+    /// The time at which the pause promise pauses the guest. `None` if there is no promise. Also `None` under the lease
+    /// arbiter, because there the expiry of the lease always pauses the guest first.
     fn promise_end_ns(&self) -> Option<u64> {
         let pause_ms = self.pause_ms.load(Ordering::SeqCst);
         (pause_ms != 0 && self.arbiter != Arbiter::Lease).then(|| {
@@ -160,7 +161,8 @@ impl LeaseGuard {
             matches!(self.judge(), LeaseValidity::Valid { .. }) && !self.is_promise_due();
         if !permitted {
             self.enforce();
-            // Wake the lease thread, which may have read the page before this hold was set.
+            // Wake the lease thread. It may have read the lease page before `enforce` paused the guest, and must check
+            // again.
             self.wake();
         }
         permitted
@@ -174,7 +176,7 @@ impl LeaseGuard {
         self.page.as_ref().and_then(|page| page.read().ok())
     }
 
-    /// Sets or releases the gate's lease, superseded and promise holds.
+    /// Sets or releases the holds `Lease`, `Superseded` and `Promise` on the vCPU gate.
     fn enforce(&self) -> LeaseValidity {
         let verdict = self.judge();
         for (reason, held) in [
@@ -203,7 +205,8 @@ impl LeaseGuard {
         } else {
             let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
             if !self.tell(false) {
-                // Stay paused. Otherwise the fencer would mistake a running guest for a paused one.
+                // The lease page still says that the guest is paused, so keep it paused. Otherwise the fencer would
+                // mistake a running guest for a paused one.
                 return;
             }
             self.gate.release(reason);
@@ -211,8 +214,8 @@ impl LeaseGuard {
         }
     }
 
-    /// Tells the fencer that it need not kill this VMM, once no vCPU is in the guest and no disk request is
-    /// outstanding. Neither vCPUs nor disk I/O restart until the page's flag has been cleared again.
+    /// Once no vCPU is in the guest and no disk request is outstanding, sets the lease page's "held" flag. The flag
+    /// tells the fencer that it need not kill this VMM. Neither vCPUs nor disk I/O restart until the flag is cleared.
     fn report_if_stopped(&self) {
         let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_held(Hold::Lease) && self.gate.is_still() {
@@ -223,7 +226,8 @@ impl LeaseGuard {
         }
     }
 
-    /// Sets the page's "held" flag for the fencer. Returns false if that fails.
+    /// Sets or clears the lease page's "held" flag, which tells the fencer that the guest is paused. Returns false on
+    /// failure.
     fn tell(&self, held: bool) -> bool {
         let Some(page) = self.page.as_ref().filter(|_| self.arbiter == Arbiter::Lease) else {
             return true;
@@ -304,7 +308,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(20);
     const HOUR_NS: u64 = 3_600_000_000_000;
 
-    /// The agent's page, and the guard of a running guest of epoch 3.
+    /// Returns a lease page as the agent writes it, and the lease guard of a guest that runs under epoch 3.
     fn running(directory: &tempfile::TempDir) -> (LeasePage, Arc<LeaseGuard>) {
         let page = LeasePage::create(&directory.path().join("lease")).unwrap();
         let gate = Arc::new(Gate::new());

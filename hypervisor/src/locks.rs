@@ -61,13 +61,14 @@ pub struct Claimant {
     pub vm_id: VmId,
     /// `None` for a standalone VMM, which has no claim.
     pub claim_path: Option<PathBuf>,
-    /// Overrides the lease that the claim's mount reports: how long its server keeps a silent host's locks.
+    /// How long the server that stores the claim keeps the locks of a silent host. Overrides the value that the mount
+    /// reports.
     pub lease: Option<Duration>,
     pub node_id: NodeId,
     pub boot_id: BootId,
-    /// Distinguishes this process's start from any other with the same epoch.
+    /// Distinguishes this VMM process from any other that is started with the same epoch.
     pub nonce: u64,
-    /// The pause promise, which applies if the storage can shut this VMM out. 0 makes no promise.
+    /// The pause promise, in milliseconds. It applies only if the storage can shut this VMM out. 0 means no promise.
     pub pause_ms: u32,
 }
 
@@ -113,8 +114,8 @@ pub struct Locks {
     predecessor: Option<PausePromise>,
     /// How the storage can shut out a runner. `None` without a claim.
     fencing: Option<FencingMethod>,
-    /// The lock and path of each disk. Declared before `claim`, so that it is dropped first. The next holder of the
-    /// claim then finds the LUNs released, and has no reservation to preempt.
+    /// The lock and path of each disk. This field is declared before `claim`, so that the disks are unlocked first. The
+    /// next holder of the claim then finds the LUNs released, and has no reservation to preempt.
     disks: Vec<(PathBuf, DiskLock)>,
     claim: Option<WatchedClaim>,
 }
@@ -220,13 +221,14 @@ impl Locks {
         Ok(lock(disk, self.claimant.key(self.epoch))?)
     }
 
-    /// Stores a lock, and releases the one on the file that had this path before.
+    /// Stores a disk's lock. If another file had the same path before, that file's lock is released.
     pub fn replace(&mut self, (path, lock): (PathBuf, DiskLock)) {
         self.release_disk(&path);
         self.disks.push((path, lock));
     }
 
-    /// Replaces the disk locks after a load has changed the machine's disks, before the guest resumes.
+    /// Releases all disk locks, and locks the machine's current disks. Call this if a load has changed the disks,
+    /// before the guest resumes.
     pub fn follow(&mut self, machine: &Machine) -> Result<(), LockError> {
         self.disks.clear();
         self.disks = lock_all(machine, self.claimant.key(self.epoch))?;
@@ -238,7 +240,8 @@ impl Locks {
         self.disks.retain(|(held, _)| held != path);
     }
 
-    /// Raises the epoch of the claim and the reservations without releasing them. The same epoch changes nothing.
+    /// Raises the epoch in the claim and in the LUN reservations, without releasing either. Does nothing if the epoch
+    /// is unchanged.
     pub fn raise(&mut self, epoch: u64) -> Result<(), LockError> {
         if epoch < self.epoch {
             return Err(LockError::OlderEpoch { held: self.epoch, asked: epoch });
@@ -298,7 +301,7 @@ pub fn host_boot_id() -> BootId {
     text.parse().unwrap_or_else(|_| BootId::from_uuid(Uuid::nil()))
 }
 
-/// Repeats a bounded wait until the deadline, so that a stop is noticed in between.
+/// Splits a wait into short ones that repeat until the deadline, so that a stop request is noticed in between.
 fn in_slices<T>(
     deadline: Instant,
     cancel: &AtomicBool,

@@ -264,8 +264,8 @@ impl Machine {
         }));
     }
 
-    /// Restarts the devices when the guest resumes: kicks the serial port and every virtqueue in both directions,
-    /// and connects the NICs.
+    /// Restarts the devices when the guest resumes. Raises any pending serial interrupt again, notifies both the device
+    /// and the driver of every virtqueue, and connects the NICs.
     fn wake_devices(&self) {
         self.serial.kick();
         self.pc.iter().for_each(Pc::wake);
@@ -289,8 +289,8 @@ impl Machine {
     }
 }
 
-/// Makes explicit the defaults that depend on a device's position in the list, so that they stay the same when
-/// other devices are added or removed.
+/// Fills in each disk's and NIC's slot, and the name by which the guest knows it. Their defaults depend on the device's
+/// position in the list, so they would otherwise change when other devices are added or removed.
 pub fn with_names(mut spec: VmSpec, vm: VmId) -> VmSpec {
     let VmSpec { disks, nics, .. } = &mut spec;
     let devices = Devices { disks: take(disks), nics: take(nics) }.named(vm);

@@ -1,7 +1,7 @@
 //! The NVRAM disk, which holds a VM's UEFI variables and TPM state.
 //!
-//! An access passes the gate like a guest's disk request, but a vCPU waits for it. So it never waits for a closed gate,
-//! which would block a save:
+//! An access must pass the vCPU gate like a guest's disk request. But a vCPU is blocked until the access ends, and a
+//! blocked vCPU would hold up a save. So an access never waits for a closed gate:
 //!
 //! ```text
 //! the disk is being moved or restored --> the call waits, for as long as the gate is open
@@ -9,9 +9,9 @@
 //! storage error --> the guest pauses --+--> WouldBlock, and no vCPU executes another instruction
 //! ```
 //!
-//! After [`io::ErrorKind::WouldBlock`] the device keeps what it has not stored, also in its saved state, and repeats
-//! the call when the gate next opens (`Board::on_wake`). That happens before the guest continues, so the guest never
-//! sees a write complete that is not on the disk.
+//! After [`io::ErrorKind::WouldBlock`] the device keeps the unwritten data, and includes it in its saved state. It
+//! repeats the call when the gate next opens (`Board::on_wake`). That happens before the guest continues, so the guest
+//! sees a write complete only once the data is on the disk.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub enum Area {
     Tpm = 1,
 }
 
-/// Finds the disk. A disk move or a reopen replaces it, while the gate is closed.
+/// Returns the current NVRAM disk. A disk move or a reopen can replace that disk while the vCPU gate is closed.
 type Finder = dyn Fn() -> Option<Arc<Block>> + Send + Sync;
 
 /// A handle to the NVRAM disk.
@@ -148,7 +148,8 @@ impl Nvram {
         Err(io::Error::new(ErrorKind::WouldBlock, "the NVRAM disk cannot be accessed now"))
     }
 
-    /// Starts a thread that resumes the guest once the storage accepts an access like this one.
+    /// Starts a thread that keeps testing the storage with an access like `access`, and resumes the guest once that
+    /// succeeds.
     fn start_probing(&self, access: &Access<'_>) {
         if self.is_probing.swap(true, Ordering::SeqCst) {
             return;
@@ -166,7 +167,8 @@ impl Nvram {
                 }
             }
             this.is_probing.store(false, Ordering::SeqCst);
-            // Resume only after clearing the flag, because the retried access may fail and need a new probe.
+            // Clear `is_probing` before resuming the guest. The retried access may fail again, and must then be able to
+            // start a new probe.
             if let Some(block) = (this.find)().filter(|it| this.may_repeat(it)) {
                 this.faults.clear_fault(block.disk().index());
             }
@@ -181,7 +183,8 @@ impl Nvram {
         self.faults.may_repeat(block.disk().index())
     }
 
-    /// Reads a range, writes it back if a write has failed, and flushes. Returns whether all of that worked.
+    /// Tests the storage: reads a range, writes it back if `is_write` is set, and flushes. Returns whether all steps
+    /// succeeded.
     fn probe(&self, offset: u64, bytes: usize, is_write: bool) -> bool {
         const IGNORED_HOLD: Option<Hold> = Some(Hold::DiskError);
         let Some(_pass) = self.faults.gate().try_enter(IGNORED_HOLD) else { return false };

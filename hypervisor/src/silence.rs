@@ -34,7 +34,7 @@ pub struct Silence {
 struct State {
     /// CLOCK_BOOTTIME at the start of the last successful write.
     heard_ns: u64,
-    /// The silence that is tolerated after that write.
+    /// How long after that write the guest may keep running without another successful write.
     longest: Duration,
     /// The server's lease as last reported.
     lease: Duration,
@@ -70,8 +70,8 @@ impl Silence {
         std::mem::replace(&mut state.lease, lease) != lease
     }
 
-    /// Records a successful write that began at `begun_ns`. `then` receives the resulting contact state and runs under
-    /// the lock, so no other check can come in between.
+    /// Records a successful write that began at `begun_ns`. The callback `then` receives the resulting
+    /// [`ServerContact`]. It runs under the lock, so no other check can come in between.
     pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
         let mut state = self.lock();
         if begun_ns > state.heard_ns {
@@ -88,7 +88,8 @@ impl Silence {
         contact
     }
 
-    /// Whether the last write is recent enough to start a guest: at least half of the tolerated silence must remain.
+    /// Whether the last write is recent enough to start a guest. At least half of the time until the guest would be
+    /// paused must remain.
     pub fn is_fresh(&self) -> bool {
         let state = self.lock();
         matches!(state.judge(), ServerContact::For(left) if left >= state.longest / 2)
@@ -99,8 +100,8 @@ impl Silence {
     }
 }
 
-/// The longest tolerated silence by this host's clock, from the start of a successful write. The margins ensure
-/// that the guest has stopped when the server's lease expires, even at the maximum clock drift.
+/// How long the guest may run after the start of a successful write, by this host's clock. The margins ensure that the
+/// guest has stopped before the server's lease expires, even at the maximum clock drift.
 fn longest(lease: Duration) -> Duration {
     lease.saturating_sub(VCPU_STOP_MARGIN) * 1000 / (1000 + DRIFT_PERMILLE)
 }

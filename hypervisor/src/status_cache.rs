@@ -38,9 +38,10 @@ pub struct View {
     pub vm_id: String,
     pub epoch: u64,
     pub phase: Phase,
-    /// Why the guest ended or its memory failed; empty otherwise.
+    /// Why the guest has ended, or why restoring its memory has failed. Empty otherwise.
     pub reason: String,
-    /// Why the guest is paused for its claim or its locks. Meaningful only while such a hold is set.
+    /// The problem with the claim or the locks that has paused the guest. Meaningful only while the guest is paused for
+    /// that reason.
     pub claim_fault: String,
     /// Names a disk file that was deleted or replaced, and how to rescue it; empty if there is none.
     pub disk_warning: String,

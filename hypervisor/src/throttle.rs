@@ -50,7 +50,7 @@ impl VcpuThrottle {
     fn engage(&self) {
         self.engaged_at_ns.store(clock::boottime_ns(), Ordering::Relaxed);
         *self.lock() = true;
-        // A vCPU that has just passed may miss this kick. The next period catches it.
+        // A vCPU that has just returned from `pass` may miss this kick. It is stopped in the next period.
         if let Some(kick) = self.kick.get() {
             kick();
         }
@@ -73,8 +73,8 @@ pub struct ThrottleGuard {
 }
 
 impl ThrottleGuard {
-    /// Starts keeping the vCPUs out of the guest for `percent` of the time. Setting `given_up` also ends it,
-    /// because the guard's owner may be blocked on storage.
+    /// Starts keeping the vCPUs out of the guest for `percent` of the time. The throttling ends when the guard is
+    /// dropped or `given_up` is set. The signal is needed because the guard's owner may be blocked on storage.
     pub fn start(
         throttle: Arc<VcpuThrottle>,
         percent: u8,

@@ -152,8 +152,8 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Makes explicit the defaults that depend on a device's position in the list: its slot, and the name by which
-    /// the guest knows it. Both must stay the same when other devices are added or removed.
+    /// Fills in each device's slot, and the name by which the guest knows it. Their defaults depend on the device's
+    /// position in the list, so they would otherwise change when other devices are added or removed.
     pub fn named(self, vm: VmId) -> Self {
         let disks = self.disks.into_iter().enumerate().map(|(index, disk)| disk.named_at(index));
         let nics = (0..).zip(self.nics).map(|(index, nic)| nic.named_at(vm, index));
@@ -186,7 +186,8 @@ struct Plugged {
     nics: Vec<Arc<NicUnit>>,
 }
 
-/// The slots for disks and NICs, and the devices in them. Only the driver changes them; other threads get snapshots.
+/// The slots for disks and NICs, and the devices in them. Only the VMM's driver thread changes them. Other threads get
+/// snapshots.
 pub struct Plugs {
     host: Host,
     pci: Arc<PciBus>,
@@ -279,7 +280,7 @@ impl Plugs {
         }
     }
 
-    /// Removes a device from the bus. It does not access guest memory or its disk afterwards.
+    /// Removes a device from the bus. Afterwards the device accesses neither guest memory nor its disk.
     pub fn detach<D: VirtioDevice>(&self, unit: &Unit<D>) -> Result<(), KvmError> {
         self.pci.set(unit.slot, None);
         unit.transport.retire()

@@ -95,8 +95,8 @@ impl Vcpus {
         self.slots.iter().map(|slot| slot.vcpu.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Runs `work` on each stopped vCPU, in parallel if there are many, and returns the results in order of ID. If
-    /// a thread cannot be spawned, the others do its share.
+    /// Runs `work` on each stopped vCPU, in parallel if there are many, and returns the results in order of ID. If a
+    /// thread cannot be spawned, the other threads do its share.
     pub fn map_stopped<T: Send>(
         &self,
         work: impl Fn(&mut Vcpu) -> Result<T, KvmError> + Sync,

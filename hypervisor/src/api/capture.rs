@@ -1,5 +1,5 @@
-//! The `Capture` service. Each call runs as a task that ends when its stream does. The task then releases any freeze,
-//! pause or point that it holds on the guest.
+//! The `Capture` service. Each call runs as a task, which ends when the call's stream ends. If the task has frozen or
+//! paused the guest, or holds a backup point, it releases them at that moment.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::{fill, point};
 use crate::lifecycle::Phase;
 use crate::machine::Machine;
 
-/// The capacity of a call's outgoing queue. It exceeds the size of one batch of `FillDisks`.
+/// The capacity of a call's outgoing queue. One batch of `FillDisks` requests fits into the queue.
 const QUEUED_MAX: usize = 64;
 
 /// The size limit of a request. A `CutPoint` request can carry a bitmap for each disk, of 2 MiB per TiB of disk.

@@ -35,13 +35,13 @@ pub fn attach(
     input: Streaming<ConsoleInput>,
 ) -> Outputs {
     let (to, output) = mpsc::channel(QUEUE);
-    // Each of the two tasks ends when its stream does.
+    // Each of the two tasks ends when its gRPC stream ends.
     tokio::spawn(take_input(type_in, input));
     tokio::spawn(send_output(Arc::clone(console), to));
     ReceiverStream::new(output)
 }
 
-/// Sends output until the reader goes away, or the console is closed and all of it has been sent.
+/// Sends output until the reader goes away, or until the console is closed and all its output has been sent.
 async fn send_output(console: Arc<Console>, to: mpsc::Sender<Result<ConsoleOutput, Status>>) {
     let mut written = console.watch();
     let mut position = 0;
@@ -68,7 +68,7 @@ async fn send_output(console: Arc<Console>, to: mpsc::Sender<Result<ConsoleOutpu
     }
 }
 
-/// Waits until the output from `position` on has a complete line, or has stopped growing.
+/// Waits until the output after `position` contains a complete line, or has stopped growing.
 async fn await_batch(console: &Console, written: &mut watch::Receiver<u64>, position: u64) {
     let backoff = Backoff::new(OUTPUT_BATCH_DELAY, Duration::MAX);
     for wait in 0..LINE_WAITS_MAX {

@@ -152,7 +152,8 @@ fn to_balloon(balloon: &Balloon) -> v1::BalloonStatus {
     }
 }
 
-/// The loaded and total bytes of memory. Without a restore in progress, all memory counts as loaded.
+/// Returns how many bytes of guest memory are loaded, and the total. Without a restore in progress, all memory counts
+/// as loaded.
 fn loaded_and_total(view: &View, progress: Option<Progress>) -> (u64, u64) {
     match (progress, &view.machine) {
         (Some(progress), _) => (progress.loaded_bytes, progress.total_bytes),

@@ -1,4 +1,5 @@
-//! The loop of `FillDisks`: it asks for a batch of blocks, stores it, and asks for the next.
+//! The loop of the `FillDisks` call, which fills disks during an instant restore. It asks the caller for a batch of
+//! missing blocks, writes them to the disk, and repeats.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

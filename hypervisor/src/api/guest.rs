@@ -1,4 +1,4 @@
-//! The `Guest` service. It answers from the cache, and waits for neither the guest nor the driver.
+//! The `Guest` service. It answers from cached state, so it never waits for the guest or for the VMM's driver thread.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The steps of `TakePoint`, with the deadlines that protect the guest from a caller that stalls.
+//! The steps of the `TakePoint` call, which preserves the disks' contents at one instant. Timeouts protect the guest
+//! from a caller that stalls.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,10 +21,11 @@ use super::service::Service;
 use crate::machine::Machine;
 use crate::point::{Point, PointError, PointOptions, serve_nbd};
 
-/// The maximum time that a frozen guest waits for the request to cut the point. The caller may be waiting for the other
-/// VMs of a consistency group.
+/// The maximum time that a frozen guest waits for the request to cut (create) the point. The caller may be waiting for
+/// the other VMs of a consistency group.
 const FROZEN_MAX: Duration = Duration::from_secs(20);
-/// The timeout for cutting the point, which includes waiting for the driver to finish another command.
+/// The timeout for cutting (creating) the point. It includes the time that the VMM's driver thread needs to finish an
+/// earlier command.
 const CUT_MAX: Duration = Duration::from_secs(10);
 const HOLD_MAX: Duration = Duration::from_secs(5);
 /// The timeout for waiting until an earlier point has ended.
@@ -132,7 +134,7 @@ fn consistency(freeze: &Freeze<'_>) -> Consistency {
     Consistency { level: level.into(), note: note.into() }
 }
 
-/// Serves the point until it fails or the stream ends.
+/// Serves the point to its reader, until the point fails or the call's stream ends.
 async fn serve(
     nbd_socket: &Path,
     call: &mut Call,

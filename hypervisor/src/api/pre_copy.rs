@@ -19,11 +19,11 @@ use crate::precopy::{Limits, Options, Phase, Progress, Watched};
 
 /// Number of messages queued for a slow reader.
 pub const QUEUE: usize = 4;
-/// The minimum interval between two messages of one phase: the first for readers that ask for the list of written
-/// memory pieces, the second for the others.
+/// The minimum interval between two progress messages of the same phase. `PIECES_INTERVAL` applies to readers that ask
+/// which pieces of memory have been written, and `PROGRESS_INTERVAL` to all other readers.
 const PIECES_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// The maximum number of memory pieces in one message, which is then about 100 KiB.
+/// The maximum number of memory pieces that one message lists. A full message has about 100 KiB.
 const PIECES_MAX: usize = 1024;
 
 /// Validates the request and fills in the defaults.
@@ -77,7 +77,7 @@ pub fn to_ports(request: &ReceiveRequest) -> Result<Ports, Status> {
     ports().ok_or_else(|| Status::invalid_argument("give an IP address and a range of TCP ports"))
 }
 
-/// Converts the progress to a message, without pieces.
+/// Converts the progress to a message. The message's list of written memory pieces is left empty.
 pub fn to_progress(progress: &Progress) -> PreCopyProgress {
     let (phase, converged, reason) = match &progress.phase {
         Phase::Copying => ("copying", false, ""),
@@ -145,9 +145,11 @@ pub async fn send_progress(
     }
 }
 
-/// Waits for the next change. While copying, it waits at least `pace`, to batch the pieces: the peer would reject a
-/// flood of small messages. A phase change is reported immediately, and so are the few pieces of the last rounds,
-/// which affect the downtime. Returns false if no more updates will come.
+/// Waits until there is new progress to report. Returns false if no more updates will come.
+///
+/// The peer would reject a flood of small messages. So in the `Copying` phase, this waits at least `pace` to batch the
+/// written pieces. A phase change is reported immediately. So are the few pieces of the last rounds, because they
+/// affect the downtime.
 async fn next_update(
     changes: &mut watch::Receiver<Progress>,
     reported: &Progress,
@@ -161,7 +163,7 @@ async fn next_update(
     changes.wait_for(|now| now != reported).await.is_ok()
 }
 
-/// Validates and converts the pieces that are announced to a destination.
+/// Validates and converts the list of written memory pieces that a migration's destination is told to prefetch.
 pub fn to_pieces(pieces: Vec<MemoryPiece>) -> Result<Vec<Piece>, Status> {
     let bad = || Status::invalid_argument("a memory piece is empty or inconsistent");
     let piece = |piece: MemoryPiece| match piece.piece.ok_or_else(bad)? {

@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::watch;
 
-/// The maximum number of concurrent points. It equals the number of consumers for which a disk can track changes.
+/// The maximum number of concurrent points. A disk can track changed blocks for this many consumers (backups or
+/// replications).
 const SEATS: usize = 4;
 
 #[derive(Default)]
 pub struct Seats(watch::Sender<[Option<String>; SEATS]>);
 
-/// A consumer's permit to have one point. Dropping it frees the seat.
+/// Allows one consumer (a backup or a replication) to have one point. Dropping this frees the seat for another point.
 pub struct Seat<'a> {
     seats: &'a Seats,
     index: usize,
@@ -38,7 +39,8 @@ impl Seats {
 }
 
 impl Seat<'_> {
-    /// The path of this seat's socket. It is next to `first`, the socket of seat 0, and its name has the same length.
+    /// The path of this seat's socket. `first` is the socket of seat 0. The returned path is in the same directory, and
+    /// has the same length.
     pub fn socket(&self, first: &Path) -> PathBuf {
         match self.index {
             0 => first.to_owned(),

@@ -39,7 +39,7 @@ pub struct Service {
     pub(super) handle: Handle,
     /// The NBD socket of the first point. The sockets of concurrent points are named after it.
     pub(super) nbd_socket: PathBuf,
-    /// Held while a point has the guest frozen or paused.
+    /// Held while the guest is frozen or paused for a backup point, so that only one point does that at a time.
     pub(super) point_turn: Arc<Mutex<()>>,
     pub(super) seats: Arc<super::seats::Seats>,
     screens: Arc<super::screen::Screens>,
@@ -60,7 +60,7 @@ impl Service {
         convert::to_status(&self.handle.status_cache.view())
     }
 
-    /// Runs a call that has no result of its own, and answers with the status after it.
+    /// Runs a call that has no result of its own, and then replies with the VMM's status.
     async fn change(
         &self,
         work: impl FnOnce(&mut Driver) -> Result<(), VmmError> + Send + 'static,
@@ -74,7 +74,7 @@ impl Service {
         machine.ok_or_else(|| Status::failed_precondition("no machine has been created"))
     }
 
-    /// Asks the guest agent to shut the guest down. Returns whether it accepted the command.
+    /// Asks the guest agent to shut the guest down. Returns whether the agent accepted the command.
     async fn agent_shuts_down(&self) -> bool {
         let Ok(machine) = self.machine() else { return false };
         // A paused guest cannot answer.
@@ -297,7 +297,7 @@ impl Vmm for Service {
         let options = pre_copy::to_options(request)?;
         let watched = self.handle.call(|driver| driver.pre_copy(options)).await?;
         let (to, output) = mpsc::channel(pre_copy::QUEUE);
-        // The task ends when its stream does.
+        // The task ends when the progress stream ends.
         tokio::spawn(pre_copy::send_progress(watched, with_pieces, to));
         Ok(Response::new(ReceiverStream::new(output)))
     }

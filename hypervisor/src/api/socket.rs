@@ -19,8 +19,8 @@ pub enum SocketError {
     Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
 
-/// Binds under a temporary name, sets the mode, and renames. So the socket never appears with another mode, and a
-/// stale one from a killed VMM is replaced.
+/// Binds under a temporary name, sets the mode, and renames the socket to `path`. So the socket never appears at `path`
+/// with another mode. The rename also replaces a stale socket that a killed VMM has left.
 pub fn bind(path: &Path) -> Result<UnixListener, SocketError> {
     let failed =
         |operation| move |source| SocketError::Io { operation, path: path.to_path_buf(), source };

@@ -1,4 +1,4 @@
-//! The `VmmUsage` service. It reads counters, and waits for neither the guest nor the driver.
+//! The `VmmUsage` service. It only reads counters, so it never waits for the guest or for the VMM's driver thread.
 
 use bellwether_proto::v1::vmm_usage_server::VmmUsage;
 use bellwether_proto::v1::{DeviceCounters, DeviceCountersRequest};

@@ -50,7 +50,7 @@ pub(super) fn build(platform: &Platform, base: u64) -> Vec<u8> {
         listed.iter().flat_map(|address| address.to_le_bytes().into_iter().take(bytes)).collect()
     };
     let xsdt = place(table(b"XSDT", 1, &entries(8)));
-    // Systems that know only ACPI 1.0 need the list with 32-bit addresses.
+    // Guests that know only ACPI 1.0 need the RSDT, which lists the tables by 32-bit addresses.
     let rsdt = if is_pc { place(table(b"RSDT", 1, &entries(4))) } else { 0 };
     block[..RSDP_BYTES].copy_from_slice(&rsdp(rsdt as u32, xsdt));
     block
@@ -173,7 +173,8 @@ fn madt(is_pc: bool, vcpus: u8) -> Vec<u8> {
     table(b"APIC", 4, &body)
 }
 
-/// The MCFG table, which gives the address of bus 0's configuration spaces (PCI Firmware Specification 3.3, 4.1.2).
+/// The MCFG table, which gives the address of the memory-mapped configuration space of PCI bus 0 (PCI Firmware
+/// Specification 3.3, 4.1.2).
 fn mcfg() -> Vec<u8> {
     const SEGMENT: [u8; 2] = [0; 2];
     const FIRST_AND_LAST_BUS: [u8; 2] = [0; 2];
@@ -207,7 +208,7 @@ mod tests {
         u64::from_le_bytes(raw[at..at + 8].try_into().unwrap())
     }
 
-    /// Clears the fields that depend on the compiler: the checksum, and its name and version.
+    /// Clears the fields that depend on the compiler: the table's checksum, and the compiler's name and version.
     fn without_compiler(mut raw: Vec<u8>) -> Vec<u8> {
         raw[9] = 0;
         raw[28..36].fill(0);
@@ -229,7 +230,7 @@ mod tests {
             text
         };
         iasl(&["-d"], &path("dat"));
-        // Warning 3168 is about `Processor`, which old systems need.
+        // Suppress warning 3168, about the deprecated `Processor` keyword. Old guests need that keyword.
         let text = iasl(&["-oa", "-vw", "3168"], &path("dsl"));
         assert!(text.contains("0 Errors, 0 Warnings"), "{name}: {text}");
         std::fs::read(path("aml")).unwrap()

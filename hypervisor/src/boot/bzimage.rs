@@ -19,7 +19,7 @@ const SETUP_HEADER: usize = 0x1f1;
 const JUMP_OFFSET: usize = 0x201;
 const MAGIC: usize = 0x202;
 
-/// The first protocol with a 64-bit entry.
+/// The first version of the boot protocol that has a 64-bit entry point.
 const PROTOCOL_MIN: u16 = 0x020c;
 const XLF_KERNEL_64: u16 = 1;
 const ENTRY_64: u64 = 0x200;
@@ -160,7 +160,7 @@ pub mod tests {
         assert_eq!(image.entry(), ADDRESS + 0x200);
         assert_eq!(image.initrd_end(), 0x8000_0000);
         assert_eq!(image.setup_header().as_slice(), &file_bytes(8000)[0x1f1..0x26c]);
-        // The kernel needs more memory to decompress itself than its file size.
+        // To decompress itself, the kernel needs more memory than the size of its file.
         assert_eq!(image.check_fits(1 << 30).unwrap(), ADDRESS + 0x40_0000);
         let refused = image.check_fits(ADDRESS + 0x3f_ffff).unwrap_err().to_string();
         assert!(refused.contains("more memory"), "{refused}");

@@ -15,7 +15,7 @@ use crate::devices::panic_port::PanicPort;
 use crate::devices::vmclock;
 use crate::layout;
 
-/// The notification that the generation ID and the VMCLOCK page have changed.
+/// The ACPI `Notify` value which tells the guest that the generation ID and the VMCLOCK page have changed.
 const CHANGED: u8 = 0x80;
 
 /// AML code that is already encoded as bytes, so that it borrows nothing.
@@ -74,7 +74,7 @@ fn virt() -> Code {
     let panic = panic_port(&Code(Vec::new()));
     let devices = Code::from_iter([pci_bridge(), serial_port(), motherboard(), restores(), panic]);
     let system_bus = Code::of(&Scope::new("\\_SB_".into(), vec![&devices]));
-    // Sleep type 0 of the control port means off.
+    // Writing sleep type 0 to the PM1 control port powers the machine off.
     let off = Code::of(&name("_S5_", &Package::new(vec![&0u8, &0u8])));
     Code::from_iter([system_bus, off, plug::event(MachineType::Virt1)])
 }
@@ -138,8 +138,8 @@ fn vm_clock(status: &dyn Aml) -> Code {
     )
 }
 
-/// The devices that notify a guest of a restore: the VM generation ID, the VMCLOCK page, and the event device whose
-/// interrupt signals that both have changed.
+/// The devices that notify a guest of a restore: the VM generation ID, the VMCLOCK page, and an event device. The event
+/// device's interrupt signals that the ID and the page have changed.
 fn restores() -> Code {
     let notify = |target| Code::of(&Notify::new(&Path::new(target), &CHANGED));
     let edge = Interrupt::new(true, true, false, false, layout::GENERATION_IRQ);

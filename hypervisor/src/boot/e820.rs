@@ -34,7 +34,7 @@ pub fn map(memory: &GuestMemory) -> Vec<Range> {
     map_of(&ram(memory))
 }
 
-/// The map from which firmware builds its own: all RAM, and the reserved ranges.
+/// The memory map for a firmware boot: all RAM, and the reserved ranges. The firmware builds the guest's map from it.
 pub fn map_for_firmware(memory: &GuestMemory) -> Vec<Range> {
     let ram = ram(memory).into_iter().map(|(start, bytes)| Range::new(start, bytes, Kind::Ram));
     let kvm_pages = Range::new(layout::kvm_pages(memory), layout::KVM_PAGES_BYTES, Kind::Reserved);

@@ -70,7 +70,7 @@ impl Image {
         Ok(image_end)
     }
 
-    /// Copies the segments into fresh guest memory, which is zero where the file has nothing.
+    /// Copies the segments into guest memory. The memory must be fresh, because bytes that the file omits must be zero.
     pub fn load(&self, memory: &GuestMemory) -> Result<(), BootError> {
         for segment in self.loadable() {
             self.source.copy(memory, segment.offset, segment.file_bytes, segment.address)?;

@@ -18,7 +18,7 @@ use crate::{GuestMemory, layout};
 
 /// The number of bytes at the end of the BIOS image that are also copied to just below 1 MiB.
 const ALIAS_BYTES: usize = 0x2_0000;
-/// The first byte of a far jump, with which every PC's firmware begins.
+/// The opcode of a far jump. Every PC firmware begins with that instruction.
 const FAR_JUMP: u8 = 0xea;
 const RESET_VECTOR_FROM_END: usize = 16;
 
@@ -92,7 +92,8 @@ pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
             "etc/sercon-port",
             has_serial_console.then(|| SERIAL_CONSOLE.to_le_bytes().into()),
         )
-        // No device has a 64-bit BAR. OVMF's window for them may lie beyond the CPU's address width.
+        // Turn off OVMF's window for 64-bit BARs, which may lie beyond the CPU's address width. No device has such a
+        // BAR.
         .optional("opt/ovmf/X-PciMmio64Mb", is_uefi.then(|| b"0".into()))
         .file("etc/boot-fail-wait", NO_BOOT_RETRY.to_le_bytes().to_vec())
         .file("etc/smbios/smbios-anchor", smbios.entry)
@@ -117,7 +118,7 @@ fn encode_map(map: &[e820::Range]) -> Vec<u8> {
 const RSDP_FILE: &str = "etc/acpi/rsdp";
 const TABLES_FILE: &str = "etc/acpi/tables";
 
-/// The ACPI tables, and the commands by which firmware places and connects them.
+/// The ACPI tables, and the commands that tell firmware how to load them and fix up the pointers between them.
 struct Tables {
     rsdp: Vec<u8>,
     tables: Vec<u8>,
@@ -125,8 +126,8 @@ struct Tables {
 }
 
 impl Tables {
-    /// Zeroes the checksum fields for OVMF. SeaBIOS corrects an existing checksum, but OVMF replaces it with a sum that
-    /// includes the old value, which must therefore be zero.
+    /// Zeroes the checksum fields for OVMF. OVMF computes each checksum over the whole table, including the field's old
+    /// value, so that value must be zero. SeaBIOS instead corrects an existing checksum.
     fn clear_checksums(&mut self) {
         for command in self.loader.chunks(COMMAND_BYTES).filter(|it| it[0] == ADD_CHECKSUM as u8) {
             let is_rsdp = command[4..60] == name(RSDP_FILE);

@@ -123,7 +123,7 @@ mod tests {
         assert_eq!((u32_at(&raw, 0x218), u32_at(&raw, 0x21c)), (0x3ff_e000, 5000));
         assert_eq!(u64::from(u32_at(&raw, 0x228)), layout::CMDLINE);
         assert_eq!((raw[0x1e8], u64_at(&raw, 0x2d0 + 40), raw[0x2d0 + 56]), (3, 1, 2));
-        // The kernel clears a zero page whose sentinel is not zero.
+        // If the sentinel byte is not zero, the kernel clears fields of the boot parameters (the "zero page").
         assert_eq!(raw[0x1ef], 0);
         let without = boot_params(&image, None, 0xe_0000, &map);
         assert_eq!((u32_at(&without, 0x218), u32_at(&without, 0x21c)), (0, 0));

@@ -1,7 +1,7 @@
 //! The boot order, as the Open Firmware paths of the fw_cfg file `bootorder`.
 //!
-//! SeaBIOS ignores the name of a PCI node (src/boot.c). OVMF tells the kind of device by it (OvmfPkg/Library/
-//! QemuBootOrderLib), so `pc-1` uses the names that OVMF knows.
+//! SeaBIOS ignores the name of a PCI node (src/boot.c). OVMF derives the kind of device from that name
+//! (OvmfPkg/Library/QemuBootOrderLib), so `pc-1` uses the names that OVMF knows.
 
 use bellwether_types::vm::{BootDevice, DiskBus, Firmware, Hardware, NicModel};
 
@@ -45,7 +45,7 @@ pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Vec<u8> {
     let paths_of = |device: &BootDevice| paths(hardware, candidates, *device);
     let mut lines: Vec<_> = order.iter().flat_map(paths_of).collect();
     if !hardware.boot_order.is_empty() && !is_uefi {
-        // `HALT` stops SeaBIOS from trying other devices. It then initialises only the disks that are listed.
+        // `HALT` stops SeaBIOS from trying other devices. With `HALT`, SeaBIOS also initialises only the listed disks.
         lines.push("HALT".into());
         if !order.contains(&BootDevice::Disk) {
             lines.extend(paths_of(&BootDevice::Disk));

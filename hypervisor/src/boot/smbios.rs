@@ -73,7 +73,8 @@ fn build(platform: &Platform, bios: Option<Vec<u8>>) -> Smbios {
     Smbios { entry, structures }
 }
 
-/// Sets the entry point's two checksums: first that of the second half, then that of the whole.
+/// Sets the entry point's two checksums. The checksum of the second half is set first, because the other one covers the
+/// whole entry point.
 fn seal(entry: &mut [u8]) {
     entry[21] = 0;
     entry[21] = checksum(&entry[16..]);
@@ -91,7 +92,7 @@ fn system(vm_id: VmId) -> Vec<u8> {
     structure(1, 0x100, &body, &[MAKER, PRODUCT, &id])
 }
 
-/// Encodes a structure: its header, its body, and its strings, which the body refers to by number from 1.
+/// Encodes a structure: header, body and strings. The body refers to the strings by number, starting at 1.
 fn structure(kind: u8, handle: u16, body: &[u8], texts: &[&str]) -> Vec<u8> {
     let [low, high] = handle.to_le_bytes();
     let mut raw = vec![kind, body.len() as u8 + 4, low, high];

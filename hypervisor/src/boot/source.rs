@@ -51,7 +51,7 @@ impl Source {
         })
     }
 
-    /// Copies `bytes` bytes from `offset` on to `address`.
+    /// Copies `bytes` bytes, starting at `offset` in the file, to `address` in guest memory.
     pub fn copy(
         &self,
         memory: &GuestMemory,

@@ -12,8 +12,8 @@ pub(super) const REVISION: u8 = 4;
 pub(super) const LOG_ADDRESS: usize = 68;
 const LOG_BYTES: u32 = 64 << 10;
 
-/// The body of the TPM's ACPI table. SeaBIOS ignores a TPM whose table has no event log. OVMF keeps a log of its own,
-/// which Linux would ignore if the table had an empty one.
+/// The body of the TPM's ACPI table. SeaBIOS needs `has_log`, because it ignores a TPM whose table has no event log.
+/// OVMF keeps a separate log. If the table pointed to an empty log, Linux would ignore OVMF's.
 pub(super) fn table_body(has_log: bool) -> Vec<u8> {
     const CLIENT_PLATFORM: [u8; 4] = [0; 4];
     const START_BY_CRB: u32 = 7;

@@ -11,7 +11,7 @@ use super::{BootError, bytes};
 use crate::devices::flash::is_firmware_volume;
 use crate::{GuestMemory, layout};
 
-/// Puts the template of the variable store and the code into the flash.
+/// Writes OVMF's code, and the template for its variable store, into the flash.
 pub fn load(memory: &GuestMemory) -> Result<(), BootError> {
     let missing = BootError::NotInstalled { what: "UEFI", path: OVMF_PATHS[0][0], package: "ovmf" };
     let [code, template] = installed_ovmf().ok_or(missing)?;
@@ -44,7 +44,7 @@ const START_ID: [u8; 2] = [0xaa, 0x55];
 const LIVE_STATES: [u8; 2] = [0x3f, 0x3e];
 /// The GUID that OVMF stores as optional data in the boot entries that it creates for detected devices.
 const AUTO_CREATED: [u8; 16] = uuid::uuid!("8108ac4e-9f11-4d59-850e-e21a522c59b2").to_bytes_le();
-/// The type of the first node in the device path of a program that is built into the firmware, such as its shell.
+/// The type of the first device path node for programs that are built into the firmware, such as the UEFI shell.
 const FIRMWARE_VOLUME_NODE: [u8; 2] = [4, 7];
 
 /// Whether a variable store has a boot entry that OVMF has not made itself.

@@ -29,9 +29,11 @@ pub struct RunningRevert {
 }
 
 impl RunningRevert {
-    /// Starts to revert the disks in the background, and then to hard-link the checkpoint's state file as `to`. The
-    /// load and start consume that link, so the checkpoint keeps its own. If this returns an error, no disk was
-    /// written. [`ErrorKind::InvalidInput`] means that the disks cannot be reverted on any host.
+    /// Starts a background thread that reverts the disks, and then hard-links the checkpoint's state file `from` as
+    /// `to`. Loading and starting the VM later removes only `to`, so the checkpoint keeps its state file.
+    ///
+    /// If this returns an error, no disk was written. [`ErrorKind::InvalidInput`] means that the disks cannot be
+    /// reverted on any host.
     pub fn start(machine: &Machine, from: &Path, to: &Path) -> io::Result<Self> {
         let directory = from.parent().unwrap_or(Path::new("/"));
         let disks = machine.writable_disks();
@@ -40,7 +42,7 @@ impl RunningRevert {
             let disk = unit.device.disk();
             let path = disk_path(directory, disk.index());
             let file = fs::open(&path, Open::read()).map_err(about(&path))?;
-            // Check the sizes before any disk is written. Otherwise a device that is too small would leave the VM
+            // Check the sizes before any disk is written. Otherwise a block device that is too small would leave the VM
             // half reverted.
             if disk.is_device() {
                 set_length(disk, &file)?;
@@ -56,8 +58,8 @@ impl RunningRevert {
                 let disk = unit.device.disk();
                 disk.tracker().forget(Doubt::Reverted);
                 revert_disk(disk, file, pace).map_err(about(disk.path()))?;
-                // The disk has the checkpoint's content again, but a new modification time. Mark this version as
-                // accepted.
+                // The disk has the checkpoint's content again, but a new modification time. Record that the state file
+                // may be resumed with this version of the disk.
                 if let Some(version) = DiskVersion::of(disk.file()).map_err(about(disk.path()))? {
                     version.accept_for(&known_as).map_err(about(&known_as))?;
                 }
@@ -90,7 +92,7 @@ fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
     }
 }
 
-/// Sets a disk's length to that of its copy in the checkpoint, and returns the length.
+/// Sets a disk's length to the length of `then`, the checkpoint's copy of that disk. Returns the length.
 fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
     let bytes = then.metadata()?.len();
     match disk.set_length(bytes) {

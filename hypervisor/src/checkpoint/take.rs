@@ -28,8 +28,8 @@ pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
     SpaceReserve::check(directory, disks + machine.ram.size()).map_err(about(directory))
 }
 
-/// The checkpoint's copies of a machine's disks. If they are incomplete when this is dropped, they are removed
-/// together with the state file.
+/// The checkpoint's copies of a machine's disks. Dropping this before the copies are complete removes them and the
+/// state file.
 pub struct Copies {
     directory: PathBuf,
     disks: Vec<(Arc<DiskUnit>, Arc<OldContent>)>,
@@ -57,7 +57,8 @@ impl Copies {
         Ok(this)
     }
 
-    /// Fixes the instant whose disk content is copied. The guest must be paused, with no disk request in flight.
+    /// Makes the disks' current content the content that the checkpoint copies. The guest must be paused, with no disk
+    /// request in flight.
     pub fn begin(&self) {
         for (unit, old) in &self.disks {
             let disk = unit.device.disk();
@@ -99,7 +100,7 @@ impl Drop for Copies {
     }
 }
 
-/// A checkpoint whose guest has resumed, and whose disks are copied in the background.
+/// A checkpoint in its last stage: the guest has resumed, and the disks are being copied in the background.
 pub struct RunningCheckpoint {
     pub generation: u64,
     /// The sealed memory and device state, with the timings of the guest's pause.

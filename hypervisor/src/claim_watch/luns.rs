@@ -1,8 +1,8 @@
 //! Registers the paths of reserved LUNs that come up while the guest runs.
 //!
-//! A path that was down when its LUN was reserved is not registered, and the LUN refuses writes on it. To register
-//! it lets this host write even if a successor has preempted it meanwhile. So disk I/O is stopped first, and resumes
-//! only when the LUN has confirmed that the reservation is still ours:
+//! A path that was down when its LUN was reserved is not registered, and the LUN refuses writes on it. Registering the
+//! path lets this host write, even if a successor has preempted this host's reservation meanwhile. So disk I/O is
+//! stopped first, and resumes only when the LUN has confirmed that the reservation is still ours:
 //!
 //! ```text
 //! a path comes up, or a disk request is refused
@@ -26,11 +26,12 @@ use crate::status_cache::StatusCache;
 /// The polling interval for new paths. multipathd checks a failed path every 5 s by default, so most paths are
 /// registered before they get I/O.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
-/// During a disk error, which may have an unrelated cause, the paths are re-registered once per this many polls.
+/// While a disk error lasts, the paths are registered again only once per this many polls. The error may have nothing
+/// to do with the paths.
 const POLLS_PER_RETRY: u32 = 20;
 /// The timeout for draining the disk requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pseudo disk slot under which an unconfirmed reservation is reported. It sorts after all real disks.
+/// A dummy disk slot, used to report an unconfirmed reservation as a disk fault. It sorts after all real slots.
 const FAULT_SLOT: usize = usize::MAX;
 
 /// The thread that watches the reserved LUNs, until this is dropped.
@@ -132,8 +133,8 @@ impl<L: Luns> Watcher<L> {
     fn is_due(&mut self) -> bool {
         let has_error = self.gate().is_held(Hold::DiskError);
         self.error_polls = if has_error { self.error_polls.wrapping_add(1) } else { 0 };
-        // Register no paths before the guest has started: the disks may be being reverted to a checkpoint, and closing
-        // the gate does not stop those writes.
+        // Register no paths before the guest has started. A revert to a checkpoint may be writing to the disks at that
+        // time, and closing the vCPU gate would not stop those writes.
         let has_guest = !self.gate().is_held(Hold::NotStarted);
         has_guest
             && (self.gate().is_held(Hold::LunPaths)

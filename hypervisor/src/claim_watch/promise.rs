@@ -1,4 +1,4 @@
-//! Connects the writes of a claim to the runner's promise ([`bellwether_lease::promise`]).
+//! Keeps the runner's pause promise up to date with each write to the claim ([`bellwether_lease::promise`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use bellwether_lease::promise::renewal_period_ms;
 use crate::clock::boottime_ns;
 use crate::lease::LeaseGuard;
 
-/// A promise that the claim records and the lease guard enforces.
+/// A pause promise, which is recorded in the claim and enforced by the lease guard.
 pub struct Promise {
     pause_ms: u32,
     guard: Arc<LeaseGuard>,
 }
 
 impl Promise {
-    /// Starts to enforce the promise that a newly acquired claim has recorded, if there is one.
+    /// Starts to enforce the pause promise that is recorded in a newly acquired claim. Returns `None` if there is none.
     pub fn enforce(claim: &Claim, guard: Arc<LeaseGuard>) -> Option<Self> {
         let pause_ms = claim.promised_pause_ms();
         guard.set_promise(pause_ms, claim.written_ns());

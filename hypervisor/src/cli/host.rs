@@ -116,7 +116,8 @@ pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<Create
     })
 }
 
-/// Checks that a block device is suitable for a reservation, which a claim implies and which affects the whole LUN.
+/// If `path` is a block device, checks that it is suitable for a SCSI reservation. A VM with a claim reserves its block
+/// devices, and a reservation affects the whole LUN.
 fn check_lun(path: &Path) -> Result<()> {
     if !path.metadata().is_ok_and(|found| found.file_type().is_block_device()) {
         return Ok(());

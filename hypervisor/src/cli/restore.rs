@@ -59,8 +59,8 @@ fn config_of(args: &RestoreArgs, header: &Header, path: &Path) -> Result<CreateC
     let memory_mib = ram.map(|region| region.length).sum::<u64>() >> 20;
     let mut spec = host::to_spec(&args.machine, None, memory_mib, String::new());
     if !spec.options.hardware.is_pc() {
-        // A `virt-1` specification without a disk must name a kernel. Any path works, because the kernel is already in
-        // the restored memory.
+        // A `virt-1` specification without a disk must name a kernel. Any path will do, because the real kernel is
+        // already in the restored memory.
         spec.kernel = Some(path.to_path_buf());
     }
     host::to_config(&args.machine, header.identity.vm_id, spec)
@@ -114,8 +114,8 @@ fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
     })
 }
 
-/// Prefetches the pieces that the source announces, requests the save once the pre-copy is ready, and keeps
-/// prefetching until the save has finished.
+/// Prefetches the pieces of memory that the source VMM reports as written. Requests the save once the pre-copy is
+/// ready, and keeps prefetching until the save has finished.
 async fn prefetch_until_saved(
     args: &RestoreArgs,
     handle: &Handle,
@@ -144,7 +144,8 @@ async fn prefetch_until_saved(
         read.pieces += progress.pieces.len() as u64;
         load_pieces(handle, progress).await?;
         if saving.is_none() {
-            // Ignore errors: a source that has exited ends its stream, and an older one does not wait for this.
+            // Ignore errors. If the source VMM has exited, its progress stream ends anyway. A source of an older
+            // version does not wait for acknowledgements.
             let _ignored = source.clone().acknowledge(read).await;
         }
         if is_ready && saving.is_none() {

@@ -101,7 +101,7 @@ pub async fn send_keys(args: SendKeysArgs) -> Result<()> {
             }
         }
     };
-    // The reply has no messages. It ends when the guest has been given all keys.
+    // The reply stream has no messages. It ends once the VMM has passed all keys to the guest.
     tokio::select! {
         biased;
         ended = reply.message() => {

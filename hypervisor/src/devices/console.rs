@@ -15,7 +15,7 @@ const LINE_BYTES_MAX: usize = 1024;
 /// A file that receives the output in addition to the ring.
 pub struct OutputFile {
     pub file: File,
-    /// Write each byte immediately, so that prompts appear on a terminal.
+    /// Whether to write each byte immediately, so that prompts appear on a terminal.
     pub unbuffered: bool,
 }
 
@@ -37,7 +37,7 @@ pub struct Console {
     changed: watch::Sender<u64>,
 }
 
-/// The result of a read: the bytes, and how many bytes before them had already been dropped.
+/// The result of a read: the bytes, and how many earlier bytes the reader has missed because the ring overflowed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Chunk {
     pub bytes: Vec<u8>,

@@ -1,6 +1,6 @@
 //! Counts the guest's disk and network traffic.
 //!
-//! A process runs one VM, so the counters are static. They keep the traffic of devices that were unplugged.
+//! A process runs one VM, so the counters are static. They still include the traffic of devices that were unplugged.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,7 +9,8 @@ pub static DISK_WRITES: Traffic = Traffic::new();
 pub static NETWORK_RECEIVED: Traffic = Traffic::new();
 pub static NETWORK_SENT: Traffic = Traffic::new();
 
-/// The traffic in one direction. Each has its own cache line, because different threads update them.
+/// The traffic counters for one direction. Each instance has its own cache line, because different threads update the
+/// instances.
 #[repr(align(64))]
 pub struct Traffic {
     operations: AtomicU64,

@@ -60,7 +60,7 @@ impl Drop for Line {
 
 #[derive(Default)]
 struct Wiring {
-    /// How many lines are high at each input: the ISA IRQs, then the PIRQs.
+    /// For each input, the number of its lines that are high. The ISA IRQs come first, followed by the PIRQs.
     raised: [u32; ISA_IRQS + PIRQS],
     routes: [Option<u8>; PIRQS],
     /// The levels that the interrupt controllers were last given.

@@ -3,18 +3,19 @@
 use bellwether_statefile::Section;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// A device's saved form. Its kind and version never change their meaning once released.
+/// A type that holds a device's saved state. Once released, a pair of kind and version never changes its meaning.
 pub trait SavedForm: Serialize + DeserializeOwned {
     const KIND: &'static str;
     const VERSION: u32;
 
-    /// Decodes an older version of the form and converts it. Returns `None` for an unknown version.
+    /// Decodes an older version of the saved state, and converts it to this type. Returns `None` for an unknown
+    /// version.
     fn take_earlier(_version: u32, _bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
         None
     }
 }
 
-/// A virtio device whose state is a section.
+/// A virtio device whose state is saved as one section of the state file.
 pub trait SavedDevice {
     type Form: SavedForm;
 
@@ -38,12 +39,12 @@ pub enum SavedError {
     Mismatch { kind: String, why: String },
 }
 
-/// Builds the mismatch error for a single-instance device.
+/// Builds the error for saved state that does not fit the device. Only for devices that a VM has just one of.
 pub fn mismatch<T: SavedForm>(why: String) -> SavedError {
     SavedError::Mismatch { kind: T::KIND.into(), why }
 }
 
-/// The section's name: the kind, and the instance where there can be several.
+/// The section's name: the device's kind, followed by an instance number if a VM can have several such devices.
 pub fn section_name<T: SavedForm>(instance: Option<usize>) -> String {
     match instance {
         Some(instance) => format!("{}.{instance}", T::KIND),

@@ -10,8 +10,9 @@
 //!   the remaining pages, End --------------> Load sets the state of vCPUs and devices
 //! ```
 //!
-//! Either side can send `Failed` with a reason, which ends the transfer. Nothing is stored: the reference that `Save`
-//! returns names no file, and only the VMM that has received `End` with the same token can load it.
+//! Either side can send `Failed` with a reason, which ends the transfer. Nothing is stored. The reference that `Save`
+//! returns carries a token instead of naming a file. Only the VMM that has received `End` with the same token can load
+//! the VM.
 
 mod link;
 mod receiver;

@@ -69,8 +69,8 @@ impl Incoming {
         Ok(Self { port, ticket, stop, bytes, result, thread: Some(thread) })
     }
 
-    /// Waits for the remaining state of a VM that its source has paused. The wait continues as long as memory keeps
-    /// arriving.
+    /// Waits for the remaining state, which the source sends after it has paused the guest. There is no timeout as long
+    /// as memory keeps arriving.
     pub fn finish(&self, is_cancelled: impl Fn() -> bool) -> Result<Received, DirectError> {
         let (mut bytes, mut progress_at) = (self.bytes.load(Ordering::Relaxed), Instant::now());
         while !is_cancelled() && progress_at.elapsed() < PAUSED_STALL_MAX {
@@ -157,7 +157,7 @@ impl Session {
         loop {
             match link.next()? {
                 Frame::Batch => {
-                    // Count at least one byte, so that a batch of zero pages also counts as progress.
+                    // Count at least one byte, so that a batch with only all-zero pages also counts as progress.
                     self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
                 }
                 Frame::Message(Message::Mark) => link.send(&Message::Done)?,

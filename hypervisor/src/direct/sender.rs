@@ -16,7 +16,8 @@ use rustls::ClientConnection;
 use super::link::{Frame, Link, Message, Timeout};
 use super::{DirectError, Target};
 
-/// How long the destination may stall before the transfer fails: while the guest runs, and while it is paused.
+/// How long the destination may stall before the transfer fails. The first limit applies while the guest runs, and the
+/// second while it is paused.
 const STALL_MAX: Duration = Duration::from_secs(15);
 pub(super) const PAUSED_STALL_MAX: Duration = Duration::from_secs(3);
 
@@ -67,8 +68,8 @@ impl Outgoing {
         self.batches.sink.set_timeout(Timeout::Stall(PAUSED_STALL_MAX));
     }
 
-    /// Sends the final message with the device state. There is no acknowledgement: the destination's load shows
-    /// whether it arrived.
+    /// Sends the final message with the device state. The destination does not acknowledge it. If the message is lost,
+    /// loading the VM there fails.
     pub fn end(&mut self, token: [u8; 32], sections: Vec<Section>) -> Result<(), DirectError> {
         let sections = sections.into_iter().map(|it| (it.kind, it.version, it.bytes)).collect();
         self.batches.sink.send(&Message::End { token, sections }).map_err(self.failed())

@@ -37,7 +37,7 @@ impl fmt::Debug for Ticket {
 }
 
 impl Ticket {
-    /// A new ticket, and the settings of a server that accepts only its holder.
+    /// Creates a new ticket, and the TLS settings for a server that accepts only the holder of that ticket.
     pub(super) fn issue() -> io::Result<(Self, Arc<ServerConfig>)> {
         let source_private_key = new_key()?;
         let (source, own) = (identity(&source_private_key)?, identity(&new_key()?)?);

@@ -24,8 +24,8 @@ impl Driver {
         Ok((point, pause))
     }
 
-    /// Aborts the checkpoint, disk move and points that are reading the disks. `why` is the reason that follows
-    /// "the point was interrupted" in the error message.
+    /// Aborts any checkpoint, disk move and points that are reading the disks. `why` completes the error message, after
+    /// "the point was interrupted".
     pub(super) fn end_copies(&mut self, why: &'static str) {
         self.taking = None;
         self.interrupt_move(why);
@@ -47,7 +47,7 @@ impl Driver {
         }
     }
 
-    /// Reloads the restore maps that the previous runner left for disks under an instant restore.
+    /// For disks under an instant restore, reloads the maps of restored blocks that the previous runner has left.
     pub(super) fn reload_restore_maps(&self) -> Result<(), VmmError> {
         for unit in self.machine()?.writable_disks() {
             let disk = unit.device.disk();
@@ -72,7 +72,8 @@ pub(super) fn keep_tracking(machine: &Arc<Machine>) -> std::io::Result<Periodic>
     })
 }
 
-/// Saves exact changed-block tracking for the next runner. The disks must be drained, flushed and still locked.
+/// Saves each disk's exact set of changed blocks for the next runner. The disks must be drained, flushed and still
+/// locked.
 pub(super) fn settle_tracking(machine: &Machine, is_stopping: bool) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();

@@ -1,5 +1,5 @@
-//! Checkpoints. The driver pauses and resumes the guest to take one, and holds the locks while disks are reverted
-//! to one. The long copies run in the background ([`crate::checkpoint`]).
+//! Checkpoints. To take a checkpoint, the driver pauses and resumes the guest. To revert to one, it holds the VM's
+//! locks while the disks are rewritten. The long copies run in the background ([`crate::checkpoint`]).
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -84,8 +84,8 @@ impl Driver {
         RunningCheckpoint::start(copies, saved, *rate_bytes_per_s).map_err(host("checkpoint"))
     }
 
-    /// Starts to revert the disks to a checkpoint, and makes its state file `from` available as `to`. A repeated
-    /// call reports the progress. Until the revert is done, the only other command allowed is a stop.
+    /// Starts to revert the disks to a checkpoint. The checkpoint's state file `from` is then hard-linked as `to`. A
+    /// repeated call reports the progress. Until the revert is done, the only other command allowed is a stop.
     pub(crate) fn revert_disks(
         &mut self,
         from: &Path,
@@ -94,7 +94,8 @@ impl Driver {
     ) -> Result<Copied, VmmError> {
         self.next(Verb::Revert)?;
         if !self.coming_back.as_ref().is_some_and(|it| it.is_from(from)) {
-            // Confirm the claim: another runner may have started and stopped between taking it and locking a disk.
+            // Confirm that we still hold the claim. Between our taking the claim and our locking a disk, another runner
+            // may have started and stopped.
             self.locks.as_ref().ok_or(VmmError::NotLocked)?.renew()?;
             self.coming_back = None;
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
@@ -107,11 +108,12 @@ impl Driver {
         coming_back.copied().map_err(host("revert the disks"))
     }
 
-    /// Handles a revert that failed before any disk was written. If it would fail on every node, the cluster may
-    /// run the VM on the unchanged disks. The locks are then released, so that a delayed retry of the command
-    /// cannot start the revert after all.
+    /// Handles a revert that failed before any disk was written. If the same error would occur on every node, the
+    /// cluster may run the VM on the unchanged disks. In that case this releases the locks, so that a delayed retry of
+    /// the command cannot start the revert after all.
     fn not_begun<T>(&mut self, error: io::Error) -> Result<T, VmmError> {
-        // NotFound is final: we hold the claim on the same storage, so the file is missing on every node.
+        // `NotFound` is permanent. The claim that we hold is on the same storage, so the storage is mounted and the
+        // file is missing on every node.
         if !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) {
             return Err(host("revert the disks")(error));
         }

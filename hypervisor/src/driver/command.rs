@@ -23,9 +23,10 @@ pub struct CreateConfig {
     /// Overrides the installed firmware, for a VM without a kernel.
     pub firmware: Option<PathBuf>,
     pub claim_path: Option<PathBuf>,
-    /// How long the claim's storage server keeps the locks of a silent host. Overrides the value from the mount.
+    /// How long the server that stores the claim keeps the locks of a silent host. Overrides the value that the mount
+    /// reports.
     pub claim_lease: Option<Duration>,
-    /// The pause promise, which applies if the storage can shut this VMM out. 0 makes no promise.
+    /// The pause promise, in milliseconds. It applies only if the storage can shut this VMM out. 0 means no promise.
     pub pause_ms: u32,
     pub node_id: NodeId,
     pub boot_id: BootId,
@@ -42,7 +43,7 @@ pub struct CreateConfig {
     pub fill_bytes_per_s_max: Option<u64>,
 }
 
-/// How long an activation took.
+/// How long it took to start or resume the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Activated {
     pub lock_us: u64,
@@ -77,7 +78,7 @@ pub enum Command {
     Call(Call),
     /// Stops the VM, and replies with the exit reason after the locks are released.
     Stop(Reply<String>),
-    /// The locks of a paused guest may have to be released or taken again.
+    /// Asks the driver to check whether the locks of a paused guest must be released or taken again.
     ReviewLocks,
     Memory(LazyEvent),
     Ended(GuestEnd),
@@ -111,7 +112,7 @@ impl Handle {
         self.send(|reply| Command::Call(Box::new(move |driver| work(driver, reply)))).await
     }
 
-    /// Stops the VM and returns the exit reason. It interrupts the driver if that is waiting for locks.
+    /// Stops the VM and returns the exit reason. If the driver is waiting for locks, that wait is interrupted.
     pub async fn stop(&self) -> Result<String, CallError> {
         self.cancel.store(true, Ordering::SeqCst);
         self.send(Command::Stop).await

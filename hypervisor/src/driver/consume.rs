@@ -50,7 +50,7 @@ impl Drop for Consumption {
 
 fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
     let file = open(path, Open::write())?;
-    // Do not truncate a file with another hard link: a checkpoint still needs its contents.
+    // If the file has another hard link, do not truncate it, because a checkpoint still needs its contents.
     if file.metadata()?.nlink() == 1 {
         let rate = RateLimit::new(BYTES_PER_S);
         shrink(&file, |freed| rate.take(freed, hurry))?;

@@ -47,8 +47,8 @@ impl Driver {
         Ok(discarded.inspect_err(|_| self.is_spoiled = true)?)
     }
 
-    /// Sends the remaining state of a VM that was sealed for the network. A failure surfaces in the destination's
-    /// load, and the leader then has the source claim the VM back.
+    /// Sends the remaining state of a VM that was sealed for a migration over the network. If sending fails, the
+    /// destination's load fails. The leader then tells this source to resume the VM.
     pub(super) fn send_unsent(&mut self) {
         let Some(warm) = self.unsent.take() else { return };
         let sealed = self.status_cache.view().sealed.clone();
@@ -56,7 +56,8 @@ impl Driver {
         self.spent = Some(machine.send_remainder(warm, sealed.file.hash));
     }
 
-    /// Writes a state file for a VM that was sealed for the network, so that any node can resume it.
+    /// Writes a state file for a VM that was sealed without one, for a migration over the network. Any node can then
+    /// resume the VM.
     pub(super) fn store_sealed(&mut self, sealed: Sealed) -> Result<Sealed, VmmError> {
         let machine = Arc::clone(self.machine()?);
         let identity = self.save_identity(sealed.generation)?;
@@ -68,7 +69,8 @@ impl Driver {
     }
 }
 
-/// Seals a paused VM without writing a file. The reference carries a random token instead of a hash.
+/// Seals a paused VM without writing a file. The returned state reference carries a random token instead of a file's
+/// hash.
 pub(super) fn seal_for_network(
     machine: &Machine,
     warm: &mut UnsealedPreCopy,

@@ -113,7 +113,7 @@ pub(super) fn check_unchanged(
     Ok(())
 }
 
-/// Keeps the warning in the VMM's status up to date.
+/// Keeps the status's warning about deleted or replaced disk files up to date.
 pub(super) fn watch(
     machine: &Arc<Machine>,
     status_cache: &Arc<StatusCache>,
@@ -125,7 +125,7 @@ pub(super) fn watch(
 }
 
 fn update_warning(machine: &Machine, status_cache: &StatusCache) {
-    // A read-only image holds no guest writes, and replacing it for the next boot is normal.
+    // Skip read-only images. They hold no guest writes, and it is normal to replace one for the next boot.
     let units = machine.plugs.disks();
     let mut writable = units.iter().map(|it| it.device.disk()).filter(|disk| !disk.is_read_only());
     let warning = match writable.try_for_each(|disk| check_disk_named(machine, disk)) {
@@ -163,7 +163,8 @@ impl Driver {
             let (old, new) = (known.sectors(), new.sectors());
             return Err(DiskFileError::OtherSize { path: path.to_owned(), old, new }.into());
         }
-        // The guest assumes that its earlier writes are durable, but a new copy may be only in the page cache.
+        // Sync the new file. The guest assumes that its earlier writes are durable, but a new copy may be only in the
+        // page cache.
         let flushed = if new.is_read_only() { Ok(()) } else { new.sync() };
         flushed.map_err(|error| VmmError::Host {
             what: "flush the new disk file",
@@ -179,7 +180,7 @@ impl Driver {
             machine.gate.release(Hold::Save);
             return Err(error.into());
         }
-        // After a failure the guest has lost its device, so it stays paused.
+        // If the replacement fails, the guest has lost its device and must stay paused.
         replace_unit(&machine, &old, new, spec).inspect_err(|_| self.is_spoiled = true)?;
         locks.replace(lock);
         self.own_disks();

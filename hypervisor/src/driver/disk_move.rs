@@ -1,7 +1,8 @@
 //! Moves a disk of a running guest to another file (ADR 0048).
 //!
-//! Until the driver has reported the copy as ready, any command may abort it. After that only the cluster knows which
-//! file is the disk. So its requests stay held, and the VM cannot be saved, until `switch` or `abort` arrives.
+//! Until the driver has reported the copy as ready, any command may abort the move. After that report, only the cluster
+//! knows which of the two files is the disk. So until `switch` or `abort` arrives, the guest's requests to that disk
+//! wait, and the VM cannot be saved.
 //!
 //! The driver does no I/O on the target; see [`super::move_target`].
 
@@ -72,8 +73,8 @@ impl Moves {
         self.current.as_ref().is_some_and(|it| it.mirror.stage() == Stage::Promised)
     }
 
-    /// Releases the target's lock. The target of an undecided move may already be the VM's disk, so the next runner
-    /// must be able to lock it.
+    /// Releases the lock on the move's target file. The cluster may already have made that file the VM's disk without
+    /// telling this VMM, so the next runner must be able to lock it.
     pub fn unlock_target(&mut self) {
         self.current.iter_mut().for_each(|it| it.target.unlock());
     }
@@ -150,8 +151,8 @@ impl Driver {
 
     /// Switches the guest to the target. The guest is paused while the device is replaced, and does not notice.
     pub(crate) fn switch_disk(&mut self, to: &Path) -> Result<(), VmmError> {
-        // Check for `Verb::Pause`, which is valid in the same phases as `Verb::Plug`. The latter is refused while a
-        // move is undecided.
+        // `Verb::Plug` is refused while a move waits for `switch` or `abort`. So check `Verb::Pause` instead, which is
+        // valid in the same phases.
         self.next(Verb::Pause)?;
         if self.machine()?.plugs.devices().has_disk(to) {
             return Ok(());
@@ -176,7 +177,7 @@ impl Driver {
         self.moves.remember(to, "the move has ended");
         self.end_copies("a disk was moved");
         let old = source.device.disk();
-        // After a failure the guest has lost its device, so it stays paused.
+        // If the replacement fails, the guest has lost its device and must stay paused.
         let (backend, lock) =
             target.hand_over().ok_or_else(not_ready).inspect_err(|_| self.is_spoiled = true)?;
         if let Some(locks) = &mut self.locks {
@@ -193,7 +194,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Aborts the move and keeps the guest on the source. It also succeeds if the copy has not started.
+    /// Aborts the move, so that the guest keeps using the source file. This also succeeds if the copy has not started.
     pub(crate) fn abort_move(&mut self, to: &Path) -> Result<(), VmmError> {
         if self.machine()?.plugs.devices().has_disk(to) {
             return Err(MoveError::Switched(to.to_owned()).into());

@@ -140,7 +140,7 @@ impl VmmError {
             Self::EpochNotHigher { .. } | Self::Superseded => Kind::Aborted,
             Self::MemoryLost(_) => Kind::DataLoss,
             Self::Machine(error) => machine_kind(error),
-            // Report data loss, because no other host could resume the VM either.
+            // Report this as data loss, because no other host could resume the VM either.
             Self::DiskFile(DiskFileError::Changed { change: DiskChange::Written, .. }) => {
                 Kind::DataLoss
             }
@@ -211,8 +211,8 @@ fn lock_kind(error: &LockError) -> Kind {
         LockError::OlderEpoch { .. } | LockError::Claim(ClaimError::Superseded { .. }) => {
             Kind::Aborted
         }
-        // Not `Precondition`, which would suggest a held lock. Waiting does not help here, because only a new VMM
-        // can reopen the files.
+        // Do not report `Precondition`, which would suggest waiting for a held lock. Waiting does not help here,
+        // because only a new VMM can reopen the files.
         LockError::Claim(ClaimError::ShutOut { .. })
         | LockError::Disk(DiskLockError::ShutOut { .. }) => Kind::Internal,
         LockError::Claim(ClaimError::Damaged { .. }) => Kind::DataLoss,

@@ -10,8 +10,8 @@
 //!                                       it shows a later runner, or has another owner: paused permanently
 //! ```
 //!
-//! *Expired lease.* A successor that is given a fence proof for this runner finds the locks free, even if this host
-//! is unreachable and its VMM cannot be stopped.
+//! *Expired lease.* Once the cluster has a fence proof for this runner, a successor needs the locks. Releasing them
+//! lets the successor start, even if this host is unreachable and its VMM cannot be stopped.
 //!
 //! *Revoked locks.* The storage server revokes the locks of a host that was unreachable for its lease time. They
 //! stay revoked until they are acquired again, even if no other host wanted them. No guest write is lost: on such
@@ -57,8 +57,8 @@ impl Driver {
     fn release_lapsed_locks(&mut self, why: &str) {
         let (Some(machine), Phase::Running) = (self.machine.clone(), self.phase) else { return };
         machine.gate.hold(Hold::Unlocked);
-        // The hold keeps new threads from entering the gate. Check again, because one may have entered on a lease
-        // renewal just before the hold.
+        // The hold keeps new threads from entering the vCPU gate. But a lease renewal may have let a thread in just
+        // before the hold was set, so check again.
         if self.release_reason().is_none() || !machine.gate.is_still() {
             machine.gate.release(Hold::Unlocked);
             return;
@@ -71,7 +71,8 @@ impl Driver {
         tracing::warn!(epoch = self.unlocked, why, "locks released");
     }
 
-    /// Reacquires the locks under the same epoch, and releases the gate holds that their loss caused.
+    /// Reacquires the locks under the same epoch. Then releases the holds on the vCPU gate that were set when the locks
+    /// were lost.
     pub(super) fn take_back(&mut self) -> Result<(), VmmError> {
         let (Some(epoch), Some(machine)) = (self.unlocked, self.machine.clone()) else {
             return Ok(());

@@ -66,7 +66,8 @@ pub struct Driver {
     commands: Sender<Command>,
     /// Set when a stop is requested, to interrupt a wait for locks.
     cancel: Arc<AtomicBool>,
-    /// Set when a load is requested, to end a running prefetch early. The guest is already paused by then.
+    /// Set when a load is requested, so that a running prefetch ends early. The source has already paused the guest at
+    /// that point.
     load_waits: Arc<AtomicBool>,
     started: Arc<Notify>,
     phase: Phase,
@@ -77,22 +78,22 @@ pub struct Driver {
     lease: Option<Arc<LeaseGuard>>,
     claimant: Option<Claimant>,
     locks: Option<Locks>,
-    /// The epoch of the released locks, until they are reacquired.
+    /// The epoch under which the locks were held before they were released. `None` again once they are reacquired.
     unlocked: Option<u64>,
-    /// The saved clock state of a loaded machine, which is restored when it starts.
+    /// The saved clock state of a loaded machine. The clock is restored only when the guest starts.
     loaded: Option<PlatformStateV1>,
     /// The state file that memory is restored from.
     source: Source,
-    /// Memory that was prefetched before its file was sealed.
+    /// Memory that was prefetched from a state file before the source sealed that file.
     ahead: Option<Ahead>,
     /// Memory that is arriving over the network.
     incoming: Option<Incoming>,
-    /// The remaining state of a VM that was sealed for the network. It is sent after the reply to the save.
+    /// The state that has yet to be sent in a migration over the network. It is sent after the reply to the save.
     unsent: Option<UnsealedPreCopy>,
     /// A pre-copy under way.
     job: Option<Job>,
-    /// The leftovers of a pre-copy after a save or checkpoint. Dropping them is slow, so it waits until the guest
-    /// runs again and the reply has been sent.
+    /// What a pre-copy leaves behind after a save or checkpoint. Dropping it is slow, so that is deferred until the
+    /// guest runs again and the reply has been sent.
     spent: Option<SpentResources>,
     /// The last dirty rate sample, which may still be running.
     sample: Option<Sample>,
@@ -100,7 +101,7 @@ pub struct Driver {
     taking: Option<RunningCheckpoint>,
     /// A revert of the disks to a checkpoint.
     coming_back: Option<RunningRevert>,
-    /// Handles for aborting the points that still exist.
+    /// One handle for each backup point that still exists, with which the point can be aborted.
     points: Vec<Weak<Budget>>,
     moves: disk_move::Moves,
     /// Where the console log goes once the guest starts.
@@ -130,7 +131,7 @@ pub struct Handle {
     pub status_cache: Arc<StatusCache>,
     pub cancel: Arc<AtomicBool>,
     pub load_waits: Arc<AtomicBool>,
-    /// Notified when the guest runs and the reply to its start has been sent.
+    /// Notified once the guest runs and the start command has been answered.
     pub started: Arc<Notify>,
 }
 
@@ -259,7 +260,8 @@ impl Driver {
         None
     }
 
-    /// Turns off dirty logging at normal priority. That takes milliseconds, and longer with more memory.
+    /// Turns off dirty logging. That takes milliseconds, and longer with more memory, so it runs at normal scheduling
+    /// priority.
     fn forget_spent(&mut self) {
         if let Some(spent) = self.spent.take() {
             at_leisure(|| drop(spent));
@@ -354,8 +356,9 @@ impl Driver {
         }
     }
 
-    /// Closes the state file after the restore, because an open file keeps its space after removal. This is
-    /// deferred while the guest waits to start, because freeing the index of a large file takes 20 ms.
+    /// Closes the state file once memory has been restored, because a removed file keeps its space while it is open.
+    /// Closing frees the file's index, which takes 20 ms for a large file. So it is deferred while the guest waits to
+    /// start.
     fn close_source(&self) {
         if !self.source.is_complete || self.phase == Phase::Loaded {
             return;

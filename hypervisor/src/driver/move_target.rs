@@ -22,10 +22,10 @@ use crate::devices::block::{Backend, Caching, Disk};
 
 type Locked = Result<(), DiskLockError>;
 
-/// The driver's handle. Dropping it does not wait for the thread.
+/// The driver's handle to the thread that owns the target file. Dropping the handle does not wait for the thread.
 pub(super) struct Target {
     orders: Sender<LockCommand>,
-    /// The pending reply to a `Lock` request that has timed out.
+    /// If a `Lock` request has timed out, the channel on which its reply will still arrive.
     locking: Option<Receiver<Locked>>,
     /// Disconnects when the thread has closed the file.
     closed: Receiver<()>,
@@ -48,7 +48,7 @@ impl Target {
             let _open: Sender<()> = open;
             be_ordinary();
             let (backend, lock) = fill()?;
-            // Raise the thread's priority, because the guest is paused during the handover.
+            // Raise the thread's priority, because the guest is paused while this thread hands the file to the driver.
             be_prompt();
             serve(backend, lock, &received)
         })?;
@@ -91,7 +91,7 @@ impl Target {
     }
 }
 
-/// Opens and locks the target. The lock keeps a disk of this VM or of another one from being overwritten.
+/// Opens and locks the target file. The lock ensures that the move does not overwrite a disk that any VM is using.
 pub(super) fn open(spec: &DiskSpec, caching: Caching) -> Result<(Disk, DiskLock), String> {
     refresh_name(&spec.path);
     let disk = Disk::open(spec.slot_at(0), spec, caching).map_err(|error| error.to_string())?;
@@ -133,7 +133,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// A target that hangs after its copy, until the sender is dropped.
+    /// Creates a target whose thread hangs after the copy, until the returned sender is dropped.
     fn hung(spec: &DiskSpec) -> (Target, Sender<()>) {
         std::fs::write(&spec.path, [0; 512]).unwrap();
         let (disk, lock) = open(spec, Caching::UntilFlush).unwrap();

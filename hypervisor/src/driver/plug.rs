@@ -191,7 +191,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Whether the guest has ejected a device and its driver has stopped. If not, the guest is asked to release it.
+    /// Whether the guest has ejected a device, and the guest's driver has stopped using it. If not, asks the guest to
+    /// release the device.
     fn is_released(
         &mut self,
         slot: usize,

@@ -1,4 +1,5 @@
-//! Pre-copy in the driver. A matching save takes over its file; any other save, or a stop, aborts it.
+//! The driver's part in a pre-copy. The save that the pre-copy was started for takes over the pre-copy's file. Any
+//! other save, or a stop, aborts the pre-copy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::precopy::{Job, Options, UnsealedPreCopy, Watched};
 const ABORT_WAIT: Duration = Duration::from_secs(10);
 
 impl Driver {
-    /// Starts a pre-copy, or joins the one that serves the same request.
+    /// Starts a pre-copy. If one is already running for the same request, returns that one.
     pub(crate) fn pre_copy(&mut self, options: Options) -> Result<Arc<Watched>, VmmError> {
         self.next(Verb::PreCopy)?;
         let is_it = |job: &&Job| job.options.serves(&options) && !job.is_over();
@@ -28,14 +29,16 @@ impl Driver {
             return Ok(Arc::clone(&job.watched));
         }
         let machine = self.owned()?;
-        // The file records the epoch of the locks, so reacquire them if an expired lease has released them.
+        // The state file records the epoch of the locks. So if the locks were released when the lease expired,
+        // reacquire them.
         self.take_back()?;
         self.abort_pre_copy();
         if options.with_disks {
             let checked = check_free_space(&machine, &options.directory);
             checked.map_err(|source| VmmError::Host { what: "checkpoint", source })?;
         } else {
-            // The save would refuse too, but only after all memory has been written.
+            // Refuse now if a disk file was deleted or replaced. The save would refuse too, but only after all memory
+            // has been written.
             check_named(&machine)?;
         }
         let identity = self.save_identity(options.generation)?;

@@ -40,7 +40,7 @@ impl Driver {
         let phase = self.next(Verb::Create)?;
         let begun = clock::boottime_ns();
         let page = match (&config.lease_path, config.arbiter) {
-            // The VMM writes to the page, to tell the fencer that its guest is paused.
+            // Open the lease page for writing, because the VMM reports there to the fencer that the guest is paused.
             (Some(path), Arbiter::Lease) => Some(LeasePage::open_for_runner(path)?),
             (Some(path), _) => Some(LeasePage::open(path)?),
             (None, Arbiter::Lease) => return Err(VmmError::NoLeasePage),
@@ -132,7 +132,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Releases the locks after the operation that acquired them has failed.
+    /// Releases the locks. Called when the operation that acquired them has failed.
     pub(super) fn release_locks(&mut self) {
         self.locks = None;
         if let Some(lease) = &self.lease {
@@ -170,7 +170,8 @@ impl Driver {
         if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
         }
-        // Check now, even without the locks, while the source of a migration can still resume its guest.
+        // Check the disks now, even if the locks are not held yet. At this point the source of a migration can still
+        // resume its guest.
         let unchanged = check_unchanged(&machine, &loaded.disk_files, &file.path);
         unchanged.inspect_err(|_| self.is_spoiled = true)?;
         self.source.disk_files = loaded.disk_files;
@@ -184,8 +185,8 @@ impl Driver {
         Ok(took_us)
     }
 
-    /// Prefetches the pieces that the source has announced. A call for a different file discards the earlier
-    /// prefetch. A load request interrupts this, and the skipped pieces are then read by the restore.
+    /// Prefetches the pieces of memory that the source has reported as written. A call for a different file discards
+    /// the earlier prefetch. A load request interrupts the prefetch, and the restore then reads the skipped pieces.
     pub(crate) fn load_ahead(
         &mut self,
         path: &Path,
@@ -219,7 +220,8 @@ impl Driver {
         }
     }
 
-    /// Returns the callback for restore events. It closes the gate immediately on a failure, and notifies the driver.
+    /// Returns the callback for the events of a memory restore. The callback notifies the driver, and on a failure it
+    /// also closes the vCPU gate immediately.
     fn memory_sink(&self, gate: &Arc<Gate>) -> EventSink {
         let (commands, gate) = (self.commands.clone(), Arc::clone(gate));
         Box::new(move |event| {
@@ -258,11 +260,12 @@ impl Driver {
         let machine = Arc::clone(self.machine()?);
         if paused {
             machine.gate.hold(Hold::Administrator);
-            // The length of the earlier pause is unknown here, so have the guest's clock set when it resumes.
+            // We do not know how long the guest was paused, so request that its clock be set when it resumes.
             machine.guest.restored(Duration::MAX);
         }
         machine.gate.release(Hold::NotStarted);
-        // A guest that is claimed back may already be paused, even if `paused` is false.
+        // After a failed migration, the source resumes its own guest. An administrator may have paused that guest
+        // earlier, even if `paused` is false.
         let running_at_ns = if machine.gate.is_held(Hold::Administrator) {
             0
         } else {
@@ -285,7 +288,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Requires a higher epoch to resume a sealed VM, because its file may have been assigned to another runner.
+    /// Checks that a sealed VM is resumed only under a higher epoch, because its state file may have been assigned to
+    /// another runner.
     fn check_epoch(&self, epoch: u64) -> Result<(), VmmError> {
         let held = self.locks.as_ref().map_or(0, Locks::epoch);
         if self.phase == Phase::Sealed && epoch <= held {

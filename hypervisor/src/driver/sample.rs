@@ -18,8 +18,8 @@ use crate::machine::{Machine, MachineError};
 
 /// The length of a sample.
 const SAMPLE_DURATION: Duration = Duration::from_secs(1);
-/// A dirty page counts once per interval, as it does in the short final rounds of a pre-copy. If it counted once
-/// per sample, a guest that rapidly rewrites the same pages would appear idle.
+/// A dirty page is counted once per interval, which mimics the short final rounds of a pre-copy. If a page were counted
+/// only once per sample, a guest that rapidly rewrites the same pages would appear idle.
 const INTERVAL: Duration = Duration::from_millis(25);
 
 /// A running or finished sample.
@@ -59,8 +59,8 @@ impl Driver {
 
     fn measurable(&self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.machine()?;
-        // During a restore, toggling dirty logging blocks on any vCPU that waits for a page, and `end_sample` would
-        // block with it.
+        // During a restore, turning dirty logging on or off blocks while any vCPU waits for a page. `end_sample` would
+        // then block too.
         let is_loading = self.status_cache.view().memory.is_some();
         let why = if self.phase != Phase::Running || !machine.gate.is_open() {
             "the guest is not running"
@@ -82,7 +82,8 @@ fn measure(machine: &Machine, over: &StopSignal) -> Result<DirtyRate, VmmError> 
     let log = machine.vm.start_dirty_log().map_err(MachineError::Kvm)?;
     let failed = |source: io::Error| VmmError::Host { what: "sample the dirty rate", source };
     let take = || take_dirty(&machine.ram, &log, over).map_err(failed);
-    // Discard the first result: all pages may start out dirty, and a page is tracked only once it is cleared.
+    // Discard the first result. All pages may start out as dirty, and KVM tracks a page only after its dirty bit has
+    // been cleared.
     take()?;
     let begun = Instant::now();
     let (mut pages, mut seen, mut seen_early) = (0, PageSet::empty(&machine.ram), 0);

@@ -22,8 +22,8 @@ use crate::status_cache::Sealed;
 pub(super) const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Driver {
-    /// Seals the VM. `packed` enables compression. It is ignored after a pre-copy, which has already chosen the
-    /// format.
+    /// Seals the VM. `packed` enables compression. After a pre-copy `packed` is ignored, because the pre-copy has
+    /// already chosen the format.
     pub(super) fn save(
         &mut self,
         directory: &Path,
@@ -103,7 +103,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Repeats the result of the earlier save, if `generation` matches it.
+    /// If the VM was already saved with this `generation`, returns the result of that save again.
     fn sealed_as(&self, generation: u64) -> Result<Sealed, VmmError> {
         let sealed = self.status_cache.view().sealed.clone().ok_or(VmmError::NoMachine)?;
         if sealed.generation == generation {
@@ -130,8 +130,8 @@ impl Driver {
     }
 }
 
-/// Checks the disk paths again after a save without a pre-copy, which takes long enough for a disk file to be
-/// deleted meanwhile. On failure, removes the state file.
+/// Checks again that each disk's path still names the open file. A save without a pre-copy takes so long that a disk
+/// file could be deleted meanwhile. If the check fails, removes the state file.
 fn with_disks_still_named(machine: &Machine, saved: Saved) -> Result<Saved, VmmError> {
     let Err(error) = check_named(machine) else { return Ok(saved) };
     if let Err(error) = bellwether_broker::fs::remove_file(&saved.file.path) {

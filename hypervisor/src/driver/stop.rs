@@ -34,7 +34,8 @@ impl Driver {
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot drain the disks; keeping the locks until exit");
-                    // Dropping the locks would release them now. Process exit releases them after the last request.
+                    // Leak the locks, because dropping them would release them now. When the process exits, the kernel
+                    // releases them after the last disk request.
                     std::mem::forget(self.locks.take());
                     self.status_cache.update(|view| view.locked = true);
                 }
@@ -53,9 +54,9 @@ impl Driver {
         reason.to_owned()
     }
 
-    /// Records a sealed VM as handed over in the claim. If the node that should resume the file is lost, the claim
-    /// then shows whether it ever did (ADR 0037). This applies only to the `storage` arbiter, where the lock
-    /// excludes other writers of the claim.
+    /// If the VM is sealed, records in the claim that it has been handed over. Should the destination node be lost, the
+    /// claim then shows whether that node ever resumed the VM (ADR 0037). This applies only to the `storage` arbiter,
+    /// where the lock excludes other writers of the claim.
     fn leave_word(&mut self) {
         let is_locked = self.lease.as_ref().is_some_and(|it| it.arbiter() == Arbiter::Storage);
         let is_left = self.status_cache.view().handover.is_some();

@@ -60,8 +60,8 @@ struct Group {
     features: &'static str,
 }
 
-/// Bits that [`FEATURES`] does not name. That table cannot grow freely: the replicated state machine
-/// selects features by their names there.
+/// Feature bits that [`FEATURES`] does not name. They cannot simply be added there, because the replicated state
+/// machine selects features by the names in that table.
 #[rustfmt::skip]
 const MORE_FEATURES: &[(Word, u8, &str)] = &[
     (Leaf1Ecx, 5, "vmx"), (Leaf7Ebx, 6, "fdp_excptn_only"), (Leaf7Ebx, 13, "zero_fcs_fds"),
@@ -106,7 +106,7 @@ pub(super) fn is_set(name: &str, cpuid: &[kvm_cpuid_entry2]) -> bool {
     leaf.is_some_and(|leaf| [leaf.eax, leaf.ebx, leaf.ecx, leaf.edx][register] & 1 << bit != 0)
 }
 
-/// The available features that are allowed, and whose prerequisites are too.
+/// Filters `available` down to the features that are allowed and whose prerequisites are also available and allowed.
 pub(super) fn features(available: &Features) -> Features {
     let available = WORDS.map(|(word, _)| available.word(word));
     let mut allowed = Masks::default();
@@ -122,8 +122,8 @@ pub(super) fn features(available: &Features) -> Features {
     Features(allowed.to_vec())
 }
 
-/// Drops the leaves that are not allowed, and makes the others agree with `cpu`, to which the
-/// feature words are already limited.
+/// Drops the CPUID leaves that are not allowed, and makes the other leaves consistent with `cpu`. The caller has
+/// already limited the feature bits to those of `cpu`.
 pub(super) fn leaves(entries: &mut Vec<kvm_cpuid_entry2>, cpu: &Processor) {
     let (has_avx10, has_la57) = (is_set("avx10", entries), is_set("la57", entries));
     entries.retain_mut(|entry| {
@@ -135,8 +135,8 @@ pub(super) fn leaves(entries: &mut Vec<kvm_cpuid_entry2>, cpu: &Processor) {
         match (entry.function, entry.index) {
             // The highest subleaf.
             (0x7, 0) => entry.eax = entry.eax.min(2),
-            // Report AVX10 version 1, which all hosts with AVX10 support, because the cluster does not compare the
-            // version.
+            // Always report AVX10 version 1, because the cluster does not compare versions between hosts. Every host
+            // with AVX10 supports version 1.
             (0x24, _) => entry.ebx |= 1,
             (0x8000_0008, _) => {
                 let linear_bits = if has_la57 { 57 } else { 48 };

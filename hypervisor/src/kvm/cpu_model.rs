@@ -15,7 +15,7 @@ use super::{Capabilities, KvmError, Vcpu, Vm, call};
 /// The physical address width to assume if CPUID does not report one.
 const ADDRESS_BITS: u32 = 36;
 
-/// Probes the host's CPU through a temporary VM, for callers without one.
+/// Probes the host's CPU by creating a temporary VM. For callers that have no VM.
 pub fn probe() -> Result<Processor, KvmError> {
     let kvm = super::device()?;
     let caps = Capabilities::probe(kvm)?;
@@ -24,10 +24,10 @@ pub fn probe() -> Result<Processor, KvmError> {
     of_host(kvm, &caps, &vcpu)
 }
 
-/// Describes the host's CPU. It needs a vCPU, because only that reports the TSC frequency.
+/// Describes the host's CPU. This needs a vCPU, because KVM reports the TSC frequency only through a vCPU.
 fn of_host(kvm: &Kvm, caps: &Capabilities, vcpu: &VcpuFd) -> Result<Processor, KvmError> {
     let tsc_khz = if caps.get_tsc_khz { vcpu.get_tsc_khz().unwrap_or(0) } else { 0 };
-    // Not filtered by the allow-list: a running guest may have been shown more than a new one gets.
+    // Do not apply the allow-list here. A running guest may have more features than the list gives to a new guest.
     let shown = shown(&offered(kvm, caps, 0, 1)?, promises(kvm));
     Ok(Processor { tsc_khz, scales_tsc: caps.tsc_control, ..shown })
 }
@@ -44,7 +44,7 @@ fn promises(kvm: &Kvm) -> u64 {
 }
 
 impl Vm {
-    /// Like `probe`, using a vCPU of this VM into which nothing has been restored.
+    /// Like `probe`, but uses a vCPU of this VM. No saved state may have been restored into that vCPU.
     pub fn processor(&self, fresh: &Vcpu) -> Result<Processor, KvmError> {
         of_host(self.kvm, &self.caps, &fresh.fd)
     }

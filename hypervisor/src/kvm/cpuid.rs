@@ -36,7 +36,7 @@ const LEAF7_EBX_SGX: u32 = 1 << 2;
 const LEAF7_ECX_OSPKE: u32 = 1 << 4;
 
 impl Vm {
-    /// All CPUID features that this host can expose to vCPU `id` of `count`; see [`for_boot`].
+    /// All CPUID features that this host can expose to vCPU `id` in a VM with `count` vCPUs. See [`for_boot`].
     pub fn guest_cpuid(&self, id: u8, count: u8) -> Result<Vec<kvm_cpuid_entry2>, KvmError> {
         offered(self.kvm, &self.caps, id, count)
     }
@@ -121,8 +121,8 @@ fn limit_xsave(entries: &mut Vec<kvm_cpuid_entry2>, user: u32, supervisor: u32) 
     }
 }
 
-/// Whether a leaf is passed on. Those that describe the host's package or its performance counters are hidden; the
-/// guest gets a topology of its own.
+/// Whether a CPUID leaf is passed on to the guest. Leaves that describe the host's package or performance counters are
+/// hidden. The guest gets a topology of its own.
 fn is_offered(function: u32) -> bool {
     !matches!(
         function,
@@ -170,8 +170,8 @@ fn filter_leaf1(entry: &mut kvm_cpuid_entry2, id: u8, count: u8, tsc_deadline: b
     }
 }
 
-/// Each vCPU has its own L1 and L2, and all share the L3, whatever the host's cores do. Linux looks
-/// for an idle CPU only among those that share a cache.
+/// Describes each vCPU as having its own L1 and L2, and all vCPUs as sharing the L3, regardless of the host's layout.
+/// The shared L3 matters because Linux looks for an idle CPU only among those that share a cache.
 fn filter_cache(entry: &mut kvm_cpuid_entry2, count: u8) {
     let (kind, level) = (entry.eax & 0x1f, entry.eax >> 5 & 0x7);
     entry.eax &= 0x3fff;

@@ -28,8 +28,8 @@ pub enum Protection {
     OnRead,
 }
 
-/// The VM's dirty log, enabled until this is dropped. Only one can exist, because a second user would miss the
-/// pages that the first has cleared.
+/// The VM's dirty log, which is enabled until this is dropped. Only one instance can exist, because a second user would
+/// miss the pages that the first has cleared.
 pub struct KvmDirtyLog {
     slots: Arc<Slots>,
     protection: Protection,

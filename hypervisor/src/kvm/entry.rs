@@ -10,8 +10,9 @@ const CR0_PAGING: u64 = 1 << 31;
 const CR4_PAE: u64 = 1 << 5;
 const EFER_LONG_MODE: u64 = 1 << 8 | 1 << 10;
 
-/// Fast strings enabled; branch trace store and PEBS unavailable. SeaBIOS does not set the first bit,
-/// and without it Linux drops ERMS but keeps FSRM, a combination in which its `memmove` corrupts memory.
+/// The initial IA32_MISC_ENABLE: fast strings are enabled, and branch trace store and PEBS are unavailable. SeaBIOS
+/// does not enable fast strings. Without them, Linux drops the ERMS feature but keeps FSRM, and its `memmove` corrupts
+/// memory in that combination.
 const MISC_ENABLE_AT_RESET: u64 = 1 | 1 << 11 | 1 << 12;
 
 const TYPE_CODE: u8 = 0xb;
@@ -32,7 +33,8 @@ pub struct LongMode {
 }
 
 impl Vcpu {
-    /// Gives a new vCPU its CPUID, and the MSR values that a CPU has at power-on and KVM does not set.
+    /// Gives a new vCPU its CPUID. Also sets the MSRs for which KVM's initial value differs from a real CPU's at
+    /// power-on.
     pub fn reset(&mut self, cpuid: Vec<kvm_cpuid_entry2>) -> Result<(), KvmError> {
         self.set_cpuid(cpuid)?;
         let (index, data) = (MSR_IA32_MISC_ENABLE, MISC_ENABLE_AT_RESET);

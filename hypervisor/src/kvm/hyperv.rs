@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{KvmError, Vcpu, call, msr};
 
-/// The required KVM capabilities. The last one was added in Linux 5.0, so it also implies the direct mode of the
-/// timers, which has no capability of its own.
+/// The required KVM capabilities. The direct mode of the synthetic timers is required too, but has no capability. The
+/// last entry stands in for it, because that entry was added in Linux 5.0.
 const REQUIRED: [(u32, &str); 6] = [
     (KVM_CAP_HYPERV, "KVM_CAP_HYPERV"),
     (KVM_CAP_HYPERV_VAPIC, "KVM_CAP_HYPERV_VAPIC"),
@@ -49,7 +49,7 @@ const HAS_DIRECT_TIMERS: u32 = 1 << 19;
 const USE_RELAXED_TIMING: u32 = 1 << 5;
 const AVOID_AUTO_EOI: u32 = 1 << 9;
 
-/// The MSRs of this interface, which are left out of the section `vcpu`.
+/// The range of Hyper-V MSRs. They are not saved in the state file's `vcpu` section.
 pub(super) const MSRS: RangeInclusive<u32> = 0x4000_0000..=0x4000_01ff;
 const GUEST_OS_ID: u32 = 0x4000_0000;
 const HYPERCALL_PAGE: u32 = 0x4000_0001;
@@ -129,8 +129,9 @@ pub struct HypervV1 {
 }
 
 impl HypervV1 {
-    /// The MSRs in the order in which they are restored. KVM ignores the hypercall page while there is no OS ID, and
-    /// a timer's count can enable the timer, so its configuration must follow.
+    /// The MSRs in the order in which they are restored. The OS ID comes before the hypercall page, because KVM ignores
+    /// that page without an OS ID. A timer's count comes before its configuration, because writing the count can enable
+    /// the timer.
     fn registers(&mut self) -> Vec<(u32, &mut u64)> {
         let mut registers = vec![
             (GUEST_OS_ID, &mut self.guest_os_id),
@@ -154,7 +155,8 @@ impl HypervV1 {
         pages.into_iter().filter(|msr| msr & ENABLED != 0).map(|msr| msr & !0xfff)
     }
 
-    /// The minimum value for KVM's clock. The TSC page is rounded, so it can be slightly ahead of that clock.
+    /// The minimum value for KVM's clock after a restore. The time in the TSC page is rounded, so the guest may have
+    /// seen a time slightly ahead of KVM's clock.
     pub fn clock_ns(&self) -> u64 {
         self.reference_time.saturating_mul(REFERENCE_TICK_NS)
     }

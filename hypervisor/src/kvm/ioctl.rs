@@ -21,7 +21,7 @@ ioctl_iow_nr!(KVM_GET_DIRTY_LOG, KVMIO, 0x42, kvm_dirty_log);
 ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, KVMIO, 0xc0, kvm_clear_dirty_log);
 ioctl_io_nr!(KVM_REINJECT_CONTROL, KVMIO, 0x71);
 
-/// Has the PIT drop the ticks that a guest misses, instead of delivering them late.
+/// Makes the PIT drop the ticks that a guest misses, instead of delivering them late.
 pub fn disable_pit_reinjection(vm: &VmFd) -> io::Result<()> {
     let control = kvm_reinject_control { pit_reinject: 0, ..Default::default() };
     // SAFETY: the descriptor is a VM's, and the kernel reads exactly one kvm_reinject_control.
@@ -50,8 +50,8 @@ pub fn set_sregs2(vcpu: &VcpuFd, sregs: &kvm_sregs2) -> io::Result<()> {
     }
 }
 
-/// Reads a slot's dirty log into `room`, which grows as needed. kvm-ioctls allocates a new buffer each time, and
-/// faulting that in takes longer than the read.
+/// Reads a memory slot's dirty log into the buffer `room`, which grows as needed. kvm-ioctls would allocate a new
+/// buffer each time, and the page faults on that buffer take longer than the read.
 pub(super) fn get_dirty_log<'a>(
     vm: &VmFd,
     slot: &Slot,
@@ -69,8 +69,8 @@ pub(super) fn get_dirty_log<'a>(
     }
 }
 
-/// Clears the pages in `words` from the dirty log of a slot of `slot_pages` pages. `words` starts at the slot's
-/// word `first`.
+/// Clears bits in the dirty log of a memory slot that has `slot_pages` pages. `words` is a bitmap of the pages to
+/// clear. `words[0]` corresponds to word `first` of the slot's log.
 pub fn clear_dirty_log(
     vm: &VmFd,
     slot: u32,

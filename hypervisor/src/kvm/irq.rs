@@ -115,7 +115,7 @@ impl IrqRouter {
     }
 }
 
-/// KVM's default routes, which our table must repeat because setting it replaces them.
+/// KVM's default routes. Setting a routing table replaces them, so our table must include them.
 fn chip_routes() -> Vec<kvm_irq_routing_entry> {
     let pic = |gsi: u32| match gsi {
         0..8 => Some((KVM_IRQCHIP_PIC_MASTER, gsi)),

@@ -97,8 +97,8 @@ pub fn borrow_event(event: &EventFd) -> BorrowedFd<'_> {
 
 extern "C" fn ignore(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {}
 
-/// Installs the empty handler for the kick signal, once per process. SIGXFSZ gets it too, so that a write beyond
-/// the file size limit fails instead of killing the process.
+/// Installs the empty handler for the kick signal, once per process. SIGXFSZ gets the same handler, so that a write
+/// beyond the file size limit fails instead of killing the process.
 pub fn install_handler() -> io::Result<()> {
     register_signal_handler(libc::SIGXFSZ, ignore)?;
     register_signal_handler(SIGRTMIN(), ignore).map_err(io::Error::from)

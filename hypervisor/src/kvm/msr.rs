@@ -17,8 +17,8 @@ pub const MSR_IA32_MISC_ENABLE: u32 = 0x1a0;
 pub const MSR_IA32_TSC_DEADLINE: u32 = 0x6e0;
 pub const MSR_MTRR_DEF_TYPE: u32 = 0x2ff;
 
-/// MSRs that KVM emulates but does not list: the MTRRs (variable, fixed and default), and as many machine check
-/// banks as any host has. Those that a host lacks are skipped when they are read.
+/// MSRs that KVM emulates but does not list: the MTRRs (variable, fixed and default) and the machine check banks. The
+/// range covers the most banks that any host has. MSRs that this host lacks are skipped when they are read.
 const UNLISTED: [RangeInclusive<u32>; 6] = [
     0x200..=0x20f,
     0x250..=0x250,
@@ -116,8 +116,8 @@ pub fn read(fd: &VcpuFd, vcpu: u8, indices: &[u32]) -> Result<Vec<kvm_msr_entry>
     Ok(values)
 }
 
-/// Writes all of `values`. The set of MSRs depends on the kernel and CPU, so a rejected write is tolerated if the
-/// MSR already has that value, or if this host does not know it and the guest did not use it.
+/// Writes all of `values`. Hosts differ in their MSRs, so a rejected write is tolerated in two cases: the MSR already
+/// has the wanted value, or this host lacks the MSR and the saved value is 0.
 pub fn write(fd: &VcpuFd, vcpu: u8, values: &[kvm_msr_entry]) -> Result<(), KvmError> {
     let mut rest = values;
     while !rest.is_empty() {

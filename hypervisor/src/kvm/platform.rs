@@ -46,9 +46,11 @@ impl Vm {
         self.fd.set_pit2(&state.pit).map_err(call("set the PIT"))
     }
 
-    /// Sets the guest's clock (`KVM_SET_CLOCK`). Call it just before the first `KVM_RUN`, because the clock runs
-    /// from now on. It is advanced by the time for which the VM was stopped, so the guest's wall clock is correct
-    /// after a migration or a long save. It never goes backwards, even if the host's wall clock did.
+    /// Sets the guest's clock (`KVM_SET_CLOCK`). The clock starts running immediately, so call this just before the
+    /// first `KVM_RUN`.
+    ///
+    /// The clock is advanced by the time for which the VM was stopped, so the guest's wall clock is correct after a
+    /// migration or a long save. The clock never goes backwards, even if the host's wall clock did.
     pub fn restore_clock(&self, state: &PlatformStateV1) -> Result<(), KvmError> {
         let stopped_ns = wall_ns().saturating_sub(state.wall_ns);
         let clock = kvm_clock_data {

@@ -84,8 +84,8 @@ impl Slots {
         self.read().slots.len() as u32
     }
 
-    /// Maps the slot whose `GuestMemory` address is `nominal` at the guest address `address`, or unmaps it for `None`.
-    /// It is also unmapped if it would overlap another slot.
+    /// Maps a slot into the guest at `address`, or unmaps it if `address` is `None`. `nominal` identifies the slot by
+    /// its fixed address in `GuestMemory`. A slot that would overlap another one is unmapped instead.
     pub(super) fn place(&self, nominal: u64, address: Option<u64>) -> Result<(), KvmError> {
         let mut table = self.write();
         let Some(at) = table.slots.iter().position(|slot| slot.nominal == nominal) else {
@@ -123,7 +123,7 @@ impl Slots {
         }
     }
 
-    /// Enables or disables dirty logging. After a failure it still continues with the other slots.
+    /// Enables or disables dirty logging for all slots. If one slot fails, the others are still processed.
     pub(super) fn set_logged(&self, is_logged: bool) -> Result<(), KvmError> {
         let mut table = self.write();
         table.is_logged = is_logged;
@@ -142,7 +142,8 @@ impl Slots {
         Ok(dirty)
     }
 
-    /// Clears pages in the dirty log of a region. `words` starts at the region's word `first`.
+    /// Clears bits in the dirty log of a region. `words` is a bitmap of the pages to clear. `words[0]` corresponds to
+    /// word `first` of the region's log.
     pub(super) fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
         for slot in self.read().slots.iter().filter(|it| it.region == region && it.has_log()) {
             let own = slot.words();

@@ -86,7 +86,7 @@ impl Vcpu {
         }
     }
 
-    /// Runs the guest until its next exit and serves it.
+    /// Runs the guest until its next VM exit, and handles that exit.
     pub fn run(&mut self, bus: &dyn GuestBus) -> Result<RunOutcome, KvmError> {
         let exit = match self.fd.run() {
             Ok(exit) => exit,

@@ -4,9 +4,9 @@
 //! APIC after the special registers and before the TSC deadline; the TSC before its deadline;
 //! events last, after everything that could raise or clear them.
 //!
-//! So does the order of a save: MP_STATE first, because reading it handles a pending INIT or SIPI,
-//! and the MSRs before the local APIC. With APICv, any vCPU ioctl can turn an expired TSC deadline
-//! into a pending interrupt and clear the MSR. In this order the timer is found in at least one of them.
+//! So does the order of a save: MP_STATE first, because reading it handles a pending INIT or SIPI, and the MSRs before
+//! the local APIC. With APICv, any vCPU ioctl can turn an expired TSC deadline into a pending interrupt and clear the
+//! MSR. With this order, the timer is saved either as a deadline in the MSR or as a pending interrupt in the APIC.
 
 use std::io;
 
@@ -57,9 +57,10 @@ impl VcpuStateV1 {
         msr::shared_pages(&self.msrs).chain(has_pointers.then_some(cr3 & 0xffff_f000))
     }
 
-    /// Whether the APIC timer is in TSC-deadline mode with neither a deadline nor a pending interrupt. Older builds
-    /// read the APIC before the MSRs, so their files can lack a timer that expired in between. The guest would wait
-    /// for it indefinitely, whereas an extra interrupt is harmless.
+    /// Whether the APIC timer is in TSC-deadline mode, but has neither a deadline nor a pending interrupt.
+    ///
+    /// Older VMM versions saved the APIC before the MSRs. If the timer expired between those two reads, their state
+    /// files lack it, and the guest would wait for it forever. An extra interrupt is harmless.
     fn may_have_lost_its_timer(&self) -> bool {
         // Offsets of APIC registers, and the mask and mode bits of the timer (Intel SDM 3, 12.5).
         const ISR: usize = 0x100;
@@ -82,11 +83,12 @@ impl VcpuStateV1 {
     }
 }
 
-/// Sets the vCPUs' TSCs, which were read at slightly different times, to the latest of their values.
+/// Sets the saved TSCs of all vCPUs to the highest of their values. They differ because they were read at slightly
+/// different times.
 ///
-/// KVM treats values within one second of each other as the same counter, and uses that of the vCPU restored first.
-/// Aligning them ensures that no TSC goes backwards, in any order. A TSC that the guest has offset by more is
-/// unchanged.
+/// KVM treats TSC values within one second of each other as the same counter, and uses the value of the vCPU that is
+/// restored first. With equal values, no TSC goes backwards, whatever the order. If the guest has offset a TSC by more
+/// than a second, that TSC is left unchanged.
 pub fn align_counters(states: &mut [VcpuStateV1]) {
     let latest = states.iter().filter_map(|state| state.msr(msr::MSR_IA32_TSC)).max().unwrap_or(0);
     for state in states {
@@ -110,7 +112,7 @@ impl Vcpu {
         move |source| KvmError::Vcpu { vcpu, operation, source }
     }
 
-    /// Builds an error that names the register values, for registers that a host may reject depending on their value.
+    /// Builds an error that includes the register values. For registers whose values a host may reject.
     fn refused<'a>(
         &self,
         registers: impl Fn() -> String + 'a,
@@ -232,7 +234,7 @@ impl Vcpu {
             .chunks_exact(4)
             .map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]))
             .collect();
-        // The kernel reads as much as *this* host's XSAVE area has, so the buffer is never smaller.
+        // The kernel reads a whole XSAVE area of *this* host's size, so the buffer must be at least that large.
         let host = self.fd_xsave_words();
         let plain = size_of::<kvm_xsave>() / 4;
         let extra = words.len().max(host).saturating_sub(plain);
@@ -267,9 +269,11 @@ impl Vcpu {
     }
 }
 
-/// The special registers, adjusted for this CPU vendor. AMD-V keeps no busy flag in the task register, but KVM adds one
-/// when the register is read. An emulated AMD-V aborts if that flag is restored for a 32-bit guest. Intel's VMX
-/// requires the flag, but a guest never changes its CPU vendor.
+/// Returns the special registers to restore. For a 32-bit guest with paging on AMD, clears the TSS busy flag.
+///
+/// AMD-V keeps no such flag, but KVM adds one when the register is read. An emulated AMD-V aborts if the flag is
+/// restored for a 32-bit guest. Intel's VMX requires the flag. That is no conflict, because a guest never moves to a
+/// CPU of another vendor.
 fn sregs_to_restore(state: &VcpuStateV1) -> kvm_sregs {
     const TSS_BUSY: u8 = 2;
     const CR0_PAGING: u64 = 1 << 31;

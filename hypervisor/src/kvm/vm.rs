@@ -31,8 +31,8 @@ impl Vm {
         Self::with_shared(ram, None)
     }
 
-    /// Like `new`, and also maps `shared`, memory of the VMM's own, into the guest. That memory is neither saved
-    /// nor dirty-logged.
+    /// Like `new`, but also maps `shared` into the guest. `shared` is memory that belongs to the VMM, and is neither
+    /// saved nor dirty-logged.
     pub fn with_shared(
         ram: &Arc<GuestRam>,
         shared: Option<&Arc<GuestRam>>,
@@ -56,8 +56,8 @@ impl Vm {
         Ok(Self { kvm, fd, caps, irq, slots, _shared, is_logged: Arc::default() })
     }
 
-    /// Maps video RAM into the guest at `address`, or unmaps it for `None`. It is also unmapped if the address is
-    /// unaligned, or if it would cover memory or the chipset.
+    /// Maps video RAM into the guest at `address`, or unmaps it if `address` is `None`. Video RAM is also unmapped if
+    /// the address is unaligned, or if the mapping would cover other memory or the chipset.
     pub fn map_video(&self, address: Option<u64>) -> Result<(), KvmError> {
         let fits = |start: &u64| {
             start.is_multiple_of(layout::VIDEO_RAM_BYTES)
@@ -66,8 +66,8 @@ impl Vm {
         self.slots.place(layout::VIDEO_RAM, address.filter(fits))
     }
 
-    /// Maps or unmaps the flash with the UEFI variables. While it is unmapped, the guest's reads exit to the VMM, as
-    /// its writes always do.
+    /// Maps or unmaps the flash with the UEFI variables. The guest's writes to the flash always exit to the VMM. While
+    /// the flash is unmapped, its reads exit too.
     pub fn map_variables(&self, is_mapped: bool) -> Result<(), KvmError> {
         self.slots.place(layout::FLASH, is_mapped.then_some(layout::FLASH))
     }
@@ -93,9 +93,9 @@ impl Vm {
     }
 }
 
-/// Disables the reinjection of missed PIT ticks, which would keep AMD's interrupt virtualization (AVIC) off for the
-/// whole VM. Guests keep time by kvm-clock or the TSC, not by counting ticks. The ioctl can wait for two SRCU grace
-/// periods, so it runs on its own thread.
+/// Disables the reinjection of missed PIT ticks. Reinjection would keep AMD's interrupt virtualization (AVIC) off for
+/// the whole VM. Guests do not need it, because they keep time by kvm-clock or the TSC. The ioctl can wait for two SRCU
+/// grace periods, so it runs on its own thread.
 fn disable_pit_reinjection(fd: Arc<VmFd>) {
     let warn = |error: std::io::Error| {
         tracing::warn!(%error, "PIT reinjection stays on, which slows interrupts on AMD hosts");

@@ -66,15 +66,15 @@ impl Machine {
         Ok(())
     }
 
-    /// Puts the firmware into guest memory. Returns whether it needs to be told the boot order.
+    /// Puts the firmware into guest memory. Returns whether the firmware must be given the boot order.
     fn load_firmware(&self, given: Option<&Path>) -> Result<bool, BootError> {
         let Some(flash) = self.pc.as_ref().and_then(|pc| pc.flash.as_ref()) else {
             return boot::firmware::load(self.ram.memory(), given).map(|()| true);
         };
         boot::uefi::load(self.ram.memory())?;
         let variables = flash.load().map_err(BootError::Variables)?;
-        // If OVMF is given a boot order, it sorts its boot entries by it, and deletes those that match no listed
-        // device.
+        // When OVMF is given a boot order, it sorts its boot entries accordingly. It also deletes the entries that
+        // match no listed device.
         let has_only_defaults = variables.is_some_and(|it| !boot::uefi::has_guest_entry(&it));
         Ok(has_only_defaults || !self.spec.options.hardware.boot_order.is_empty())
     }
@@ -97,7 +97,7 @@ impl Machine {
     }
 }
 
-/// Sets the boot CPU's entry point. The other CPUs wait until it starts them.
+/// Sets the boot CPU's entry point. The other CPUs wait until the guest starts them.
 fn set_entry(vcpu: &Vcpu, entry: Entry) -> Result<(), KvmError> {
     match entry {
         Entry::Pvh { address, start_info } => vcpu.set_pvh_entry(address, start_info),

@@ -76,7 +76,8 @@ impl Input {
         self.ps2.has_room()
     }
 
-    /// Puts the pointer on a pixel of a screen of this size. `buttons` is the mask of `screen.proto`.
+    /// Moves the pointer to pixel (`x`, `y`) of a `width` by `height` screen. `screen.proto` defines the bits of
+    /// `buttons`.
     pub fn pointer(&self, x: u32, y: u32, width: u32, height: u32, buttons: u32) {
         let Some(_pass) = self.gate.try_enter(None) else { return };
         let (x, y) = (x.min(width.saturating_sub(1)), y.min(height.saturating_sub(1)));
@@ -93,7 +94,7 @@ impl Input {
             wheel: is_new(WHEEL_UP) - is_new(WHEEL_DOWN),
         };
         if self.usb.as_ref().is_some_and(|usb| usb.point(report)) {
-            // Releases a button that was pressed before the tablet took over.
+            // Release any PS/2 mouse button that was pressed before the guest started to use the tablet.
             self.ps2.move_mouse(0, 0, 0, 0);
         } else {
             let (right, down) = (x.wrapping_sub(before.x) as i32, y.wrapping_sub(before.y) as i32);

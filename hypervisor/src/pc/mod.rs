@@ -49,7 +49,7 @@ pub struct Board<'a> {
     pub added: Added,
 }
 
-/// The devices to save, and those to wake.
+/// The devices to save, and the callbacks that wake devices when the vCPU gate opens.
 #[derive(Default)]
 pub struct Added {
     saved: Vec<Arc<dyn Sectioned>>,
@@ -62,8 +62,9 @@ impl Board<'_> {
         self.interrupts.isa(irq)
     }
 
-    /// Registers a device to be saved and restored as one section. Its `restore` must set its [`Line`] again.
-    /// Devices are restored in the order in which they were added, before guest memory is loaded.
+    /// Registers a device to be saved and restored as one section of the state file. The device's `restore` must set
+    /// its interrupt [`Line`] again. Devices are restored in the order in which they were added, before guest memory is
+    /// loaded.
     pub fn add<D: SavedDevice + Send + Sync + 'static>(&mut self, device: Arc<D>) {
         self.added.saved.push(device);
     }

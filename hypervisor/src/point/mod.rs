@@ -1,11 +1,11 @@
-//! A point: all writable disks of a VM at one instant, readable while the guest runs on (ADR 0041).
+//! A point: all writable disks of a VM at one instant, readable while the guest keeps running (ADR 0041).
 //!
 //! ```text
 //! prepare --> pause, drain, cut --> resume --> flush, find the blocks to read --> served over NBD --> dropped
 //! ```
 //!
-//! A point exists only in this process. Whatever would endanger it, such as a migration or a lack of scratch space,
-//! makes it fail; nothing waits for it.
+//! A point exists only in this process. No other operation waits for a point. If something would invalidate the point,
+//! such as a migration or a lack of scratch space, the point fails.
 
 mod budget;
 mod nbd;
@@ -138,7 +138,8 @@ impl Point {
         Ok(wanted)
     }
 
-    /// Reads a range as of the point, and stops preserving it. The range must lie within the disk.
+    /// Reads a range as it was at the point's instant, and then stops preserving that range. The range must lie within
+    /// the disk.
     fn read(&self, disk: &PointDisk, offset: u64, into: &mut [u8]) -> Result<(), PointError> {
         let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
         let (end, mut at) = (offset + into.len() as u64, offset);
@@ -168,7 +169,7 @@ impl Point {
     }
 }
 
-/// Does the I/O that a cut needs in advance, while the guest still runs.
+/// Does the I/O for creating a point in advance, while the guest still runs.
 fn prepare(
     disk: &Disk,
     vm: VmId,
@@ -206,7 +207,7 @@ impl PointDisk {
         self.preserved.bytes()
     }
 
-    /// Finds the blocks to read, and preserves only those from now on.
+    /// Finds the blocks that the backup or replication must read. From now on, only those blocks are preserved.
     fn narrow(&self, options: &PointOptions) -> Bitmap {
         let file = self.disk().file();
         let mut wanted = Bitmap::new(options.block_bytes);
@@ -225,8 +226,8 @@ impl PointDisk {
             wanted.set(&(candidate.start.max(data.start)..end));
             offset = end.max(candidate.start + 1).next_multiple_of(options.block_bytes);
         }
-        // Include the blocks that have changed since the cut: one that is a hole now may have been discarded since
-        // then.
+        // Include the blocks that have changed since the point was created. Such a block may be a hole now, although it
+        // had data at that instant.
         for block in self.preserved.changed().blocks_from(0) {
             if changed.as_ref().is_none_or(|changed| changed.any(&block)) {
                 wanted.set(&block);

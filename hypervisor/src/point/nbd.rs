@@ -15,10 +15,10 @@ use super::{Point, PointDisk};
 /// The connection limit: one for each disk, and a few spares.
 const CONNECTIONS_MAX: usize = 20;
 
-/// A weak reference, so that an open connection does not keep the point alive.
+/// A weak reference to the point, so that an open connection does not keep the point alive.
 struct Served(Weak<Point>);
 
-/// Accepts connections until it is dropped or fails.
+/// Accepts connections until an error occurs or this future is dropped.
 pub async fn serve_nbd(point: &Arc<Point>, listener: &UnixListener) -> io::Result<()> {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(permit) = Arc::clone(&connections).acquire_owned().await {

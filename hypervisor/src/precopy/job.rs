@@ -28,13 +28,13 @@ use crate::throttle::ThrottleGuard;
 
 /// Number of copy threads. As in a save, some compute checksums while others wait for the storage.
 const THREADS: usize = 4;
-/// How often a ready pre-copy collects the dirty pages.
+/// How often dirty pages are collected while a pre-copy is ready and waits for the save.
 const READY_INTERVAL: Duration = Duration::from_millis(5);
-/// How often a pre-copy that waits for a restore or for its destination checks for an abort.
+/// How often a pre-copy checks for an abort while it waits for a memory restore or for its destination.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 /// A pre-copy fails after waiting this long for the save, or for progress of its destination.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Round 0 stops waiting for a destination that has read nothing for this long.
+/// If the destination has read nothing for this long, round 0 stops waiting for it.
 const DESTINATION_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a pre-copy.
@@ -57,8 +57,9 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether a request with the options `other` joins this pre-copy. A destination accepts only one connection,
-    /// so a transfer over the network keeps its original limits instead of restarting.
+    /// Whether a request with the options `other` can join this running pre-copy. For a transfer over the network, the
+    /// limits need not match. The transfer cannot restart with new limits, because a destination accepts only one
+    /// connection.
     pub fn serves(&self, other: &Self) -> bool {
         match self.destination {
             Some(_) => {
@@ -123,7 +124,7 @@ impl fmt::Display for HeldBack {
     }
 }
 
-/// A pre-copy that lacks only the remaining dirty memory, with the resources that are needed to write that memory.
+/// A pre-copy that is complete except for the remaining dirty memory. It owns the resources for writing that memory.
 pub struct UnsealedPreCopy {
     pub output: Output,
     /// The bytes of memory copied in all rounds so far.
@@ -134,7 +135,8 @@ pub struct UnsealedPreCopy {
     pub round: u32,
     /// Keeps a throttled guest throttled until it is paused.
     pub throttle_guard: Option<ThrottleGuard>,
-    /// The guest gets its hinted free pages back when this is dropped, once it is paused.
+    /// Keeps free page hinting active until the guest is paused. Dropping this lets the guest reuse the pages that it
+    /// has reported as free.
     pub hinting: Option<Hinting>,
     pub spent: SpentResources,
 }
@@ -174,7 +176,8 @@ impl Signals {
 }
 
 impl Job {
-    /// Starts the pre-copy's thread. If a restore is still `loading` memory, copying begins when that is complete.
+    /// Starts the pre-copy's thread. If `loading` is a memory restore that is still running, copying begins after the
+    /// restore has completed.
     pub fn start(
         machine: &Arc<Machine>,
         identity: Identity,
@@ -215,7 +218,8 @@ impl Job {
         let (result_sender, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);
         let work = move || {
-            // Greet first, because the destination allows only a short time for the TLS handshake.
+            // Connect to the destination before waiting for memory, because it allows only a short time for the TLS
+            // handshake.
             let outcome = run.greet(identity).and_then(|()| run.await_memory(loading));
             let outcome = outcome.and_then(|()| run.run());
             if let Err(error) = &outcome {
@@ -256,7 +260,7 @@ impl Job {
         }
     }
 
-    /// The error for later callers, after the first one has consumed the result.
+    /// The error for callers that come after the first. The first caller has already taken the job's result.
     fn ended(&self) -> JobError {
         match self.watched.now().phase {
             Phase::Ended(why) => JobError::Ended(why),
@@ -304,8 +308,8 @@ struct Run {
 }
 
 impl Run {
-    /// Waits for a restore to complete, and updates the watchers while it makes progress. If the restore has
-    /// failed, round 0 reports that.
+    /// Waits for a memory restore to complete. Whenever the restore makes progress, notifies the watchers of this
+    /// pre-copy. If the restore has failed, round 0 reports the error.
     fn await_memory(&self, loading: Option<Arc<LazyRestore>>) -> Result<(), JobError> {
         let Some(memory) = loading else { return Ok(()) };
         memory.hurry();
@@ -341,7 +345,7 @@ impl Run {
             self.decide(verdict)?;
             self.wait_ready(rate.as_ref())?;
             self.last_rounds(verdict == RoundDecision::Converged)?;
-            // The dirty rate may have risen since the decision.
+            // Check again, because the dirty rate may have risen since the pre-copy was declared ready.
             if self.convergence.exceeds_budget(self.residue()) {
                 self.accept_longer_outage()?;
             }
@@ -394,7 +398,8 @@ impl Run {
         Ok(verdict)
     }
 
-    /// Throttles the guest as much as the convergence logic requests. That is 0 unless throttling is allowed.
+    /// Throttles the guest by the percentage that the convergence logic requests. The percentage is 0 unless throttling
+    /// is allowed.
     fn slow_down(&mut self) -> Result<(), JobError> {
         match (self.convergence.brake(), &self.throttle_guard) {
             (0, _) => {}
@@ -440,7 +445,7 @@ impl Run {
         self.output.round(&copier, self.round, &mut self.rest)
     }
 
-    /// Syncs the round, so that the seal has less to wait for, and collects the dirty pages.
+    /// Syncs the data of this round, which shortens the sync at the seal. Then collects the dirty pages.
     fn measure(&mut self, begun: Instant, stats: &RoundStats) -> Result<Round, JobError> {
         let syncing = Instant::now();
         self.output.flush()?;
@@ -551,8 +556,8 @@ struct FlowControl<'a> {
     watched: &'a Watched,
     signals: &'a Signals,
     begun: Instant,
-    /// The bytes that the destination had read when it stalled. The lock is held while waiting, so the other copy
-    /// threads wait too.
+    /// How many bytes the destination had read when it last stalled. A copy thread keeps this locked while it waits for
+    /// the destination, so the other copy threads wait too.
     silent_at: Mutex<Option<u64>>,
 }
 
@@ -561,8 +566,8 @@ impl<'a> FlowControl<'a> {
         Self { watched, signals, begun: Instant::now(), silent_at: Mutex::default() }
     }
 
-    /// Keeps round 0 from running far ahead of the destination, which would take CPU time and storage bandwidth
-    /// from guests without shortening the migration. This never fails: a stalled destination is ignored until it
+    /// Keeps round 0 from running far ahead of the destination. Running ahead would take CPU time and storage bandwidth
+    /// from guests, and would not shorten the migration. This never fails: a stalled destination is ignored until it
     /// makes progress again.
     fn keep_close(&self) {
         let mut silent_at = self.silent_at.lock().unwrap_or_else(PoisonError::into_inner);

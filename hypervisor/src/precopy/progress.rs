@@ -66,7 +66,7 @@ pub struct Watched {
 
 #[derive(Debug, Default)]
 struct Pieces {
-    /// All pieces in order of completion, kept for readers that join late.
+    /// All written pieces, in order of completion. They are kept for readers that join late.
     all: Vec<Piece>,
     /// Number of pieces that the destination has read. `None` until a destination first acknowledges.
     read: Option<usize>,
@@ -128,7 +128,8 @@ impl Watched {
         self.acknowledged.notify_all();
     }
 
-    /// The time since the last acknowledgement, even one that repeated its count.
+    /// The time since the destination's last acknowledgement. An acknowledgement counts even if it reported no new
+    /// pieces.
     pub fn silence(&self) -> Option<Duration> {
         self.pieces().acknowledged_at.map(|at| at.elapsed())
     }

@@ -26,11 +26,11 @@ use crate::vcpus::EndSink;
 
 /// The timeout for each step, which takes milliseconds on a working host.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Wait for two timer interrupts, because only the second is certain to begin after the wait does.
+/// Wait for two timer interrupts. The first one may already have been in progress when the wait began.
 const TICKS: usize = 2;
 
 pub fn check() -> Finding {
-    // Use a local temporary directory, because a killed process would leave the state file on the shared storage.
+    // Use a local temporary directory. On the shared storage, a killed process would leave its state file behind.
     let builder = || tempfile::TempDir::with_prefix("bellwether-selftest-");
     let fallback = || tempfile::TempDir::with_prefix_in("bellwether-selftest-", "/dev/shm");
     let directory = match builder().or_else(|error| fallback().map_err(|_| error)) {

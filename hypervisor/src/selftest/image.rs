@@ -71,7 +71,7 @@ pub fn bzimage() -> Vec<u8> {
     file
 }
 
-/// Whether this is the output of one uninterrupted run from the boot on.
+/// Whether `output` is what the guest writes if it runs without interruption from its boot.
 pub fn is_continuous(output: &[u8]) -> bool {
     output.iter().enumerate().all(|(index, byte)| *byte == (index / TICK_BYTES + 1) as u8)
 }

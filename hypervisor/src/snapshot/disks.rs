@@ -58,8 +58,9 @@ impl ExamineError {
     }
 }
 
-/// Updates a checkpoint's `saved` disks to the paths that they have been moved to since. A moved disk is recognised
-/// by its slot, and by the revert having accepted its version for the state file.
+/// If a disk was moved after a checkpoint was taken, updates its path in `saved`, the checkpoint's list of disks. A
+/// moved disk is recognised by two things: it has the same slot, and the revert has marked its current version as valid
+/// for `state_file`.
 pub(super) fn follow_moves(saved: &mut [DiskSpec], machine: &Machine, state_file: &Path) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();
@@ -89,8 +90,8 @@ impl DiskFilesV1 {
         Ok(Self { files })
     }
 
-    /// How `disk` has changed since `state_file` was sealed, unless that change was accepted. A disk at a
-    /// path that the saved VM did not have was chosen by the operator, and is not compared.
+    /// How `disk` has changed since `state_file` was sealed. `None` if it is unchanged, or if the change was accepted.
+    /// If the saved VM had no disk at this path, the operator has chosen the disk, and it is not compared.
     pub fn change_of(&self, disk: &Disk, state_file: &Path) -> io::Result<Option<DiskChange>> {
         let Some(saved) = self.version_at(disk.path()) else { return Ok(None) };
         let Some(now) = DiskVersion::of(disk.file())? else {

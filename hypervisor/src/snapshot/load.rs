@@ -72,7 +72,7 @@ impl LoadError {
     }
 }
 
-/// The differences between a file and the loading machine that are tolerated.
+/// Which differences between the saved VM and this machine a load tolerates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadOptions {
     /// Replace the machine's disks and NICs with those that the guest was saved with, if they differ.
@@ -116,8 +116,8 @@ struct State {
 }
 
 impl Machine {
-    /// Loads a sealed file into this machine, which must not have run. `on_event` receives the memory restore's
-    /// events. Memory prefetched from the same file is taken only after all checks have passed.
+    /// Loads a sealed file into this machine, which must not have run. `on_event` receives the events of the memory
+    /// restore. If memory was prefetched from the same file, it is used only after all checks have passed.
     pub fn load(
         &self,
         vm: VmId,
@@ -145,8 +145,8 @@ impl Machine {
         };
         let memory = Arc::new(self.load_memory(file, ahead.take(), options)?);
         let memory_us = begun.elapsed().as_micros() - checked_us;
-        // KVM maps some pages when the registers that point to them are set, and would block forever on a corrupt
-        // one. So wait for them here first.
+        // KVM maps some guest pages when the registers that point to them are set. If such a page is corrupt in the
+        // file, KVM would block forever. So wait here until those pages are loaded.
         let hyperv_pages = state.hyperv.iter().flat_map(HypervV1::touched_pages);
         for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages).chain(hyperv_pages) {
             memory.wait_page(address)?;

@@ -44,7 +44,8 @@ use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::VcpuStateV1;
 use crate::units::Devices;
 
-/// The counts that must match on restore, and the source's KVM capabilities, which help to explain a failure.
+/// The vCPU and disk counts, which must match on restore. Also the source's KVM capabilities, which help to explain a
+/// failed restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineV1 {
     pub vcpus: u32,

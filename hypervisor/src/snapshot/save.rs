@@ -85,8 +85,8 @@ pub struct Saved {
 }
 
 impl Machine {
-    /// Creates the state file with this machine's key. Call it while the guest still runs, because it syncs the
-    /// directory.
+    /// Creates the state file, encrypted with this machine's key if it has one. This syncs the directory, so call it
+    /// while the guest still runs.
     pub fn create_state_file(
         &self,
         directory: &Path,
@@ -117,8 +117,8 @@ impl Machine {
         Ok(Saved { file, times })
     }
 
-    /// Completes and seals the file of a pre-copy. The caller must have closed the gate. Dirty logging stays on
-    /// until the returned `SpentResources` is dropped, which the caller can defer until after the downtime.
+    /// Completes and seals the file of a pre-copy. The caller must have closed the vCPU gate. Dirty logging stays on
+    /// until the returned `SpentResources` is dropped. The caller can defer that drop until the downtime is over.
     pub fn save_remainder(
         &self,
         warm: UnsealedPreCopy,
@@ -169,8 +169,8 @@ impl Machine {
         Ok(stopped_at_ns)
     }
 
-    /// Waits until the vCPUs and disks are idle. After a failed restore it does not wait for the vCPUs: one that is
-    /// blocked on a missing page executes nothing.
+    /// Waits until the vCPUs and disks are idle. If the memory restore has failed, this does not wait for the vCPUs. A
+    /// vCPU may then be blocked on a missing page, but such a vCPU executes nothing.
     pub fn wait_still(&self) -> Result<(), SaveError> {
         if !self.gate.is_held(Hold::IoError) {
             self.wait_vcpus_out()?;

@@ -25,7 +25,7 @@ impl<D: SavedDevice> Unit<D> {
         Ok((take(sections, Some(self.instance()))?, take(sections, instance)?))
     }
 
-    /// Like `take`, for a device that state files of older builds lack.
+    /// Like `take`, for a device that older VMM versions did not save.
     pub fn take_if_present(
         &self,
         sections: &mut Sections,
@@ -34,8 +34,8 @@ impl<D: SavedDevice> Unit<D> {
         transport.map(|it| Ok((it, take(sections, None)?))).transpose()
     }
 
-    /// Like `make_way`, but unmaps the device if the saved VM lacked it. Such a guest may use its addresses for
-    /// other devices.
+    /// Like `make_way`, but unmaps the device if the saved VM did not have it. That VM's guest may have given the
+    /// device's addresses to other devices.
     pub fn make_way_if_present(&self, state: Option<&UnitState<D>>) -> Result<(), KvmError> {
         match state {
             Some((transport, _)) => self.transport.make_way(transport),

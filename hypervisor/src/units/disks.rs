@@ -1,7 +1,7 @@
 //! The disks of a machine, on any bus.
 //!
-//! Every disk has a [`Block`] with its worker, and reserves the PCI slot of its disk slot. Only a virtio disk is on the
-//! PCI bus. The others are handed to the [`DiskController`] of their bus.
+//! Every disk has a [`Block`] with its worker, and reserves the PCI slot that corresponds to its disk slot. Only a
+//! virtio disk is on the PCI bus. The others are handed to the [`DiskController`] of their bus.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub struct DiskUnit {
     pub device: Arc<Block>,
     /// The disk's PCI slot, which is reserved even if the disk is not a virtio device.
     pub slot: usize,
-    /// The same device with its transport, if its bus is virtio.
+    /// The disk's `Block` together with its PCI transport. `None` unless the disk's bus is virtio.
     pub virtio: Option<Unit<Block>>,
 }
 
@@ -43,7 +43,8 @@ impl Host {
 }
 
 impl Plugs {
-    /// Attaches a bus's current disks to `controller`, and registers it for all later changes.
+    /// Attaches the current disks of `bus` to `controller`. The controller is also told of all later changes to those
+    /// disks.
     pub fn connect(&self, bus: DiskBus, controller: Arc<dyn DiskController>) {
         for unit in self.disks().iter().filter(|unit| unit.bus() == bus) {
             controller.attach(&unit.device);
@@ -98,7 +99,7 @@ impl Plugs {
         Ok(unit)
     }
 
-    /// Removes a disk from its bus. It does not access guest memory or its file afterwards.
+    /// Removes a disk from its bus. Afterwards the disk accesses neither guest memory nor its file.
     pub fn detach_disk(&self, unit: &DiskUnit) -> Result<(), KvmError> {
         self.controllers_of(unit).iter().for_each(|controller| controller.detach(&unit.device));
         let Some(virtio) = &unit.virtio else { return Ok(()) };

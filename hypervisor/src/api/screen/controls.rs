@@ -45,7 +45,7 @@ pub struct Controls<'a> {
     held: BTreeSet<u32>,
     /// The last event of the pointer, and the size of the screen at that time.
     pointer: Option<(PointerEvent, (u32, u32))>,
-    /// Set if the latest key press is still waiting for the guest, or was dropped.
+    /// Set if the latest key press was dropped, or is still waiting for the guest to accept it.
     is_behind: bool,
     /// Why a key press was dropped.
     loss: Option<Status>,

@@ -14,7 +14,8 @@ use crate::devices::vga::Vga;
 
 /// The minimum interval between two renderings.
 const FRAME_INTERVAL: Duration = Duration::from_millis(40);
-/// After this many renderings without a change or input, the screen is rendered less often.
+/// After this many renderings during which the screen did not change and no input arrived, the screen is rendered less
+/// often.
 const IDLE_AFTER_FRAMES: u32 = 25;
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -53,7 +54,8 @@ impl Renderer {
             sleep_until(picture.begun + FRAME_INTERVAL).await;
         }
         let vga = Arc::clone(vga);
-        // The rendering thread keeps the lock, so that at most one thread blocks on video RAM during a restore.
+        // The rendering thread keeps the lock until it is done. During a restore, reading video RAM can block, and this
+        // way at most one thread blocks.
         let rendering = spawn_blocking(move || {
             let begun = Instant::now();
             let screen = Arc::new(vga.render().map_err(failed)?);
@@ -74,8 +76,8 @@ fn failed(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("render the screen: {error}"))
 }
 
-/// Answers frame requests until the viewer has ended its stream. A request that is still unanswered then gets one more
-/// attempt.
+/// Answers frame requests until the viewer has ended its stream. If a request is still unanswered at that moment, the
+/// screen is checked for changes one last time.
 pub async fn send_frames(
     renderer: &Renderer,
     vga: Option<&Arc<Vga>>,

@@ -26,7 +26,7 @@ use crate::status_cache::StatusCache;
 use controls::Controls;
 use frames::{Renderer, Requests, send_frames, size};
 
-/// The maximum number of viewers. Each one's stream keeps its last picture, of up to 16 MiB.
+/// The maximum number of viewers. Each viewer's stream keeps a copy of the last picture, which takes up to 16 MiB.
 const STREAMS_MAX: usize = 8;
 
 pub type Frames = ReceiverStream<Result<ScreenFrame, Status>>;

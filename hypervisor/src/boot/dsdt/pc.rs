@@ -39,7 +39,7 @@ pub(super) fn code(platform: &Platform) -> Code {
         optional_devices(platform),
     ]);
     let system_bus = Code::of(&Scope::new("\\_SB_".into(), vec![&devices]));
-    // Sleep type 0 of the control port means off.
+    // Writing sleep type 0 to the PM1 control port powers the machine off.
     let off = Code::of(&name("_S5_", &Package::new(vec![&ZERO; 4])));
     Code::from_iter([system_bus, off, plug::event(MachineType::Pc1), restore_event()])
 }
@@ -50,7 +50,7 @@ fn optional_devices(platform: &Platform) -> Code {
 }
 
 fn pci_bridge(platform: &Platform) -> Code {
-    // Both firmwares place BARs from 2 GiB up if that is above RAM.
+    // If RAM ends at or below 2 GiB, both SeaBIOS and OVMF place BARs from 2 GiB up.
     const LOW_WINDOW: u64 = 0x8000_0000;
     let is_small = platform.ram.first().is_some_and(|(_, bytes)| *bytes <= LOW_WINDOW);
     let start = if is_small { LOW_WINDOW } else { layout::PCI_WINDOW_START };
@@ -76,7 +76,7 @@ fn hardware_id(id: &str) -> Code {
     Code::of(&name("_HID", &EISAName::new(id)))
 }
 
-/// The link device of each interrupt pin of each slot (ACPI 6.5, 6.2.13).
+/// The PCI routing table, which maps each slot's interrupt pins to link devices (ACPI 6.5, 6.2.13).
 fn routing() -> Code {
     let mut table = PackageBuilder::new();
     for slot in 1..SLOTS {
@@ -124,7 +124,7 @@ fn link_name(pirq: usize) -> String {
 }
 
 fn link(pirq: usize) -> Code {
-    /// The offset of the number in an extended interrupt descriptor.
+    /// The offset of the IRQ number in an extended interrupt descriptor.
     const NUMBER: u8 = 5;
     let route = Path::new(&format!("PRQ{pirq}"));
     let (buffer, number) = (Path::new("BUFF"), Path::new("NUMB"));
@@ -165,7 +165,8 @@ fn link(pirq: usize) -> Code {
     )
 }
 
-/// An extended interrupt descriptor with several numbers, which `acpi_tables` lacks (ACPI 6.5, 6.4.3.6).
+/// Encodes an extended interrupt descriptor that lists several IRQs (ACPI 6.5, 6.4.3.6). The `acpi_tables` crate cannot
+/// do that.
 fn any_pci_irq() -> Code {
     const CONSUMED_LEVEL_HIGH_SHARED: u8 = 0b1001;
     let count = layout::PCI_IRQS.len() as u8;
@@ -175,8 +176,8 @@ fn any_pci_irq() -> Code {
     )
 }
 
-/// `Processor (Cnnn, id, 0, 0) {}`, which `acpi_tables` lacks. Old systems do not know the ACPI0007 device that
-/// replaces it.
+/// Encodes `Processor (Cnnn, id, 0, 0) {}`, which the `acpi_tables` crate lacks. Newer ACPI versions use an ACPI0007
+/// device instead, but old guests do not know that device.
 fn processor(id: u8) -> Code {
     const LENGTH: u8 = 11;
     Code([&[0x5b, 0x83, LENGTH], format!("C{id:03X}").as_bytes(), &[id, 0, 0, 0, 0, 0]].concat())

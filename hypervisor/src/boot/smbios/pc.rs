@@ -1,4 +1,4 @@
-//! The SMBIOS structures that `pc-1` has in addition: those that the specification requires (DSP0134, 6.2).
+//! The additional SMBIOS structures of `pc-1`. These are the ones that the specification requires (DSP0134, 6.2).
 
 use super::{MAKER, PRODUCT, structure};
 use crate::boot::platform::Platform;
@@ -8,7 +8,7 @@ const MEMORY_ARRAY: u16 = 0x1000;
 /// Values that several SMBIOS enumerations share.
 const OTHER: u8 = 1;
 const UNKNOWN: u8 = 2;
-/// Handles that name no structure.
+/// Special handle values that refer to no structure.
 const NO_HANDLE: [u8; 2] = 0xffffu16.to_le_bytes();
 const NO_ERROR_INFORMATION: [u8; 2] = 0xfffeu16.to_le_bytes();
 

@@ -48,8 +48,8 @@ const SET_FEATURES: u8 = 0xef;
 const ENABLE_WRITE_CACHE: u8 = 0x02;
 const SET_TRANSFER_MODE: u8 = 0x03;
 const DISABLE_WRITE_CACHE: u8 = 0x82;
-/// The SET FEATURES subcommands that are accepted but have no effect: read look-ahead off and on, and whether a reset
-/// reverts the settings.
+/// The SET FEATURES subcommands that are accepted but have no effect. Two turn read look-ahead off and on. The other
+/// two choose whether a reset restores the default settings.
 const IGNORED_FEATURES: [u8; 4] = [0x55, 0xaa, 0x66, 0xcc];
 
 const LOG_DIRECTORY: u64 = 0;
@@ -63,7 +63,7 @@ pub fn is_queued(opcode: u8) -> bool {
     matches!(opcode, READ_QUEUED | WRITE_QUEUED)
 }
 
-/// Whether this command sends data to the host by PIO, and so ends with a PIO setup FIS.
+/// Whether this command sends data to the guest by PIO, and so ends with a PIO setup FIS.
 pub fn is_pio_in(opcode: u8) -> bool {
     matches!(
         opcode,
@@ -153,8 +153,9 @@ impl AtaV1 {
             FLUSH_CACHE | FLUSH_CACHE_EXT => flush(),
             DATA_SET_MANAGEMENT => trim(command, disk),
             READ_LOG_EXT | READ_LOG_DMA_EXT => self.read_log(command),
-            // Linux identifies a disk again after every error, and drops it if its size has changed. So a new size is
-            // reported only after the driver has stopped the disk, as it does when it detaches from the disk.
+            // Linux identifies a disk again after every error, and drops the disk if its size has changed. So keep
+            // reporting the old size until the driver sends STANDBY IMMEDIATE, which it does when it detaches from the
+            // disk.
             IDENTIFY_DEVICE => {
                 let sectors = *self.identified_sectors.get_or_insert(disk.sectors());
                 Ok(Action::Reply(identify::disk(disk, sectors, self)))

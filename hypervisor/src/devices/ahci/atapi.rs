@@ -53,9 +53,9 @@ const MEDIUM_CHANGED: Sense = [6, 0x28, 0];
 
 const EVENT_NEW_MEDIUM: u8 = 2;
 const EVENT_REMOVAL: u8 = 3;
-/// The count register at the end of a packet command: its interrupt reason is "status".
+/// The value of the count register at the end of a packet command. It encodes the interrupt reason "status".
 pub const REASON_STATUS: u8 = 3;
-/// The maximum length of a READ(10). It also bounds the other reads.
+/// The maximum number of blocks in a READ(10). The other read commands get the same limit.
 const READ_BLOCKS_MAX: u32 = 0xffff;
 
 /// Why a packet command fails.
@@ -196,7 +196,7 @@ impl DriveV1 {
         if packet[4] & CLASSES == 0 {
             return Some(vec![0, 2, NO_CLASS, CLASSES]);
         }
-        // An event stays pending if the driver has room only for the header.
+        // If the driver's buffer has space only for the header, the event stays pending.
         let has_room = big_endian(&packet[7..9]) > 4;
         let event = if has_room { std::mem::take(&mut self.event) } else { 0 };
         let status = u8::from(self.is_tray_open) | u8::from(has_medium) << 1;

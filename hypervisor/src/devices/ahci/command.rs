@@ -78,7 +78,7 @@ impl<'a> Command<'a> {
         self.fis[0] == FIS_HOST_TO_DEVICE
     }
 
-    /// The value for the device control register, if the FIS sets that instead of giving a command.
+    /// If the FIS writes the device control register instead of issuing a command, returns the register's new value.
     pub fn control(&self) -> Option<u8> {
         (self.fis[1] & 0x80 == 0).then_some(self.fis[15])
     }
@@ -103,8 +103,8 @@ impl<'a> Command<'a> {
         u16::from_le_bytes([self.fis[12], self.fis[13]])
     }
 
-    /// The scatter list for the first `bytes` of the command's buffer, or for all of a shorter buffer. The addresses
-    /// are checked when they are used.
+    /// The scatter list for the first `bytes` of the command's buffer. If the buffer is shorter, the list covers all of
+    /// it. The addresses are checked only when they are used.
     fn pieces(&self, bytes: u64) -> Result<Vec<Piece>, Failure> {
         let (mut pieces, mut left) = (Vec::new(), bytes);
         for index in 0..u64::from(self.prd_count) {

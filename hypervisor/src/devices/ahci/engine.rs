@@ -40,7 +40,7 @@ const SOFT_RESET: u8 = 0x04;
 /// bounds the VMM's memory use.
 const PRDS_MAX: usize = 1 << 16;
 
-/// The state of a running command, which is needed to report its completion.
+/// The data about a running command that is needed to report its completion.
 #[derive(Clone, Copy, Default)]
 pub struct Running {
     is_queued: bool,
@@ -183,8 +183,8 @@ impl Port {
         self.running.insert(slot, running);
     }
 
-    /// Handles the completion of one disk request of `slot`. A halted port reports nothing more, because its driver
-    /// will repeat the command.
+    /// Handles the completion of one disk request of the command in `slot`. If the port has halted, nothing is
+    /// reported, because the guest's driver will repeat the command.
     pub fn complete(&mut self, memory: &GuestMemory, slot: u8, is_ok: bool) {
         let Some(running) = self.running.get_mut(&slot) else { return };
         running.requests -= 1;
@@ -209,8 +209,8 @@ impl Port {
     fn succeed(&mut self, memory: &GuestMemory, slot: u8, running: Running) {
         (self.registers.status, self.registers.error) = (READY, 0);
         self.retire(slot);
-        // The header was read when the command started. A driver that has moved the list since gets the count at
-        // the wrong address.
+        // Write the byte count into the command's header. If the driver has moved the command list since the command
+        // started, the count goes to the wrong address.
         let transferred = GuestAddress(header_of(self.registers.command_list, slot) + 4);
         let _written = memory.write_obj(running.bytes, transferred);
         if running.is_queued {
@@ -219,7 +219,7 @@ impl Port {
         }
         if running.is_pio_in {
             let mut fis = self.task_file(FIS_INTERRUPT | FIS_TO_HOST, running.lba, running.count);
-            // The status before the last block of data, the status after it, and its length.
+            // Fill in the status before the last block of data, the status after that block, and the block's length.
             (fis[1], fis[14]) = (READY | DATA_REQUEST, READY);
             fis[15..17].copy_from_slice(&512u16.to_le_bytes());
             self.receive(memory, PIO_SETUP, &fis);
@@ -228,7 +228,7 @@ impl Port {
         self.send_registers(memory, running);
     }
 
-    /// Fails a command. It stays set in PxCI or PxSACT, which tells the driver that it is incomplete.
+    /// Fails a command. Its bit stays set in PxCI or PxSACT, which tells the driver that the command is incomplete.
     fn fail(&mut self, memory: &GuestMemory, slot: u8, running: Running, error: u8) {
         (self.registers.status, self.registers.error) = (FAILED, error);
         match &mut self.device {

@@ -9,7 +9,7 @@ pub const HEADS: u64 = 16;
 pub const TRACK_SECTORS: u64 = 63;
 /// The most sectors per interrupt of READ MULTIPLE and WRITE MULTIPLE.
 pub const MULTIPLE_MAX: u8 = 16;
-/// The argument of SET FEATURES for mode 0 of each kind of DMA.
+/// The SET FEATURES argument that selects mode 0, for each kind of DMA.
 pub const MULTIWORD_DMA: u8 = 0x20;
 pub const ULTRA_DMA: u8 = 0x40;
 
@@ -93,7 +93,8 @@ pub fn disk(disk: &Disk, sectors: u64, settings: &AtaV1) -> Vec<u8> {
     // Sectors of 512 bytes.
     words.set(106, &[VALID]);
     if disk.unmaps() {
-        // TRIM with one block of ranges. Windows trims only disks that do not rotate.
+        // TRIM is supported, with one block of ranges. Also report a non-rotating disk, because Windows trims no
+        // others.
         words.set(105, &[1]);
         words.set(169, &[1]);
         words.set(217, &[1]);

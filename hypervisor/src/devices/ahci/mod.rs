@@ -2,9 +2,10 @@
 //!
 //! It does no I/O itself. It turns commands into requests for each disk's worker ([`Block::submit`]), which checks the
 //! gate and the limits and tracks changes as it does for virtio. Only ports with a device are implemented, so firmware
-//! and drivers wait for no others.
+//! and drivers do not wait for empty ports.
 //!
-//! One lock covers all ports. A worker takes it to complete a request, so nobody waits for a worker while holding it.
+//! One lock covers all ports. A worker takes that lock to complete a request, so no thread may wait for a worker while
+//! holding the lock.
 
 mod ata;
 mod atapi;
@@ -59,8 +60,8 @@ pub struct Ahci {
     memory: GuestMemory,
     gate: Arc<Gate>,
     line: Line,
-    /// The configuration space has its own lock, because every access to any PCI device reads the BAR. Lock it after
-    /// `state`.
+    /// The configuration space has its own lock, because every access to any PCI device reads this device's BAR. Take
+    /// this lock after `state`.
     config: Mutex<ConfigSpace>,
     state: Mutex<State>,
 }
@@ -84,7 +85,7 @@ impl Ahci {
         Arc::new_cyclic(|this| Self { this: this.clone(), memory, gate, line, config, state })
     }
 
-    /// Starts the commands that wait, if the gate is open. Call this whenever it opens.
+    /// Starts the waiting commands if the vCPU gate is open. Call this whenever the gate opens.
     pub fn wake(&self) {
         if let Some(_pass) = self.gate.try_enter(None) {
             self.run(&mut self.state(), ..);
@@ -111,7 +112,8 @@ impl Ahci {
         self.line.set(is_pending && !config.is_intx_disabled());
     }
 
-    /// Waits, with the state unlocked, until the abandoned requests no longer access guest memory or their disks.
+    /// Waits until the disk requests that ports have abandoned no longer access guest memory or their disks. The state
+    /// is unlocked during the wait.
     fn drain<'a>(
         &'a self,
         state: MutexGuard<'a, State>,
@@ -129,7 +131,7 @@ impl Ahci {
         state
     }
 
-    /// Changes a port, and waits until its abandoned requests have ended.
+    /// Applies `change` to the port of `disk`, and waits for any disk requests that the port has abandoned.
     fn change_port(&self, disk: &Block, change: impl FnOnce(&mut Port)) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let abandoned = state.ports.get_mut(&port_of(disk)).and_then(|port| {

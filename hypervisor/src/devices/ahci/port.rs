@@ -60,7 +60,7 @@ pub struct Port {
     pub draining: u32,
 }
 
-/// A disk whose worker may still have requests that the port has abandoned. See `Ahci::drain`.
+/// A disk whose worker may still be running requests of commands that the port has dropped. See `Ahci::drain`.
 #[must_use]
 pub struct Abandoned {
     pub port: u8,
@@ -191,14 +191,15 @@ impl Port {
         Some(Abandoned { port: self.number, disk })
     }
 
-    /// Handles the disabling of bus mastering. That may be all that a kernel does before a kexec, which reuses the
-    /// commands' memory, so they are never restarted.
+    /// Drops all commands, because the guest has disabled bus mastering. A kernel may do nothing else before a kexec,
+    /// and the next kernel reuses the commands' memory. So the commands are never restarted.
     pub fn cut_off(&mut self) -> Option<Abandoned> {
         self.registers.is_halted |= self.registers.issued | self.registers.queued != 0;
         self.abandon()
     }
 
-    /// A reset of the whole controller keeps only the port's two addresses.
+    /// Resets the port as part of a controller reset. Only the addresses of the command list and the received FIS area
+    /// are kept.
     pub fn reset(&mut self) -> Option<Abandoned> {
         let RegistersV1 { command_list, received_fis, .. } = self.registers;
         self.registers = RegistersV1 { command_list, received_fis, ..RegistersV1::default() };

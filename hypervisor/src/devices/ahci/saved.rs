@@ -55,7 +55,7 @@ pub struct RegistersV1 {
     pub queued: u32,
     /// After an error the port does nothing until PxCMD.ST is cleared.
     pub is_halted: bool,
-    /// Set if the signature FIS is still to be sent, because the device was reset while FIS reception was off.
+    /// Set if the device has yet to send its signature FIS. That happens if it was reset while FIS reception was off.
     pub owes_signature: bool,
 }
 

@@ -30,7 +30,7 @@ struct State {
     command: u32,
     /// The last command ID that requested hints. IDs are not reused.
     last: u32,
-    /// The command ID that the driver's current hints belong to.
+    /// The command ID that the driver has sent last. The hints that follow belong to that command.
     heard: u32,
     /// The bitmap that records the hints of the current command.
     pages: Option<Arc<FreePages>>,
@@ -67,7 +67,7 @@ impl Hints {
         (state.command, state.pages) = (command, None);
     }
 
-    /// Records the command ID that the driver's following hints belong to.
+    /// Records the command ID that the driver has sent. The hints that follow belong to that command.
     pub fn set_command_id(&self, command: u32) {
         self.state().heard = command;
     }
@@ -84,7 +84,7 @@ impl Hints {
     }
 }
 
-/// The hinting for one pre-copy. Dropping it lets the guest reuse its free pages.
+/// Keeps free page hinting active for one pre-copy. Dropping this lets the guest reuse the pages that it has reported.
 pub struct Hinting {
     hints: Arc<Hints>,
     link: Arc<Link>,

@@ -42,7 +42,7 @@ const STATS: usize = 2;
 const HINTS: usize = 3;
 const REPORTING: usize = 4;
 pub const QUEUES: usize = 5;
-/// The queue count in builds without free page hinting. The last queue was then the reporting queue.
+/// The queue count in older VMM versions, which had no free page hinting. Their last queue was for free page reporting.
 const QUEUES_WITHOUT_HINTS: usize = 4;
 const QUEUE_SIZES: [u16; QUEUES] = [128; QUEUES];
 const DEVICE_TYPE: u16 = 5;
@@ -106,7 +106,8 @@ impl Balloon {
         Ok(Self { engine, link, shared, asked_ns, ram, queues })
     }
 
-    /// Requests free page hints for as long as the result lives. Returns `None` if the driver does not support them.
+    /// Requests free page hints until the returned value is dropped. Returns `None` if the driver does not support
+    /// hints.
     pub fn ask_for_hints(&self, log: &dyn DirtyLog) -> io::Result<Option<Hinting>> {
         if !self.shared.gives_hints.load(Ordering::SeqCst) {
             return Ok(None);
@@ -116,7 +117,7 @@ impl Balloon {
         Ok(Some(Hinting::begin(hints, link, pages)))
     }
 
-    /// Notifies the driver to re-read the configuration, in case it missed a change while the guest was paused.
+    /// Tells the driver to read the configuration again, in case the driver missed a change while the guest was paused.
     pub fn remind(&self) {
         if self.has_driver() {
             self.link.notify_config();
@@ -181,7 +182,7 @@ impl SavedDevice for Balloon {
 }
 
 impl Shared {
-    /// Records the features of a newly activated driver, or with `None` that there is no driver.
+    /// Records the features of a newly activated driver. `None` means that no driver is active.
     fn note_driver(&self, features: Option<u64>) {
         self.has_driver.store(features.is_some(), Ordering::SeqCst);
         let gives_hints = features.is_some_and(|features| features & FEATURE_HINTS != 0);
@@ -205,7 +206,7 @@ impl Backend for BalloonBackend {
         let _woken = self.shared.ask.read();
         let inflated = self.inflate(queues)?;
         let deflated = deflate(queues)?;
-        // Without the hinting feature, drivers skip that queue's index and use it for reporting.
+        // A driver without the hinting feature uses the hinting queue's index for free page reporting.
         let hinted = if queues.features & FEATURE_HINTS != 0 {
             self.process_hints(queues)?
         } else {
@@ -268,7 +269,7 @@ impl BalloonBackend {
         }
     }
 
-    /// Reads the statistics. The buffer stays in the queue until we want the guest to send new ones.
+    /// Reads the statistics. The buffer stays in the queue, because returning it asks the guest for new statistics.
     fn process_stats(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         let Some(chain) = queues.pop(STATS)? else { return Ok(()) };
         let mut bytes = [0; STATS_BYTES_MAX];

@@ -1,7 +1,7 @@
 //! The buffers between guest memory and a disk.
 //!
-//! They are reused, because each page of a new one costs a page fault. Large ones are slices of one arena in huge
-//! pages, because direct I/O must pin and transfer each physically contiguous range as a separate segment.
+//! Each page of a new buffer costs a page fault, so buffers are reused. Direct I/O must pin and transfer each
+//! physically contiguous range as a separate segment, so large buffers are slices of one arena in huge pages.
 #![allow(unsafe_code)]
 
 use std::ptr::NonNull;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bellwether_statefile::AlignedBuf;
 
-/// The limit for the buffers of requests in flight. It is enough to keep the storage busy with the largest requests.
+/// The limit on the total size of the buffers in flight. It is enough to keep the storage busy with the largest
+/// requests.
 const BYTES_MAX: usize = 4 << 20;
 const BYTES_MIN: usize = 4096;
 /// The arena is allocated in units of this size, so that one `u64` has a bit for each unit.

@@ -1,7 +1,7 @@
-//! Copies a disk to another file while the guest writes it. [`super::mirror`] has the stages.
+//! Copies a disk to another file while the guest keeps writing to the disk. [`super::mirror`] describes the stages.
 //!
-//! The first pass copies all data, and each later one what was written since. If a pass does not halve the remainder,
-//! the bandwidth limit is lifted, and after that the guest's writes are throttled.
+//! The first pass copies all data, and each later pass copies what the guest has written meanwhile. If a pass does not
+//! halve the data left to copy, the bandwidth limit is lifted. If that does not help, the guest's writes are throttled.
 
 use std::io;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use super::submit::allocate;
 use super::{Disk, data_from, is_zero};
 
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Once at most this much is left to copy, the guest's requests are held and the remainder is copied.
+/// Once at most this much is left to copy, the guest's requests are made to wait while the remainder is copied.
 const FINAL_BYTES: u64 = 4 << 20;
 /// The target is synced each time this much has been copied, so that no single sync looks like a stall.
 const SYNC_BYTES: u64 = 32 << 20;
@@ -36,8 +36,8 @@ pub struct Copier<'a> {
     target: &'a Disk,
     mirror: &'a Mirror,
     limit: Option<RateLimit>,
-    /// Used only for sleeping, and never set: a wait lasts at most a second, and the mirror's stage is checked after
-    /// it.
+    /// A signal that is never set, and serves only for sleeping. No sleep needs interrupting: each lasts at most a
+    /// second, and the mirror's stage is checked afterwards.
     timer: StopSignal,
     room: SpaceReserve,
     buffer: AlignedBuf,
@@ -59,7 +59,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Returns once the stage is `Promised` or `Failed`. `drain` waits until no request is in flight.
+    /// Copies until the mirror's stage is `Promised` or `Failed`. `drain` must wait until no guest request is in
+    /// flight.
     pub fn run(mut self, drain: impl Fn()) {
         if let Err(error) = self.first_pass().and_then(|()| self.converge(&drain)) {
             self.mirror.fail(error.to_string());
@@ -110,7 +111,8 @@ impl<'a> Copier<'a> {
         ))
     }
 
-    /// Holds the guest's requests and copies the remaining dirty blocks. Returns false if the hold has expired.
+    /// Makes the guest's requests wait, and copies the remaining dirty blocks. Returns true once the copy has been
+    /// reported as complete (`Stage::Promised`), and false if the requests were released before that.
     fn finish(&mut self, drain: &dyn Fn()) -> io::Result<bool> {
         self.limit = None;
         self.mirror.pass(&Stage::Copying, Stage::Holding);
@@ -126,8 +128,8 @@ impl<'a> Copier<'a> {
         Ok(self.mirror.stage() == Stage::Promised)
     }
 
-    /// Copies the dirty blocks once, and syncs both files. A source that has lost cached writes fails here, because
-    /// the copy would hide that loss from the guest.
+    /// Copies the dirty blocks once, and syncs both files. Fails if the source has lost cached writes, because
+    /// switching to the copy would hide that loss from the guest.
     fn pass(&mut self) -> io::Result<()> {
         let mut offset = 0;
         while let Some(run) = self.mirror.next_dirty(offset, CHUNK_BYTES) {
@@ -139,7 +141,7 @@ impl<'a> Copier<'a> {
         self.advance(0)
     }
 
-    /// Copies a range. `is_fresh` means that the target still has a hole there.
+    /// Copies a range. `is_fresh` means that this range of the target is still a hole.
     fn copy(&mut self, range: Range<u64>, is_fresh: bool) -> io::Result<()> {
         let bytes = range.end.min(self.source.bytes()).saturating_sub(range.start);
         if let Some(limit) = &self.limit {

@@ -1,4 +1,5 @@
-//! Synchronous access to a disk for the VMM's own devices. It takes the same steps as a guest's request in the worker.
+//! Synchronous disk access for the VMM's own devices. An access goes through the same steps as a guest request does in
+//! the disk's worker.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -20,14 +21,15 @@ pub enum Access<'a> {
 
 /// Why an access was not completed. It can be repeated.
 pub enum Refusal {
-    /// Retry after this delay: the gate has closed, the disk is being moved or restored, or the change cannot be
-    /// tracked yet.
+    /// Retry after this delay. Either the vCPU gate has closed, the disk is being moved or restored, or changed-block
+    /// tracking cannot record the change yet.
     Wait(Duration),
     Storage(Fault),
 }
 
 impl Block {
-    /// Executes one access. The caller must be inside the gate. The hold `despite` is ignored.
+    /// Executes one access. The caller must be inside the vCPU gate. If `despite` names a hold on the gate, that hold
+    /// does not block the access.
     pub fn access(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
         // `drain` waits for this lock.
         let _in_flight = self.shared.active();
@@ -70,7 +72,7 @@ impl Block {
             }
             disk.is_to_change(&range);
         }
-        // Tracking and copying the old content may have taken long.
+        // Check the gate again, because recording the change and preserving the old content may have taken a long time.
         if !may_submit() {
             return Err(Refusal::Wait(DELAY_POLL_INTERVAL));
         }

@@ -103,8 +103,8 @@ pub struct Disk {
     bus: DiskBus,
     path: PathBuf,
     file: File,
-    /// A second open of the same file, for syncs that the guest did not request. The kernel reports a write-back
-    /// error only once per open file, and the guest's flush must still see it.
+    /// The same file, opened a second time for syncs that the guest did not request. The kernel reports a write-back
+    /// error only once per open file. With a separate open file, the guest's own flush still sees the error.
     for_syncs: File,
     may_be_cephfs: bool,
     /// The qcow2 mapping, or `None` for a raw disk.
@@ -117,9 +117,10 @@ pub struct Disk {
     caching: Caching,
     /// Set after a failed sync. Cached writes may be lost, and a later sync would not report that.
     has_lost: AtomicBool,
-    /// The checkpoint copy that receives old data before it is overwritten, while one is in progress.
+    /// While a checkpoint is being taken, its copy of this disk. Old data is saved there before the guest overwrites
+    /// it.
     old: RwLock<Option<Arc<OldContent>>>,
-    /// The active points of backups and replications, which also receive old data before it is overwritten.
+    /// The active points of backups and replications. Old data is saved for them too before the guest overwrites it.
     preserved: RwLock<Vec<Weak<Preserved>>>,
     /// Set while the disk is being moved.
     mirror: RwLock<Option<Arc<Mirror>>>,
@@ -132,8 +133,9 @@ impl Disk {
     /// Opens the disk without locking it. `index` is its slot among the disks.
     ///
     /// Under [`Caching::None`] each write reaches the storage before it completes. The lease arbiter needs that,
-    /// because the host could otherwise write back dirty pages after the lease has expired. NFS and CephFS always
-    /// use it: they report a full storage only at write-back, which is too late to retry the write.
+    /// because the host could otherwise write back dirty pages after the lease has expired. Disks on NFS and CephFS
+    /// always use this mode, because those file systems report a full storage only at write-back, which is too late to
+    /// retry the write.
     pub fn open(index: usize, spec: &DiskSpec, caching: Caching) -> Result<Self, DiskError> {
         let path = spec.path.clone();
         let access = if spec.read_only { "reading" } else { "reading and writing" };
@@ -142,9 +144,9 @@ impl Disk {
         let is_nfs = fstatfs(&for_syncs).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
         let may_be_cephfs = bellwether_claim::may_be_cephfs(&for_syncs);
         if may_be_cephfs && !spec.read_only {
-            // Sync the metadata, because a disk that was just created on this host would shrink if the host
-            // crashed. Retry once, because the first sync may report an error from an earlier eviction of this
-            // host.
+            // Sync the metadata. Without that, a disk that was just created on this host would shrink if the host
+            // crashed. Retry once, because the first sync may report an old error from a time when Ceph had evicted
+            // this host.
             for_syncs.sync_all().or_else(|_| for_syncs.sync_all()).map_err(failed)?;
         }
         let caching = if is_nfs || may_be_cephfs { Caching::None } else { caching };
@@ -198,8 +200,8 @@ impl Disk {
 
     /// Switches to direct I/O, unless the storage rejects the 512-byte requests that guests make.
     ///
-    /// The disk is not locked yet, so this cannot probe with a write. Where the checks here miss
-    /// the limit, the ring falls back at the first refused request.
+    /// The disk is not locked yet, so this cannot probe with a write. If the checks here miss that the storage needs
+    /// larger requests, the io_uring backend falls back to buffered I/O at the first refused request.
     pub fn bypass_cache(&self) -> io::Result<()> {
         if let Some(bytes) = sector_bytes(&self.file).filter(|it| *it > SECTOR_BYTES) {
             return Err(io::Error::other(format!("its storage has sectors of {bytes} bytes")));
@@ -331,8 +333,9 @@ impl Disk {
         self.set_length(bytes)
     }
 
-    /// Adopts the size that a saved guest knows, and returns false if the disk does not match. A block device may
-    /// have grown since. The guest then resumes with the old size, and gets the rest at a resize or its next boot.
+    /// Sets the disk's size to the one that a saved guest knows. Returns false if the disk does not match that size. A
+    /// block device that has grown since the save still matches. The guest then resumes with the old size, and gets the
+    /// additional space at a resize or its next boot.
     pub fn keep_length(&self, sectors: u64) -> bool {
         let is_first_part = || self.is_raw() && self.is_device() && sectors < self.sectors();
         sectors == self.sectors()
@@ -363,19 +366,20 @@ impl Disk {
         Ok(())
     }
 
-    /// Starts copy-before-write for a checkpoint, or ends it with `None`. No request may be in flight when it starts.
+    /// Starts preserving old data for a checkpoint (copy-before-write). `None` stops it. No request may be in flight
+    /// when it starts.
     pub fn keep_old(&self, old: Option<Arc<OldContent>>) {
         *self.old.write().unwrap_or_else(PoisonError::into_inner) = old;
     }
 
-    /// Starts copy-before-write for a point, until the point is dropped.
+    /// Starts preserving old data for a backup point (copy-before-write). That continues until the point is dropped.
     pub fn preserve(&self, preserved: &Arc<Preserved>) {
         let mut points = self.preserved.write().unwrap_or_else(PoisonError::into_inner);
         points.retain(|it| it.strong_count() > 0);
         points.push(Arc::downgrade(preserved));
     }
 
-    /// Sets or clears the mirror to which completed writes are reported.
+    /// Sets or clears the mirror, which records completed writes while the disk is being moved.
     pub fn set_mirror(&self, mirror: Option<Arc<Mirror>>) {
         *self.mirror.write().unwrap_or_else(PoisonError::into_inner) = mirror;
     }
@@ -389,7 +393,8 @@ impl Disk {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records a change for the next backup. If that is not possible now, it returns false and the change must wait.
+    /// Marks `range` as changed for the next backup. Returns false if that is not possible now, and the change must
+    /// then wait.
     pub fn track(&self, range: &Range<u64>) -> bool {
         self.tracker.note(&self.file, self.bytes(), range)
     }
@@ -446,8 +451,8 @@ impl Disk {
         self.synced(self.for_syncs.sync_data())
     }
 
-    /// Like [`Self::sync`], before the file's length and modification time are recorded. On CephFS they would not
-    /// survive a failure of this host.
+    /// Like [`Self::sync`], but on CephFS it also syncs the file's length and modification time. CephFS would otherwise
+    /// lose them if this host failed. Call this before recording those two values.
     pub fn sync_version(&self) -> Result<(), SyncError> {
         if self.may_be_cephfs { self.synced(self.for_syncs.sync_all()) } else { self.sync() }
     }
@@ -467,7 +472,8 @@ impl Disk {
     }
 }
 
-/// Opens the same file again, even if its path now names another one. In the jail, a replaced file is an error.
+/// Opens the same file again, even if its path now names another file. A jailed VMM cannot do that, and fails if the
+/// file was replaced.
 fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
     if !is_jailed() {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -483,7 +489,8 @@ fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
     }
 }
 
-/// Opens a qcow2 image on a duplicate of the disk's descriptor, so that all its I/O uses the open file with the lock.
+/// Opens a qcow2 image through a duplicate of the disk's descriptor. All the image's I/O then uses the open file that
+/// holds the disk's lock.
 fn open_image(file: &File, path: &Path) -> Result<Qcow2, DiskError> {
     let image = file.try_clone().map_err(ImageError::Io).and_then(Qcow2::open);
     image.map_err(|source| DiskError::Image { path: path.to_path_buf(), source })

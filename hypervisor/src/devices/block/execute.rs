@@ -32,9 +32,10 @@ pub const STATUS_OK: u8 = 0;
 pub const STATUS_IO_ERROR: u8 = 1;
 const STATUS_UNSUPPORTED: u8 = 2;
 
-/// The maximum size of one submission. Data passes through a bounce buffer. Copying is cheap, puts no alignment
-/// requirements on the guest's addresses, and makes page faults on memory that is still being restored happen in
-/// user mode, where they are always served.
+/// The maximum size of one submission.
+///
+/// Data is copied through a bounce buffer. That is cheap, and the guest's addresses need not be aligned. It also means
+/// that a page fault on memory that is still being restored happens in user mode, where it is always served.
 const PART_BYTES: u64 = 1 << 20;
 
 /// A request in progress.
@@ -77,7 +78,8 @@ impl<'a> Executor<'a> {
         Self { shared, buffers: Buffers::default(), warnings: Warnings::default() }
     }
 
-    /// Starts a request. If the driver has not negotiated flushes (`has_flush`), every change is synced.
+    /// Starts a request. `has_flush` is false if the driver has not negotiated flushes, and then every change is
+    /// synced.
     pub fn begin(&mut self, origin: Origin, request: Request, has_flush: bool) -> Job {
         let (disk, range, mut done) = (&self.shared.disk, request.range(), 0);
         if request.kind.is_change() {
@@ -214,7 +216,8 @@ impl<'a> Executor<'a> {
             Ok(()) => Step::Answer(STATUS_OK),
             // Repairing the storage cannot recover lost writes, so the guest must see the error.
             Err(error @ SyncError::Lost) => self.invalid(&format!("flush: {error}")),
-            // If cached writes were lost, a retry would report that to the guest, so only an operator may trigger it.
+            // If cached writes were lost, retrying the flush would report an error to the guest. In that case only an
+            // operator may trigger the retry.
             Err(SyncError::Failed(error)) => {
                 let may_repeat = !self.shared.disk.has_lost();
                 return Err(Fault { may_repeat, ..self.refused("a flush", error) });
@@ -301,14 +304,15 @@ impl Job {
     }
 }
 
-/// Whether `fallocate` is unsupported. EINVAL counts, because a device with larger sectors than the guest's returns
-/// it for unaligned ranges.
+/// Whether the error means that `fallocate` is unsupported. That includes EINVAL, which a device returns for unaligned
+/// ranges if its sectors are larger than the guest's.
 fn cannot_allocate(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::InvalidInput)
 }
 
-/// Iterates over `len` bytes of the scatter list `pieces`, starting at byte `from`. `copy` receives each contiguous
-/// range, relative to `from`, and its guest address. Returns the number of bytes copied before the first failure.
+/// Calls `copy` for each contiguous range in `len` bytes of the scatter list `pieces`, starting at byte `from`. `copy`
+/// receives the range, relative to `from`, and the range's guest address. Returns the number of bytes copied before the
+/// first failure.
 fn each_piece(
     pieces: &[Piece],
     from: u64,

@@ -25,7 +25,7 @@ pub struct Fault {
     pub may_repeat: bool,
 }
 
-/// The disks that have a storage error, and its cause. The guest is paused while there is one.
+/// The disks that have a storage error, each with the error's cause. The guest stays paused while any disk has one.
 pub struct DiskFaults {
     gate: Arc<Gate>,
     faults: Mutex<BTreeMap<usize, Fault>>,
@@ -49,7 +49,8 @@ impl DiskFaults {
             tracing::error!(disk, why, "guest paused: disk request failed");
         }
         faults.insert(disk, fault);
-        // Hold under the lock, so that the status never shows a hold without its reason.
+        // Set the gate's hold while the faults are locked, so that the status never shows a paused guest without a
+        // reason.
         self.gate.hold(Hold::DiskError);
     }
 
@@ -70,7 +71,7 @@ impl DiskFaults {
         self.shut_out.get().map(String::as_str)
     }
 
-    /// Clears all faults and releases their hold. Each disk then retries its failed requests.
+    /// Clears all faults, and releases their hold on the vCPU gate. Each disk then retries its failed requests.
     pub fn retry(&self) {
         let mut faults = self.lock();
         faults.clear();
@@ -82,7 +83,7 @@ impl DiskFaults {
         self.lock().get(&disk).is_some_and(|fault| fault.may_repeat)
     }
 
-    /// Clears a disk's fault. The hold is released unless another disk also has one.
+    /// Clears a disk's fault. The hold on the vCPU gate is released unless another disk also has a fault.
     pub fn clear_fault(&self, disk: usize) {
         let mut faults = self.lock();
         if faults.remove(&disk).is_some() {

@@ -1,8 +1,9 @@
 //! A disk that is being restored from a backup while its guest runs.
 //!
 //! A request that touches a missing block waits in its queue, outside the gate, so the VM can still be stopped or
-//! migrated. A block counts as present only once it and the map are durable, so no later runner fetches it again over
-//! the guest's writes.
+//! migrated. A file, the restore map, records which blocks are present. A block counts as present only once both the
+//! block and the map are durable. Otherwise a later runner could fetch the block again and overwrite the guest's
+//! writes.
 
 use std::fs::File;
 use std::io;
@@ -20,18 +21,18 @@ use crate::gate::{Gate, Hold};
 
 /// The number of blocks that are fetched and flushed together.
 const BATCH_BLOCKS: usize = 32;
-/// While the guest keeps waiting for blocks, batches are small, so that it does not wait behind a large one.
+/// The smaller batch size that applies while the guest keeps waiting for blocks. A large batch would delay the guest.
 const URGENT_BATCH_BLOCKS: usize = 4;
 const URGENCY_DURATION: Duration = Duration::from_millis(100);
-/// Filling continues during a disk error. That error clears only when the waiting requests complete, and one of
-/// them may need a block.
+/// Blocks are still restored while a disk error pauses the guest. That error clears only when the waiting requests
+/// complete, and one of them may need a missing block.
 const IGNORED_HOLD: Option<Hold> = Some(Hold::DiskError);
 
 #[derive(Default)]
 pub struct Filling {
     state: Mutex<Option<State>>,
-    /// Serialises `store`, so that two callers cannot write the same block. Holds the map's file once this runner
-    /// has taken it over.
+    /// Serialises `store`, so that two callers cannot write the same block. Contains the open restore map once this
+    /// runner has taken that file over from the previous runner.
     storing: Mutex<Option<File>>,
 }
 
@@ -49,8 +50,8 @@ impl Filling {
         Ok(Self { state: Mutex::new(state), ..Self::default() })
     }
 
-    /// Reads the map again once the disk is locked, because the previous runner may have filled more of it.
-    /// `confirm` fails if this runner has a successor.
+    /// Reads the restore map again. Call this once the disk is locked, because the previous runner may have restored
+    /// more blocks until then. `confirm` must fail if this runner has a successor.
     pub fn reload(&self, path: &Path, confirm: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if self.is_active() {
             let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -85,7 +86,8 @@ impl Filling {
         self.state().as_ref().map_or((0, 0), |it| (it.map.missing.bytes(), it.map.total_bytes))
     }
 
-    /// The blocks to fetch next: from where the guest last waited, and then from the start of the disk.
+    /// The blocks to fetch next. The search starts at the block that the guest last waited for, and wraps around to the
+    /// start of the disk.
     pub fn next_batch(&self) -> Vec<Range<u64>> {
         let mut state = self.state();
         let Some(State { map, cursor, awaited }) = state.as_mut() else { return Vec::new() };
@@ -101,8 +103,8 @@ impl Filling {
         blocks.map(|block| block.start..block.end.min(map.disk_bytes)).collect()
     }
 
-    /// Writes fetched blocks, given as (offset, data); empty data means a block of zeros. Removes the map once no block
-    /// is missing. Returns false if the gate is closed, and the call must then be repeated.
+    /// Writes fetched blocks, given as (offset, data). Empty data means a block of zeros. Removes the restore map once
+    /// no block is missing. Returns false if the vCPU gate is closed, and the call must then be repeated.
     pub fn store(&self, disk: &Disk, gate: &Gate, blocks: &[(u64, Vec<u8>)]) -> io::Result<bool> {
         let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(_pass) = gate.try_enter(IGNORED_HOLD) else { return Ok(false) };
@@ -136,7 +138,7 @@ impl Filling {
             state.map.missing.is_empty()
         });
         if is_complete {
-            // Close the map's file first. NFS would only rename a file that is removed while it is open.
+            // Close the restore map before removing it. NFS only renames a file that is removed while it is open.
             *own = None;
             restoring::remove(path)?;
             *self.state() = None;

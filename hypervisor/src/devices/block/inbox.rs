@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::{Block, Origin, Request, Source};
 
-/// The owner of the disks of a bus other than virtio.
+/// An emulated controller, such as AHCI, which serves the disks of a bus other than virtio.
 pub trait DiskController: Send + Sync {
     /// Called when a disk is added to the bus.
     fn attach(&self, disk: &Arc<Block>);
@@ -62,8 +62,8 @@ impl Block {
         }
     }
 
-    /// Drops the queued requests, and waits for those in flight. The latter still complete, so the caller must not hold
-    /// a lock that its [`Client::complete`] takes.
+    /// Drops the queued requests, and waits for those in flight. Requests in flight still call [`Client::complete`], so
+    /// the caller must not hold a lock that this method takes.
     pub fn cancel(&self) {
         let Source::Inbox(inbox) = &self.shared.source else { return };
         lock(&inbox.requests).clear();

@@ -6,8 +6,9 @@
 //!      +------ after HOLD_MAX -----+--------------------------+             any of them --> Failed
 //! ```
 //!
-//! The worker never touches the target: it only marks what it has written. So the target can delay the guest's
-//! requests for a bounded time, but never fail one. Only `Promised` holds them without a time limit.
+//! The worker never touches the target file. It only marks the blocks that it has written to the source. So the target
+//! can delay the guest's requests for a bounded time, but can never make one fail. Only in the stage `Promised` do the
+//! requests wait without a time limit.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,13 +16,13 @@ use std::time::{Duration, Instant};
 
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
 
-/// The maximum time for which guest requests are held before the copy has been reported as complete.
+/// The longest that guest requests are made to wait, as long as the copy has not been reported as complete.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 /// Writes are not throttled for a copy that has made no progress for this long.
 const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
 /// After this long without progress, the copy has failed.
 const STALL_MAX: Duration = Duration::from_secs(120);
-/// Requests are held or throttled only if the copy's progress has been polled this recently.
+/// Guest requests are delayed or throttled only if a caller has asked for the copy's progress within this time.
 const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,8 +43,8 @@ struct State {
     dirty_bytes: u64,
     /// The bytes that the first pass has not reached yet.
     unread_bytes: u64,
-    /// Guest writes wait while this many bytes are dirty. The limit falls by half of each amount copied, so the copy
-    /// converges.
+    /// Guest writes wait while at least this many bytes are dirty. For every two bytes copied, the limit falls by one,
+    /// so the copy converges.
     ceiling_bytes: Option<u64>,
     held_at: Instant,
     advanced_at: Instant,
@@ -65,8 +66,8 @@ impl Mirror {
         }))
     }
 
-    /// Marks a range as dirty. Call it after a write has ended, even with an error. An earlier mark could be
-    /// cleared before the data has been written.
+    /// Marks a range as dirty. Call this after a write has ended, even if it failed. If the range were marked earlier,
+    /// the copier could clear the mark before the data has been written.
     pub(super) fn mark(&self, range: &Range<u64>) {
         let mut state = self.state();
         let new = blocks(range).filter(|block| state.dirty.set(block)).count();
@@ -105,7 +106,8 @@ impl Mirror {
         state.dirty_bytes + state.unread_bytes
     }
 
-    /// If the copy is complete, removes the time limit from the hold on guest requests. Returns whether it is complete.
+    /// If the copy is complete, enters `Stage::Promised`, in which guest requests wait without a time limit. Returns
+    /// whether the copy is complete.
     pub fn promise(&self) -> bool {
         self.pass(&Stage::Synced, Stage::Promised)
     }
@@ -144,7 +146,7 @@ impl Mirror {
         state.ceiling_bytes = is_on.then_some(state.ceiling_bytes.unwrap_or(state.dirty_bytes));
     }
 
-    /// The first run of dirty blocks from `offset` on, of at most `bytes_max`.
+    /// The first run of dirty blocks at or after `offset`. The run is limited to `bytes_max`.
     pub(super) fn next_dirty(&self, offset: u64, bytes_max: u64) -> Option<Range<u64>> {
         let state = self.state();
         let mut run = state.dirty.blocks_from(offset).next()?;
@@ -169,15 +171,16 @@ impl Mirror {
     /// Records that `bytes` more have been copied.
     pub(super) fn advance(&self, bytes: u64) {
         let mut state = self.state();
-        // After a stall, raise the ceiling, so that the guest need not wait until all its writes from the stall are
-        // copied.
+        // Guest writes are not throttled while the copy stalls. So raise the limit after a stall, or the guest would
+        // have to wait until all those writes are copied.
         let has_stalled = state.advanced_at.elapsed() >= THROTTLE_STALL_MAX;
         let floor = if has_stalled { state.dirty_bytes } else { 0 };
         state.ceiling_bytes = state.ceiling_bytes.map(|it| it.max(floor).saturating_sub(bytes / 2));
         state.advanced_at = Instant::now();
     }
 
-    /// Locks the state. An expired hold is ended first, so that it can never advance to `Promised`.
+    /// Locks the state. If guest requests have waited too long, they are released first, so that the stage cannot
+    /// advance to `Promised` after the time limit.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(state.stage, Stage::Holding | Stage::Synced)

@@ -1,10 +1,9 @@
 //! A disk, its worker, and the virtio block device (virtio 1.2, 5.2) on top. A disk on another bus gets its
 //! requests from an inbox instead of virtqueues (`inbox.rs`); everything after that is the same.
 //!
-//! Each disk has one worker thread. It takes requests from the queues, keeps several in flight, and adds each to
-//! the used ring on completion. It leaves the gate only when none is in flight, so a disk is *drained* once its
-//! worker has left. Multiple queues avoid contention between vCPUs; they are served round-robin and share one
-//! doorbell.
+//! Each disk has one worker thread. It takes requests from the queues, keeps several in flight, and adds each to the
+//! used ring on completion. It leaves the vCPU gate only when no request is in flight, so a disk is *drained* once its
+//! worker has left. Multiple queues avoid contention between vCPUs; they are served round-robin and share one doorbell.
 //!
 //! | who | owns | when it stops |
 //! |---|---|---|
@@ -125,9 +124,11 @@ impl Active {
         is_used.then(|| Self { queues, turn: 0, again: VecDeque::new(), has_flush, is_broken })
     }
 
-    /// Returns the queue states as if the requests in `again` had never been taken. Their heads are written back to
-    /// the available ring, ahead of the pending ones. That is safe: those slots are free because the chains have
-    /// not been returned, drivers do not read them, and the guest is paused.
+    /// Returns the queue states as if the requests in `again` had never been taken from their queues. To that end,
+    /// their head indices are written back to the available ring, ahead of the pending requests.
+    ///
+    /// That write is safe. The ring entries are free, because the chains have not been returned. Drivers do not read
+    /// those entries, and the guest is paused.
     fn untaken(&self, memory: &GuestMemory) -> Vec<Option<QueueV1>> {
         let mut queues: Vec<_> =
             self.queues.iter().map(|queue| queue.as_ref().map(QueueV1::of)).collect();
@@ -155,8 +156,8 @@ impl Backend {
         Self { way: IoBackend::choose(&disk, cache), disk, is_measured: false }
     }
 
-    /// Creates the backend for a file of known length that replaces a running guest's disk. The replacement itself
-    /// then needs no I/O on the file.
+    /// Creates the backend for a file that will replace a running guest's disk, and whose length is already known.
+    /// Switching to this backend later needs no I/O on the file.
     pub fn replacement(disk: Disk, cache: DiskCache) -> Self {
         Self { is_measured: true, ..Self::new(disk, cache) }
     }
@@ -194,7 +195,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// Creates a virtio device for `disk` with the link's queues, and starts its worker.
+    /// Creates a virtio device for `disk`, and starts its worker. `link` determines the number of queues.
     pub fn new(
         disk: Disk,
         options: &DiskOptions,
@@ -216,7 +217,7 @@ impl Block {
         Self::start(backend, options, memory, faults, Source::Virtio(link))
     }
 
-    /// A disk that gets its requests through [`Self::submit`].
+    /// Creates a disk that is not a virtio device, and gets its requests through [`Self::submit`].
     pub fn with_inbox(
         backend: Backend,
         options: &DiskOptions,
@@ -305,7 +306,7 @@ impl Block {
 }
 
 impl Drop for Block {
-    /// Tells the worker to exit. The disk is closed when it has done so.
+    /// Tells the worker to exit. The disk is closed once the worker has exited.
     fn drop(&mut self) {
         self.shared.is_over.store(true, Ordering::SeqCst);
         let _rung = self.shared.doorbell.write(1);
@@ -315,7 +316,7 @@ impl Drop for Block {
 impl SavedDevice for Block {
     type Form = BlockV2;
 
-    /// The worker must be outside the gate, so that no request is half done.
+    /// Returns the device's state. The worker must be outside the vCPU gate, so that no request is half done.
     fn save(&self) -> BlockV2 {
         let active = self.shared.active();
         let untaken = |active: &Active| active.untaken(&self.shared.memory);
@@ -435,7 +436,8 @@ impl VirtioDevice for Block {
     }
 
     fn reset(&self) {
-        // The worker holds the lock for a whole pass, so no request is outstanding once we have it.
+        // The worker holds the lock for as long as it serves requests. So once we have the lock, no request is
+        // outstanding.
         self.shared.is_resetting.store(true, Ordering::SeqCst);
         *self.shared.active() = None;
         self.shared.is_resetting.store(false, Ordering::SeqCst);

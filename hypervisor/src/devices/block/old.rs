@@ -6,9 +6,9 @@
 //! meanwhile all blocks with data are copied, one after the other
 //! ```
 //!
-//! A block is locked while it is copied, so that it cannot change midway. If a copy fails, the whole copy is
-//! abandoned: guest requests neither fail with it nor wait for it. A crash leaves an incomplete file, which is
-//! never reported as complete.
+//! A block is locked while it is copied, so that it cannot change midway. If copying a block fails, the whole file is
+//! abandoned, and the guest's requests neither fail nor wait. A crash leaves an incomplete file, which is never
+//! reported as complete.
 
 use std::fs::File;
 use std::io;
@@ -20,7 +20,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use bellwether_broker::fs::{clone_file, seek_data};
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
 
-/// The unit of copying. The guest's first write to a block waits for its copy.
+/// The unit of copying. The guest's first write to a block waits until that block has been copied.
 const BLOCK: u64 = 128 << 10;
 /// The copy is synced after this many bytes, so that the final sync is short.
 const SYNC_BYTES: u64 = 64 << 20;
@@ -80,8 +80,8 @@ impl OldContent {
         }
     }
 
-    /// Copies all remaining blocks and syncs the file. `may_go_on` is called with each block's length, and can
-    /// cancel the copy. Returns the space that the file uses.
+    /// Copies all remaining blocks and syncs the file. `may_go_on` is called with each block's length, and cancels the
+    /// copy by returning false. Returns the space that the file uses.
     pub fn complete(&self, disk: &File, may_go_on: impl Fn(u64) -> bool) -> io::Result<u64> {
         let mut next = if self.is_cloned.load(Ordering::SeqCst) { None } else { Some(0) };
         let mut unsynced = 0;
@@ -111,8 +111,8 @@ impl OldContent {
         }
     }
 
-    /// The next block that is not a hole. A block that was discarded after the checkpoint's instant has already
-    /// been copied.
+    /// The next block that is not a hole. Skipping holes is safe: if the guest discarded a block after the checkpoint's
+    /// instant, that block was copied first.
     fn next_data(&self, disk: &File, block: u64) -> Option<u64> {
         let data = data_from(disk, block * BLOCK).filter(|data| *data < self.bytes)?;
         Some(data / BLOCK)

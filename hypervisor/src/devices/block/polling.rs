@@ -1,7 +1,8 @@
 //! Adaptive polling: a disk's worker spins for a moment before it sleeps.
 //!
 //! Waking a thread takes longer than a fast request does, and a driver that is being polled needs no VM exit to
-//! announce a request. Spinning in vain costs CPU time, so each miss doubles the number of waits that skip the spin.
+//! announce a request. Spinning in vain costs CPU time. So after each spin that finds nothing, twice as many waits go
+//! to sleep without spinning.
 
 use std::hint::spin_loop;
 
@@ -21,8 +22,8 @@ pub struct Polling {
 }
 
 impl Polling {
-    /// Spins for a limited time until `is_ready`, unless polling is backed off. On false, the caller must sleep
-    /// instead.
+    /// Spins for a limited time until `is_ready` returns true. Skips the spin if recent spins have failed. If this
+    /// returns false, the caller must sleep instead.
     pub fn spin(&mut self, is_ready: impl FnMut() -> bool) -> bool {
         self.spin_by(clock::boottime_ns, is_ready)
     }
@@ -52,8 +53,8 @@ mod tests {
 
     use super::*;
 
-    /// Simulates waits for events that each take `each_us`. Returns how many the spin caught, and the time spent
-    /// spinning.
+    /// Simulates waits for events that each take `each_us`. Returns how many events arrived during a spin, and the time
+    /// spent spinning.
     fn wait(polling: &mut Polling, events: usize, each_us: u64) -> (usize, u64) {
         let now_us = Cell::new(0);
         let is_caught = |_: &usize| {

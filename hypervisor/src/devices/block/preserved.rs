@@ -1,5 +1,5 @@
-//! Keeps a disk readable as of one instant while the guest writes it: a block that is still needed is copied to a
-//! scratch file before it changes.
+//! Keeps a disk's content from one instant readable while the guest keeps writing. Before a block changes, it is copied
+//! to a scratch file if the reader still needs it.
 //!
 //! Unlike a checkpoint's copy ([`super::old`]), it copies nothing else, and gives the space back once a block has been
 //! read. A reader never holds the lock during I/O, so a slow one does not delay the guest. If a copy fails or the
@@ -19,7 +19,7 @@ use rustix::fs::FallocateFlags;
 use super::is_zero;
 use crate::point::Budget;
 
-/// The unit of copying is a page, but larger on a disk whose bitmaps would otherwise exceed `BITS_MAX` bits.
+/// The usual unit of copying. A large disk uses a larger unit, so that its bitmaps have at most `BITS_MAX` bits.
 const PAGE_BYTES: u64 = 4096;
 const BITS_MAX: u64 = 1 << 24;
 
@@ -164,7 +164,8 @@ impl Preserved {
     }
 }
 
-/// The maximal runs of an aligned range that are in `set` or, if `is_in` is false, not in it.
+/// Returns the longest runs of blocks within `range` that are in `set`. If `is_in` is false, returns the runs that are
+/// not in `set`. The range must be aligned to blocks.
 fn runs(set: &Bitmap, range: &Range<u64>, is_in: bool) -> Vec<Range<u64>> {
     let (unit, mut runs) = (set.block_bytes(), Vec::<Range<u64>>::new());
     for start in range.clone().step_by(unit as usize) {

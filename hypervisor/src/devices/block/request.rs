@@ -98,7 +98,7 @@ impl Request {
     }
 }
 
-/// The result of parsing a chain, with the head index for the used ring.
+/// The result of parsing a descriptor chain. Includes the chain's head index, which the used ring needs.
 pub struct Parsed {
     pub head: u16,
     /// The request and the address of its status byte.
@@ -200,7 +200,7 @@ fn read_header(pieces: &mut Vec<Piece>, memory: &GuestMemory) -> Option<(u32, u6
     Some((u32::from_le_bytes([t0, t1, t2, t3]), u64::from_le_bytes(sector)))
 }
 
-/// Consumes `N` bytes from the front of the readable buffers, regardless of how they are split.
+/// Consumes `N` bytes from the front of the readable buffers. The bytes may span several buffers.
 fn take_front<const N: usize>(pieces: &mut Vec<Piece>, memory: &GuestMemory) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     let mut filled = 0;

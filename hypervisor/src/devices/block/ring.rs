@@ -26,8 +26,8 @@ const SUBMIT_RETRY_DELAY: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 }
 /// One disk's ring.
 pub struct Ring {
     ring: ManuallyDrop<IoUring>,
-    /// The disk's open file. It is not registered with the ring, because the kernel releases registered files, and
-    /// with them the disk's lock, only some time after the process has exited.
+    /// The disk's open file. It is not registered with the ring. The kernel releases registered files only some time
+    /// after the process has exited, which would delay the release of the disk's lock.
     file: File,
     /// The submissions in flight, indexed by their `user_data`.
     slots: Vec<Option<Submission>>,
@@ -65,7 +65,7 @@ impl Ring {
         pushed.expect("the ring has an entry for each slot");
     }
 
-    /// Submits the queued entries, and returns whether the kernel took them all. If it is out of memory, `wait`
+    /// Submits the queued entries, and returns whether the kernel took them all. If the kernel is out of memory, `wait`
     /// retries later. Until then the disk stalls, as if its storage were not responding.
     fn enter(&mut self) -> bool {
         if self.ring.submission().is_empty() {
@@ -95,8 +95,8 @@ impl Ring {
                 refused.push(submission);
                 continue;
             }
-            // For `fallocate`, NFS checks the process's credentials rather than the open file's. Retry outside the
-            // ring.
+            // For `fallocate`, NFS checks the process's credentials rather than those of the open file. If it refuses,
+            // retry with a plain system call instead of io_uring.
             if result == -libc::EACCES
                 && let Submission::One(_, Io::Allocate { how, range }) = &submission
             {
@@ -113,8 +113,9 @@ impl Ring {
         }
     }
 
-    /// Falls back to buffered I/O. Storage that needs requests larger than a sector may reveal that only at the first
-    /// write. The page cache accepts any request, and the kernel keeps it coherent with direct requests in flight.
+    /// Falls back to buffered I/O. Some storage needs direct requests to be larger than a sector, and reports that only
+    /// at the first write. The page cache accepts requests of any size, and the kernel keeps it coherent with the
+    /// direct requests that are still in flight.
     fn stop_direct_io(&mut self) {
         if !std::mem::replace(&mut self.is_direct, false) {
             return;
@@ -124,7 +125,7 @@ impl Ring {
             Ok(()) => tracing::warn!(
                 "the storage rejected direct I/O; falling back to the host's page cache"
             ),
-            // The repeated request fails again, and is then handled like any other disk error.
+            // The retried request will fail again, and will then be handled like any other disk error.
             Err(error) => tracing::warn!(%error, "cannot disable direct I/O on a disk"),
         }
     }
@@ -191,7 +192,8 @@ mod tests {
     use super::super::submit::Part;
     use super::*;
 
-    /// Ordinary storage rejects 100 bytes for the same reason that 4Kn storage rejects 512.
+    /// Storage with 4 KiB sectors rejects direct writes of 512 bytes. This test gets the same error from ordinary
+    /// storage by writing 100 bytes.
     #[test]
     fn writes_that_are_refused_as_unaligned_go_through_the_page_cache() {
         // Use the build directory, because the temporary one may be a tmpfs without direct I/O.

@@ -1,7 +1,7 @@
 //! Creates the io_uring instances of disks, and keeps a pool of them for a jailed VMM.
 //!
 //! Seccomp does not see the operations of a ring, so each ring is restricted to the four that disks use. The
-//! restriction is permanent. The jail forbids new rings, which could be unrestricted.
+//! restriction is permanent. The jail forbids creating rings, because a new ring could be unrestricted.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use io_uring::{IoUring, opcode};
 
 use super::submit::REQUESTS_MAX;
 
-/// The number of entries in a ring: one for each request in flight, plus one for a sync, which serves several.
+/// The number of entries in a ring: one for each request in flight, plus one for a sync. Requests share that one sync.
 pub const SLOTS: usize = REQUESTS_MAX + 1;
 /// The size of the pool. It has spares, because a removed disk's worker may still hold its ring when another disk is
 /// added.
@@ -50,7 +50,7 @@ pub fn take() -> io::Result<IoUring> {
     }
 }
 
-/// In a jailed VMM, keeps the ring for reuse. The ring must have no request in flight.
+/// In a jailed VMM, returns the ring to the pool for reuse. The ring must have no request in flight.
 pub fn return_to_pool(ring: IoUring) {
     if is_jailed() {
         pool().push(ring);

@@ -38,19 +38,21 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The polling interval for a request that waits for a disk restore or move.
 pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How a pass through the gate ended. No request is in flight afterwards.
+/// Why the worker has stopped serving requests and left the vCPU gate. No request is in flight at that time.
 enum Pass {
     Idle,
     Closed,
     /// The failed requests that paused the guest have now completed.
     Mended,
-    /// The disk's rate limits, or a delayed request, block further requests for this long.
+    /// No further request may start for this long, because of the disk's rate limits or because the next request must
+    /// wait.
     Throttled(Duration),
 }
 
 pub(super) fn run(shared: &Shared, way: IoBackend) {
     let mut worker = Worker::new(shared, way);
-    // Check on every iteration: a dropped device's last notification may be consumed while requests are being served.
+    // Check `is_over` on every iteration. Dropping the device rings the doorbell one last time, but the worker may
+    // consume that notification while it serves requests.
     while !shared.is_over.load(Ordering::SeqCst) {
         match shared.doorbell.read() {
             Ok(_) => {}
@@ -72,7 +74,7 @@ pub(super) fn run(shared: &Shared, way: IoBackend) {
     }
 }
 
-/// Sleeps. Call it outside the gate, so that a save does not wait for a disk's rate limits.
+/// Sleeps. Call this outside the vCPU gate, so that a save does not have to wait for a disk's rate limits.
 pub(crate) fn wait(rest: Duration) {
     let Ok(rest) = Timespec::try_from(rest) else { return };
     // If a signal interrupts the sleep, the next pass computes the remaining delay.
@@ -114,7 +116,7 @@ struct Worker<'a> {
     is_syncing: bool,
     /// Set if a request has failed with a storage error in this pass.
     is_refused: bool,
-    /// The queues with completions of which the driver has not been notified.
+    /// For each queue, whether it has completed requests that the driver has not been notified of.
     has_answered: [bool; QUEUES_MAX],
     /// The gate hold to ignore while failed requests are being retried.
     despite: Option<Hold>,
@@ -144,7 +146,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Waits until the gate opens, or until it is time to retry the request that closed it.
+    /// Waits until the vCPU gate opens, or until it is time to retry the failed request that closed the gate.
     fn wait_for_the_gate(&mut self) {
         let (faults, disk) = (&self.shared.faults, self.shared.disk.index());
         self.despite = None;
@@ -163,7 +165,8 @@ impl<'a> Worker<'a> {
 
     /// Serves requests until none is left, the gate closes or the limits are reached.
     fn serve(&mut self) -> Pass {
-        // `_pass` is dropped last, so a thread waiting at the gate finds the used ring complete and the interrupt sent.
+        // `_pass` is dropped last, which leaves the gate. A thread that waits for this worker to leave therefore finds
+        // the used ring complete and the interrupt sent.
         let Some(_pass) = self.shared.faults.gate().try_enter(self.despite) else {
             return Pass::Closed;
         };
@@ -229,7 +232,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Takes requests while there is capacity. If no more may be taken in this pass, returns how the pass ends.
+    /// Takes requests while there is capacity. If the worker must take no more before it leaves the gate, returns the
+    /// reason.
     fn take(&mut self, active: &mut Active) -> Option<Pass> {
         while self.has_room() {
             if self.is_refused || !self.may_submit() {
@@ -256,8 +260,8 @@ impl<'a> Worker<'a> {
         None
     }
 
-    /// The delay before a request may run, if any. A request waits while the disk is being moved, while its blocks are
-    /// not restored yet, or while its change cannot be tracked.
+    /// How long a request must wait before it may run, if at all. It waits while the disk is being moved, while its
+    /// blocks have not been restored yet, or while changed-block tracking cannot record it.
     fn delay_of(&self, request: &Request) -> Option<Duration> {
         let (disk, range) = (&self.shared.disk, request.range());
         let is_held = disk.mirror().is_some_and(|it| it.delays(request.kind.is_change()));
@@ -317,7 +321,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Submits the ready operations. It checks the gate again first, because gathering their data may have taken long.
+    /// Submits the ready operations. Gathering their data may have taken a long time, so the vCPU gate is checked again
+    /// first.
     fn submit(&mut self, active: &mut Active) {
         // Run one sync at a time. The kernel would report a lost write to only one of two concurrent syncs.
         if !self.is_syncing && !self.unsynced.is_empty() {
@@ -371,8 +376,8 @@ impl<'a> Worker<'a> {
                 self.answer(active, &job, STATUS_IO_ERROR, 0);
             }
             (Err(fault), DiskErrorPolicy::Stop) => {
-                // Record only the first fault, unless a later one needs an operator: a retryable fault must not
-                // hide that.
+                // Record only the first fault. The exception is a later fault that needs an operator, because it must
+                // not be hidden by one that is retried automatically.
                 if !self.is_refused || !fault.may_repeat {
                     self.shared.faults.hold(self.shared.disk.index(), fault);
                 }
@@ -382,8 +387,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Queues a request to be restarted from the beginning. During retries it stays first in the queue, so that the
-    /// reported fault still describes this request.
+    /// Queues a request to be restarted from the beginning. While failed requests are being retried, it goes to the
+    /// front of the queue, so that the reported fault still describes the request that is retried next.
     fn put_aside(&mut self, active: &mut Active, job: Job) {
         self.under_way -= 1;
         let request = (job.origin, job.request);

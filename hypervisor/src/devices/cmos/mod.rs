@@ -53,7 +53,8 @@ impl Default for Cmos {
 impl Cmos {
     pub const PORTS: std::ops::Range<u16> = 0x70..0x72;
 
-    /// Stores the vCPU count, and the bytes of memory below the hole (`low`) and from 4 GiB on (`high`).
+    /// Stores the vCPU count and the memory size. `low` is the bytes below the PCI hole, and `high` the bytes above 4
+    /// GiB.
     pub fn describe(&self, low: u64, high: u64, vcpus: u8) {
         const BELOW: u64 = 16 << 20;
         let registers = &mut self.lock().registers;
@@ -63,7 +64,7 @@ impl Cmos {
         registers[PROCESSORS] = vcpus.saturating_sub(1);
     }
 
-    /// Reads a byte of the CMOS memory, for the RTC of `pc-1`, which has its own ports.
+    /// Reads a byte of the CMOS memory. The RTC of `pc-1` calls this, because it serves the I/O ports itself.
     pub fn byte(&self, index: u8) -> u8 {
         self.lock().registers[usize::from(index & INDEX_MASK)]
     }

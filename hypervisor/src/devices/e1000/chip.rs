@@ -123,8 +123,9 @@ impl Chip {
             _ if writable(offset) != 0 => self.set(offset, value & writable(offset)),
             _ => {}
         }
-        // Report the end of auto-negotiation only once its interrupt is unmasked. It takes seconds on real hardware, so
-        // drivers expect the interrupt after their setup, which clears all interrupt causes.
+        // Report the end of auto-negotiation only once the driver has unmasked that interrupt. On real hardware,
+        // negotiation takes seconds. Drivers therefore expect the interrupt after their setup, and the setup clears all
+        // interrupt causes.
         if self.has(IMS, ICR_LSC) && take(&mut self.phy.has_negotiated) && self.has_link {
             self.raise(ICR_LSC);
         }
@@ -137,7 +138,8 @@ impl Chip {
         if value & CTRL_RST == 0 {
             return self.set(CTRL, value);
         }
-        // A reset keeps the PHY, which is a separate chip, and PBA, whose new value takes effect only through a reset.
+        // A reset keeps the PHY's state, because the PHY is a separate chip. It also keeps the PBA register, because a
+        // new PBA value takes effect only through a reset.
         let (phy, allocation) = (take(&mut self.phy), self.get(PBA));
         *self = Self { phy, io_address: self.io_address, ..Self::new(self.mac, self.has_link) };
         self.set(PBA, allocation);
@@ -163,7 +165,7 @@ impl Chip {
         self.has(RCTL, RCTL_EN) || self.has(TCTL, TCTL_EN)
     }
 
-    /// Passes `outcome` through, and stops all DMA if it is a fault.
+    /// Returns `outcome` unchanged. If it is a fault, also stops all DMA.
     pub(super) fn note<T>(&mut self, outcome: Result<T, Fault>) -> Result<T, Fault> {
         self.is_broken |= outcome.is_err();
         outcome

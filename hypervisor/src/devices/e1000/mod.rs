@@ -89,7 +89,7 @@ impl E1000 {
         line: Line,
     ) -> io::Result<Self> {
         let uplink = Uplink::new(vec![tap], mac, options, Arc::clone(&gate));
-        // An existing tap keeps the offloads of its last user.
+        // Turn the offloads off, because an existing tap still has those that its last user set.
         uplink.set_offloads(0);
         let state = State {
             chip: Chip::new(mac, uplink.has_link()),

@@ -13,7 +13,8 @@ const TCP_FIN_AND_PUSH: u8 = 0x09;
 pub fn insert_checksum(frame: &mut [u8], ChecksumV1 { start, field, last }: ChecksumV1) {
     let end = if last == 0 { frame.len() } else { frame.len().min(usize::from(last) + 1) };
     let Some(summed) = frame.get(start.into()..end) else { return };
-    // UDP reads zero as no checksum, and all ones is the same number in one's complement.
+    // In UDP, a checksum of zero means "no checksum". Store all ones instead, which is the same number in one's
+    // complement.
     let checksum = match !sum(summed) {
         0 => 0xffff,
         checksum => checksum,
@@ -37,7 +38,8 @@ fn fold(mut sum: u64) -> u16 {
     sum as u16
 }
 
-/// Splits a packet into frames that lack only their checksums. `None` if the context does not fit the packet.
+/// Splits a packet into frames that are complete except for their checksums. Returns `None` if the offload context does
+/// not match the packet.
 pub fn segment(packet: &[u8], context: &ContextV1) -> Option<Vec<Vec<u8>>> {
     let (header, payload) = packet.split_at_checked(context.header_bytes.into())?;
     let size = usize::from(context.segment_bytes);
@@ -83,7 +85,7 @@ fn update_transport(
     } else {
         *field_at(header, 4)? = (bytes as u16).to_be_bytes();
     }
-    // The driver leaves the length out of the pseudo-header.
+    // The driver's sum of the pseudo-header does not include the length, so add it.
     let checksum = field_at(frame, context.transport.field.into())?;
     *checksum = fold(u64::from(u16::from_be_bytes(*checksum)) + bytes as u64).to_be_bytes();
     Some(())

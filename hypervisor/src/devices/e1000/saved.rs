@@ -14,7 +14,7 @@ pub struct E1000V1 {
     pub chip: ChipV1,
 }
 
-/// The controller without its PCI function. It works directly on its saved form.
+/// The controller without its PCI function. The running device uses the same type as its saved state.
 pub type Chip = ChipV1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

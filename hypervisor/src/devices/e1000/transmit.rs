@@ -34,7 +34,7 @@ impl Chip {
         !self.is_broken && self.has(TCTL, TCTL_EN) && self.owned(TDBAL) > 0
     }
 
-    /// Processes one descriptor, if there is one. Returns the frames to send if it completes a packet.
+    /// Processes one descriptor, if there is one. If that descriptor completes a packet, returns the frames to send.
     pub fn transmit(&mut self, memory: &GuestMemory) -> Result<Vec<Vec<u8>>, Fault> {
         if !self.can_transmit() {
             return Ok(Vec::new());
@@ -98,7 +98,7 @@ impl Chip {
             packet.vlan_tag = Some((word >> 48) as u16);
         }
         if is_legacy && is_last && command & INSERT_CHECKSUM != 0 {
-            // A legacy descriptor has the checksum's start in place of the options.
+            // In a legacy descriptor, the options byte holds the offset at which the checksum starts.
             let checksum = ChecksumV1 { start: options, field: checksum_field, last: 0 };
             offload::insert_checksum(&mut packet.bytes, checksum);
         }

@@ -7,9 +7,9 @@
 //! Array --0x70--------> Status --any command--> as from Array
 //! ```
 //!
-//! The content is read-only guest memory, so it migrates and only writes exit to the VMM. OVMF ends each write with
-//! 0xff, and its recovery after a power cut relies on the order of those writes. So that command writes the changed
-//! blocks to the NVRAM disk one by one, and completes only when they are durable.
+//! The content is read-only guest memory. So it migrates with the other memory, and only writes cause an exit to the
+//! VMM. OVMF ends each write with 0xff, and its recovery after a power cut relies on the order of those writes. So that
+//! command writes the changed blocks to the NVRAM disk one by one, and completes only when they are durable.
 //!
 //! An erase is stored with the write that follows it. The store's header is therefore never erased on the disk while
 //! OVMF compacts the store; after a power cut at that moment, OVMF would discard all variables.
@@ -61,8 +61,8 @@ impl Flash {
         Self { vm, memory, nvram, state: Mutex::default(), warnings: Warnings::default() }
     }
 
-    /// Prepares a cold boot: replaces the template in guest memory with the variables from the NVRAM disk, if it has
-    /// any. Returns the variable store, or `None` if the disk cannot be read until the gate opens.
+    /// Prepares a cold boot. If the NVRAM disk has variables, they replace the template in guest memory. Returns the
+    /// variable store, or `None` if the disk cannot be read until the vCPU gate opens.
     pub fn load(&self) -> io::Result<Option<Vec<u8>>> {
         let mut state = self.lock();
         *state = FlashV1::default();
@@ -77,7 +77,8 @@ impl Flash {
         self.content(0, VARIABLES_BYTES).map(Some)
     }
 
-    /// Completes a write that a closed gate or a storage error has interrupted. It runs before the guest resumes.
+    /// Completes a write that was interrupted by a storage error or by the closing of the vCPU gate. This runs before
+    /// the guest resumes.
     pub fn wake(&self) {
         self.settle(&mut self.lock());
     }

@@ -37,7 +37,8 @@ pub struct FlashV1 {
     pub stored: Stored,
     /// The blocks that are not durable yet, in the order in which they were first changed.
     pub pending: Vec<u8>,
-    /// The guest has ended a write, and must not continue until the pending blocks are durable.
+    /// Set when the guest has finished a write to the flash. The guest must not continue until the pending blocks are
+    /// durable.
     pub is_due: bool,
 }
 

@@ -31,7 +31,8 @@ const CONTROL_SELECT: u32 = 1 << 3;
 const CONTROL_WRITE: u32 = 1 << 4;
 
 const SIGNATURE: [u8; 8] = *b"QEMU CFG";
-/// The maximum size of a DMA transfer. It exceeds all items, and keeps the time that a vCPU spends in the VMM short.
+/// The maximum size of a DMA transfer. It is larger than any item, but small enough that a vCPU spends little time in
+/// the VMM.
 const TRANSFER_BYTES_MAX: usize = 1 << 20;
 
 pub struct FwCfg {

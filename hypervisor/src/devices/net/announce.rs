@@ -5,8 +5,8 @@
 //! idle -- the guest resumes --> due -- earlier commands are processed --> asked -- acknowledged --> idle
 //! ```
 //!
-//! If the guest was saved with an acknowledgement still queued, that acknowledgement refers to its previous
-//! location. The NIC therefore requests a new announcement only after it has processed the control queue.
+//! If the guest was saved with an acknowledgement still queued, that acknowledgement is for an announcement on the
+//! previous host. The NIC therefore processes the control queue before it requests a new announcement.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -40,7 +40,7 @@ impl Announce {
         self.is_asked.store(is_asked, Ordering::SeqCst);
     }
 
-    /// Cancels the announcement, because a driver that initialises announces itself.
+    /// Cancels any pending announcement. After a reset, the driver announces the guest's addresses without being asked.
     pub fn reset(&self) {
         self.is_due.store(false, Ordering::SeqCst);
         self.set_asked(false);

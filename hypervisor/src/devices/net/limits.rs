@@ -13,7 +13,8 @@ const BURST: Duration = Duration::from_millis(100);
 pub(crate) struct Limits {
     /// The receive and transmit buckets, shared by all pairs.
     rates: Arc<[Option<Mutex<Bucket>>; 2]>,
-    /// The queues of this pair that the limit has deferred. No notification will arrive for them.
+    /// For each queue of this pair, whether the rate limit has made it wait. The guest will not notify such a queue
+    /// again.
     put_off: Cell<[bool; 2]>,
 }
 
@@ -35,7 +36,7 @@ impl Limits {
         self.rates[0].is_some()
     }
 
-    /// Whether a queue has to wait. If so, that is remembered for [`Limits::rest`].
+    /// Whether the rate limit makes a queue wait. If so, the queue is recorded as deferred, for [`Limits::rest`].
     pub fn put_off(&self, queue: usize, now_ns: u64) -> bool {
         let waits = self.rest_of(queue, now_ns).is_some_and(|rest| !rest.is_zero());
         let mut put_off = self.put_off.get();
@@ -58,7 +59,7 @@ impl Limits {
         queues.filter_map(|queue| self.rest_of(queue, now_ns)).min()
     }
 
-    /// Starts a new pass over all queues, in which none is deferred yet.
+    /// Clears the record of deferred queues. Call this before each pass over all queues.
     pub fn begin(&self) {
         self.put_off.set([false; 2]);
     }
@@ -78,7 +79,7 @@ mod tests {
 
     const SECOND_NS: u64 = 1_000_000_000;
 
-    /// Otherwise a NIC would stall forever if its delay expired between two reads of the clock.
+    /// Without this retry, a NIC would stall forever if its delay expired between two reads of the clock.
     #[test]
     fn deferred_queue_is_retried_even_if_its_delay_has_expired() {
         let limits = Limits::new(8);

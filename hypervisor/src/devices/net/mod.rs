@@ -42,11 +42,12 @@ use announce::Announce;
 use pairs::Ends;
 use vectored::{Body, HEAD_BYTES, LONG_BYTES};
 
-/// The maximum size of a packet without segmentation offload at the usual MTU, with its header and a VLAN tag.
+/// The maximum size of a packet at the usual MTU, without segmentation offload. It includes the virtio header and a
+/// VLAN tag.
 const SHORT_BYTES: usize = HEADER_BYTES + 1518;
 
-/// The queue indices within the first pair's engine. `CONTROL` is the control queue if the NIC has only one pair,
-/// or if the driver has negotiated multiqueue.
+/// The queue indices within the engine that serves the first queue pair. The index `CONTROL` applies only if the NIC
+/// has a single pair, or if the driver has negotiated multiqueue.
 pub(super) const RECEIVE: usize = 0;
 pub(super) const TRANSMIT: usize = 1;
 const CONTROL: usize = 2;
@@ -71,7 +72,7 @@ const COMMAND_PAIRS: [u8; 2] = [4, 0];
 const COMMAND_ANNOUNCED: [u8; 2] = [3, 0];
 const STATUS_LINK_UP: u16 = 1;
 const STATUS_ANNOUNCE: u16 = 2;
-/// The queue count of a single-pair NIC from builds without a control queue.
+/// The queue count of a single-pair NIC in older VMM versions, which had no control queue.
 const QUEUES_WITHOUT_CONTROL: usize = 2;
 
 /// The maximum number of packets per batch in one direction, so that neither direction starves the other.
@@ -90,7 +91,8 @@ pub struct Net {
 }
 
 impl Net {
-    /// Creates a NIC with one queue pair for each element of `taps`, which are the queues of one tap device.
+    /// Creates a NIC with one queue pair for each element of `taps`. The elements are the queues of a single tap
+    /// device.
     pub fn new(
         taps: Vec<Tap>,
         mac: Mac,
@@ -142,8 +144,8 @@ impl Net {
         }
     }
 
-    /// Connects the tap when the guest resumes, and asks the guest to announce its addresses. The link state that
-    /// the guest knows may be stale.
+    /// Connects the tap when the guest resumes, and asks the guest to announce its addresses. The guest's view of the
+    /// link state may be out of date at that time.
     pub fn connect(&self) {
         let is_up = self.ends.uplink.connect();
         self.link.notify_config();
@@ -267,7 +269,8 @@ impl Cable {
         self.pair == 0
     }
 
-    /// Repeats the announcements that the bridge dropped while STP blocked the port.
+    /// Once the bridge port forwards, repeats the address announcements that the bridge dropped while STP blocked the
+    /// port.
     fn announce_if_forwarding(&self) {
         if self.watches_port() && self.ends.uplink.announce_if_forwarding() {
             self.announce.set_due();
@@ -291,7 +294,8 @@ impl Cable {
         }
     }
 
-    /// Executes the commands in the control queue. Once it is empty, requests an announcement if one is due.
+    /// Executes the commands in the control queue. Once the queue is empty, asks the guest to announce its addresses if
+    /// that is due.
     fn process_control_queue(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         let Some(queue) = self.control(queues.features) else { return Ok(0) };
         for count in 0..BURST {
@@ -364,8 +368,8 @@ impl Cable {
             if !self.is_in_use() || self.has_reached_limit(RECEIVE) {
                 return Ok(count);
             }
-            // A receive buffer has a descriptor for each page of the longest possible packet. Most packets fit into the
-            // first, so read the other descriptors only if a long packet is expected.
+            // A receive buffer has one descriptor for each page of the longest possible packet. Most packets fit into
+            // the first descriptor, so read the others only if a long packet is expected.
             let expected = if self.expects_long { usize::MAX } else { SHORT_BYTES };
             let next = queues.pop_for(RECEIVE, expected)?;
             self.is_starved = next.is_none();
@@ -408,7 +412,7 @@ impl Cable {
             if (written as usize) < len {
                 tracing::debug!(len, "a frame that exceeds the guest's buffer is dropped");
                 if (written as usize) < HEADER_BYTES + FRAME_BYTES_MIN {
-                    // No frame will ever fit, so keeping the buffer would block the queue.
+                    // The buffer is too small for any frame. Return it empty, because keeping it would block the queue.
                     queues.push(RECEIVE, chain.head, 0)?
                 } else {
                     queues.unpop(RECEIVE)
@@ -452,7 +456,8 @@ impl VirtioDevice for Net {
         &QUEUE_SIZES[..self.queues()]
     }
 
-    /// A guest saved by an older build knows either all pairs, or one pair without a control queue.
+    /// A guest that an older VMM version saved knows either all queue pairs, or a single pair without a control queue.
+    /// Only the second case needs fewer queues.
     fn limit_queues(&self, queues: usize) {
         if queues == QUEUES_WITHOUT_CONTROL {
             self.queues.store(queues, Ordering::SeqCst);

@@ -26,7 +26,7 @@ pub const fn queues_of(pairs: usize) -> usize {
     2 * pairs + 1
 }
 
-/// The numbers of the queues that the thread of a pair serves.
+/// The indices of the queues that the thread of queue pair `pair` serves.
 pub fn numbers_of(pair: usize, pairs: usize) -> Vec<usize> {
     let control = (pair == 0).then_some(2 * pairs);
     [2 * pair, 2 * pair + 1].into_iter().chain(control).collect()
@@ -93,7 +93,7 @@ pub fn save(engines: &[Arc<Engine>], queues: usize) -> EngineV1 {
     all
 }
 
-/// The doorbells of all engines, by the numbers of their queues.
+/// The doorbell eventfds of all engines, ordered by queue index.
 pub fn doorbells(engines: &[Arc<Engine>]) -> io::Result<Vec<EventFd>> {
     let pairs = engines.iter().flat_map(|engine| engine.numbers().iter().zip(engine.doorbells()));
     let mut pairs: Vec<_> = pairs.collect();

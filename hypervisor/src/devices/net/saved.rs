@@ -13,7 +13,7 @@ pub struct NetV3 {
     pub engine: EngineV1,
     /// How many pairs the driver uses.
     pub pairs: u16,
-    /// The driver has been asked to announce itself, and has not acknowledged that yet.
+    /// Set if the driver has been asked to announce the guest's addresses, and has not acknowledged that yet.
     pub is_asked_to_announce: bool,
 }
 

@@ -16,7 +16,7 @@ use crate::gate::Gate;
 pub const FRAME_BYTES_MIN: usize = 60;
 /// The largest packet with segmentation offload, including its header.
 pub const PACKET_BYTES_MAX: usize = HEADER_BYTES + 65_550;
-/// How often a bridge port that does not forward yet is checked.
+/// How often a bridge port is polled while it is not yet forwarding.
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Uplink {
@@ -25,9 +25,11 @@ pub struct Uplink {
     pub mac: Mac,
     allows_spoofing: bool,
     has_link: AtomicBool,
-    /// Held from the check of the gate until the tap's state matches it, because the guest may resume in between.
+    /// Locked while `connect` reads the vCPU gate and sets the tap up or down to match. The guest may resume between
+    /// those two steps, and a stale result must not overwrite a newer one.
     connecting: Mutex<()>,
-    /// Set if the bridge dropped the last announcement, which is then repeated once the port forwards.
+    /// Set if the bridge dropped the last announcement of the MAC address. The announcement is repeated once the bridge
+    /// port forwards.
     awaits_port: AtomicBool,
     gate: Arc<Gate>,
 }
@@ -56,8 +58,9 @@ impl Uplink {
         self.has_link.swap(up, Ordering::SeqCst) != up
     }
 
-    /// Brings the tap up and announces the MAC address, or takes the tap down; returns whether it is up. The tap of
-    /// a paused guest is not brought up, because the VM may be running elsewhere.
+    /// Brings the tap up and announces the MAC address if the link is on and the guest is running. Otherwise takes the
+    /// tap down. Returns whether the tap is up. A paused guest's tap stays down, because the VM may be running
+    /// elsewhere.
     pub fn connect(&self) -> bool {
         let connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
         let up = self.has_link() && self.gate.is_open();
@@ -79,7 +82,8 @@ impl Uplink {
         self.awaits_port.load(Ordering::SeqCst).then_some(PORT_POLL_INTERVAL)
     }
 
-    /// Repeats the announcement that the bridge dropped while STP blocked the port. Returns whether it did.
+    /// Once the bridge port forwards, repeats the announcement that the bridge dropped while STP blocked the port.
+    /// Returns whether the announcement was repeated.
     pub fn announce_if_forwarding(&self) -> bool {
         let is_due = self.awaits_port.load(Ordering::SeqCst) && self.taps[0].is_forwarding();
         if is_due {
@@ -103,7 +107,8 @@ impl Uplink {
         }
     }
 
-    /// Counts a guest's packet, which begins with the tap's header, and sends it unless its source is spoofed.
+    /// Counts a packet from the guest, and sends it unless its source address is spoofed. `packet` begins with the
+    /// tap's header.
     pub fn send(&self, queue: usize, packet: &[u8]) {
         self.send_by(queue, packet, packet.len(), |tap| tap.send(packet));
     }

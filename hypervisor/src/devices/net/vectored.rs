@@ -1,7 +1,8 @@
 //! Moves long packets between a tap and guest memory with one vectored system call, without a copy.
 //!
-//! A packet's headers still pass through the VMM's own buffer, where the guest cannot change them after the check of
-//! the source address. If a page of a restored guest is missing, the call waits for it as a copy would.
+//! A packet's headers still pass through the VMM's own buffer, so that the guest cannot change them after the source
+//! address has been checked. If a page of a restored guest has not been loaded yet, the system call waits for that
+//! page.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -30,7 +31,8 @@ pub struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Returns `None` if the buffer is short, or if one of its pieces is not within a single region of guest memory.
+    /// Returns `None` if the buffer is shorter than `LONG_BYTES`, or if one of its descriptors does not lie within a
+    /// single region of guest memory.
     pub fn of(pieces: &'a [Piece], memory: &'a GuestMemory) -> Option<Self> {
         let len = pieces.iter().map(|piece| piece.len as usize).sum();
         if len < LONG_BYTES {
@@ -59,8 +61,8 @@ impl<'a> Body<'a> {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Receives a packet, if there is one, and returns its length. The packet's head goes to the start of `own`,
-    /// followed by any bytes that do not fit into the body.
+    /// Receives a packet, if there is one, and returns its length. The packet's head goes to the start of `own`, and
+    /// the rest goes to this buffer in guest memory. Any bytes that do not fit there follow the head in `own`.
     pub fn receive(mut self, tap: &Tap, own: &mut [u8]) -> io::Result<Option<usize>> {
         let (head, excess) = own.split_at_mut(HEAD_BYTES);
         self.vectors[0] = vector(head);

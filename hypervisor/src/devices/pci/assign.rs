@@ -5,7 +5,7 @@ use super::config::{INTERRUPT_LINE, INTERRUPT_PIN};
 use super::{PciBus, PciDevice};
 use crate::devices::line::{PIRQS, pirq_of};
 
-/// The first address for memory BARs. It is above the BARs that virtio devices are created with.
+/// The first address that is assigned to memory BARs. It lies above the initial BAR addresses of the virtio devices.
 const MEMORY_START: u32 = 0xe000_0000;
 const PORTS_START: u32 = 0xc000;
 const BARS: u8 = 6;
@@ -33,7 +33,8 @@ impl PciBus {
     }
 }
 
-/// Whether a BAR is for I/O, and its size. `None` if it does not exist or has an address.
+/// Returns whether a BAR is an I/O BAR, and its size. Returns `None` if the BAR does not exist or already has an
+/// address.
 fn size_if_unassigned(device: &dyn PciDevice, register: u8) -> Option<(bool, u32)> {
     let value = read(device, register);
     let is_io = value & BAR_IO != 0;

@@ -106,8 +106,8 @@ impl ConfigSpace {
         (self.commands(COMMAND_IO) && port != 0).then_some(port)
     }
 
-    /// Makes BAR 0 a 32-bit memory BAR of `bytes`, a power of two, placed at `address` and enabled,
-    /// as firmware would have left it.
+    /// Makes BAR 0 a 32-bit memory BAR of `bytes`, which must be a power of two. The BAR is placed at `address` and
+    /// enabled, as firmware would leave it.
     pub fn set_bar0(&mut self, address: u32, bytes: u32) {
         self.set(BAR0, &address.to_le_bytes());
         self.allow(BAR0, &(!(bytes - 1)).to_le_bytes());

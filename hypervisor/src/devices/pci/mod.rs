@@ -61,7 +61,7 @@ pub struct PciBus {
 }
 
 impl PciBus {
-    /// A bus with a host bridge in slot 0 and these devices in others. Its interrupt pins are not connected.
+    /// Creates a bus with a host bridge in slot 0, and `devices` in their slots. Interrupt pins are not connected yet.
     pub fn new(devices: Vec<(usize, Arc<dyn PciDevice>)>) -> Self {
         let bridge = Arc::new(HostBridge::new());
         let devices = devices.into_iter().chain([(0, Arc::clone(&bridge) as _)]);
@@ -84,7 +84,7 @@ impl PciBus {
         self.set_function(slot, 0, device);
     }
 
-    /// Sets or removes a function. An access in progress still reaches the previous one.
+    /// Sets or removes a PCI function. An access that is already in progress still reaches the previous function.
     pub fn set_function(&self, slot: usize, function: u8, device: Option<Arc<dyn PciDevice>>) {
         let mut functions = self.functions.write().unwrap_or_else(PoisonError::into_inner);
         match device {

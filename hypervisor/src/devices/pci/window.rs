@@ -29,7 +29,8 @@ impl Place {
         })
     }
 
-    /// The register, if it is within the first 256 bytes, and how many of `length` bytes lie within them.
+    /// Returns the register and how many of the `length` bytes lie within the first 256 bytes of the configuration
+    /// space. Returns `None` if the register lies beyond those.
     fn known(self, length: usize) -> Option<(u8, usize)> {
         let register = u8::try_from(self.register).ok()?;
         Some((register, length.min(0x100 - usize::from(register))))

@@ -1,4 +1,4 @@
-//! The PCI-to-ISA bridge (Intel 82371SB, 2.2), of which only the routing of PCI interrupts has an effect.
+//! The PCI-to-ISA bridge (Intel 82371SB, 2.2). Only its registers for routing PCI interrupts have an effect.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,7 +7,7 @@ use crate::devices::line::{Interrupts, PIRQS};
 use crate::devices::pci::{ConfigSpace, PciDevice, lock_config};
 use crate::devices::saved::SavedDevice;
 
-/// One register for each PIRQ: the number of an IRQ, and a bit that disconnects it.
+/// One register for each PIRQ. It holds the IRQ that the PIRQ is routed to, and a bit that disables the route.
 pub const PIRQ_ROUTES: u8 = 0x60;
 pub const PIRQ_DISABLED: u8 = 0x80;
 const COMMAND: u8 = 0x04;

@@ -85,7 +85,7 @@ fn next_overflow(ticks: u64) -> u64 {
 }
 
 impl PowerManagement {
-    /// The ports at which the device always responds, wherever firmware maps it in addition.
+    /// The fixed ports of the device. It responds here even if firmware also maps it elsewhere.
     pub const PORTS: Range<u16> = layout::PM1_EVENT_PORT..layout::PM1_EVENT_PORT + PORT_COUNT;
 
     pub fn new(acpi_pm: Arc<AcpiPm>) -> Self {

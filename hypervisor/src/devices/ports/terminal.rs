@@ -53,7 +53,7 @@ impl Terminal {
 }
 
 impl End for Terminal {
-    /// There is no limit, because the ring drops its oldest output.
+    /// The console always has space, because its ring buffer drops the oldest output.
     fn room(&self) -> usize {
         usize::MAX
     }

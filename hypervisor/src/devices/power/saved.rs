@@ -16,8 +16,8 @@ pub struct AcpiPmV1 {
 pub struct GeneralEventsV1 {
     pub status: u16,
     pub enable: u16,
-    /// The events that were ever enabled. `enable` does not show that, because a guest disables an event while it
-    /// handles it.
+    /// The events that the guest has ever enabled. `enable` cannot show that, because a guest disables an event while
+    /// handling it.
     pub known: u16,
 }
 

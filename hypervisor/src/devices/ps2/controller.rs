@@ -1,7 +1,8 @@
 //! The commands and the output buffer of the i8042.
 //!
-//! A device's byte stays in its queue until the guest reads it; the output buffer only records which device has it. A
-//! reply to a command can therefore overtake a scan code without destroying it.
+//! A byte from the keyboard or mouse stays in that device's queue until the guest reads it. The output buffer only
+//! records which device is next. A reply to a command can therefore overtake a scan code, and the scan code is not
+//! lost.
 
 use super::saved::{Channel, Ps2V1};
 use super::scan_codes::{BREAK_PREFIX, BREAK_SET_1, translate};
@@ -39,7 +40,7 @@ const ECHO_AS_KEYBOARD: u8 = 0xd2;
 const ECHO_AS_MOUSE: u8 = 0xd3;
 const WRITE_TO_MOUSE: u8 = 0xd4;
 const READ_TEST_INPUTS: u8 = 0xe0;
-/// Pulses each of the output port's low four lines whose bit is clear in the command.
+/// The commands that pulse lines of the output port. Each clear bit among the command's low four bits selects a line.
 const PULSE: u8 = 0xf0;
 
 const SELF_TEST_PASSED: u8 = 0x55;
@@ -94,8 +95,8 @@ impl Ps2V1 {
             (Channel::Mouse, !self.mouse.output.is_empty(), CONFIG_MOUSE_DISABLED),
         ];
         let mut offers = offers.into_iter().filter(|(_, has_output, _)| *has_output);
-        // Keep a byte that is already in the output buffer even if its port is now disabled, because old interrupt
-        // handlers disable the port before they read.
+        // Keep a byte that is already in the output buffer, even if its port is now disabled. Old interrupt handlers
+        // disable the port before they read the byte.
         let kept = offers.clone().find(|(channel, ..)| self.sender == Some(*channel));
         let next = kept.or_else(|| offers.find(|(.., disabled)| !self.has(*disabled)));
         self.sender = next.map(|(channel, ..)| channel);

@@ -1,10 +1,10 @@
-//! A PS/2 keyboard. It does not repeat a held key, because viewers do that.
+//! A PS/2 keyboard. It does not auto-repeat a held key, because the screen viewer already sends the repeats.
 
 use super::saved::KeyboardV1;
 use super::scan_codes::{BREAK_SET_1, EXTENDED, EXTENDED_PAUSE, to_set_2};
 
 pub const ACK: u8 = 0xfa;
-/// The command to repeat the last byte. As a reply from the device, it rejects a command.
+/// Sent by the driver, this asks for the last byte again. Sent by the device, it rejects a command.
 pub const RESEND: u8 = 0xfe;
 pub const SELF_TEST_PASSED: u8 = 0xaa;
 
@@ -49,7 +49,7 @@ impl KeyboardV1 {
     }
 
     pub fn write(&mut self, byte: u8) {
-        // A command in place of a parameter cancels the earlier command.
+        // If the driver sends a command where a parameter is expected, the earlier command is cancelled.
         let command = self.command.take().filter(|_| byte < SET_LEDS);
         let reply = match command {
             Some(command) => self.take_parameter(command, byte),

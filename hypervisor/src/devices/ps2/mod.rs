@@ -1,6 +1,6 @@
 //! The i8042 keyboard controller, with a PS/2 keyboard and a wheel mouse.
 //!
-//! Each command completes within the port access that gives it, so there is no thread and no timer.
+//! Each command completes during the port access that issues it, so there is no thread and no timer.
 
 mod controller;
 mod keyboard;
@@ -148,7 +148,8 @@ impl SavedDevice for Ps2 {
         saved.keyboard.check()?;
         saved.mouse.check()?;
         let mut state = self.lock();
-        // The viewer that held these keys was connected to another VMM.
+        // The viewer that held these keys down was connected to another VMM and cannot release them, so mark them as
+        // stuck.
         *state = State { controller: saved.clone(), stuck_keys: saved.keyboard.pressed.clone() };
         self.update(&mut state.controller);
         Ok(())

@@ -60,7 +60,7 @@ pub struct MouseV1 {
     pub is_scaled: bool,
     pub has_wheel: bool,
     pub resolution: u8,
-    /// The last three sample rates, of which the last is in force.
+    /// The last three sample rates that the driver has set. The most recent one applies.
     pub rates: [u8; 3],
     pub buttons: u8,
     pub sent_buttons: u8,

@@ -21,7 +21,8 @@ pub struct RtcV1 {
     /// The selected register.
     pub index: u8,
     pub date: DateV1,
-    /// The host's wall clock when the second in `date` began. The two give the guest's offset from the host's time.
+    /// The host's wall clock at the start of the second that `date` shows. Together, the two fields give the guest's
+    /// offset from the host's time.
     pub date_ns: u64,
     /// The host's wall clock when `flags` was last updated.
     pub seen_ns: u64,

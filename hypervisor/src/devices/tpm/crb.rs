@@ -34,7 +34,7 @@ pub const BUFFER: u64 = 0x80;
 
 /// The registers are valid, and no dynamic root of trust has been established.
 const VALID_AND_NOT_ESTABLISHED: u32 = 1 << 7 | 1;
-/// The interface ID: CRB is active, has version 1, supports 64-byte transfers, is supported, and is selected.
+/// The interface ID. It says that CRB version 1 is supported, selected and active, with transfers of up to 64 bytes.
 const ONLY_CRB: u32 = 1 | 1 << 4 | 3 << 11 | 1 << 14 | 1 << 17;
 /// Device 1 of IBM, the vendor that swtpm reports.
 const IBM_DEVICE: u32 = 0x0001_1014;
@@ -118,7 +118,8 @@ impl Crb {
         match (offset, bits) {
             (LOCALITY_CONTROL, 1 | 2) => state.is_assigned = bits == 1,
             (REQUEST, 1 | 2) => state.is_idle = bits == 2,
-            // swtpm cannot abort a command, and the specification lets it complete.
+            // Only record the request to cancel. swtpm cannot abort a command, and the specification allows the command
+            // to complete.
             (CANCEL, _) => state.is_cancelled = bits == 1,
             _ if state.is_started => {}
             (START, 1) => match self.check_command() {

@@ -8,9 +8,9 @@
 //!                                                             has changed
 //! ```
 //!
-//! The last step is atomic, and a save takes the state that it kept. So a save does not wait for swtpm either: a command
-//! in flight is saved with the state from before it, and runs again after the restore. Any error fails the device until
-//! the next cold boot.
+//! The last step is atomic, and a save uses the state that this step has kept. So a save does not wait for swtpm
+//! either. If a command is in flight, the save contains the state from before that command, and the command runs again
+//! after the restore. After any error, the device fails until the next cold boot.
 
 pub mod crb;
 mod saved;
@@ -34,7 +34,7 @@ use crb::Crb;
 use store::{Medium, STATE_BYTES_MAX, Store, StoreError};
 use swtpm::{Swtpm, SwtpmError};
 
-/// How soon a thread that waits for the gate notices that its device was dropped.
+/// While the TPM's thread waits for the vCPU gate, it checks at this interval whether the device was dropped.
 const GATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,8 @@ impl Tpm {
     pub fn power_on(&self) -> Result<(), TpmError> {
         let mut backend = lock(&self.0.backend);
         let permanent = match backend.store.load() {
-            // The disk is still being restored from a backup. The first command waits for it.
+            // The NVRAM disk is still being restored from a backup. The guest's first TPM command will wait for the
+            // disk.
             Err(error) if error.would_block() => return Ok(()),
             loaded => loaded?,
         };
@@ -169,7 +170,7 @@ impl Shared {
         Ok((response, blobs))
     }
 
-    /// Runs a disk access, and retries it until it completes without the gate closing.
+    /// Runs a disk access. If the vCPU gate is closed, waits until it opens and repeats the access.
     fn through_gate<T>(
         &self,
         mut access: impl FnMut() -> Result<T, StoreError>,

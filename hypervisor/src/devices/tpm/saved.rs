@@ -7,7 +7,8 @@ use crate::devices::saved::SavedForm;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TpmV1 {
     pub crb: CrbV1,
-    /// The state after the last command that the guest saw complete; none if it has not been loaded yet.
+    /// swtpm's state after the last command whose completion the guest has seen. `None` if no state has been loaded
+    /// yet.
     pub blobs: Option<BlobsV1>,
 }
 

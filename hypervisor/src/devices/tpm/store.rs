@@ -1,7 +1,8 @@
 //! The TPM's permanent state on the NVRAM disk (docs/reference/formats.md, "TPM state").
 //!
-//! There are two copies, and a change is written and flushed to one after the other. A crash can therefore tear only
-//! one. Both hold every change that the guest has seen complete, so damage to one loses nothing.
+//! There are two copies, and a change is written and flushed to one after the other. A crash can therefore leave only
+//! one copy half written. The guest sees a change complete only once both copies have it, so damage to one copy loses
+//! nothing.
 
 use std::io;
 
@@ -72,7 +73,8 @@ impl StoreError {
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Blank,
-    /// A corrupt copy. `may_be_first` is set if it could result from an interruption of the very first write.
+    /// A corrupt copy. `may_be_first` is set if the damage could come from a crash during the very first write to the
+    /// disk.
     Invalid {
         may_be_first: bool,
     },
@@ -131,7 +133,7 @@ impl Store {
             return Ok(());
         }
         self.stored = None;
-        // An interrupted attempt may have left a copy that reads well but is not durable.
+        // Flush first. An interrupted earlier save may have left a copy that reads back correctly but is not durable.
         self.medium.flush().map_err(|error| self.failed(error))?;
         let copies = self.read_both()?;
         if copies.iter().any(|copy| matches!(copy, Found::Invalid { .. })) {

@@ -80,7 +80,7 @@ impl Swtpm {
         Ok(this)
     }
 
-    /// A client of an swtpm that has both channels already.
+    /// Creates a client from existing connections to swtpm's control and data channels.
     pub fn on(control: UnixStream, data: UnixStream, timeout: Duration) -> Self {
         Self { control, data, timeout }
     }
@@ -166,8 +166,8 @@ impl<'a> Exchange<'a> {
         Self { socket, deadline: Instant::now() + timeout }
     }
 
-    /// The time until the deadline. It is never zero, so that a reply that arrived while this process was stopped is
-    /// still read.
+    /// The time until the deadline, but never zero. If this process was stopped past the deadline, a reply that arrived
+    /// meanwhile can therefore still be read.
     fn left(&self) -> Option<Duration> {
         Some(self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(1)))
     }

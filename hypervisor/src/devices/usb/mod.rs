@@ -42,7 +42,7 @@ const CONFIG_USB_RELEASE: u8 = 0x60;
 const CONFIG_LEGACY_SUPPORT: u8 = 0xc0;
 
 const FRAME_NS: u64 = 1_000_000;
-/// The maximum number of frames per batch; any further ones are skipped. Drivers schedule an interrupt endpoint at
+/// The maximum number of frames per batch. Any further frames are skipped. Drivers schedule an interrupt endpoint at
 /// least once in this many frames.
 const BATCH_FRAMES_MAX: u64 = 128;
 const BUSY_FRAMES: u32 = 128;
@@ -60,7 +60,7 @@ pub struct Uhci {
 #[derive(Default)]
 struct State {
     controller: ControllerV1,
-    /// When the current frame began, once the schedule runs.
+    /// When the current frame began. `None` until the schedule runs.
     frame_start_ns: Option<u64>,
     busy_frames_left: u32,
 }
@@ -87,7 +87,8 @@ impl Uhci {
         }
     }
 
-    /// Restarts the frame timer when the gate opens. No frames have passed while it was closed.
+    /// Restarts the frame timer when the vCPU gate opens. The time for which the gate was closed does not count as
+    /// frames.
     pub fn resume(&self) {
         let mut state = self.lock();
         state.frame_start_ns = None;
@@ -119,7 +120,7 @@ impl Uhci {
         self.function.set_pending(state.controller.is_interrupting());
     }
 
-    /// Queues a report for the guest. Returns false, and drops it, unless a driver polls the tablet.
+    /// Queues a pointer report for the guest. If no driver is polling the tablet, drops the report and returns false.
     pub fn point(&self, report: Report) -> bool {
         let mut state = self.lock();
         let is_polled = state.controller.reaches_tablet() && state.controller.tablet.is_polled();

@@ -15,7 +15,7 @@ pub struct UhciV1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControllerV1 {
     pub command: u8,
-    /// The events that the driver has not acknowledged, each as its bit in `enabled_interrupts`.
+    /// The events that the driver has not acknowledged. The bits are the same as in `enabled_interrupts`.
     pub events: u8,
     /// The fatal errors of the status register.
     pub errors: u8,
@@ -49,9 +49,10 @@ pub enum ControlV1 {
     /// There is no request, or it was refused.
     #[default]
     Stalled,
-    /// The part of the reply that the host has not read.
+    /// The part of the reply that the guest has not read yet.
     Replying(Vec<u8>),
-    /// A request without data has been executed, and awaits its status stage. The tablet then has this address.
+    /// A request without data has been executed, and awaits its status stage. After that stage, the tablet's USB
+    /// address is `address`.
     Confirming { address: u8 },
 }
 

@@ -52,8 +52,8 @@ pub enum Fault {
 }
 
 impl ControllerV1 {
-    /// Runs one frame, and returns whether a transfer descriptor was retired. Without bus mastering there is no
-    /// `memory`, and only time passes.
+    /// Runs one frame, and returns whether a transfer descriptor was retired. `memory` is `None` while bus mastering is
+    /// off, and the frame then transfers nothing.
     pub fn run_frame(&mut self, memory: Option<&GuestMemory>) -> Result<bool, Fault> {
         let entry = u64::from(self.frame_list) + 4 * u64::from(self.frame % FRAME_LIST_ENTRIES);
         self.frame = self.frame.wrapping_add(1) & FRAME_NUMBER_MASK;
@@ -107,7 +107,7 @@ impl Walk<'_> {
         self.read(head)
     }
 
-    /// Executes a transfer descriptor. Returns its link if its queue advances.
+    /// Executes a transfer descriptor. If the queue should advance, returns the descriptor's link pointer.
     fn execute(&mut self, td: u64, is_queued: bool) -> Result<Option<u32>, Fault> {
         // Read the status word first, because the driver fills in the other words before it sets the active bit.
         let before = self.read(td + 4)?;

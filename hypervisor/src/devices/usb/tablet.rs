@@ -11,7 +11,8 @@ pub const POSITION_MAX: u16 = 0x7fff;
 const REPORTS_MAX: usize = 64;
 const REPORT_BYTES: usize = 6;
 const REPLY_BYTES_MAX: usize = 255;
-/// For how many frames after a poll the tablet counts as polled: twice the longest interval that drivers use.
+/// After a poll, the tablet counts as in use for this many frames. That is twice the longest polling interval of any
+/// driver.
 const POLLED_FRAMES: u16 = 256;
 
 /// Request types: direction, standard or class, and recipient.
@@ -43,7 +44,7 @@ pub enum Refusal {
     /// There is nothing to send yet.
     Nak,
     Stall,
-    /// The packet is longer than the host allows.
+    /// The packet is longer than the driver has allowed for.
     Babble,
     /// No such device or endpoint.
     Silence,
@@ -63,7 +64,8 @@ impl TabletV1 {
         }
     }
 
-    /// Queues a report. It replaces the last queued one if that only moved the pointer, or if the queue is full.
+    /// Queues a report. The new report replaces the last queued one if the queue is full, or if the queued report only
+    /// moved the pointer.
     pub fn queue(&mut self, report: Report) {
         let mut earlier = self.reports.iter().rev().chain(Some(&self.last_report));
         let is_motion = earlier.next().zip(earlier.next()).is_some_and(|(last, before)| {

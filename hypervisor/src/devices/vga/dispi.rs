@@ -47,7 +47,7 @@ impl DispiV1 {
         self.flags & WIDE_DAC != 0
     }
 
-    /// Whether a guest can have brought the registers into this state.
+    /// Whether a guest could have produced this register state.
     pub(super) fn is_valid(&self) -> bool {
         *self == self.fitted()
             && self.version <= LAST_ID - FIRST_ID

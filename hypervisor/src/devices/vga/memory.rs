@@ -18,7 +18,8 @@ pub type Cell = [u8; 4];
 /// The number of cells in the 256 KiB of an original VGA.
 pub const LEGACY_CELLS: usize = 1 << 16;
 
-/// Video RAM is guest memory, so writes are in the dirty log, and an access may wait for a restore.
+/// Video RAM. It is part of guest memory, so writes appear in the dirty log. During a restore, an access may wait until
+/// the page has been loaded.
 pub struct VideoRam(pub GuestMemory);
 
 impl VideoRam {
@@ -107,7 +108,8 @@ impl Window<'_> {
         }
     }
 
-    /// Read mode 1: a bit for each of the latched pixels that has the compared colour.
+    /// Implements read mode 1. Returns one bit for each latched pixel, which is set if the pixel matches the compare
+    /// colour.
     fn matching_pixels(&self) -> u8 {
         let RegistersV1 { graphics, latches, .. } = &*self.registers;
         let differences = (u32::from_le_bytes(*latches) ^ spread(graphics[GRAPHICS_COMPARE]))
@@ -151,7 +153,7 @@ impl Window<'_> {
     }
 }
 
-/// Fills the byte of each plane with that plane's bit.
+/// Expands one bit per plane to one byte per plane: 0xff if the plane's bit is set, and 0 otherwise.
 fn spread(planes: u8) -> u32 {
     u32::from_le_bytes(from_fn(|plane| if bit(planes, plane as u8) { 0xff } else { 0 }))
 }

@@ -62,8 +62,8 @@ const BLANK_SIZE: (u32, u32) = (720, 400);
 pub type MapVideo = Box<dyn Fn(Option<u64>) -> Result<(), KvmError> + Send + Sync>;
 
 pub struct Vga {
-    /// The configuration space has its own lock, because every access to any BAR reads it, and a holder of `state` can
-    /// block on video RAM.
+    /// The configuration space has its own lock. Every access to any BAR reads it, and must not wait for `state`, whose
+    /// holder can block on video RAM.
     config: Mutex<ConfigSpace>,
     state: Mutex<State>,
     ram: VideoRam,
@@ -93,7 +93,7 @@ impl Vga {
     pub const DISPI_PORTS: Range<u16> = 0x1ce..0x1d0;
     pub const WINDOW: Range<u64> = 0xa_0000..0xc_0000;
 
-    /// The adapter after power-on. `memory` has video RAM, which is not touched here.
+    /// Creates the adapter in its power-on state. `memory` must include video RAM, but this call does not access it.
     pub fn new(memory: GuestMemory, map_video: MapVideo) -> Self {
         Self {
             config: Mutex::new(new_config()),
@@ -109,8 +109,8 @@ impl Vga {
         self.state().size().unwrap_or(BLANK_SIZE)
     }
 
-    /// Renders the current screen. This reads video RAM, so it must not be called before a saved VM is loaded, and it
-    /// blocks while a restore has yet to load that memory.
+    /// Renders the current screen from video RAM. For a VM that is being restored, call this only after the state file
+    /// has been loaded. It then blocks until the pages of video RAM have been read.
     pub fn render(&self) -> Result<Framebuffer, FrameError> {
         let state = self.state().clone();
         let (size, State { registers, dispi }) = (state.size(), state);
@@ -242,7 +242,7 @@ impl PortDevice for Vga {
     }
 }
 
-/// The ports [`Vga::DISPI_PORTS`]. Both are 16 bits wide, although they are adjacent.
+/// Serves the ports [`Vga::DISPI_PORTS`]. Each of the two is 16 bits wide, although their addresses differ by only one.
 pub struct DispiPorts(pub Arc<Vga>);
 
 impl PortDevice for DispiPorts {

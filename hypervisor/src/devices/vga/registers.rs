@@ -124,8 +124,8 @@ impl RegistersV1 {
         self.attribute_takes_data ^= true;
     }
 
-    /// Writes the selected CRTC register. The first eight can be write-protected, except for one bit of the line
-    /// compare value.
+    /// Writes the selected CRTC register. The guest can write-protect the first eight registers, except for one bit of
+    /// the line compare value.
     fn write_crtc(&mut self, value: u8) {
         let index = self.crtc_index;
         let writable = match (bit(self.crtc[CRTC_RETRACE_END], 7), usize::from(index)) {
@@ -142,7 +142,7 @@ impl RegistersV1 {
         bit(self.attribute_index, 5)
     }
 
-    /// The entry of the palette that one of 16 colours selects.
+    /// Maps one of the 16 attribute colours to its index in the palette.
     pub(super) fn palette_index(&self, color: u8) -> u8 {
         let entry = get(&self.attribute, color & self.attribute[ATTRIBUTE_PLANE_MASK] & 0x0f);
         let page = self.attribute[ATTRIBUTE_COLOR_SELECT] << 4;

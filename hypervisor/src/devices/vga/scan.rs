@@ -12,7 +12,8 @@ use super::palette::{Palette, Pixel};
 use super::registers::*;
 use super::saved::RegistersV1;
 
-/// A smaller picture means that no mode is set, or that one is being set.
+/// The minimum size of a picture. If the registers give a smaller one, no mode is set or the guest is still setting
+/// one.
 const SIZE_MIN: (u32, u32) = (160, 100);
 const GLYPH_CELLS: usize = 32;
 

@@ -7,8 +7,8 @@
 //!                                  wait for it; what waits in the queues stays there
 //! ```
 //!
-//! The thread returns every chain that it has taken before it leaves the gate. Outside the gate it therefore has no
-//! outstanding request, which a save relies on.
+//! The thread returns every chain that it has taken before it leaves the gate. So while the thread is outside the gate,
+//! no request is outstanding. A save relies on that.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -45,12 +45,13 @@ pub enum Broken {
     Host(&'static str),
 }
 
-/// The part of a device that the thread runs.
+/// The device-specific code that an engine's thread runs.
 pub trait Backend: Send {
-    /// A host descriptor to poll in addition to the doorbells. `None` if there is none, or while the device could
-    /// not accept its data.
+    /// A file descriptor on the host that the thread polls in addition to the doorbells. `None` if there is no such
+    /// descriptor, or while the device cannot accept data from it.
     fn host(&self) -> Option<BorrowedFd<'_>>;
-    /// A timeout for the next wait, after which work that a rate limit has deferred continues.
+    /// The timeout for the thread's next wait. If a rate limit has deferred work, that work continues after the
+    /// timeout.
     fn rest(&self) -> Option<Duration> {
         None
     }
@@ -60,7 +61,7 @@ pub trait Backend: Send {
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken>;
 }
 
-/// The queues during one pass through the gate.
+/// The device's queues, which the thread borrows while it is inside the vCPU gate.
 pub struct Queues<'a> {
     queues: &'a mut [Option<Queue>],
     /// A bit for each queue with newly used buffers.
@@ -145,7 +146,7 @@ pub struct EngineV1 {
     pub queues: Option<Vec<Option<QueueV1>>>,
 }
 
-/// How a pass through the gate ended.
+/// Why the thread has stopped serving the queues and left the vCPU gate.
 enum Pass {
     Done,
     More,
@@ -168,7 +169,8 @@ pub struct Engine {
     link: Arc<Link>,
     doorbells: Vec<EventFd>,
     active: Mutex<Option<Active>>,
-    /// Number of threads that wait to lock `active`. The current pass ends early for them.
+    /// The number of threads that are waiting to lock `active`. If there are any, the engine's thread releases the lock
+    /// early.
     waiters: AtomicUsize,
     /// Tells the thread to exit, because the device was dropped.
     is_over: AtomicBool,
@@ -243,8 +245,8 @@ impl Engine {
         }
     }
 
-    /// Deactivates the queues. The thread holds their lock for a whole pass, so no request is outstanding when this
-    /// returns.
+    /// Deactivates the queues. The thread holds their lock for as long as it serves them, so no request is outstanding
+    /// when this returns.
     pub fn reset(&self) {
         *self.active() = None;
     }
@@ -336,7 +338,8 @@ impl Engine {
 
     /// Enters the gate and serves the queues.
     fn pass<B: Backend>(&self, backend: &mut B) -> Pass {
-        // `_pass` is dropped last, so a thread that waits at the gate finds the interrupts sent.
+        // `_pass` is dropped last, which leaves the gate. A thread that waits for this one to leave therefore finds the
+        // interrupts already sent.
         let Some(_pass) = self.gate.try_enter(None) else { return Pass::Closed };
         let mut active = self.active();
         let Some(active) = active.as_mut().filter(|active| self.serves(active)) else {
@@ -389,8 +392,8 @@ impl Engine {
         Ok(false)
     }
 
-    /// Interrupts the driver for each queue with newly used buffers, unless it has suppressed interrupts. Returns
-    /// whether there was such a queue.
+    /// Interrupts the driver for each queue with newly used buffers, unless the driver has suppressed interrupts.
+    /// Returns whether any queue had such buffers.
     fn notify(&self, queues: &mut Queues<'_>) -> bool {
         let used = std::mem::take(&mut queues.used);
         for (index, queue) in queues.queues.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! The interrupt pin of a virtio device on `pc-1`, for drivers that do not enable MSI-X (virtio 1.2, 4.1.4.5).
 //!
 //! The pin is asserted while the ISR status is not zero. Its IRQ is shared, and a guest disables an IRQ that no driver
-//! acknowledges. So the pin stays low without a driver, and for a driver that polls, as those of firmware do.
+//! acknowledges. So the pin stays low while there is no driver, or while the driver polls, as firmware drivers do.
 
 use std::sync::atomic::{AtomicU8, Ordering, fence};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -44,13 +44,14 @@ impl Intx {
         self.lock().rings = queues.map(|queue| queue.driver).collect();
     }
 
-    /// Whether the driver wants the pin asserted for the used buffers of this queue.
+    /// Whether the driver wants an interrupt on the pin when this queue has used buffers.
     pub fn is_wanted_for(&self, queue: usize) -> bool {
         let ring = {
             let state = self.lock();
             state.rings.get(queue).copied().filter(|_| !state.has_msix)
         };
-        // The used index must be visible first: a driver clears the flag, and then looks at the index once more.
+        // Make the new used index visible before reading `NO_INTERRUPT`. A driver clears that flag and then checks the
+        // index once more, so no completion is missed.
         fence(Ordering::SeqCst);
         let flags = ring.and_then(|at| self.memory.load(GuestAddress(at), Ordering::Acquire).ok());
         flags.is_some_and(|flags: u16| flags & NO_INTERRUPT == 0)

@@ -41,8 +41,8 @@ pub trait VirtioDevice: Send + Sync {
     fn features(&self) -> u64;
     /// The largest size of each queue.
     fn queue_sizes(&self) -> &[u16];
-    /// Reduces the number of queues, for a restored driver that knows fewer than the device has. It is called only
-    /// while no driver is active.
+    /// Reduces the number of queues. That is needed when a restored guest's driver knows fewer queues than this device
+    /// has. It is called only while no driver is active.
     fn limit_queues(&self, _queues: usize) {}
     fn read_config(&self, offset: u64, data: &mut [u8]);
     /// Does nothing by default, because most configuration spaces are read-only.
@@ -62,8 +62,8 @@ pub fn read_image(image: &[u8], offset: u64, data: &mut [u8]) {
     }
 }
 
-/// The interrupt path from a device to its driver. It takes no lock that the transport holds while it waits for the
-/// device.
+/// The path by which a device interrupts its driver. The transport holds some locks while it waits for the device, so
+/// this path takes none of those locks.
 pub struct Link {
     pub(super) msix: Msix,
     intx: OnceLock<Intx>,

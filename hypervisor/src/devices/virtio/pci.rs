@@ -7,8 +7,8 @@
 //! 0x2000 device configuration   0x5000 MSI-X pending bits
 //! ```
 //!
-//! Disabling bus mastering resets the device: a kernel that boots another (kexec) may do nothing else, and the
-//! queue memory is then reused. Some guests never enable bus mastering, so a device also works without it.
+//! Disabling bus mastering resets the device. That may be all that a kernel does before a kexec, and the next kernel
+//! reuses the queues' memory. Some guests never enable bus mastering, so a device also works without it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,7 +48,7 @@ pub struct VirtioPci {
     memory: GuestMemory,
     config: Mutex<Config>,
     common: Mutex<Common>,
-    /// Set once the device is unplugged. A vCPU that looked it up on the bus earlier may still write to it.
+    /// Set once the device is unplugged. A vCPU that found the device on the bus just before may still write to it.
     is_retired: AtomicBool,
 }
 
@@ -101,9 +101,11 @@ impl VirtioPci {
         self.sync_doorbells(&mut config)
     }
 
-    /// Prepares for restoring `state`. If its BAR is at another address, the device is unmapped first: two devices may
-    /// have swapped addresses, and an address can have only one doorbell. If an older build offered the driver fewer
-    /// queues, the device is reduced to that number.
+    /// Prepares the device for restoring `state`.
+    ///
+    /// If `state` has the BAR at another address, the device is unmapped first. Two devices may have swapped addresses,
+    /// and only one ioeventfd can be registered at an address. If `state` has fewer queues, because an older VMM
+    /// version offered fewer, the device is reduced to that number.
     pub fn make_way(&self, state: &VirtioPciV1) -> Result<(), KvmError> {
         let queues = state.queues.len();
         if queues < self.device.queue_sizes().len() {
@@ -225,8 +227,8 @@ impl VirtioPci {
         }
     }
 
-    /// Moves the ioeventfds to the BAR's current address. A failure for one does not affect the others, and writes
-    /// to that doorbell then reach [`Self::notify`].
+    /// Moves the ioeventfds to the BAR's current address. If one cannot be registered, the others still are. The
+    /// guest's writes for that queue then reach [`Self::notify`] instead.
     fn sync_doorbells(&self, config: &mut Config) -> Result<(), KvmError> {
         let Config { space, doorbells, .. } = config;
         let first = space.bar0().map(|bar| bar + NOTIFY);
@@ -426,7 +428,7 @@ impl Config {
         register & 0xfc == self.window_at + WINDOW_DATA
     }
 
-    /// The BAR access that the window currently selects, as (offset, length).
+    /// The BAR access that the driver has selected through the configuration access capability, as (offset, length).
     fn window(&self) -> Option<(u64, usize)> {
         let offset = u64::from(self.space.dword(self.window_at + WINDOW_OFFSET));
         let length = self.space.dword(self.window_at + WINDOW_LENGTH) as usize;

@@ -1,7 +1,7 @@
 //! Suppresses notifications in both directions, by the flags of a split virtqueue (virtio 1.2, 2.7.7 and 2.7.10).
 //!
-//! The flags need no feature bit. A device sets its flag only while its thread is inside the gate and holds the
-//! queues, so no state file and no reset finds it set.
+//! The flags need no feature bit. A device sets its flag only while its thread is inside the gate and holds the queues,
+//! so the flag is never set during a save or a reset.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -15,7 +15,8 @@ pub(super) const NO_INTERRUPT: u16 = 1;
 
 /// Whether the driver wants an interrupt for the buffers that were just used.
 pub fn wants_interrupt(queue: &Queue, memory: &GuestMemory) -> bool {
-    // The used index must be visible first: a driver clears the flag, and then looks at the index once more.
+    // Make the new used index visible before reading `NO_INTERRUPT`. A driver clears that flag and then checks the
+    // index once more, so no completion is missed.
     fence(Ordering::SeqCst);
     let flags = memory.load(GuestAddress(queue.avail_ring()), Ordering::Acquire);
     !flags.is_ok_and(|flags: u16| flags & NO_INTERRUPT != 0)
@@ -26,7 +27,7 @@ pub fn has_available(queue: &Queue, memory: &GuestMemory) -> bool {
     queue.avail_idx(memory, Ordering::Acquire).is_ok_and(|index| index.0 != queue.next_avail())
 }
 
-/// The queues whose driver was told that it need not ring the doorbell, as a bit mask.
+/// A bit mask of the queues for which the driver has been told not to send notifications.
 #[derive(Default)]
 pub struct Suppressed(u64);
 

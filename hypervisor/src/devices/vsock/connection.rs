@@ -35,12 +35,12 @@ pub struct Connection {
     is_open: bool,
     /// Whether the client's socket may have unread data.
     is_readable: bool,
-    /// The guest has no credit left, and has been sent a credit request.
+    /// Set if the guest has no buffer space left for this connection, and has been sent a credit request.
     is_stalled: bool,
     /// The shutdown flags of each side.
     guest_ended: u32,
     client_ended: u32,
-    /// When the wait for the guest's reply began, if one is awaited.
+    /// When the host began to wait for the guest's reply. `None` if no reply is awaited.
     pub waits_since: Option<u64>,
 }
 
@@ -192,7 +192,7 @@ impl Connection {
         self.is_readable && !is_over
     }
 
-    /// Reads as much from the client as the guest has credit for.
+    /// Reads from the client's socket, but no more than the guest has buffer space (credit) for.
     fn read(&mut self, data: &mut [u8], now: u64) -> Option<usize> {
         let len = data.len().min(self.flow.room());
         if len == 0 || !self.wants_to_send() {

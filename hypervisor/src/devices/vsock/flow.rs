@@ -18,7 +18,7 @@ pub struct Flow {
     guest_passed: u32,
     taken: u32,
     passed: u32,
-    /// The value of `passed` that was last sent to the guest.
+    /// The number of consumed bytes (`passed`) that was last reported to the guest.
     told: u32,
 }
 

@@ -1,8 +1,8 @@
 //! The vsock device thread, which forwards packets between the guest's queues and the host's sockets.
 //!
-//! All resources are bounded. New connections are refused at the connection limit, and the guest's packets are not
-//! processed while it accepts no replies. Sockets are edge-triggered (`EPOLLET`), so one that cannot be served yet
-//! does not keep waking the thread.
+//! All resources are bounded. New connections are refused at the connection limit, and a guest that accepts no replies
+//! gets no more of its packets processed. Sockets are edge-triggered (`EPOLLET`), so one that cannot be served yet does
+//! not keep waking the thread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -33,7 +33,7 @@ const DATA_BYTES_MAX: usize = 64 << 10;
 const BURST: usize = 64;
 /// The timeout for a client's `CONNECT` line, and for a reply from the guest.
 const RESPONSE_TIMEOUT_NS: u64 = 10_000_000_000;
-/// The switch's clock advances by at most this much at a time, so that a pause or migration causes no timeouts.
+/// The clock for timeouts advances by at most this much at a time, so that a pause or a migration causes no timeouts.
 const STEP_NS: u64 = 1_000_000_000;
 /// The first host-side port number for connections that clients initiate.
 const FIRST_PORT: u32 = 1 << 30;
@@ -181,7 +181,8 @@ impl Switch {
         }
     }
 
-    /// Whether the RST queue is full. The guest's packets are not processed until it has accepted some of them.
+    /// Whether the queue of RST packets is full. If so, no packets from the guest are processed until the guest has
+    /// accepted some RSTs.
     fn is_deaf(&self) -> bool {
         self.refusals.len() >= REFUSALS_MAX
     }
@@ -290,8 +291,8 @@ impl Switch {
         Some(HEADER_BYTES + header.len as usize)
     }
 
-    /// Closes the connections that have timed out, or that have ended and delivered all their data. Each adds one
-    /// RST, so the queue stays bounded.
+    /// Closes the connections that have timed out, or that have ended and delivered all their data. Each closed
+    /// connection queues only one RST, so the RST queue stays bounded.
     fn sweep(&mut self) {
         let now = self.now;
         let is_late = |since: u64| now - since > RESPONSE_TIMEOUT_NS;
@@ -345,7 +346,8 @@ impl Backend for Switch {
         self.sweep();
         let was_deaf = self.is_deaf();
         let has_more = self.send_to_guest(queues)? || has_more.contains(&true);
-        // Run again if processing was blocked, because the guest will not notify again for packets already queued.
+        // If a full RST queue blocked the guest's packets and now has space, run again. The guest will not send another
+        // notification for packets that it has already queued.
         Ok(has_more || was_deaf && !self.is_deaf())
     }
 }

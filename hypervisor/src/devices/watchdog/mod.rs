@@ -63,7 +63,8 @@ struct State {
 }
 
 impl Watchdog {
-    /// Creates the device as firmware would leave it, and starts its thread, which idles until the guest enables it.
+    /// Creates the device as firmware would leave it, and starts its thread. The thread idles until the guest enables
+    /// the watchdog.
     pub fn start(gate: Arc<Gate>, ram: Arc<GuestRam>, on_end: EndSink) -> io::Result<Arc<Self>> {
         let state = State { config: new_config(), timer: TimerV1::default(), counted_ns: 0 };
         let (state, changed) = (Mutex::new(state), Condvar::new());
@@ -98,7 +99,7 @@ impl Watchdog {
     fn watch(&self) {
         loop {
             self.gate.wait_open();
-            // If the guest was paused just as the timer expired, it is stopped when it resumes.
+            // If the guest was paused just as the timer expired, the VM is stopped when the guest resumes.
             if self.wait() && self.gate.hold_if_open(Hold::Ended) {
                 tracing::warn!("guest watchdog expired");
                 return (self.on_end)(GuestEnd::Watchdog);
@@ -142,8 +143,8 @@ impl State {
         }
     }
 
-    /// Counts down by the time for which the guest could run since the last call. Returns true if the watchdog has
-    /// expired.
+    /// Subtracts from the timer the time for which the guest was able to run since the last call. Returns true if the
+    /// watchdog has expired.
     fn count(&mut self, free_since: Option<u64>, now_ns: u64) -> bool {
         let from = free_since.map_or(now_ns, |since| since.max(self.counted_ns));
         self.counted_ns = now_ns;

@@ -10,8 +10,9 @@ use crate::machine::MachineError;
 use crate::units::Devices;
 
 impl Change<'_> {
-    /// Ejects the CD unless `wanted` includes it. A replacement is opened and locked first, so that a bad image
-    /// leaves the drive unchanged. Returns the replacement, to be inserted once its disk slot is free.
+    /// Ejects the CD unless `wanted` includes it. If `wanted` has another CD, that image is opened and locked first, so
+    /// that a bad image leaves the drive unchanged. Returns the new CD, which the caller inserts once its disk slot is
+    /// free.
     pub(super) fn eject_cd(
         &mut self,
         wanted: &Devices,

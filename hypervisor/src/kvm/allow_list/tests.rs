@@ -11,7 +11,8 @@ type Table = Vec<kvm_cpuid_entry2>;
 
 const VCPUS: u8 = 6;
 
-/// All features that the host can expose. Guests that booted under a build without the allow-list have them.
+/// All features that the host can expose. A guest has all of them if it booted under an older VMM without the
+/// allow-list.
 fn unfiltered(server: &Server) -> Table {
     adapt(server.supported(), 0, VCPUS, true)
 }

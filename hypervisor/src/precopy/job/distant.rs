@@ -6,14 +6,17 @@ use bellwether_memory::RateLimit;
 use super::{JobError, READY_INTERVAL, Run, WAIT_MAX};
 use crate::precopy::progress::Phase;
 
-/// A remainder of at most this size needs no further round: it crosses a slow link in less time than a round trip.
+/// If at most this much dirty memory remains, no further round is needed. Even on a slow link, sending it takes less
+/// time than a round trip.
 const SMALL_BYTES: u64 = 128 << 10;
-/// A round has made no progress if it leaves more than this many tenths of the smallest remainder so far.
+/// A round counts as making no progress if the dirty memory after it exceeds this many tenths of the lowest amount so
+/// far.
 const PROGRESS_TENTHS: u64 = 9;
 const STALLED_MAX: u32 = 2;
 
 impl Run {
-    /// Runs rounds until the save is requested, and reports ready once they no longer shrink.
+    /// Runs rounds until the save is requested. Reports the pre-copy as ready once the remaining dirty memory stops
+    /// shrinking.
     pub(super) fn follow_distant(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
         let signals = std::sync::Arc::clone(&self.signals);
         let (mut least, mut stalled, mut is_ready) = (u64::MAX, 0, false);

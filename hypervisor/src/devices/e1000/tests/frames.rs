@@ -12,7 +12,8 @@ fn pseudo_header(packet: &[u8], tcp_bytes: usize) -> Vec<u8> {
     [&packet[26..34], &[0, 6], &(tcp_bytes as u16).to_be_bytes()].concat()
 }
 
-/// A TCP packet with FIN and PSH, whose checksum field has the sum of a pseudo-header with this length.
+/// A TCP packet with FIN and PSH. Its checksum field holds the sum of a pseudo-header whose length field is
+/// `summed_length`.
 fn tcp(payload_bytes: usize, summed_length: usize) -> Vec<u8> {
     let mut packet = frame([4; 6], HEADER_BYTES + payload_bytes);
     packet[12..26].copy_from_slice(&[8, 0, 0x45, 0, 0, 0, 0xff, 0xff, 0x40, 0, 64, 6, 0, 0]);
