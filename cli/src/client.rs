@@ -54,7 +54,7 @@ pub type Tasks = v1::tasks_client::TasksClient<Connection>;
 pub type Transfers = v1::transfers_client::TransfersClient<Connection>;
 pub type Users = v1::users_client::UsersClient<Connection>;
 
-/// A channel to one controller, which adds the secret of a login to each request.
+/// A channel to one controller. If the context uses `bell login`, the channel adds its secret to each request.
 pub type Connection = InterceptedService<Channel, Bearer>;
 
 /// A client of one of the controllers' services.
@@ -116,7 +116,7 @@ pub struct Cluster {
 enum Next {
     /// Try the next controller. This one did not start the request, for the given reason.
     Elsewhere(String),
-    /// Like `Elsewhere`, but the controller says that it will soon be able to serve.
+    /// Like `Elsewhere`, but the controller says that it will soon be able to serve requests.
     Later(String),
     GiveUp(Failure),
 }
@@ -163,7 +163,7 @@ impl Cluster {
         Self { endpoints, tls: tls.into(), renewal: None, bearer, deadline, days_to_renewal: None }
     }
 
-    /// The days until the administrator's certificate expires, if that is soon.
+    /// The days until the administrator's certificate expires, or `None` if the expiry is not near.
     pub const fn days_to_renewal(&self) -> Option<u64> {
         self.days_to_renewal
     }
@@ -241,7 +241,8 @@ impl Cluster {
         self.call(Kind::Mutation, what, subject, call).await
     }
 
-    /// This function is instantiated for each call in the program, so as much code as possible is in [`Attempts`].
+    /// Sends a request, with retries. This generic function is compiled once for each call in the program, so as much
+    /// of its code as possible lives in [`Attempts`].
     async fn call<S: Service, T>(
         &self,
         kind: Kind,
@@ -341,8 +342,8 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// Whether there is time for another attempt. A controller without a leader replies late. Timing out before its
-    /// reply would hide the reason, and leave the outcome of a mutation unknown.
+    /// Whether there is time for another attempt. A controller without a leader takes a while to say so. If the request
+    /// timed out first, that reason would be hidden, and the outcome of a mutation would be unknown.
     fn has_time(&self) -> bool {
         Instant::now() + QUERY_TIMEOUT_MIN < self.until
     }

@@ -12,7 +12,7 @@ pub fn parse() -> Cli {
     Cli::try_parse().unwrap_or_else(|error| with_excerpts(error).exit())
 }
 
-/// clap quotes a bad argument in full and unescaped; this replaces it with an excerpt.
+/// Shortens and escapes the bad argument in clap's error. clap itself would quote it in full, unescaped.
 fn with_excerpts(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand]
     {
@@ -20,7 +20,7 @@ fn with_excerpts(mut error: clap::Error) -> clap::Error {
         let short = excerpt(value);
         if short != *value {
             error.insert(kind, ContextValue::String(short));
-            // The tips repeat the argument.
+            // Remove clap's suggestions, because they repeat the bad argument.
             error.remove(ContextKind::Suggested);
         }
     }

@@ -23,8 +23,8 @@ pub struct Context {
     pub endpoints: Vec<SocketAddr>,
     /// The directory with `ca.pem`, `cert.pem` and `key.pem`, or with the `login.toml` of `bell login`.
     pub identity: PathBuf,
-    /// Whether commands that see the cluster's controllers update `endpoints`. Written only when set, so that the
-    /// first release can read the other contexts.
+    /// Whether `endpoints` is updated by commands that learn the cluster's current controllers. The key is written only
+    /// if true, so that the first release can still read contexts that do not use it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_refresh: bool,
 }
@@ -82,7 +82,7 @@ impl ContextFile {
         &self.path
     }
 
-    /// The directory of the file, in which identities are kept, too.
+    /// The directory that holds the contexts file and the identities.
     pub fn dir(&self) -> &Path {
         self.path.parent().unwrap_or(Path::new("/"))
     }

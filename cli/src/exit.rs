@@ -100,7 +100,7 @@ impl Failure {
         Self::new(Exit::Done, "")
     }
 
-    /// Skips the rest of a command that has printed its result, as with `--detach`. That is no error either.
+    /// Ends a command early after it has printed its result, as with `--detach`. This is not an error.
     pub fn finished_early() -> Self {
         Self::new(Exit::Done, "")
     }
@@ -145,7 +145,8 @@ impl Failure {
     }
 }
 
-/// Removes text that `cannot {what}: ` already covers: that prefix itself, and the `VM NAME: ` before each problem.
+/// Removes text from `cause` that the message's own prefix `cannot {what}: ` already says. That is the same prefix, and
+/// the `VM NAME: ` before each problem.
 fn without_repeats(what: &str, cause: &str) -> String {
     let cause = cause.strip_prefix(&format!("cannot {what}: ")).unwrap_or(cause);
     let Some((_, name)) = what.rsplit_once(" VM ") else { return cause.to_owned() };

@@ -2,7 +2,8 @@
 
 use bellwether_proto::v1;
 
-/// Older controllers, which set no `operation` either, mark a cancelled task only by the beginning of its error.
+/// Whether a task was cancelled. Older controllers, which set no `operation`, show that only by how the error text
+/// begins.
 pub fn was_cancelled(task: &v1::Task) -> bool {
     task.cancelled || (task.operation.is_empty() && task.error.starts_with("cancelled by "))
 }
@@ -15,7 +16,7 @@ pub fn moved_disks(task: &v1::Task) -> Vec<&String> {
     task.log.iter().map(|line| &line.text).filter(|text| text.starts_with("disk /")).collect()
 }
 
-/// Whether a VM of a forecast cannot leave the drained node, and keeps running there.
+/// Whether a drain's forecast says that this VM cannot migrate, and so keeps running on the drained node.
 pub fn keeps_running(vm: &v1::ForecastStuck) -> bool {
     vm.keeps_running.unwrap_or_else(|| vm.reason.starts_with("keeps running on "))
 }

@@ -78,7 +78,7 @@ fn join(ids: &[u64]) -> String {
     ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Sends each state of one task, and returns the last.
+/// Sends each update of one task to `updates`, and returns the last one.
 async fn watch(
     mut watcher: Watcher,
     deadline: Option<Instant>,
@@ -119,7 +119,7 @@ pub struct Watcher {
     connections: Vec<Connection>,
     /// How many of the connections have failed in this round.
     failed: usize,
-    /// The refusal of a controller that lacks the RPC. During an upgrade another one may have it.
+    /// The error from a controller that is too old for the RPC. During an upgrade, another controller may support it.
     too_old: Option<Failure>,
     /// Set only once the stream has delivered a message.
     stream: Option<BoxStream<v1::TaskProgress>>,
@@ -141,7 +141,7 @@ impl Watcher {
         }
     }
 
-    /// The next update. The failure is `Exit::Unknown` unless the cluster has refused.
+    /// Waits for the next update. A failure has the code `Exit::Unknown`, unless the cluster refused the request.
     pub async fn next(&mut self) -> Result<v1::TaskProgress, Failure> {
         loop {
             let reason = match self.read().await {

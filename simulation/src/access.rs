@@ -1,5 +1,6 @@
-//! Random requests about users, roles, tokens, directories, pools, the audit log and notifications, sent beside those
-//! of [`crate::provisioning`], whose VMs they use. [`check`] is their part of the oracle.
+//! Random requests about users, roles, tokens, directories, pools, the audit log and notifications. They are sent
+//! alongside the requests of [`crate::provisioning`], and use the VMs that it creates. [`check`] holds the invariants
+//! for these features.
 
 use bellwether_core::access::audit::AuditChange;
 use bellwether_core::access::auth::{
@@ -75,7 +76,7 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
 fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
     let name = TARGET.to_owned();
     if state.notifications.targets.contains_key(TARGET) {
-        // A late report of a deposed leader may name an old event.
+        // Pick any earlier event, because a deposed leader may report a delivery late.
         let cursor = rng.below(state.next_event);
         return (
             "deliver",
@@ -178,8 +179,8 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
     }
 }
 
-/// A pool's resource use, counted from the VMs and volumes rather than from the index that `apply` relies on.
-/// `with_shared` adds the volumes that the pool's VMs use but that are still charged elsewhere.
+/// A pool's resource use, counted from the VMs and volumes rather than from the index that `apply` relies on. With
+/// `with_shared`, it includes volumes that the pool's VMs use but that still count against another quota.
 fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
     let vms = || state.vms.values().filter(|vm| vm.profile.pool == pool);
     let specs = || vms().map(|vm| &vm.spec);
@@ -196,7 +197,7 @@ fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
     ]
 }
 
-/// Checks for dangling references, through which a name that is used again would inherit rights.
+/// Checks for dangling references. With one, a new object that reuses a name would inherit the old object's rights.
 fn check_references(state: &State) -> Result<(), String> {
     let auth = &state.auth;
     let has_subject = |subject: &str| match directory_of(subject) {

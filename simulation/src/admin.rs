@@ -20,7 +20,7 @@ use crate::world::Shared;
 /// The administrator's own machine, which no fault affects.
 pub const HOST: HostId = HostId(0);
 const ANSWER_MAX: Nanos = 40 * SECOND;
-/// How many times a request that was not started is tried at another controller.
+/// How many times a request is tried, each time at a random controller, while no controller has started it.
 const TRIES: u32 = 8;
 /// The time until a connection attempt fails.
 const CONNECT_MAX: Nanos = SECOND;
@@ -34,7 +34,7 @@ pub enum AdminReply {
     Unknown,
 }
 
-/// Retries the call until a controller has started it. The oracle counts each attempt as a separate operation.
+/// Retries the call until a controller has started it. The oracle counts each try as a separate operation.
 pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
     if let ApiCall::Change(change) = &call
         && world.committed(|state| state.version < change.min_version())
@@ -84,8 +84,8 @@ pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
     world.told(index, outcome);
-    // A pause consists of a committed intent and a command to the agent. Only the intent is in the log, and its entry
-    // is not linked to a client operation, so skip the linearizability check.
+    // A pause is a log entry followed by a command to the agent. The log holds only the first half, and that entry is
+    // not linked to a client operation. So skip the linearizability check.
     if !matches!(call, ApiCall::SetPaused { .. }) {
         let mut oracle = world.oracle.borrow_mut();
         let checked = oracle.order.acknowledged(operation, index);
@@ -101,8 +101,8 @@ fn shown(world: &Shared, call: &ApiCall, operation: u64, index: u64, vm: Option<
     oracle.in_order(checked);
 }
 
-/// Creates the cluster, its nodes and its VMs. With `wait`, waits for the nodes first, and after each VM until its task
-/// has ended or the VM is pending.
+/// Creates the cluster, its nodes and its VMs. With `wait`, it waits for the nodes before it creates any VM. It then
+/// also waits after each VM, until that VM has no task or is pending.
 pub async fn found(world: &Shared, wait: bool) {
     let id = ClusterId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let first =
@@ -112,7 +112,8 @@ pub async fn found(world: &Shared, wait: bool) {
     for node in 1..=world.cluster.nodes {
         join(world, MemberRole::Agent, node).await;
     }
-    // Raft has all controllers from the start. Only upgrades, the CA and readiness need them in the state, too.
+    // The simulated Raft knows all controllers from the start. Add them to the replicated state only in runs that need
+    // them there: those that test upgrades, CA rotation or readiness.
     let is_listed = world.identities.borrow().is_some() || world.readiness.borrow().is_some();
     if !world.cluster.installs.is_empty() || is_listed {
         for id in 2..=world.cluster.controllers {
@@ -337,7 +338,7 @@ pub async fn restart_vms(world: Shared, vms: Vec<VmId>) {
     }
 }
 
-/// Requests a task until it has started, then waits for it to end.
+/// Repeats the request for a task until the task has started, then waits for the task to end.
 async fn until_done(world: &Shared, vm: VmId, kind: TaskKind) {
     while !matches!(ask(world, ApiCall::Begin { vm, kind, node: None }).await, AdminReply::Done(_))
     {

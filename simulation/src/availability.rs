@@ -14,7 +14,7 @@ use crate::world::Shared;
 
 const BY: &str = "admin";
 
-/// `bell cluster ha off`, or without a duration `ha on`.
+/// The change for `bell cluster ha off`, or for `bell cluster ha on` if `for_ms` is `None`.
 pub fn change(vm: Option<VmId>, for_ms: Option<u64>) -> Change {
     Change::Ha(match for_ms {
         Some(duration_ms) => HaChange::Suspend { vm, duration_ms, by: BY.into() },
@@ -37,7 +37,7 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     }
 }
 
-/// `bell cluster balance`, with guests that use all their vCPUs and memory. It migrates one VM at a time.
+/// Runs `bell cluster balance`, assuming that guests use all their vCPUs and memory. VMs migrate one at a time.
 pub async fn balance(world: &Shared) -> AdminReply {
     let mut reply = AdminReply::Done(Outcome::Unchanged);
     for _ in 0..balance::MOVES_MAX {
@@ -85,8 +85,8 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
     };
-    // A guest that this command has sealed without a state file no longer runs, so its runner may be revoked. The
-    // takeover must still wait for the suspension to end.
+    // If this command leaves a guest sealed without a state file, the guest no longer runs, so its runner may be
+    // revoked. The takeover must still wait for the suspension to end.
     let was_sealed = |old: &Vm| {
         let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
         matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))

@@ -1,8 +1,8 @@
-//! Random requests about backup repositories, policies and restores, sent beside those of [`crate::provisioning`],
-//! whose VMs and volumes they use.
+//! Random requests about backup repositories, policies and restores. They are sent alongside the requests of
+//! [`crate::provisioning`], and use the VMs and volumes that it creates.
 //!
-//! The oracle checks that a refusal has no effect, that nothing names a removed repository, and that a VM which is
-//! being restored keeps the disks that lack blocks.
+//! The oracle checks that a refusal has no effect, and that nothing refers to a removed repository. It also checks that
+//! a VM keeps its disks while they are only partly restored.
 
 use bellwether_core::backup::{
     BackupChange, Correction, LastBackup, Location, PolicyJob, PolicySettings, Replacement,

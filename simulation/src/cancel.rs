@@ -14,7 +14,8 @@ pub const CASES: &[&str] =
 /// A migration or save takes about this long, so a request within this time can hit any step.
 const TASK_MS: u64 = 3_500;
 
-/// Adds requests that interrupt a task, often with a crash beside them. They need the latest cluster version.
+/// Adds requests that interrupt a task, often with a crash at about the same time. The requests need the latest cluster
+/// version.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     if cluster.ownership_nodes == 0 {
         return;

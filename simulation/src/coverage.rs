@@ -1,4 +1,4 @@
-//! Counts the cases that a set of runs has covered. An expected case that the standard set never reaches is a hole.
+//! Counts the cases that a set of runs has covered. A *hole* is an expected case that the standard seeds never reach.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Random migrations over the network, with faults around their switchovers.
+//! Random migrations over the network, with faults near the moment at which the guest changes nodes.
 
 use bellwether_core::placement::policy::PolicyPatch;
 use bellwether_core::saga::direct::Via;
@@ -9,10 +9,10 @@ use crate::scenario::{Cluster, Event, Fault, Request, Timed};
 pub const GROUP: &str = "direct";
 pub const CASES: &[&str] = &["received", "not received"];
 
-/// The switchover of a migration falls within this time.
+/// A migrating guest changes nodes within this time after the request.
 const MIGRATION_MS: u64 = 2_500;
 
-/// Makes the network the default path in half of the seeds that have the latest cluster version.
+/// Makes migrations use the network by default, in half of the seeds that have the latest cluster version.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, GROUP);
     if cluster.ownership_nodes == 0 || rng.below(2) == 0 {

@@ -17,7 +17,7 @@ pub fn inject(world: &Shared, fault: &Fault) {
     cause(world, fault);
 }
 
-/// Applies a fault without logging it, for cases in which it is the intended effect of an operation.
+/// Applies a fault without logging it. This is for operations that cause the same effect on purpose.
 pub fn cause(world: &Shared, fault: &Fault) {
     match fault.clone() {
         Fault::Power { node, for_ms } => {

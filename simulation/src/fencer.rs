@@ -1,9 +1,10 @@
 //! A node's fencer and its watchdog. The decisions are made by `bellwether_agent_core::fencing`.
 //!
 //! ```text
-//!   fencer: arms --> pets under a fresh grant, or when nobody depends --> killed: armed still
-//!   device: not petted for its period, which is up to a tenth longer --> the host ends within a second,
-//!           and boots after a while; a software watchdog freezes together with its host
+//!   fencer: arms the watchdog --> pets it while the lease is fresh, or while no VM depends on the lease
+//!           --> if the fencer is killed, the watchdog stays armed
+//!   device: not petted for its period (plus up to a tenth) --> resets the host within a second
+//!           --> the host boots after a while; a software watchdog freezes together with its host
 //! ```
 //!
 //! As with the kernel's watchdog devices, opening one pets it, and so does the exit of the process that holds it.
@@ -32,7 +33,7 @@ pub struct Armed {
     /// The actual period, which may differ from the reported one.
     period: Nanos,
     hardware: bool,
-    /// Distinguishes one arming from the next.
+    /// Identifies this arming of the watchdog, to distinguish it from earlier and later ones.
     serial: u64,
 }
 
@@ -86,7 +87,7 @@ pub fn disarm(world: &Shared, node: NodeId) {
     }
     world.hit("fencer", "disarmed");
     world.say("fencer", format!("the fencer of n{node} disarmed the watchdog"));
-    // Withdraw the promise first: nothing may rely on a disarmed watchdog.
+    // Clear the fencer's report first, so that nothing relies on the watchdog once it is disarmed.
     world.runtime(node, |runtime| runtime.facts = None);
     world.watchdogs.borrow_mut().remove(&node);
     world.fencers.borrow_mut().remove(&node);
@@ -117,7 +118,7 @@ impl Fencer {
         pet(world, node);
         let boot = world.boot(node);
         let granted = world.granted.borrow().get(&boot).copied().unwrap_or(0);
-        // A slow clock lengthens `pet_ms` by the drift that the watchdog proof's formula allows.
+        // The host's clock may run slow, so extend `pet_ms` by the drift that the `watchdog` fence proof allows.
         let latest = granted + self.bound.pet_ms * MS * 10 / 9;
         if world.kernel.now() > latest {
             world.oracle.borrow_mut().petted_without_grant(node, boot);

@@ -51,7 +51,7 @@ enum Event {
 
 struct Task {
     process: ProcId,
-    /// None while it is being polled.
+    /// The task's future, or `None` while it is being polled.
     future: Option<LocalFuture<()>>,
     queued: bool,
 }
@@ -73,9 +73,9 @@ pub struct Host {
     pub frozen: bool,
     pub boot_id: BootId,
     pub booted_at: Nanos,
-    /// How much faster than true time its oscillator runs, parts per million.
+    /// How much faster than true time the host's clock runs, in parts per million.
     pub drift_ppm: i64,
-    /// How far its wall clock is ahead of true time, in milliseconds.
+    /// How far the host's wall clock is ahead of true time, in milliseconds.
     pub wall_ahead_ms: i64,
     /// Time that CLOCK_MONOTONIC_RAW has not counted, because the host was suspended.
     pub suspended_ns: u64,

@@ -1,11 +1,11 @@
 //! Deterministic fault simulation of the real decision code.
 //!
-//! One thread runs a whole cluster on virtual time: controllers, agents, VMMs with guests, the network, shared
-//! storage, fencers, watchdogs and fence devices. The product's own code makes the decisions: `bellwether-core`
-//! (state, sagas, planner, reconciler, the leader's handling of messages and replies), `bellwether-agent-core`
-//! (admission, floors, terms, leases, reports), `bellwether-claim` (the claim record) and `bellwether-lease` (the
-//! lease page). The runtime around it, which in the product is async code on tokio, gRPC, openraft and KVM, is
-//! modelled here; docs/dev/simulation.md describes how.
+//! One thread runs a whole cluster on virtual time: controllers, agents, VMMs with guests, the network, shared storage,
+//! fencers, watchdogs and fence devices. The product's own code makes the decisions: `bellwether-core` (state, sagas,
+//! planner, reconciler, the leader's handling of messages and replies), `bellwether-agent-core` (admission, floors,
+//! terms, leases, reports), `bellwether-claim` (the claim record) and `bellwether-lease` (the lease page). The runtime
+//! around that code, which in the product is async code on tokio, gRPC, openraft and KVM, is modelled here;
+//! docs/dev/simulation.md describes how.
 //!
 //! # A run
 //!

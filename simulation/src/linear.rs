@@ -28,7 +28,7 @@ struct Operation {
     /// The last entry that was visible when the operation was called.
     floor: u64,
     entry: Option<u64>,
-    /// The caller was told that nothing was done.
+    /// Whether the caller was told that the operation had no effect.
     undone: bool,
 }
 
@@ -75,7 +75,7 @@ impl Linearizability {
         self.history.keys().copied()
     }
 
-    /// Records a VM's state from this entry on.
+    /// Records a VM's state as of the log entry at `index`.
     pub fn changed(&mut self, index: u64, vm: VmId, now: Option<&Vm>) {
         let known = self.history.entry(vm).or_default();
         if known.last().and_then(|(_, vm)| vm.as_ref()) != now {

@@ -41,8 +41,8 @@ const COMMAND_MS: u64 = 2_000;
 const SHUTDOWN_MS: u64 = 500;
 const REBOOT_MS: u64 = 6_000;
 
-/// The boot and the start time of each command that has started. The key is the node, the task, the attempt, and
-/// whether the command is the reboot.
+/// The host's boot ID and the start time, for each command that has started. The key is the node, the task, the
+/// attempt, and whether the command is the reboot.
 pub type Started = BTreeMap<(NodeId, TaskId, u32, bool), (BootId, Nanos)>;
 
 /// `bell cluster maintain`.
@@ -188,7 +188,7 @@ fn soon(world: &Shared, effects: Vec<Fault>) {
         .after(SHUTDOWN_MS * MS, move |_| effects.iter().for_each(|it| faults::cause(&there, it)));
 }
 
-/// In every eighth seed, an administrator begins, resumes and cancels maintenances until the faults end.
+/// In every eighth seed, an administrator begins, resumes and cancels rolling maintenance until the faults end.
 pub fn plan(world: &Shared, seed: u64, heal_at_ms: u64) {
     if seed % 8 != 3 {
         return;
@@ -210,7 +210,7 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
         resume: state.maintenance.is_some() && rng.below(4) > 0,
         step_timeout_ms: Some(20_000),
     };
-    // The leader is unknown, so its host can be anywhere in the order.
+    // The administrator does not know the leader, so the leader's host can be anywhere in the maintenance order.
     let unknown = Controllers { leader: 0, voters: Voters::default(), by_node: BTreeMap::new() };
     let name = if request.resume { "resume" } else { "begin" };
     (rng.below(8) == 0).then(|| (name, request.change_of(state, &unknown)))
@@ -221,8 +221,8 @@ fn cancel(state: &State) -> Option<(&'static str, Change)> {
     Some(("cancel", Change::CancelTask { task, by: "admin".into() }))
 }
 
-/// The next request that ends a maintenance: a single cancellation, which must suffice, and then the resume of a node
-/// that was left drained.
+/// The next request needed to end a maintenance. It first cancels the maintenance, only once because that must be
+/// enough. Then it resumes the node that was left drained, if any.
 fn wind_up(state: &State, _: &mut Rng) -> Option<(&'static str, Change)> {
     match state.running_maintenance() {
         Some(it) => cancel(state).filter(|_| it.cancelled_by.is_none()),

@@ -97,7 +97,7 @@ fn count(world: &World, after: &State, change: &Change) {
     match change {
         Change::Advance { event, task, step_no } => {
             world.hit("event", name(event));
-            // An event that advanced its task has incremented the step number.
+            // If the event advanced its task, the step number has risen by one. Otherwise the event came too late.
             if after.tasks.get(task).is_some_and(|task| task.step_no != step_no + 1) {
                 world.hit("event", "late");
             }

@@ -20,7 +20,7 @@ use crate::wire::{CallError, Request, Response, Status};
 
 /// The time after which a silent connection is closed.
 const KEEP_ALIVE: Nanos = 5 * SECOND;
-/// The maximum delay, after a partition heals, of a message that it held up.
+/// A message that a partition held up is delivered at most this long after the partition heals.
 const HEAL_DELAY_MAX: Nanos = 2 * SECOND;
 /// The maximum delay of a duplicated message.
 const REPEAT_MAX: Nanos = 8 * SECOND;
@@ -96,7 +96,7 @@ impl Net {
         self.state.borrow_mut().weather = weather;
     }
 
-    /// Makes the connections that carry commands to this host break before the reply. Its reports are not affected.
+    /// Makes every command to this host lose its connection before the reply. The host's own reports are not affected.
     pub fn lose_answers(&self, from: HostId, lost: bool) {
         let broken = &mut self.state.borrow_mut().broken;
         if lost {
@@ -136,8 +136,8 @@ impl Net {
         from != to && self.state.borrow().cut.contains(&(from, to))
     }
 
-    /// Sends a message, which is delivered once, twice or never. A duplicate is delivered with `true`. Returns false if
-    /// the message is lost.
+    /// Sends a message, which is delivered once, twice or never. `delivery` receives `true` for a duplicate. Returns
+    /// false if the message is lost.
     fn transmit(&self, from: HostId, to: HostId, delivery: Delivery) -> bool {
         let mut state = self.state.borrow_mut();
         if from == to {

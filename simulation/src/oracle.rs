@@ -19,8 +19,8 @@ use crate::raft::Applied;
 use crate::storage::{DiskRecord, Storage};
 use crate::wire::{claim_path, disk_of, disk_path};
 
-/// The maximum age of the pulse that justifies a handover. A pulse is valid for 15 s by the clock of the node that sees
-/// it. That node polls every second, and allows the storage 5 s to answer.
+/// The maximum age of the pulse that justifies a handover. A node considers a pulse valid for 15 s, by its own clock.
+/// The rest allows for the node's polling every second, and for the 5 s that the storage may take to answer.
 const SIGN_MAX: Nanos = 22 * SECOND;
 
 /// The maximum time that a write can be in flight: `net_ms` in the time-based fence proofs.
@@ -33,15 +33,15 @@ pub struct Fact {
     pub node: NodeId,
     pub boot: BootId,
     pub epoch: Epoch,
-    /// The epoch that the VMM was created for, which names its directory.
+    /// The epoch that the VMM was created for. The VMM's directory is named after it.
     pub home: Epoch,
     /// Whether the VM uses the lease arbiter.
     pub leased: bool,
-    /// Whether nothing holds the guest, so that it runs whenever the VMM's process does.
+    /// Whether the vCPU gate is open: nothing pauses the guest, so it runs whenever the VMM's process does.
     pub open: bool,
     /// Whether a write is in flight.
     pub busy: bool,
-    /// Whether the administrator's pause is the only hold on the guest.
+    /// Whether the guest is paused by the administrator, and for no other reason.
     pub paused: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct Oracle {
     /// The state after the last entry that any controller has applied.
     reference: State,
     pub vmms: BTreeMap<ProcId, Fact>,
-    /// Every runner that was ever allowed to run.
+    /// Every runner that the committed state has ever allowed to run a VM.
     allowed: BTreeSet<(VmId, NodeId, Epoch)>,
     began: BTreeMap<VmId, Epoch>,
     acknowledged: BTreeMap<VmId, u64>,
@@ -74,7 +74,7 @@ pub struct Oracle {
     handed_over: BTreeSet<(VmId, Epoch)>,
     /// Each start of a guest: the time, the VM, the node, and whether it kept its memory.
     pub begun: Vec<(u64, VmId, NodeId, bool)>,
-    /// When each term had its first entry.
+    /// The time of each term's first log entry.
     leaders: BTreeMap<u64, Nanos>,
     /// The linearizability checker for the API's replies.
     pub order: Linearizability,
@@ -134,7 +134,7 @@ impl Oracle {
         self.reference.vms.get(&vm).map_or_else(|| disk_path(vm), disk_of)
     }
 
-    /// A commit that switches a disk must not leave an acknowledged record behind.
+    /// Checks that when a commit switches a VM to a new disk file, that file has every acknowledged record.
     fn check_moved_disks(&mut self, after: &State) {
         for vm in after.vms.values().filter(|vm| vm.profile.disk_move.is_some()) {
             let top = self.storage.server(|server| server.top_of(&disk_of(vm)));
@@ -153,13 +153,14 @@ impl Oracle {
         self.committed.clear();
     }
 
-    /// Allows a runner that was chosen by the controllers that a recovery has replaced. An agent obeys them until it
-    /// learns of the recovery.
+    /// Allows a runner that was chosen by the old controllers, which a recovery has since replaced. An agent obeys
+    /// those controllers until it learns of the recovery.
     pub fn allow(&mut self, vm: VmId, runner: &bellwether_core::Runner) {
         self.allowed.insert((vm, runner.node, runner.epoch));
     }
 
-    /// Checks that a recovery keeps every running guest, and never records a place that could start a second copy.
+    /// Checks that a recovery keeps every running guest, and never records a state from which a second copy could
+    /// start.
     fn check_verdict(&mut self, verdict: &bellwether_core::recovery::ReconstructedVm) {
         let runs = |(process, fact): (&ProcId, &Fact)| {
             let is_it = fact.vm == verdict.vm && fact.open && self.kernel.lives(*process);
@@ -241,7 +242,7 @@ impl Oracle {
         }
     }
 
-    /// Checks that a command which the API has acknowledged is in the log, with the same outcome.
+    /// Checks that an acknowledged command is in the log, with the outcome that the API reported.
     pub fn told(&mut self, index: u64, outcome: &Outcome) {
         let kept = self.committed.get(&index).is_some_and(|known| known.outcome == *outcome);
         self.check(kept || self.is_recovered, || {
@@ -301,8 +302,8 @@ impl Oracle {
         self.gone.extend(gone);
     }
 
-    /// Checks that a task advances only on the outcome of its current step, and that a start counts as failed only if
-    /// the agent reported that the guest never ran.
+    /// Checks that a task advances only on the outcome of its current step. Also checks that a start counts as failed
+    /// only if the agent reported that the guest never ran.
     fn check_step(&mut self, it: &Applied<'_>) {
         let command = it.entry.command.as_ref().map(|command| &command.change);
         let Some(Change::Advance { task: id, step_no, event }) = command else { return };
@@ -354,8 +355,8 @@ impl Oracle {
         self.storage.server(|server| server.holds(process, &self.disk(vm)))
     }
 
-    /// Detects a VM that should run and is booted although its memory was handed over. The node that takes the claim
-    /// must find the handover in it.
+    /// Detects a failover that boots a VM from its disks although the old runner handed its memory over. The new runner
+    /// should have found the handover in the claim.
     fn forgotten(&self, before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Option<String> {
         let (Place::Revoked(old), Place::Runner(_)) = (&before.place, &after.place) else {
             return None;
@@ -383,7 +384,8 @@ impl Oracle {
         self.check(fresh, || text);
     }
 
-    /// Checks the start of a guest under an epoch. `counter` is its memory, and `file` is set if it is resumed.
+    /// Checks the start of a guest under an epoch. `counter` stands for the guest's memory. `file` is the hash of the
+    /// state file, if the guest resumes from one.
     pub fn started(&mut self, process: ProcId, file: Option<[u8; 32]>, counter: u64) {
         let Some(fact) = self.vmms.get(&process).cloned() else { return };
         let (vm, epoch) = (fact.vm, fact.epoch);
@@ -397,7 +399,8 @@ impl Oracle {
             )
         });
         let began = self.began.get(&vm).copied().unwrap_or(Epoch(0));
-        // As in `instruction`: a boot that hung on the storage until its locks were revoked continues, but cannot write.
+        // A boot may hang on the storage until the server revokes its locks. The guest then still starts but cannot
+        // write, which is allowed, as in `instruction`.
         let is_expelled =
             !fact.leased && self.storage.server(|server| server.was_expelled(process));
         if epoch < began && file.is_none() && is_expelled {
@@ -424,13 +427,13 @@ impl Oracle {
                 ));
             }
         }
-        // The lease may have expired while the VMM waited for its locks. The guest is then still held.
+        // The lease may have expired while the VMM waited for its locks. In that case the guest stays paused.
         if self.vmms.get(&process).is_some_and(|fact| fact.open) {
             self.instruction(process);
         }
     }
 
-    /// Notes that a runner has durably recorded in the claim that it sealed the VM and is releasing it.
+    /// Notes a handover that a runner has durably recorded in the claim.
     pub fn handed_over(&mut self, vm: VmId, epoch: Epoch) {
         self.handed_over.insert((vm, epoch));
     }
@@ -455,12 +458,12 @@ impl Oracle {
         let (writes, expelled) = self.storage.server(|server| {
             (server.holds(process, &claim_path(vm)), server.was_expelled(process))
         });
-        // A guest whose locks the server took away may execute for a moment; its writes fail.
+        // A guest may run for a moment after the server has revoked its locks, because its writes fail.
         if expelled && !fact.leased {
             return;
         }
         let is_gone = self.gone.contains_key(&(vm, fact.epoch));
-        // A guest that is shut out executes until its promise ends, and the leader must wait for that.
+        // A guest that is shut out may run until the time in its pause promise. The leader must wait for that time.
         let is_shut_out = |process| self.storage.server(|server| server.is_shut_out(process));
         if is_shut_out(process) && !is_gone {
             return;
@@ -510,7 +513,7 @@ impl Oracle {
 
     // --- agents ---
 
-    /// Checks a node's decision to hand over its VMs. `contact` is its last contact with a controller, and `rose` is
+    /// Checks a node's decision to hand over its VMs. `contact` is when the node last reached a controller. `rose` is
     /// when the highest pulse in the other nodes' heartbeats last increased.
     pub fn verdict(&mut self, node: NodeId, contact: Nanos, rose: Option<Nanos>) {
         let now = self.kernel.now();
@@ -520,8 +523,9 @@ impl Oracle {
         });
     }
 
-    /// Checks a grant to a node whose agent made this promise about its watchdog: no later leader may rely on a
-    /// disarmed watchdog. An armed watchdog that is not yet known only delays failover.
+    /// Checks a lease grant against `promise`, the agent's report about its watchdog. If the watchdog is disarmed, the
+    /// committed state must not say otherwise, or a later leader would rely on it. The opposite mismatch is safe,
+    /// because it only delays failover.
     pub fn granted(&mut self, node: NodeId, boot: BootId, promise: &Promise) {
         let known = self.reference.nodes.get(&node).and_then(|node| node.watchdog.as_ref());
         let counted =
@@ -533,7 +537,7 @@ impl Oracle {
         });
     }
 
-    /// Checks that no VM depends on the lease when a fencer pets its watchdog without a fresh grant.
+    /// Checks that no VM depends on the node's lease when the fencer pets the watchdog without a recent lease renewal.
     pub fn petted_without_grant(&mut self, node: NodeId, boot: BootId) {
         let runs = self.vmms.iter().find(|(process, fact)| {
             (fact.node, fact.boot) == (node, boot)
@@ -576,7 +580,8 @@ impl Oracle {
         *highest = term.max(*highest);
     }
 
-    /// Checks a command of this term that an agent executes. `kept` is the term that a restarted agent would know.
+    /// Checks a command that an agent executes. `term` is the command's term, and `kept` is the term that the agent
+    /// would know after a restart.
     pub fn obeyed(&mut self, node: NodeId, boot: BootId, (term, kept): (u64, u64), what: &str) {
         let highest = self.terms.get(&(node, boot)).copied().unwrap_or(0);
         self.record_term(node, boot, term);
@@ -602,7 +607,7 @@ impl Oracle {
     }
 }
 
-/// Checks a transition between two places against the diagram at [`Place`].
+/// Checks a change of a VM's `place` against the state diagram at [`Place`].
 fn step(
     before: &Vm,
     after: &Vm,
@@ -622,13 +627,14 @@ fn step(
             Some(StepEvent::Failed { .. }) if file.epoch < old.epoch => Ok(()),
             _ => fail("sealed without a seal"),
         },
-        // The seal and the destination's claim are committed together, or such a claim is reverted.
+        // Either the seal and the destination's new epoch were committed together, or that commit is being undone.
         (Runner(old), Runner(new)) if new.epoch > old.epoch => match event {
             Some(StepEvent::SealedFor { .. } | StepEvent::Failed { .. }) => Ok(()),
             _ => fail("migrated without a seal"),
         },
         (Runner(old), Revoked(new)) if old == new => Ok(()),
-        // In a migration over the network whose destination never ran the guest, the source is failed over.
+        // A migration over the network failed before the destination ran the guest, so the VM fails over from the
+        // source.
         (Runner(_), Revoked(new)) => match (task.map(|task| &task.step), event) {
             (
                 Some(
@@ -646,8 +652,8 @@ fn step(
         (Sealed { file, .. }, Runner(new)) if new.epoch > file.epoch => Ok(()),
         // An operator has discarded the saved memory. No step of a task does that.
         (Sealed { .. }, Stopped) if event.is_none() => Ok(()),
-        // The one exception is a failover that holds the locks, but cannot load the state file that the lost runner had
-        // not resumed.
+        // Only one task may discard saved memory: a failover that holds the locks, but cannot load a state file that
+        // the lost runner never resumed.
         (Sealed { .. }, Stopped) => match (task.and_then(|task| task.proof.as_ref()), event) {
             (Some(FenceProof::Storage { .. }), Some(StepEvent::Failed { .. })) => Ok(()),
             _ => fail("its memory is discarded"),
@@ -677,8 +683,8 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
             Some(StepEvent::Reinstated) => Ok(()),
             _ => fail("reinstated"),
         },
-        // A lost runner turns out to have sealed its VM. The state file must then have that runner's epoch. The VM may
-        // instead resume on that node, which the next arm checks.
+        // A lost runner turns out to have sealed its VM, so the state file must have that runner's epoch. (If the VM
+        // resumes on that node instead, the next arm checks it.)
         (Revoked(old), Sealed { file, .. }) => match event {
             Some(StepEvent::Sealed { .. } | StepEvent::HeldWithState { .. })
                 if file.epoch == old.epoch =>
@@ -709,7 +715,7 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
     }
 }
 
-/// The epoch that must no longer run once the VM has left its place.
+/// The epoch that must no longer run after the VM has changed from `before` to `after`.
 fn must_be_gone(before: &Vm, after: &Vm) -> Option<Epoch> {
     let by_word = matches!(after.last_proof, Some(FenceProof::Operator { .. }));
     match (&before.place, &after.place) {

@@ -1,4 +1,4 @@
-//! VMs with the hardware of a PC, on nodes of which only some can run them.
+//! VMs with the hardware of a PC, in a cluster where only some nodes can run them.
 //!
 //! With [`Cluster::tpm_nodes`](crate::Cluster::tpm_nodes), every second VM has a TPM and an NVRAM disk. The oracle
 //! checks that such a VM keeps its machine type and its NVRAM disk, and runs only where a TPM can be emulated.
@@ -23,7 +23,7 @@ pub fn capabilities(cluster: &Cluster, host: u64) -> &'static [&'static str] {
     }
 }
 
-/// Adds a TPM to a new VM that should have one, and waits until the cluster knows a suitable node.
+/// Adds a TPM to a new VM if the scenario calls for one. Waits until the cluster knows a node that can run the VM.
 pub async fn equip(world: &Shared, spec: &mut VmSpec) {
     let position = world.cluster.vms.iter().position(|setup| setup.name == spec.name);
     if world.cluster.tpm_nodes == 0 || position.is_none_or(|it| !it.is_multiple_of(2)) {

@@ -1,4 +1,5 @@
-//! Random affinity groups, enforcement and returns, and the check that the cluster has finished with them.
+//! Random affinity groups, enforcement of placement rules, and returns of drained VMs. Also checks that the cluster
+//! finishes the migrations that these cause.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,7 @@ pub fn needs_latest(cluster: &Cluster, events: &[Timed]) -> bool {
         || events.iter().any(is_new)
 }
 
-/// Adds requests to the seeds that have the latest cluster version, each with a crash during its migrations.
+/// Adds placement requests if the seed has the latest cluster version. A crash hits the migrations of each request.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     if cluster.ownership_nodes == 0 {
         return;
@@ -39,7 +40,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     let mut rng = Rng::of(seed, "placement");
     let patch = PolicyPatch { enforce_rules: Some(true), ..PolicyPatch::default() };
     let mut requests = vec![(times.0 - 1_500, Request::SetPolicy { patch })];
-    // Every node has room for all VMs, so a group without possible owners can always run.
+    // Every node has capacity for all VMs. So a group can always run if none of its VMs is limited to certain nodes.
     let members = cluster.vms.iter().filter(|vm| vm.rules.owners.is_none());
     let strength = if rng.below(4) == 0 { Strength::Soft } else { Strength::Hard };
     for vm in members.take(3) {
@@ -67,7 +68,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     events.extend(requests.into_iter().map(timed));
 }
 
-/// Counts the migrations that the cluster begins for these reasons.
+/// Counts, for coverage, the migrations that return a drained VM, follow an affinity group or enforce a rule.
 pub fn count(world: &World, change: &Change) {
     let Change::Begin { because, .. } = change else { return };
     let cases = [("it returns", "return"), ("it follows", "follow"), ("it violates", "enforce")];
@@ -76,8 +77,8 @@ pub fn count(world: &World, change: &Change) {
     }
 }
 
-/// Describes outstanding placement work: a return, a migration that follows a group, or the correction of a hard
-/// affinity group.
+/// Describes a migration that is still due, if any: a drained VM has yet to return, a VM has yet to follow its group,
+/// or a hard affinity group is still split.
 pub fn why_not_converged(state: &State) -> Option<String> {
     let placement = &state.placement;
     let returning = placement.origins.keys().filter(|vm| state.return_due(**vm).is_some());

@@ -37,7 +37,7 @@ pub async fn run(world: Shared, until_ms: u64) {
     send(world, until_ms, "provisioning", request).await;
 }
 
-/// Sends the requests that `request` generates. Those that change something are counted in the coverage table, under
+/// Sends the requests that `request` generates. Each one that changes the state is counted in the coverage table, under
 /// `group`.
 pub async fn send(
     world: Shared,

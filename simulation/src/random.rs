@@ -39,8 +39,8 @@ impl Scenario {
                 events.push(Timed { at_ms, event: Event::Request(request) });
             }
         }
-        // An operator confirms that a node is down while it really is. This is the only proof that relies on an
-        // assertion.
+        // Have an operator confirm that a node is down, but only while it really is. The cluster takes this fence proof
+        // on trust, unlike all others.
         let downs: Vec<Timed> = events.iter().filter_map(|it| assertion(&mut rng, it)).collect();
         events.extend(downs);
         let mut cluster = cluster;
@@ -106,8 +106,8 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
     }
 }
 
-/// A third of the NFS servers fence by ownership. Hosts then lose both networks, one soon after the other, and often
-/// return just as they are being replaced.
+/// Makes a third of the NFS servers fence by ownership. In those seeds, hosts lose the cluster network and the storage
+/// in quick succession, and often return during the failover of their VMs.
 fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "ownership");
     if cluster.storage == StorageKind::OneKernel || rng.below(3) != 0 {
@@ -128,7 +128,7 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
     }
 }
 
-/// Adds starts whose replies are lost, and whose guests exit before the command is retried.
+/// Adds VM starts during which messages are lost. The guest exits before the start command is retried.
 fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "doubtful starts");
     for _ in 0..rng.below(4) {
@@ -154,7 +154,7 @@ fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times:
     }
 }
 
-/// Adds migrations that fail after the seal while replies are lost, and whose guests exit soon afterwards.
+/// Adds migrations that fail after the seal, at a time when replies are lost. The guest exits soon afterwards.
 fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "doubtful moves");
     for _ in 0..rng.below(3) {
@@ -170,7 +170,7 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
             _ => Fault::KillAgent { node, for_ms },
         };
         events.push(Timed { at_ms: lost_ms, event: Event::Fault(loss) });
-        // By then the node is marked unknown, and the source has to take its VM back.
+        // By this time the node is marked unknown, so the source has to resume the VM itself.
         let begin_ms = lost_ms + rng.within(1_300, 1_700);
         for node in (1..=cluster.nodes).filter(|other| *other != node) {
             let fault = Fault::LoseAnswers { node, for_ms: 1_000 };
@@ -184,7 +184,7 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
     }
 }
 
-/// Saves VMs and discards their memory. Some are started while their files are still being deleted.
+/// Saves VMs and discards their memory. Some VMs are started while their state files are still being deleted.
 fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "discarded states");
     for _ in 0..rng.below(3) {
@@ -201,7 +201,8 @@ fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times
     }
 }
 
-/// Keeps a leader in office but unable to commit for a while, so that it proposes again what may already be committed.
+/// Pauses all controllers but one, so that a leader stays elected but cannot commit for a while. Its proposals time
+/// out, and it proposes changes again that may already be committed.
 fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "slow quorum");
     for _ in 0..rng.below(2) {
@@ -221,7 +222,7 @@ fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u6
     }
 }
 
-/// Guests that change their memory slowly, fast, or faster than it can be written.
+/// Gives the guests different dirty rates: slow, fast, or faster than the storage can write.
 fn busy_guests(seed: u64, cluster: &mut Cluster) {
     let mut rng = Rng::of(seed, "busy guests");
     for vm in &mut cluster.vms {
@@ -259,7 +260,7 @@ fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u
 fn watchdog(rng: &mut Rng) -> Option<Watchdog> {
     match rng.below(8) {
         0..=4 => Some(Watchdog::Hardware { period_ms: 5_000 }),
-        // This watchdog's period is longer than the leader's wait for a watchdog proof allows.
+        // This period is too long: the leader's wait for a `watchdog` fence proof does not cover it.
         5 => Some(Watchdog::Hardware { period_ms: 30_000 }),
         6 => Some(Watchdog::Software { period_ms: 5_000 }),
         _ => None,

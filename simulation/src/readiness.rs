@@ -1,5 +1,5 @@
-//! Checks that readiness predicts failover: the leader runs the product's survey, then a host is lost permanently,
-//! and every VM of it that was ready must run again.
+//! Checks that readiness predicts failover. The leader runs the product's survey, and then a host is lost permanently.
+//! Every VM on that host that was reported as ready must run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -25,10 +25,10 @@ const LOSS_AT_MS: u64 = 45_000;
 const END_MS: u64 = LOSS_AT_MS + 120_000;
 pub(crate) const MISSING: &str = "its disk does not exist on this node";
 
-/// The part of the world that only these runs have.
+/// The part of the world that only readiness runs have.
 #[derive(Default)]
 pub(crate) struct Readiness {
-    /// The disks that are missing, as pairs of a node and the VM whose disks it cannot open.
+    /// The missing disks. Each pair is a node, and a VM whose disks that node cannot open.
     missing: BTreeSet<(NodeId, String)>,
     /// The readiness that the leader last reported for each VM before the host was lost, with the VM's node.
     statuses: BTreeMap<String, (Option<NodeId>, Status)>,
@@ -50,18 +50,18 @@ impl World {
     }
 }
 
-/// Loses a host of a cluster with spare capacity and no faults.
+/// Runs the loss of a host in a cluster with spare capacity and no other faults.
 pub fn healthy(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "readiness");
     let cluster = Cluster::of(rng.within(3, 5), &["a", "b", "c", "d", "e"]);
     trial(seed, cluster, Vec::new(), BTreeSet::new())
 }
 
-/// Loses a host of the seed's cluster, which also gets less capacity, more rules, missing disks and other faults.
+/// Runs the loss of a host in the seed's cluster, with less capacity, more rules, missing disks and other faults.
 pub fn impaired(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "impairments");
     let mut cluster = Scenario::random(seed).cluster;
-    // Keep only fence devices that work. One that passes its test and then fails would be a second fault, which
+    // Keep only fence devices that work. A device that passes its test and then fails would be a second fault, which
     // readiness does not cover.
     for equipment in cluster.other_equipment.values_mut().chain([&mut cluster.equipment]) {
         equipment.switch = equipment.switch.filter(|it| *it == FenceDeviceBehaviour::Works);

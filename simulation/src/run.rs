@@ -142,7 +142,8 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
     }
     crate::upgrade::plan(world);
     plan(world);
-    // The background requests need the latest version, and the whole log for their checks.
+    // Send background requests only if the cluster has the latest version and no recovery will truncate the log. Their
+    // checks need the whole log.
     let is_busy = scenario.cluster.installs.is_empty() && !world.recovery.borrow().is_planned;
     if scenario.settle_ms_max.is_some() {
         if crate::disk_move::takes_part(scenario.seed) && is_busy {
@@ -163,13 +164,14 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
             faults::heal(&there);
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
-        // Repeat the request: it can be lost, or overtaken by a drain that was in progress.
+        // Repeat the undrain request, because the first one can be lost, or undone by a drain that was still in
+        // progress.
         let there = Rc::clone(world);
         world.kernel.at(heal_at + 60_000 * MS, move |_| {
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
-        // Release nodes that were quarantined for being lost too often. Repeat it a minute later, because work that was
-        // still in progress can cause another quarantine.
+        // End the quarantine of nodes that were lost too often. Do so again a minute later, because work that was still
+        // in progress can cause another quarantine.
         for after_ms in [1_000, 60_000] {
             let there = Rc::clone(world);
             world.kernel.at(heal_at + after_ms * MS, move |_| {
@@ -224,8 +226,8 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
     }
     let Some(settle_ms_max) = scenario.settle_ms_max else { return Ok(()) };
     await_convergence(world, settle_ms_max)?;
-    // Files left by an earlier fault are deleted at the VM's next start. That start can unblock a VM that depends on
-    // this one, whose stale files then count too.
+    // A fault can leave stale state files, which are deleted at the VM's next start. So restart such VMs. This loops
+    // because a start can unblock a dependent VM, which may have stale files too.
     let mut restarted = BTreeSet::new();
     loop {
         let stale = stale_files(world);
@@ -278,7 +280,7 @@ fn await_convergence(world: &Shared, ms_max: u64) -> Result<(), String> {
     }
 }
 
-/// State files that no VM's place refers to.
+/// The state files that no VM refers to.
 fn stale_files(world: &Shared) -> Vec<(VmId, String)> {
     let files: Vec<(VmId, String)> = world.storage.server(|server| {
         server.states.iter().map(|(path, file)| (file.vm, path.clone())).collect()
@@ -288,7 +290,7 @@ fn stale_files(world: &Shared) -> Vec<(VmId, String)> {
             Some(Place::Sealed { file, .. }) => file.path.display().to_string() == path,
             _ => false,
         };
-        // A VM that waits for another VM is not started now.
+        // Skip a VM that is waiting for another VM, because it cannot be restarted now.
         let idle = |vm: &VmId| state.vms.get(vm).is_some_and(|vm| waits(state, vm));
         files.into_iter().filter(|(vm, path)| !named(vm, path) && !idle(vm)).collect()
     })
@@ -338,7 +340,7 @@ pub(crate) fn why_not_converged(world: &Shared) -> Option<String> {
         .or_else(|| leftovers(world, &oracle))
 }
 
-/// Whether a VM is down because it depends on a VM that the operator does not want to run.
+/// Whether a VM is down because it depends on another VM that the operator keeps stopped.
 fn waits(state: &State, vm: &Vm) -> bool {
     let is_down = |other: &Vm| other.desired != Desired::Running || waits(state, other);
     let others = vm.rules.start_after.iter().filter_map(|other| state.vms.get(other));
@@ -395,7 +397,7 @@ fn unrest_of(world: &Shared, oracle: &crate::oracle::Oracle, vm: &Vm) -> Option<
     }
 }
 
-/// VMMs, incarnations and files of VMs that are gone.
+/// Describes a VMM or a state file that a deleted VM has left behind, if any.
 fn leftovers(world: &Shared, oracle: &crate::oracle::Oracle) -> Option<String> {
     let state = oracle.reference();
     let orphan = oracle
@@ -407,7 +409,7 @@ fn leftovers(world: &Shared, oracle: &crate::oracle::Oracle) -> Option<String> {
     }
     let gone = world.storage.server(|server| {
         let mut files = server.states.values();
-        // A recovery leaves the files of the VMs that it does not know.
+        // A recovery does not delete the files of VMs that it does not know, so leftovers are expected after one.
         files.find(|file| !state.vms.contains_key(&file.vm) && state.recovery.term == 0).cloned()
     });
     gone.map(|file| format!("a state file of a VM that was deleted: {file:?}"))

@@ -1,5 +1,5 @@
-//! A scenario as data: a cluster, its VMs, and timed events. Nothing here is generated during the run, so that
-//! events can be removed from a failing run one by one.
+//! A scenario as data: a cluster, its VMs, and timed events. All events are fixed before the run, so they can be
+//! removed from a failing scenario one by one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,8 +49,8 @@ pub struct Cluster {
     /// Nodes 1 to this number fence by ownership, if the storage is NFS. The other nodes count as having failed the
     /// ownership probe.
     pub ownership_nodes: u64,
-    /// Whether the storage is CephFS. The `ownership_nodes` then make the same pause promise, but are fenced by
-    /// eviction.
+    /// Whether the storage is CephFS. If so, the nodes up to `ownership_nodes` are fenced by eviction instead. They
+    /// make the same pause promise.
     pub is_ceph: bool,
     pub vms: Vec<VmSetup>,
     pub size: NodeSize,
@@ -60,9 +60,9 @@ pub struct Cluster {
     pub policy: PolicyPatch,
     /// Whether all hosts begin with the latest release instead of the first.
     pub is_latest: bool,
-    /// Whether agents move to their home controllers.
+    /// Whether agents try to switch to their preferred ("home") controller.
     pub tries_home: bool,
-    /// Nodes 1 to this number can emulate a TPM, and every second VM has one. It needs `is_latest`.
+    /// Nodes 1 to this number can emulate a TPM, and every second VM has a TPM. This requires `is_latest`.
     pub tpm_nodes: u64,
     /// How long a node may be cut off before it hands over its VMs. 0 disables handover.
     pub handover_after_ms: u64,
@@ -79,7 +79,7 @@ pub struct Cluster {
 /// A host's fencing equipment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Equipment {
-    /// The watchdog that its fencer arms; without one no fencer runs.
+    /// The watchdog that the host's fencer arms. A host without a watchdog runs no fencer.
     pub watchdog: Option<Watchdog>,
     /// The fence device that the controllers are configured with.
     pub switch: Option<FenceDeviceBehaviour>,
@@ -111,9 +111,9 @@ pub enum FenceDeviceBehaviour {
     Works,
     /// It reports a failure, and does nothing.
     Fails,
-    /// It does not answer in time. The host may be off.
+    /// The device does not answer in time. The host may or may not be off.
     Hangs,
-    /// It reports success, but the host keeps running. Its `status` is truthful.
+    /// The device reports success, but the host keeps running. The device's `status` shows that the host is on.
     Lies,
 }
 
@@ -169,12 +169,12 @@ pub struct VmSetup {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub rules: Rules,
-    /// The node that it is started on at the beginning.
+    /// The node on which the VM is first started.
     pub on: Option<u64>,
     /// Whether the VM uses the lease arbiter instead of the storage arbiter.
     pub lease_arbiter: bool,
     pub start: bool,
-    /// How fast its guest changes its memory, MiB a second.
+    /// The guest's dirty rate, in MiB per second.
     pub dirty_mib_s: u64,
 }
 
@@ -373,12 +373,12 @@ pub enum Fault {
     StorageError {
         for_ms: u64,
     },
-    /// The disk under the agent's runtime directory refuses writes.
+    /// The disk that holds the agent's runtime directory refuses writes.
     RuntimeFull {
         node: u64,
         for_ms: u64,
     },
-    /// The disk under a controller's log takes no writes.
+    /// The disk that holds a controller's log refuses writes.
     ControllerDisk {
         id: u64,
         fault: DiskFault,
@@ -413,7 +413,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// The name of its kind.
+    /// The name of this kind of fault.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Power { .. } => "power",

@@ -19,7 +19,7 @@ pub fn run_caught(scenario: &Scenario) -> Run {
     caught("panic", || run(scenario))
 }
 
-/// The second run that some seeds have, and its name: two sites, long work, or a rotation of the CA.
+/// Runs the extra run that some seeds have: two sites, long-running work, or a CA rotation. Also returns its name.
 pub fn run_second_caught(seed: u64) -> Option<(&'static str, Run)> {
     if sites::takes_part(seed) {
         return Some(("two sites", caught("sites: panic", || sites::run(seed))));
@@ -48,7 +48,7 @@ pub(crate) fn caught(class: &str, run: impl FnOnce() -> Run) -> Run {
     })
 }
 
-/// The invariant that a verdict names: what comes before the first colon.
+/// The invariant that a failed run has violated: the part of its message before the first colon.
 fn class(verdict: &RunResult) -> Option<&str> {
     match verdict {
         RunResult::Held => None,
@@ -116,7 +116,7 @@ pub struct Report {
     pub coverage: Coverage,
     /// The failed seeds in order, each with its violation.
     pub failures: Vec<(u64, String)>,
-    /// A combination of the hashes of all runs, which does not depend on the thread that ran each.
+    /// The combined hash of all runs. It does not depend on which thread ran which seed.
     pub trace_hash: u64,
 }
 

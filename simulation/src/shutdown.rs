@@ -50,7 +50,7 @@ pub fn start() -> Change {
     Change::Shutdown(ShutdownChange::Start { node_timeout_ms: NODE_TIMEOUT_MS, by: "admin".into() })
 }
 
-/// Shuts a host down as `bellwether-leave.service` does, and boots it `for_ms` after it is off.
+/// Shuts a host down as `bellwether-leave.service` does. The host boots again `for_ms` after it has powered off.
 pub fn shut_host_down(world: &Shared, node: u64, for_ms: u64) {
     let there = Rc::clone(world);
     spawn_admin(world, async move {
@@ -86,7 +86,7 @@ async fn await_departure(world: &Shared, node: NodeId, boot_id: BootId) {
     }
 }
 
-/// Adds a shutdown to half of the seeds that have the latest cluster version, with a crash during its steps.
+/// Adds a shutdown, and a crash during that shutdown, to half of the seeds that have the latest cluster version.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, GROUP);
     if cluster.ownership_nodes == 0 || rng.below(2) == 0 {
@@ -136,8 +136,8 @@ pub fn why_not_converged(state: &State) -> Option<String> {
     (!is_over).then(|| format!("a shutdown is not over: {shutdown:?}"))
 }
 
-/// Counts a committed command for coverage, and checks that a host's planned shutdown starts no VM and is not counted
-/// as a loss of the node.
+/// Counts a committed command for coverage. Checks that a host's planned shutdown starts no VM, and is not counted as a
+/// loss of the node.
 pub fn check(world: &World, applied: &Applied<'_>) {
     let Some(Command { at, change }) = applied.entry.command.as_deref() else { return };
     let state = applied.after;

@@ -47,7 +47,7 @@ pub enum IoError {
     Denied,
 }
 
-/// A record written to the guest's disk, and its writer.
+/// A record on the guest's disk, with the VMM that wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskRecord {
     pub number: u64,
@@ -72,7 +72,8 @@ struct Lock {
     host: HostId,
     boot: BootId,
     stamp: u64,
-    /// Whether the lock covers only the byte that stands for the file's owner, rather than the whole file.
+    /// Whether this is the lock of fencing by ownership: it covers one byte, which stands for the file's owner. Other
+    /// locks cover the whole file.
     is_by_owner: bool,
 }
 
@@ -88,7 +89,7 @@ struct Waiting {
 pub struct Server {
     kind: StorageKind,
     locks: BTreeMap<String, Lock>,
-    /// The locks that were taken under a file's earlier owners, each with the file's path.
+    /// The locks that were taken before their file got a new owner, each with the file's path.
     shut_out: Vec<(String, Lock)>,
     next_stamp: u64,
     pub claims: BTreeMap<String, Vec<u8>>,
@@ -103,12 +104,12 @@ pub struct Server {
     pub pulse_rose: BTreeMap<NodeId, Nanos>,
     pub full: bool,
     pub failing: bool,
-    /// Since when a host has not been able to renew its lease.
+    /// For each silent host, since when it has been unable to renew its storage lease.
     silent_since: BTreeMap<HostId, Nanos>,
     /// The latest boot seen from each host. A new boot releases the old one's locks.
     boots: BTreeMap<HostId, BootId>,
     expelled: BTreeSet<ProcId>,
-    /// The applied writes that the oracle has not yet checked, each with the disk's highest record before it.
+    /// The writes that the oracle has not yet checked. The number is the disk's highest record before that write.
     pub applied: Vec<(String, DiskRecord, u64)>,
     pub revoked: u64,
     pub late_refused: u64,
@@ -202,7 +203,7 @@ impl Storage {
         self.state.borrow_mut().server.silent_since.entry(host).or_insert(now);
     }
 
-    /// Lets the host renew again and sends its queued operations, unless another fault prevents that.
+    /// Lets the host renew its storage lease again and sends its queued operations, unless another fault prevents that.
     pub fn speak(&self, host: HostId) {
         if self.is_mute(host) {
             return;
@@ -303,7 +304,7 @@ impl Storage {
         self.pump(host);
     }
 
-    /// An operation whose caller waits for its result.
+    /// Submits an operation, and waits for its result.
     pub async fn ask<T: 'static>(
         &self,
         host: HostId,
@@ -429,7 +430,7 @@ impl Storage {
         .await
     }
 
-    /// Writes a record. Occasionally the network delivers a duplicate much later, but within `under_way`.
+    /// Writes a record. Occasionally the network delivers a duplicate much later, after a delay of at most `under_way`.
     pub async fn write_disk(
         &self,
         host: HostId,
@@ -438,7 +439,8 @@ impl Storage {
         under_way: Nanos,
     ) -> Result<(), IoError> {
         let again = self.is_network() && self.state.borrow_mut().rng.permille(20);
-        // A copy of a write that was refused for lack of space gets the same answer, from the server's reply cache.
+        // If the write is refused for lack of space, so is its duplicate, because the server answers from its reply
+        // cache.
         let was_full = Rc::new(Cell::new(false));
         if again && !self.is_mute(host) {
             let (storage, (path, stamp), was_full) = (self.clone(), at.clone(), was_full.clone());
@@ -459,7 +461,7 @@ impl Storage {
         .await
     }
 
-    /// Writes a state file under its name; it is durable when it was flushed.
+    /// Writes a state file. The file is durable only if it is flushed.
     pub async fn write_state(
         &self,
         host: HostId,
@@ -513,7 +515,7 @@ impl Storage {
         .await
     }
 
-    /// Releases all locks of a process, after the operations that its host has already sent.
+    /// Releases all locks of a process, once the operations that its host has already sent are complete.
     pub fn unlock_all(&self, host: HostId, process: ProcId, then: impl FnOnce(&Kernel) + 'static) {
         let kernel = self.kernel.clone();
         let job = move |server: &mut Server| {
@@ -529,7 +531,7 @@ impl Server {
         if self.failing { Err(IoError::Eio) } else { Ok(()) }
     }
 
-    /// After a power cut, a host's unflushed state files still exist but cannot be loaded.
+    /// Damages the state files that a host had not flushed when it lost power. They still exist, but cannot be loaded.
     fn lose_unsynced(&mut self, host: HostId) {
         let lost = self.unsynced.iter().filter(|(_, by)| **by == host);
         for path in lost.map(|(path, _)| path) {
@@ -574,7 +576,7 @@ impl Server {
             }
             self.expel(held.host);
         }
-        // The lock on the target of a disk move does not give a VMM its claim back.
+        // Only a lock on the claim ends a revocation. A lock on the target of a disk move does not.
         if path.ends_with(".claim") {
             self.expelled.remove(&ours.process);
         }

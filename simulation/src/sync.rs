@@ -137,7 +137,7 @@ impl<T> Queue<T> {
     }
 }
 
-/// Provides wakers for product code that needs them, because the kernel gives its tasks none.
+/// Provides wakers for product code that needs them. The simulator's `Kernel` polls tasks without a real waker.
 pub struct Wakers {
     kernel: Kernel,
     woken: Arc<Mutex<Vec<TaskNo>>>,
@@ -156,7 +156,7 @@ impl Wakers {
         Self { kernel: kernel.clone(), woken: Arc::default() }
     }
 
-    /// Runs `work` with a real waker. Both the future that waits and the one that wakes it must run through this
+    /// Runs `work` with a real waker. A wake-up works only if the waiting and the waking future both run in this
     /// method.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let waker = Waker::from(Arc::new(Wakeup(self.kernel.current(), Arc::clone(&self.woken))));

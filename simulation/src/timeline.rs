@@ -12,7 +12,7 @@ use crate::world::World;
 /// A VM's state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VmSeen {
-    /// The node whose VMM has the guest, running or paused by the administrator.
+    /// The node whose VMM has the guest. The guest either runs, or was paused by the administrator.
     pub on: Option<u64>,
     /// Whether the guest runs: it is not paused, and its host is not frozen.
     pub up: bool,
@@ -32,7 +32,7 @@ pub struct NodeSeen {
     pub quarantined: bool,
 }
 
-/// The state from this time until the next moment.
+/// One sample: the state from this time until the next sample.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Moment {
     pub at_ms: u64,
@@ -52,7 +52,7 @@ pub struct Begun {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timeline {
-    /// The samples, only for the moments at which something changed.
+    /// The samples. A sample is kept only if something has changed.
     pub moments: Vec<Moment>,
     pub begun: Vec<Begun>,
 }
@@ -107,7 +107,7 @@ fn seen(world: &World, vm: &Vm) -> VmSeen {
     }
 }
 
-/// The node that has the guest of a VM, whether it runs there, and whether it is paused.
+/// The node that has a VM's guest, whether the guest runs there, and whether it is paused.
 fn guest_of(world: &World, vm: VmId) -> Option<(u64, bool, bool)> {
     let oracle = world.oracle.borrow();
     let facts = oracle.vmms.iter().filter(|(process, fact)| {

@@ -45,7 +45,7 @@ impl World {
         self.installed.borrow().get(&host).copied().unwrap_or(initial)
     }
 
-    /// The supported versions that the leader would learn from the controllers it can reach now.
+    /// The cluster versions that the controllers support, as the leader would learn them from those it can reach now.
     pub fn support(&self, leader: u64) -> Support {
         let answers = |id: &u64| self.net.can_reach(HostId(leader), Address::Controller(*id));
         (1..=self.cluster.controllers)

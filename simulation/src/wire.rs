@@ -48,7 +48,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The duplicate of this request that the network may deliver.
+    /// A copy of this request, for when the network delivers it twice.
     pub fn repeated(&self) -> Self {
         match self {
             Self::Api(api) => Self::Api(Box::new(Api { operation: None, ..Api::clone(api) })),
@@ -71,7 +71,7 @@ pub enum Response {
 pub struct Api {
     /// Whether a controller forwarded the request.
     pub forwarded: bool,
-    /// The client operation, for the oracle. A duplicate belongs to no operation.
+    /// The client operation that sent this request, for the oracle. `None` for a duplicate made by the network.
     pub operation: Option<u64>,
     pub call: ApiCall,
 }
@@ -103,7 +103,7 @@ pub enum ApiCall {
         vm: VmId,
         paused: bool,
     },
-    /// Begins a rotation of the CA with this pin.
+    /// Begins a rotation of the CA. The pin (fingerprint) names the CA that is to be replaced.
     RotateCa {
         old: String,
     },
@@ -118,7 +118,8 @@ pub enum ApiReply {
     Registered {
         lease_ms: u64,
     },
-    /// The registration was refused: the cluster knows another boot, which the agent must name as the one it replaces.
+    /// The registration was refused, because the cluster knows another boot of this node. The agent must register
+    /// again, and name that boot as the one it replaces.
     Known {
         boot_id: BootId,
     },
@@ -126,7 +127,7 @@ pub enum ApiReply {
         nonce: u64,
         lease_ms: u64,
         term: u64,
-        /// The leader's clock when a quorum had confirmed it.
+        /// The leader's clock at the time when a quorum confirmed its leadership.
         pulse_ms: u64,
         hold: bellwether_core::fencing::ha::HandoverHold,
         grants: Vec<(VmId, Epoch)>,
@@ -137,7 +138,7 @@ pub enum ApiReply {
         outcome: Outcome,
         index: u64,
     },
-    /// The VM, and the last entry that the state had applied.
+    /// The VM, and the index of the last log entry that was applied when the VM was read.
     Shown {
         vm: Option<Box<Vm>>,
         index: u64,
@@ -169,7 +170,7 @@ impl bellwether_agent_steps::Command for AgentCommand {
     }
 }
 
-/// A command's arguments, apart from its stamp.
+/// A command's arguments, other than those that every command has.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Details {
     /// Prepares a VM with this memory size.
@@ -249,7 +250,7 @@ pub enum VmmCall {
     Create {
         arbiter: Arbiter,
         memory_mib: u64,
-        /// The promised pause time, or 0 if the VMM does not use fencing by ownership.
+        /// The pause time of the VMM's pause promise, or 0 if the VMM does not use fencing by ownership.
         pause_ms: u32,
         disk: String,
     },
@@ -268,7 +269,7 @@ pub enum VmmCall {
     },
     Pause,
     Resume,
-    /// A pre-copy, which is answered when the guest is ready to be paused. No invariant depends on it.
+    /// Runs a pre-copy. The reply comes when the guest is ready to be paused. No invariant depends on this call.
     PreCopy {
         may_give_up: bool,
         to: Option<bellwether_core::Attempt>,

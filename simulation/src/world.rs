@@ -26,20 +26,20 @@ use crate::sync::{Signal, Wakers};
 pub struct Runtime {
     pub term: u64,
     pub floors: BTreeMap<VmId, Durable>,
-    /// The incarnations, by VM and by the epoch of the `Prepare` command, which names their directory.
+    /// The incarnations, by VM and by the epoch of their `Prepare` command. Each directory is named after that epoch.
     pub incarnations: BTreeMap<(VmId, Epoch), Record>,
     pub pages: BTreeMap<(VmId, Epoch), LeaseView>,
     pub exits: BTreeMap<(VmId, Epoch), String>,
-    /// The VMMs whose lease page says that the guest is held and its I/O is drained.
+    /// The VMMs whose lease page says that the guest is paused with no I/O in flight.
     pub held: BTreeSet<(VmId, Epoch)>,
-    /// The fencer's grant page, and the facts that it has recorded.
+    /// The page through which the agent passes lease deadlines to the fencer. `facts` is the fencer's report in return.
     pub grant: LeaseView,
     pub facts: Option<Facts>,
-    /// Whether the disk under the runtime directory refuses writes.
+    /// Whether the disk that holds the runtime directory refuses writes.
     pub full: bool,
 }
 
-/// `incarnation.json`.
+/// The agent's record of one incarnation: `incarnation.json` in the product.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     pub home: Epoch,
@@ -85,9 +85,9 @@ pub struct World {
     /// VMMs that have exited and released all their locks.
     ended: RefCell<BTreeSet<ProcId>>,
     pub vmm_ended: Signal,
-    /// The state that has reached a VMM over the network.
+    /// The VM state that each destination VMM has received over the network.
     pub(crate) received: RefCell<BTreeMap<ProcId, crate::storage::StateFile>>,
-    /// Whether all faults have ended. Hosts that are found powered off are then powered on.
+    /// Whether all faults have ended. From then on, a host that gets powered off is powered on again.
     pub healed: std::cell::Cell<bool>,
     /// Hosts that were powered off. They stay off until something powers them on.
     pub switched_off: RefCell<BTreeSet<NodeId>>,
@@ -96,7 +96,7 @@ pub struct World {
     pub watchdogs: RefCell<BTreeMap<NodeId, Armed>>,
     /// When each request for a lease was sent, in true time.
     pub leases_sent: RefCell<BTreeMap<(BootId, u64), Nanos>>,
-    /// For each boot, when its newest granted request was sent, in true time.
+    /// For each boot of a host, when it sent the newest lease request that was granted, in true time.
     pub granted: RefCell<BTreeMap<BootId, Nanos>>,
     /// The scenario's time zero.
     pub opened_at: std::cell::Cell<Nanos>,
@@ -110,13 +110,13 @@ pub struct World {
     /// The pair of sites that this world belongs to, and its index there.
     pub pair: RefCell<Option<(Rc<crate::sites::Pair>, usize)>>,
     pub recovery: RefCell<crate::recovery::Recovery>,
-    /// Only in a run that rotates the CA.
+    /// The CAs and certificates, in a run that rotates the CA.
     pub identities: RefCell<Option<crate::rotation::Identities>>,
-    /// Only in a run that tests readiness.
+    /// The missing disks and the reported readiness, in a run that tests readiness.
     pub(crate) readiness: RefCell<Option<crate::readiness::Readiness>>,
-    /// Only in a run with long work.
+    /// The state of the long-running work, in a run that has some.
     pub(crate) works: RefCell<Option<crate::work::Works>>,
-    /// Only in a run that crashes at a step.
+    /// The crash to inject and the steps so far, in a run that injects a crash at one step.
     pub(crate) trigger: RefCell<Option<crate::crashes::Trigger>>,
     seed: u64,
 }
@@ -248,8 +248,8 @@ impl World {
 
     // --- VMMs ---
 
-    /// Ends a VMM's process. Its locks are released, and its exit becomes visible, once its pending storage operations
-    /// have completed.
+    /// Ends a VMM's process. The VMM's pending storage operations complete first. Only then are its locks released, and
+    /// its exit becomes visible.
     pub fn end_vmm(
         self: &Rc<Self>,
         process: ProcId,

@@ -25,10 +25,11 @@ const NODES: u64 = 5;
 const VMS: u64 = 30;
 const CPUS: u32 = 12;
 const DAY_MINUTES: u64 = 1_440;
-/// A leader's term. It is shorter than the cool-down, to test that the cool-down survives a change of leader.
+/// How long each leader stays in office. It is shorter than the balancer's cool-down, to test that the cool-down
+/// survives a change of leader.
 const TERM_MINUTES: u64 = 47;
 
-/// How busy a VM's two vCPUs are at a minute, in percent.
+/// The load of a VM's two vCPUs in a given minute, in percent.
 type Workload = fn(vm: u64, minute: u64) -> u64;
 
 fn noise(vm: u64, minute: u64, range: u64) -> u64 {
@@ -36,8 +37,8 @@ fn noise(vm: u64, minute: u64, range: u64) -> u64 {
     ((mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 33) % range
 }
 
-/// The VMs that begin on one node are busy for the same eight hours. Every day, another third of all VMs joins the
-/// shift of a different node.
+/// VMs are busy in daily shifts of eight hours, and the VMs that begin on one node share a shift. Every day, a
+/// different third of all VMs works the shift of another node.
 fn shifts(vm: u64, minute: u64) -> u64 {
     let day = minute / DAY_MINUTES;
     let shift = if day > 0 && vm % 3 == day % 3 { day % NODES } else { vm % NODES };
@@ -107,7 +108,7 @@ impl Cluster {
         self.apply(Change::RegisterNode(registration));
     }
 
-    /// Creates a VM with placement rules, each of which [`Self::check_rules`] checks.
+    /// Creates a VM with placement rules. [`Self::check_rules`] checks each of those rules.
     fn create(&mut self, vm: u64) {
         let mut spec = VmSpec {
             name: format!("vm-{vm}"),

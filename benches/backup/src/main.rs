@@ -41,10 +41,11 @@ struct Cli {
 }
 
 const VM: &str = "bench";
-/// The name of a VM that is restored from the first backup and never backed up, so its changes are not tracked.
+/// The name of a VM that is restored from the first backup. It is never backed up, so its changes are not tracked.
 const UNTRACKED: &str = "untracked";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Long enough for the VMM to save its bitmaps, and to clear the marks of regions that are no longer written.
+/// Long enough for the VMM to save its changed-block bitmaps, and to unmark the regions that are no longer being
+/// written.
 const QUIET_TIME: Duration = Duration::from_secs(20);
 const RATE_ROUNDS: usize = 15;
 const POINTS: usize = 10;
@@ -106,7 +107,7 @@ struct Run {
 
 impl Run {
     async fn full(&mut self, peers: &mut [Peer; 2]) -> Result<()> {
-        // Stop the journal, so that restic and borg back up the same contents as we do.
+        // Stop the guest's journal writes, so that restic and borg back up the same contents as Bellwether.
         set(&self.site, &self.vm, "journal_ms=0").await?;
         let (ours_s, disk) = (self.back_up("full").await?, &self.vm.disk);
         let peers_s = [peers[0].back_up(disk).await?, peers[1].back_up(disk).await?];
@@ -123,7 +124,7 @@ impl Run {
         Ok(())
     }
 
-    /// Measures an incremental backup. Returns the seconds that restic and borg took for theirs.
+    /// Measures an incremental backup. Returns the seconds that restic and borg took for the same backup.
     async fn incremental(&mut self, peers: &mut [Peer; 2]) -> Result<[f64; 2]> {
         self.vm.change(&self.site, 1).await?;
         let (ours_s, disk) = (self.back_up("tracked").await?, &self.vm.disk);
@@ -141,8 +142,8 @@ impl Run {
         self.report.add(name, ours as f64 / restic.min(borg) as f64, Goal::AtMost(1.1), details);
     }
 
-    /// Measures a backup after the VM's host has lost power, `delay` after a change to the disk. A failover makes no
-    /// difference to restic and borg, so their earlier times, `peers_s`, are reused.
+    /// Measures a backup after a failover. The VM's host loses power `delay` after the disk was changed. A failover
+    /// makes no difference to restic and borg, so their earlier times, `peers_s`, are reused.
     async fn after_failover(
         &mut self,
         name: &str,
@@ -203,8 +204,8 @@ impl Run {
         set(&self.site, &self.vm, "load_iops=0").await
     }
 
-    /// Compares the guest's write rates. The cases alternate in short rounds, and are compared within each round,
-    /// because the storage's speed drifts.
+    /// Compares the guest's write rates. The storage's speed drifts, so the cases alternate in short rounds and are
+    /// compared within each round.
     async fn write_rates(&mut self) -> Result<()> {
         let untracked = Subject::restored(&self.site, UNTRACKED).await?;
         self.site.bell(&format!("vm start {UNTRACKED}")).await?;
@@ -231,7 +232,8 @@ impl Run {
         self.site.bell(&format!("vm delete {UNTRACKED} --delete-disks --yes")).await.map(drop)
     }
 
-    /// Measures the guest's write rate while a backup, limited to 1 KiB/s, reads the previous round's changes.
+    /// Measures the guest's write rate during a nearly stalled backup. The backup reads the previous round's changes at
+    /// 1 KiB/s.
     async fn stalled_write_rate(&self) -> Result<f64> {
         let mark = self.vm.watch.mark();
         let running = self.site.spawn(&format!("backup create {VM} --bandwidth 1K"));

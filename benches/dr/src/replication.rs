@@ -43,7 +43,7 @@ impl Replicated {
         Ok(Self { vm, pair, data_bytes })
     }
 
-    /// Lets the guest write at half the link's rate, and leaves it writing.
+    /// Makes the guest write at half the link's rate, and measures for `time`. The guest keeps writing afterwards.
     async fn load(&self, time: Duration) -> Result<Load> {
         let (east, iops) = (&self.pair.sites[EAST], LINK.bytes_per_s / 2 / WRITE_BYTES);
         let (from_s, before) = self.vm.load_writes(east).await?;
@@ -85,8 +85,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Measures how much extra data is sent after a host crash. The changes that were unsent at the crash do not count;
-    /// they are estimated from the write rate and the age of the newest recovery point.
+    /// Measures how much extra data is sent after a host crash. Changes that were still unsent at the crash are
+    /// subtracted. Their size is estimated from the write rate and the age of the newest recovery point.
     pub async fn crash(&mut self, report: &mut Report) -> Result<()> {
         let load = self.load(TIME_BEFORE_CRASH).await?;
         let unsent_bytes = self.age_s().await? * load.bytes_per_s;
@@ -107,7 +107,8 @@ impl Replicated {
         let east = &self.pair.sites[EAST];
         let plain = self.pair.run(&self.pair.guest("plain", self.data_bytes)?).await?;
         self.pair.wan.cut(Cut::BlackHole);
-        // The checks have read the disk, and a direct write to a cached page must first invalidate it.
+        // Drop the disks from the page cache, where earlier checks have put them. Cached pages slow direct writes down,
+        // because they must be invalidated first.
         for disk in [&plain.disk, &self.vm.disk] {
             let file = std::fs::File::open(disk)?;
             file.sync_all()?;

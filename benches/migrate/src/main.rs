@@ -73,7 +73,7 @@ const SERIES_SIZES_MIB: [u64; 4] = [256, 1024, 4096, 12288];
 const COMPARISON_SIZES_MIB: [u64; 2] = [1024, 4096];
 
 impl Cli {
-    /// The workloads for the sizes of which `copies` VMs fit into this machine's memory.
+    /// One workload for each memory size. A size is skipped unless `copies` such VMs fit into this machine's memory.
     fn workloads(&self, default: &[u64], copies: u64, what: &str) -> Result<Vec<Workload>> {
         let (sizes, in_use_mib) = (self.sizes.as_deref().unwrap_or(default), self.in_use);
         if let Some(memory_mib) = sizes.iter().find(|mib| in_use_mib > Some(**mib / 2)) {

@@ -9,7 +9,7 @@ pub const TICK_MS: u64 = 2;
 /// The timeout for filling memory. That is slow on hosts where the first access to each page is expensive.
 pub const FILL_TIME: Duration = Duration::from_secs(300);
 pub const ANSWER_TIME: Duration = Duration::from_secs(30);
-/// How fast a guest checks its memory during the measurements, and after them.
+/// How fast a guest checks its memory during the measurements. The next constant is the rate after them.
 const VERIFY_MIB_S: u64 = 50;
 pub const VERIFY_AT_LAST_MIB_S: u64 = 10_000;
 
@@ -21,7 +21,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// The guest prints a tick at most every `quiet_ms`, or every tick if that is 0.
+    /// The guest's command line. The guest prints a tick at most every `quiet_ms`, or every tick if that is 0.
     pub fn cmdline(&self, quiet_ms: u64) -> String {
         let (rewritten_mib, fill) =
             self.in_use_mib.map_or((self.memory_mib / 2, 100), |mib| (mib, 0));
@@ -52,7 +52,7 @@ impl Workload {
     }
 }
 
-/// From the reply to `stats`: the guest's time in seconds, and the MiB that it has rewritten until then.
+/// Parses the reply to `stats`. Returns the guest's time in seconds, and the MiB that the guest has rewritten so far.
 pub fn rewritten(reply: Line) -> Result<(f64, f64)> {
     match reply {
         Line::Stats { ns, written, .. } => Ok((ns as f64 / 1e9, written as f64 / 256.0)),

@@ -74,8 +74,8 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     }))
 }
 
-/// Times the readiness survey: first planning the loss of every node, with probes that all pass, and then computing the
-/// readiness of every VM.
+/// Times the two parts of the readiness survey. The first plans for the loss of each node, assuming that all probes
+/// pass. The second computes the readiness of every VM.
 fn readiness(cluster: &Cluster) -> Result<(f64, f64)> {
     let Cluster { state, observed, now, .. } = cluster;
     let (mut survey, host) = (Survey::default(), Host::default());
@@ -117,8 +117,8 @@ struct Failover {
     apply_ms: f64,
 }
 
-/// Times the failover when a tenth of the nodes falls silent at once: all planning rounds until each of their VMs has
-/// a node, and the commands that carry it out.
+/// Times the failover when a tenth of the nodes falls silent at once. That covers all planning rounds until each
+/// affected VM has a new node, and applying the resulting commands.
 fn failover(cluster: &mut Cluster, nodes: u64) -> Result<Failover> {
     let lost = every_tenth(cluster, nodes);
     let vms = lost.iter().map(|node| cluster.state.vms_of(*node).count()).sum();

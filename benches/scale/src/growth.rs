@@ -5,8 +5,8 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
-/// For each measure, its growth exponents: over the number of VMs with the nodes fixed, and over the number of nodes
-/// with the VMs fixed.
+/// Two growth exponents for each measure. One is for a growing number of VMs on a fixed number of nodes, and the other
+/// for the reverse.
 pub fn exponents(cells: &[Value], measures: &[&str]) -> Value {
     let over = |varied: &str, fixed: &str, measure: &str| {
         let points: Vec<(f64, f64)> = most_alike(cells, fixed)
@@ -24,7 +24,7 @@ pub fn exponents(cells: &[Value], measures: &[&str]) -> Value {
         .collect()
 }
 
-/// A measure in the cell with the most VMs, divided by the same in the cell with the fewest.
+/// The measure's value in the cluster size with the most VMs, divided by its value in the size with the fewest.
 pub fn ratio(cells: &[Value], measure: &str) -> Option<f64> {
     let vms = |cell: &&Value| cell["vms"].as_u64();
     let (fewest, most) = (cells.iter().min_by_key(vms)?, cells.iter().max_by_key(vms)?);
@@ -32,7 +32,7 @@ pub fn ratio(cells: &[Value], measure: &str) -> Option<f64> {
     Some(most[measure].as_f64()? / base)
 }
 
-/// The largest set of cells that have the same value of one key.
+/// The largest group of results (cells) that have the same value for `key`.
 fn most_alike<'a>(cells: &'a [Value], key: &str) -> Vec<&'a Value> {
     let values: BTreeSet<u64> = cells.iter().filter_map(|cell| cell[key].as_u64()).collect();
     let alike = |value: &u64| -> Vec<&Value> {
@@ -60,7 +60,7 @@ fn slope(points: &[(f64, f64)]) -> Value {
     }
 }
 
-/// Formats a table with a row for each measure and a column for each cell; the exponents come last.
+/// Formats a table with a row for each measure and a column for each cluster size. The exponents come last.
 pub fn table(cells: &[Value], growth: &Value, measures: &[&str]) -> String {
     let mut text = String::new();
     for name in ["nodes", "vms"].iter().chain(measures) {

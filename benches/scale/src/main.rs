@@ -82,7 +82,7 @@ impl FromStr for Size {
     }
 }
 
-/// First the VMs grow with the nodes fixed, then the nodes with the VMs fixed, then both.
+/// The cluster sizes. The first ones vary only the number of VMs, the next only the number of nodes, and the last both.
 const CORE: [Size; 10] = [
     Size(250, 12_500),
     Size(250, 25_000),

@@ -1,5 +1,5 @@
-//! Measures how densely the planner packs random clusters. The cluster's capacity is the upper bound, so the share
-//! in use when no more VMs fit shows how much better any other plan could be.
+//! Measures how densely the planner packs random clusters. No plan can use more than the cluster's capacity. So the
+//! share left unused when no more VMs fit is the most that a better plan could gain.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +68,7 @@ fn crowded(seed: u64) -> State {
     cluster.state
 }
 
-/// The share of memory or of vCPUs that is used, whichever is larger, when nothing fits any more.
+/// Places VMs until no more fit. Returns the share of memory or of vCPUs in use, whichever is larger.
 fn filled(state: &State, vms: &[&Vm]) -> f64 {
     let mut planner = Planner::new(state);
     let (mut memory, mut vcpus) = (0, 0);

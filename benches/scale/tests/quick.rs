@@ -19,7 +19,8 @@ fn three_controllers_carry_five_hosts_and_survive_the_loss_of_one() -> Result<()
     }
     assert_eq!(number("start_leader_cpu_ms_per_vm")?, number("start_all_leader_cpu_ms")? / 50.0);
     assert_eq!(number("failover_hosts")?, 1.0);
-    // The hosts' loads are even, but not their numbers of VMs, which have 512 MiB to 4 GiB and one or two vCPUs.
+    // The hosts have equal loads, but their numbers of VMs vary, because VMs have 512 MiB to 4 GiB and one or two
+    // vCPUs.
     let lost = number("failover_vms")?;
     assert!((5.0..=15.0).contains(&lost), "50 VMs on 5 hosts were not spread evenly: {lost}");
     Ok(())

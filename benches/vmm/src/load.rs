@@ -146,7 +146,7 @@ impl Side {
         let cpu = CpuTimes::read(&self.vm.processes)?.since(&before);
         let Totals { requests, bytes, .. } = totals;
         ensure!(requests > 0.0, "the guest completed no request");
-        // A VMM must not win by dropping or truncating frames.
+        // Check the frames, so that a VMM cannot look faster by dropping or truncating them.
         match job {
             Job::Disk(_) => {}
             Job::Send { .. } => {
@@ -193,8 +193,8 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
     Ok(rows)
 }
 
-/// Allocates and writes all of the disk, so that no request allocates or reads a hole. The guest checks the number at
-/// the start of each block that it reads.
+/// Allocates and writes all of the disk, so that no request allocates or reads a hole. Each block begins with a number,
+/// which the guest checks when it reads the block.
 fn write_disk(path: &Path, mib: u64) -> Result<()> {
     let mut file = File::create(path)?;
     // Preallocation keeps the file in few extents. Not every file system supports it.
@@ -209,6 +209,6 @@ fn write_disk(path: &Path, mib: u64) -> Result<()> {
         file.write_all(&chunk)?;
     }
     file.sync_all()?;
-    // Direct I/O would have to evict these pages first.
+    // Drop the file from the page cache now. Otherwise direct I/O would have to evict the pages during the measurement.
     Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }

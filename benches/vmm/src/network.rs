@@ -1,4 +1,4 @@
-//! Each VM's network, in a namespace of the benchmark's own: a bridge with the VM's tap and one for the benchmark.
+//! Each VM's network, in a separate network namespace. It is a bridge with two taps: the VM's and the benchmark's.
 //!
 //! Frames that the guest sends end at the benchmark's tap, which drops them. Frames for the guest are queued in the
 //! VM's tap before a turn, and the turn times how fast they are delivered. A sender that ran at the same time would
@@ -21,8 +21,8 @@ pub const BACKLOG_MAX: u64 = 32_000;
 const INSIDE: &str = "BELLWETHER_BENCH_OWN_NETWORK";
 const FORWARDING_MAX: Duration = Duration::from_secs(10);
 
-/// Executes this program again in a new network namespace, and returns there. The jail needs the real root, so there
-/// is no user namespace.
+/// Executes this program again in a new network namespace, and returns only in the new program. It uses no user
+/// namespace, because the jail needs the real root user.
 pub fn enter_own_namespace() -> Result<()> {
     let id = std::process::id().to_string();
     if std::env::var(INSIDE).as_ref() != Ok(&id) {
@@ -50,12 +50,12 @@ impl Network {
             ip(&format!("link set {port} txqueuelen {queue} master {bridge} up"))?;
         }
         let own = Tap::take(&own)?;
-        // Otherwise the bridge would segment the guest's long frames, on the VMM's thread.
+        // Enable offloads on our tap. Otherwise the bridge would segment the guest's long frames, on the VMM's thread.
         own.set_offloads(TUN_F_CSUM | TUN_F_TSO4)?;
         Ok(Self { tap, own })
     }
 
-    /// Waits until both ports forward, which begins only some time after a tap is opened.
+    /// Waits until both bridge ports forward frames. A port begins to do so only some time after its tap is opened.
     pub fn await_forwarding(&self) -> Result<()> {
         for port in [self.tap.as_str(), self.own.name()] {
             let what = format!("the bridge does not forward on {port}");

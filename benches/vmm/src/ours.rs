@@ -29,7 +29,7 @@ const NODE: NodeId = NodeId(1);
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 const CONNECT_PAUSE: Duration = Duration::from_micros(250);
 
-/// The time at which each step of a start ended, counted from the execution of the jailer.
+/// When each step of a VM's start ended, counted from the moment the jailer was executed.
 pub type Steps = Vec<(&'static str, Duration)>;
 
 /// A VM whose files and cgroup exist.

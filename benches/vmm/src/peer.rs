@@ -53,8 +53,8 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     Ok(command)
 }
 
-/// The command for a `microvm`. The program in `PATH` may be a wrapper script, whose time must not count, so this
-/// starts it once and copies the command that it executed.
+/// The command that starts a QEMU `microvm`. The program in `PATH` may be a wrapper script, whose run time must not
+/// count. So this starts the program once, and copies the command line that it ends up executing.
 pub fn microvm(host: &Host) -> Result<Command> {
     let vm = start(host, &mut command(host, Machine::Microvm)?)?;
     vm.expect("boot ")?;

@@ -21,7 +21,7 @@ pub struct Row {
     name: String,
     unit: &'static str,
     goal: Goal,
-    /// The value of each turn. QEMU has none in rows that apply only to our side.
+    /// Bellwether's value in each turn. QEMU's list is empty in rows that apply only to Bellwether.
     ours: Vec<f64>,
     qemu: Vec<f64>,
 }

@@ -10,8 +10,9 @@ use crate::vm::{MEMORY_MIB, Processes};
 /// The parent of all kernel threads.
 const KTHREADD: &str = "2";
 
-/// How long each thread of a VMM, of its jailer and of the kernel has run. The workers of io_uring are threads of the
-/// VMM. Kernel threads count because they complete direct I/O; on a busy host they also work for others.
+/// The CPU time of each thread of a VMM, of its jailer and of the kernel. The workers of io_uring are threads of the
+/// VMM. Kernel threads count because they complete direct I/O, although on a busy host they also work for other
+/// processes.
 pub struct CpuTimes(BTreeMap<String, Thread>);
 
 struct Thread {
@@ -21,7 +22,7 @@ struct Thread {
 
 pub struct CpuSeconds {
     pub total: f64,
-    /// Includes the guest's own time, and KVM's polling before a halt.
+    /// The CPU time of the vCPU's thread. It includes the guest's own time, and KVM's polling before a halt.
     pub vcpu: f64,
 }
 
@@ -91,7 +92,8 @@ impl Resident {
         self.anonymous + self.file_backed
     }
 
-    /// Also returns whether the guest's RAM was found: a mapping of at least its size, with pages in use.
+    /// Parses `/proc/PID/smaps`. Also returns whether it found the guest's RAM: a mapping at least that large, with
+    /// pages in use.
     fn parse(smaps: &str) -> (Self, bool) {
         let (mut sum, mut has_guest) = (Self::default(), false);
         let (mut size, mut resident) = (0.0, 0.0);

@@ -14,7 +14,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 pub const MEMORY_MIB: u64 = 256;
 pub const CMDLINE: &str = "bench=1";
-/// The timeout for the guest's output: longer than any job, and than the guest's own wait for a silent device.
+/// The timeout for the guest's output. It is longer than any job, and longer than the guest waits for an unresponsive
+/// device.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The disk and the NIC of a VM that is put under load.

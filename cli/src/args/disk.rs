@@ -128,7 +128,7 @@ pub struct ImportArgs {
     pub with: Vec<PathBuf>,
 }
 
-/// Applies the cluster's rule for the names of disks and images before a long import, not after it.
+/// Checks the name of a disk or image by the cluster's rule, so that a bad name is refused before a long import.
 pub fn volume_name(text: &str) -> Result<String, String> {
     let is_valid = text.len() <= 80
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -85,7 +85,8 @@ pub struct Cli {
     pub command: Command,
 }
 
-// Not derived, so that parsing, the manual and the completions all get the finished tree of commands.
+// Written by hand rather than derived, so that the parser, the manual and the completions all get the complete tree of
+// commands, with its aliases and headings.
 impl CommandFactory for Cli {
     fn command() -> clap::Command {
         let bell = Self::augment_args(clap::Command::new("bell"));
@@ -127,7 +128,7 @@ pub struct Global {
 }
 
 impl Global {
-    /// The option that has set `no_wait`, for messages.
+    /// The name of the option that set `no_wait`, for use in messages.
     pub const fn no_wait_flag(&self) -> &'static str {
         if self.detach { "--detach" } else { "--no-wait" }
     }

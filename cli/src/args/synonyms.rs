@@ -4,7 +4,8 @@ use clap::Command;
 
 const SYNONYMS: [&[&str]; 2] = [&["list", "ls"], &["delete", "remove", "rm"]];
 
-/// An alias that is not added: `bell vm disk remove` keeps the disk's data, whereas `bell disk delete` destroys it.
+/// An alias that must not be added. It would run `bell vm disk remove`, which keeps the disk's data, although
+/// `bell disk delete` destroys data.
 const MISLEADING: &str = "bell vm disk delete";
 
 /// Adds the aliases to all commands below `parent`, whose command line is `path`.
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
     use crate::args::Cli;
 
-    /// Collects the command lines in which a synonym does not lead to the command that it stands for.
+    /// Collects the command lines in which a synonym is not an alias of its usual command.
     fn exceptions(parent: &Command, path: &str, found: &mut Vec<String>) {
         let name_of = |word: &str| parent.find_subcommand(word).map(Command::get_name);
         for (word, synonym) in [

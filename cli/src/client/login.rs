@@ -1,5 +1,5 @@
-//! The data that `bell login` stores for a context. It has its own file, so that older releases can still read the
-//! contexts file.
+//! The data that `bell login` stores for a context. The data is in a separate file, so that older releases can still
+//! read the contexts file.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -38,7 +38,8 @@ pub struct Login {
 impl Login {
     /// Where the login of a context is kept.
     pub fn dir(file: &ContextFile, context: &str) -> PathBuf {
-        // Two files of contexts in one directory must not share their logins.
+        // Name the directory after the contexts file, so that two such files in one directory do not share their
+        // logins.
         file.path().with_extension("logins").join(context)
     }
 
@@ -49,7 +50,7 @@ impl Login {
             return Ok(None);
         }
         let text = read_text(&path).map_err(|error| unusable(dir, &error))?;
-        // The parser's message would quote the secret.
+        // Drop the parser's error message, because it would quote the secret.
         toml::from_str(&text).map(Some).map_err(|_| unusable(dir, &"the file is damaged"))
     }
 
@@ -83,7 +84,8 @@ impl Login {
         }
     }
 
-    /// Returns the addresses of `url` and then of the other controllers, and accepts certificates for their names.
+    /// Resolves `self.url` and then `web_urls`, the other controllers, and returns their addresses in that order. Also
+    /// adds their host names to those that a server's certificate may have.
     pub async fn learn(&mut self, web_urls: &[String]) -> Result<Vec<SocketAddr>, Failure> {
         let (host, mut endpoints) = resolve(&self.url).await?;
         self.trust.hosts = [host].into();

@@ -1,4 +1,5 @@
-//! Renews an administrator's certificate during other commands, when it expires soon or the cluster has a new CA.
+//! Renews an administrator's certificate as a side effect of other commands, if the certificate expires soon or the
+//! cluster has a new CA.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ impl Renewal {
             && self.is_own()
     }
 
-    /// Whether this user owns the key. If root renewed another user's identity, that user could not read the new files.
+    /// Whether this user owns the private key's file. If root renewed another user's identity, that user could not read
+    /// the new files.
     fn is_own(&self) -> bool {
         let key = rustix::fs::stat(self.dir.join("key.pem"));
         key.is_ok_and(|key| key.st_uid == rustix::process::geteuid().as_raw())
@@ -71,7 +73,7 @@ impl Cluster {
         let trusted = TrustedCas::from_pem(&new.ca_certificate).ok()?;
         let files = renewal.files.install(&renewal.dir, &trusted, &new.certificate).ok()?;
         self.tls.replace(client_config(&files).ok()?);
-        // Use the new certificate once, which tells the cluster that this administrator has it.
+        // Make one request with the new certificate, so that the cluster knows that this administrator has received it.
         let mut api: Authority = self.connect(endpoint);
         api.get_ca(v1::GetCaRequest {}).await.ok().map(drop)
     }

@@ -1,4 +1,5 @@
-//! Verifies a controller's HTTPS port, whose certificate is from the cluster's CA or the operator's own.
+//! Verifies the certificate of a controller's HTTPS port. It is issued by the cluster's CA, or supplied by the
+//! operator.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -44,12 +45,12 @@ impl Trust {
         self.recording_tls(SeenChain::default())
     }
 
-    /// Also records the first chain that a server presents, whether or not it is trusted.
+    /// A TLS configuration that also records in `seen` the first chain that a server presents, trusted or not.
     pub fn recording_tls(&self, seen: SeenChain) -> Result<Arc<ClientConfig>, Failure> {
         let pinned = self.pinned();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pinned.iter().cloned());
-        // The cluster's CA also signs for agents, so the name matters even with that CA.
+        // Check the host name even with the cluster's CA, because that CA also signs the agents' certificates.
         let names =
             self.hosts.iter().filter_map(|it| ServerName::try_from(it.clone()).ok()).collect();
         let algorithms = provider().signature_verification_algorithms;

@@ -85,8 +85,8 @@ async fn begin(cluster: &Cluster) -> Result<v1::BalancePlan, Failure> {
     cluster.change("balance the cluster", &Subject::Cluster, call).await
 }
 
-/// Runs batches of migrations in sequence. Each batch is planned again from the newest measurements, so this stops once
-/// as many migrations have begun as the first plan had.
+/// Runs batches of migrations in sequence, planning each batch again from the newest measurements. To bound the work,
+/// it stops once it has begun as many migrations as the first plan had.
 async fn carry_out(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -57,7 +57,7 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
     let cluster = session.cluster()?;
     let vms = vm::names(&cluster, "back up", args.vms, args.tags).await?;
     let what = format!("back up {}", vms.join(", "));
-    // As in earlier releases, `--no-wait` gets no task ID.
+    // With `--no-wait`, use the request form of earlier releases, which returns no task ID.
     let keep_running = session.global.detach || !session.global.no_wait;
     let request = v1::CreateBackupRequest {
         repository: args.repo.repo.unwrap_or_default(),
@@ -321,7 +321,7 @@ fn count(backups: u64) -> String {
     format!("{backups} backup{}", if backups == 1 { "" } else { "s" })
 }
 
-/// Runs work that has no task. A signal or `--timeout` cancels the work by dropping it.
+/// Runs work that is not a cluster task. A signal or `--timeout` cancels the work by dropping its future.
 async fn cancellable<T>(
     session: &Session<'_>,
     what: &str,

@@ -32,7 +32,7 @@ fn about(vm: &str, name: &str) -> v1::CheckpointRequest {
     v1::CheckpointRequest { vm: vm.to_owned(), name: name.to_owned(), ..Default::default() }
 }
 
-/// Like `about`, for work that copies disks.
+/// Builds a checkpoint request that copies disks, and so runs as a task that outlives this command.
 fn about_disks(session: &Session<'_>, vm: &str, name: &str) -> v1::CheckpointRequest {
     v1::CheckpointRequest { keep_running: true, detach: session.global.detach, ..about(vm, name) }
 }
@@ -51,8 +51,8 @@ async fn create(
         let call = async |mut c: Machines| {
             if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
         };
-        // If the controllers lack this RPC, continue to the request below. They refuse it with the exit code that
-        // scripts expect.
+        // If the controllers are too old for this RPC, fall through to the older request below. They refuse that
+        // request with the exit code that scripts expect.
         if let Some(stream) = cluster.change(&what, &subject, call).await? {
             work::follow(session, cluster, &what, &subject, stream).await?;
             let text = format!("checkpoint {name} of the disks of VM {vm} was created");
@@ -65,14 +65,14 @@ async fn create(
     finish(session, cluster, reply).await
 }
 
-/// Chooses a name here, because the cluster names a checkpoint after its task and a stopped VM's checkpoint has no
-/// task.
+/// Chooses a name for a stopped VM's checkpoint. The cluster would name a checkpoint after its task, but this one has
+/// no task.
 fn unused_name(vm: &v1::Vm) -> String {
     let mut names = (vm.checkpoints.len() + 1..).map(|number| format!("checkpoint-{number}"));
     names.find(|name| vm.checkpoints.iter().all(|it| it.name != *name)).unwrap_or_default()
 }
 
-/// Reports work that did not run as a task of the VM, in the same JSON form as work that did.
+/// Reports checkpoint work that had no VM task. The JSON has the same form as for work that had one.
 async fn report(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -140,7 +140,7 @@ async fn restore(
         }
         // The cluster would refuse this too, but only after the prompt.
         if !args.stop && (!known.node.is_empty() || known.state == "running") {
-            // The users of a pool cannot see the node.
+            // A user who is limited to a pool cannot see the VM's node.
             let place = if known.node.is_empty() {
                 String::new()
             } else {

@@ -56,7 +56,7 @@ fn init(session: &Session<'_>, args: InitArgs) -> Result<(), Failure> {
     check_path("--storage", &args.storage)?;
     check_path("the configuration file", file.path())?;
     let context = session.global.context.clone().unwrap_or_else(|| args.cluster_name.clone());
-    // Check before creating anything: a cluster without a context would be a nuisance to clean up.
+    // Check the context's name first. Failing later would leave a cluster without a context, which is hard to clean up.
     if file.load()?.contexts.contains_key(&context) {
         return Err(Failure::new(
             Exit::Conflict,
@@ -304,7 +304,7 @@ async fn validate(session: &Session<'_>) -> Result<(), Failure> {
     }
 }
 
-/// Prints findings as they arrive, and collects them, so that there is a verdict even if the output is closed.
+/// Prints findings as they arrive. It also collects them, so that the exit code is right even if the output is closed.
 async fn find(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -98,8 +98,9 @@ async fn refresh(session: &Session<'_>, name: Option<&str>) -> Result<(), Failur
     show(session, Some(name))
 }
 
-/// Updates the endpoints of the context in use, if it refreshes itself. `status` saves a request where the caller
-/// has one. A failure is only a warning, because the caller's own command has succeeded.
+/// Updates the endpoints of the context in use, if it has `auto_refresh` set. A caller that already has the cluster's
+/// `status` passes it to avoid another request. A failure is only a warning, because the caller's own command has
+/// succeeded.
 pub async fn auto_refresh(session: &Session<'_>, status: Option<&v1::ClusterStatus>) {
     let refreshed = async {
         let file = session.contexts()?;

@@ -11,7 +11,8 @@ use crate::args::DemoArgs;
 use crate::exit::{Exit, Failure};
 
 const DEMO: &str = "bellwether-demo";
-/// The programs that the demo needs besides `bell`, each with its Debian package. Each is also a cargo package.
+/// The programs that the demo needs besides `bell`, each with its Debian package. A program's name is also the name of
+/// its cargo package.
 const PROGRAMS: [(&str, &str); 4] = [
     (DEMO, "bellwether-agent"),
     ("bellwether-agent", "bellwether-agent"),
@@ -28,7 +29,7 @@ pub fn run(session: &Session<'_>, args: &DemoArgs) -> Result<(), Failure> {
     if let Some(root) = &args.stop {
         command.arg("--stop").arg(root);
     }
-    // The demo must find the programs beside this `bell`, even if it is installed elsewhere.
+    // Let the demo find the programs in this `bell`'s directory, even if the demo itself is installed elsewhere.
     if let Ok(path) = std::env::join_paths(&directories) {
         command.env("PATH", path);
     }

@@ -48,7 +48,7 @@ pub(super) fn read_ca(trust: &ServerTrust) -> Result<String, Failure> {
     let Some(path) = &trust.ca_file else { return Ok(String::new()) };
     let text = bellwether_input::read_text(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
-    // A private key would reach the audit log before the leader refuses it.
+    // Refuse a private key here. The leader would refuse it too, but only after it had reached the audit log.
     if text.contains("PRIVATE KEY") {
         Err(Failure::usage(format!("{} contains a private key", path.display()))
             .remedy("give a file with only the CA's certificates"))
@@ -122,7 +122,8 @@ async fn test(session: &Session<'_>, name: String, user: String) -> Result<(), F
     let (what, request) =
         (format!("use directory {name}"), v1::TestDirectoryRequest { name, user });
     let call = async |mut client: Directories| client.test_directory(request.clone()).await;
-    // Send this as a mutation: a query would give each controller only a share of the time that a slow directory needs.
+    // Send this as a mutation, so that one controller gets the whole timeout. A query splits the timeout between the
+    // controllers, which may be too short for a slow directory.
     let result = session.cluster()?.change(&what, &Subject::Cluster, call).await?;
     let mut sheet = Sheet::new();
     sheet.add("server", &result.server).add("DN", &result.dn);

@@ -76,8 +76,8 @@ async fn failover(session: &Session<'_>, args: &FailoverArgs) -> Result<(), Fail
     fail_over(session, &command, args.dry_run, args.yes, attempt).await
 }
 
-/// Shows the expected data loss and asks for confirmation before the real failover. `attempt` receives whether it is a
-/// dry run.
+/// Shows the expected data loss and asks for confirmation before the real failover. `attempt` runs the failover, as a
+/// dry run if its argument is true.
 async fn fail_over(
     session: &Session<'_>,
     command: &str,
@@ -162,7 +162,8 @@ async fn test(session: &Session<'_>, args: RecoveryTestArgs) -> Result<(), Failu
         keep_running: true,
         detach: session.global.detach,
     };
-    // The cluster enforces the timeout, so that its report can say which VM missed the gate.
+    // Turn off the local timeout. The cluster enforces it instead, so that its report can say which VM was not healthy
+    // in time.
     let global = Global { timeout: None, ..session.global.clone() };
     let session = &Session { global: &global, ..*session };
     let call = async |mut client: RecoveryPlans| client.start_recovery_test(request.clone()).await;

@@ -31,7 +31,8 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
             kind: Kind::Image.word().into(),
             name,
             storage: storage.unwrap_or_default(),
-            // Omit the format `raw`, because in the API it also turns decompression off.
+            // Do not send the format `raw`, because the API would take that to mean that the file must not be
+            // decompressed.
             format: format
                 .filter(|it| *it != Format::Raw)
                 .map(|it| it.to_string())
@@ -45,7 +46,7 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
     let (FetchArgs { source, checksum, .. }, cluster) = (from, session.cluster()?);
     let destination =
         Destination::new(&cluster, Kind::Image, storage.clone(), &source).read_with(format, &with);
-    // Skip the check for an OVA: the name is then the new VM's, and an image may already have it.
+    // Do not check the name for an OVA. It names the new VM, so it may equal the name of an existing image.
     if !["ova", "ovf"].iter().any(|it| has_extension(Path::new(&source.file_name()), it)) {
         destination.check(&name).await?;
     }

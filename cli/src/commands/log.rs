@@ -48,13 +48,13 @@ pub async fn run(session: &Session<'_>, cluster: &Cluster, args: LogArgs) -> Res
     session.output.end_line()
 }
 
-/// Firmware and boot loaders clear the screen, which would erase the part of the log before them.
+/// Strips control sequences. Firmware and boot loaders clear the screen, which would erase the earlier part of the log.
 fn without_control_sequences(output: &[u8]) -> String {
     let text = anstream::adapter::strip_str(&String::from_utf8_lossy(output)).to_string();
     text.replace(|it: char| it.is_control() && !matches!(it, '\n' | '\t'), "")
 }
 
-/// A line can continue from one part into the next.
+/// Keeps only the last `lines` lines of the log. A line can continue from one part into the next.
 fn keep_last_lines(parts: &mut Vec<v1::ConsoleLogPart>, lines: usize) {
     let all: Vec<u8> = parts.iter().flat_map(|part| part.data.iter().copied()).collect();
     let mut surplus: usize =

@@ -58,8 +58,8 @@ pub async fn run(session: &Session<'_>, args: MaintainArgs) -> Result<(), Failur
     session.output.result(&json, || format!("maintenance is done (task {id})"))
 }
 
-/// Prints the lines of the log after `shown`. A cluster of one or two controllers is unreachable during a reboot, so
-/// this tolerates an outage that would end any other wait.
+/// Prints the task's log lines after `shown`. Unlike other waits, this one tolerates a long outage, because a cluster
+/// of one or two controllers is unreachable while a host reboots.
 async fn follow(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -104,7 +104,7 @@ impl Session<'_> {
         self.confirm(yes || !self.output.can_ask(), command, question, instead)
     }
 
-    /// Refuses `--detach` for a command that has more to do than one task. `why` completes "because …".
+    /// Refuses `--detach` for a command that has more to do than one task. `why` follows "because" in the error.
     fn refuse_detach(&self, why: &str, remedy: &str) -> Result<(), Failure> {
         if !self.global.detach {
             return Ok(());
@@ -154,7 +154,7 @@ fn check_tasks(tasks: &[v1::Task]) -> Result<(), Failure> {
 
 pub async fn run(Cli { mut global, command }: Cli, output: &Output) -> Result<(), Failure> {
     global.no_wait |= global.detach;
-    // clap detects the conflict only when both options are on the same side of the subcommand.
+    // Check this here, because clap misses the conflict if one option precedes the subcommand and the other follows it.
     if global.wait && global.no_wait {
         let flag = global.no_wait_flag();
         return Err(Failure::usage(format!("--wait and {flag} cannot be used together")));

@@ -60,7 +60,7 @@ async fn get(cluster: &Cluster, name: &str) -> Result<v1::Pool, Failure> {
     cluster.query(&format!("find pool {name}"), &Subject::Cluster, call).await
 }
 
-/// Saves `old` with the settings that are given.
+/// Updates the pool `old` with the settings that the command line gives.
 async fn set(cluster: &Cluster, old: v1::Pool, args: PoolArgs) -> Result<v1::Pool, Failure> {
     let names = |given: Option<Vec<String>>, old: Vec<String>| {
         Vec::from_iter(given.unwrap_or(old).into_iter().filter(|name| !name.is_empty()))

@@ -132,7 +132,7 @@ async fn disable(
     let flags = [(force, " --force"), (request.site_lost, " --site-lost")];
     let flags: String = flags.iter().filter_map(|(is_set, flag)| is_set.then_some(*flag)).collect();
     let command = format!("replication disable {word}{flags}");
-    // The name of one VM stands for its whole group.
+    // A VM's name stands for its whole consistency group, so look the group up.
     let found = if yes || session.output.can_ask() {
         list(&session.cluster()?, &name).await.unwrap_or_default()
     } else {

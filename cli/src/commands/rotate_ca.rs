@@ -15,7 +15,7 @@ use crate::watch::{before, has_ended};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this many polls in one phase, the command names the members that the rotation is waiting for.
 const QUIET_POLLS: u32 = 8;
-/// The phases that end by themselves before `--finish`.
+/// The phases of a rotation that end by themselves, before the operator runs `--finish`.
 const PREPARING: [&str; 2] = ["trust", "issue"];
 
 pub async fn run(session: &Session<'_>, args: &RotateCaArgs) -> Result<(), Failure> {
@@ -32,15 +32,15 @@ async fn get(cluster: &Cluster) -> Result<v1::CaStatus, Failure> {
     cluster.query("show the CA", &Subject::Cluster, call).await
 }
 
-/// Gets the CA's status. It asks twice, because the first request may renew this administrator's certificate, which
-/// only the second reply reflects.
+/// Gets the CA's status. It asks twice, because the first request may renew this administrator's certificate as a side
+/// effect. Only the second reply shows that renewal.
 async fn current(session: &Session<'_>) -> Result<v1::CaStatus, Failure> {
     let cluster = session.cluster()?;
     get(&cluster).await?;
     get(&cluster).await
 }
 
-/// Drops the default remedy of a refusal: it is about VMs, and the cluster's message already ends with a remedy.
+/// Drops the default remedy, which is about VMs, from a refusal. The cluster's message already ends with a remedy.
 fn without_remedy(failure: Failure) -> Failure {
     match failure.exit {
         Exit::Unknown => failure.remedy("check `bell cluster rotate-ca --status` before you retry"),

@@ -7,7 +7,7 @@
 //!                                         undo this run's steps, newest first
 //! ```
 //!
-//! Every step looks at what exists first, so the next run completes one that was killed.
+//! Every step first checks what already exists. So if a run is killed, the next run completes the setup.
 
 mod address;
 mod admin;

@@ -13,7 +13,7 @@ use crate::client::Sites;
 use crate::exit::Failure;
 use crate::output::{ToJson, escape, local, now_ms, site as view};
 
-/// Far more than a token with many addresses takes, in any encoding.
+/// The size limit for a token. It is far more than a token with many addresses needs, in any encoding.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 pub async fn run(session: &Session<'_>, command: SiteCommand) -> Result<(), Failure> {

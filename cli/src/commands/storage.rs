@@ -134,7 +134,7 @@ fn measured(storage: &v1::Storage, bytes: u64) -> String {
     if storage.total_bytes == 0 { "-".to_owned() } else { describe(bytes) }
 }
 
-/// The storage as JSON. Unlike in the REST API, the problem of a check that has passed is null.
+/// The storage as JSON. The `problem` of a passed check is null here, whereas the REST API has an empty string.
 fn storage_json(storage: &v1::Storage) -> Value {
     let mut json = storage.to_json();
     for check in json["checks"].as_array_mut().into_iter().flatten() {

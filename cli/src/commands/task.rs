@@ -39,7 +39,8 @@ pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Fail
 }
 
 async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), Failure> {
-    // A task without an operation has no result to fetch, and controllers too old for operations lack `AwaitTask`.
+    // Use `AwaitTask` only for a task that has an `operation`. Other tasks have no result to fetch, and controllers
+    // that never set `operation` lack that RPC.
     let last = if get(cluster, id).await?.operation.is_empty() {
         let mut ended = wait_for_tasks(cluster, &[id], &mut Progress::new(session.output)).await?;
         v1::TaskProgress { task: ended.pop(), ..Default::default() }
@@ -47,7 +48,7 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
         let left = OnInterrupt::Leave(unfinished(id, "stopped waiting", "continues"));
         Follower::of_task(session, cluster, id).last(left).await?
     };
-    // Work that starts or migrates a VM ends as soon as it has begun that task, so wait for that task too.
+    // Some work ends by beginning another task, which starts or migrates the VM. Wait for that task too.
     let begun = last.work.iter().flat_map(|it| [it.start_task, it.move_task]).filter(|id| *id != 0);
     let begun =
         wait_for_tasks(cluster, &Vec::from_iter(begun), &mut Progress::new(session.output)).await?;
@@ -121,7 +122,7 @@ async fn cancel(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(),
     })
 }
 
-/// Fails if the task ended for any reason other than its cancellation.
+/// Fails if the cancellation came too late, so that the task ended for another reason.
 fn check_in_time(task: &v1::Task) -> Result<(), Failure> {
     let v1::Task { id, error, .. } = task;
     let message = match task.outcome.as_str() {

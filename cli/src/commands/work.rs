@@ -17,7 +17,7 @@ pub use self::local::Local;
 use crate::exit::{Exit, Failure, Subject, reason_of};
 use crate::output::{Output, Progress, coarse};
 
-/// Without a terminal, a line is printed each time this share of a step is done.
+/// Without a terminal, a line is printed each time a step advances by this many percent.
 const LOGGED_PERCENT: u128 = 25;
 /// A rate is the average over this many samples, which are at least [`SAMPLE_INTERVAL`] apart.
 const SAMPLES_MAX: usize = 10;
@@ -55,7 +55,7 @@ pub fn cancelled(what: &str, exit: Exit) -> Failure {
     Failure::new(exit, format!("cannot {what}: {reason}"))
 }
 
-/// The failure for work whose outcome the task list may not show.
+/// The failure for work whose outcome is unknown, and may not appear in the task list either.
 pub fn outcome_unknown(what: &str, reason: &str) -> Failure {
     Failure::outcome_unknown(what, reason)
         .remedy("outcome unknown; check with the matching `list` command before you retry")

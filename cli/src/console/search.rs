@@ -1,6 +1,6 @@
 //! Searches for a string in a stream that arrives in chunks.
 
-/// Keeps only the tail of earlier chunks in which a match could begin.
+/// A search in progress. Of the earlier chunks it keeps only the last few bytes, in which a match could begin.
 pub struct Search {
     text: Vec<u8>,
     tail: Vec<u8>,

@@ -59,7 +59,8 @@ fn restore_on_panic() {
     });
 }
 
-/// The signals that end a console from outside. In raw mode Ctrl-C is a byte for the guest.
+/// The signals with which another process can end a console session. Ctrl-C raises none: in raw mode it goes to the
+/// guest.
 pub struct Signals {
     terminate: Signal,
     hangup: Signal,

@@ -9,7 +9,7 @@ use super::escape;
 use super::table::{Sheet, Table, or_dash};
 use super::time::{ago, coarse, duration_us, local, local_exact};
 
-/// The table of backups. Each time is precise enough to select its backup with `--at`.
+/// The table of backups. Times are shown precisely enough that `--at` can select each backup.
 pub fn backups(backups: &[v1::Backup]) -> Table {
     let mut per_second = BTreeMap::<_, usize>::new();
     for backup in backups {
@@ -32,7 +32,7 @@ pub fn backups(backups: &[v1::Backup]) -> Table {
     table
 }
 
-/// The current name of a backup's VM. Without a cluster, only its name at backup time is known.
+/// The current name of a backup's VM. If the repository is read without a cluster, this is the name at backup time.
 fn vm_name(backup: &v1::Backup) -> &String {
     if backup.vm_name.is_empty() { &backup.vm } else { &backup.vm_name }
 }

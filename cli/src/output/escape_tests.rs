@@ -4,7 +4,7 @@ use bellwether_proto::v1;
 
 use super::*;
 
-/// Each rendering of messages that carry this text in their free-form fields.
+/// Renders API messages that have `text` in their free-form fields, in every way that `bell` prints them.
 fn renderings(text: &str) -> Vec<String> {
     let text = || text.to_owned();
     let spec = v1::VmSpec {

@@ -47,7 +47,7 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
     table
 }
 
-/// A VM's addresses. Its guest reports some of them, so anything that is not an address is left out.
+/// A VM's IP addresses. Some come from the untrusted guest, so values that do not parse as an address are left out.
 pub fn ip_addresses(vm: &v1::Vm) -> impl Iterator<Item = IpAddr> {
     vm.addresses.iter().filter_map(|text| text.parse().ok())
 }
@@ -239,7 +239,8 @@ fn backups(sheet: &mut Sheet, vm: &v1::Vm) {
     }
 }
 
-/// Shortens a guest's text and collapses its padding, which could wrap so that it looks like a line of ours.
+/// Shortens a text from the guest, and collapses runs of white space. With such padding, the text could wrap and look
+/// like a line that `bell` printed.
 fn guest_text(text: &str) -> String {
     let words = escape(text);
     shorten(&words.split_whitespace().collect::<Vec<_>>().join(" "), GUEST_CHARS_MAX)

@@ -24,7 +24,8 @@ pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -
     parts.into_iter().map(|(name, value)| format!("{} {value}", label(name))).collect()
 }
 
-/// The label for a measure's key. Keys cannot change between releases, so some use older terms than their labels.
+/// The label for a measurement's key. Keys cannot change between releases, so some keys use older terms than their
+/// labels.
 fn label(name: &str) -> String {
     match name {
         "dirty" => "dirty rate".into(),
@@ -49,8 +50,8 @@ pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
     outage.into_iter().chain(parts).collect()
 }
 
-/// Like `exact_measure`, but marks the load phase as part of the commit, so that a reader who adds up the phases does
-/// not count it twice.
+/// Like `exact_measure`, but marks the load phase as part of the commit phase. Otherwise a reader who adds up the
+/// phases would count that time twice.
 fn exact_measure_beside_commit(key: &str, value: u64) -> (&str, String) {
     let (name, shown) = exact_measure(key, value);
     (name, if key == "load_us" { format!("{shown} (within commit)") } else { shown })
@@ -63,7 +64,7 @@ fn exact_measure(key: &str, value: u64) -> (&str, String) {
     }
 }
 
-/// Name and value of a measure; its key ends with its unit.
+/// Formats the name and value of a measurement. The end of `key` gives the unit.
 pub(super) fn measure(key: &str, value: u64) -> (&str, String) {
     match key.rsplit_once('_') {
         Some((name, "ns")) => (name, duration_us(value / 1_000)),
@@ -78,7 +79,7 @@ pub(super) fn measure(key: &str, value: u64) -> (&str, String) {
     }
 }
 
-/// The bytes that a task has processed, and their total; 0 if it is unknown.
+/// The bytes that a task has processed, and the total. The total is 0 if it is unknown.
 pub fn disk_progress(task: &v1::Task) -> (u64, u64) {
     let part = |name: &str| task.measures.get(name).copied().unwrap_or(0);
     (part("disk_bytes"), part("disk_total_bytes"))

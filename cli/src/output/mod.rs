@@ -57,7 +57,7 @@ const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 /// The destination and format of results.
 pub struct Output {
     format: Format,
-    /// The width to wrap tables to, or `None` if a program reads them.
+    /// The width at which tables are wrapped, or `None` if the output goes to a program rather than a terminal.
     width: Option<u16>,
     stderr_is_terminal: bool,
     /// Whether standard output is in the middle of a line.
@@ -112,7 +112,7 @@ impl Output {
             self.bytes(CLEAR_SCREEN)?;
             return self.table(json, table, empty);
         }
-        // The header of an empty table tells a program that the last VM has gone.
+        // Print the header even if the table is empty, so that a reading program sees that the last VM has gone.
         self.line(&format!("{}\n", table.render(None)))
     }
 

@@ -32,7 +32,7 @@ impl Table {
         self.inner.is_empty()
     }
 
-    /// Renders the table, wrapped to the terminal's width. Programs get unwrapped lines.
+    /// Renders the table, wrapped to `width`. With `None`, lines are not wrapped.
     pub fn render(&self, width: Option<u16>) -> String {
         let mut table = self.inner.clone();
         if let Some(columns) = width {
@@ -79,7 +79,7 @@ pub(super) fn memory(mib: u64) -> String {
     }
 }
 
-/// The columns SITE and RACK, which a table of hosts has only if one of them is labelled.
+/// The columns SITE and RACK. A table of hosts has them only if at least one host is labelled.
 struct LabelColumns {
     are_shown: bool,
 }
@@ -281,7 +281,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
     if log.is_empty() { sheet.render() } else { format!("{}Log\n{log}", sheet.render()) }
 }
 
-/// The outcome of a checkpoint, and its cost to the guest.
+/// The outcome of a checkpoint, and how long it paused the guest.
 pub fn checkpoint_summary(task: &v1::Task) -> String {
     let outcome = task.log.last().map(|line| escape(&line.text)).unwrap_or_default();
     match task.measures.get("outage_us") {
@@ -290,7 +290,7 @@ pub fn checkpoint_summary(task: &v1::Task) -> String {
     }
 }
 
-/// A migration's route and its cost to the guest.
+/// A migration's source, destination and downtime.
 pub fn migration(task: &v1::Task) -> String {
     let path = format!("{} -> {}", or_dash(&task.source), or_dash(&task.destination));
     let downtime = match task.measures.get("outage_us") {
@@ -299,7 +299,7 @@ pub fn migration(task: &v1::Task) -> String {
     };
     let parts = measures(task, measure);
     let detail = if parts.is_empty() { String::new() } else { format!("\n  {}", parts.join(", ")) };
-    // An older leader does not report the migration's path.
+    // An older leader does not report whether the migration used the storage or the network.
     let via =
         if task.via.is_empty() { String::new() } else { format!(", via {}", escape(&task.via)) };
     format!("VM {} migrated {path}: {downtime}{via}{detail}", task.vm_name)
@@ -404,7 +404,7 @@ fn log_position(controller: &v1::ControllerStatus, last_applied: u64) -> String 
     }
 }
 
-/// One event on one line, for lists and for following alike.
+/// Formats an event as one line. `bell event list` uses it both with and without `--follow`.
 pub fn event_line(event: &v1::Event) -> String {
     let mut about = String::new();
     for (name, value) in [("vm", &event.vm), ("node", &event.node)] {

@@ -11,7 +11,7 @@ pub fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `12 s ago`, `3 min ago`. A clock that is behind the cluster's reads as `now`.
+/// Formats a past time as `12 s ago` or `3 min ago`. A time in the future, due to clock skew, is shown as `now`.
 pub fn ago(at_ms: u64, now_ms: u64) -> String {
     match now_ms.saturating_sub(at_ms) {
         0..1000 => "now".to_owned(),
@@ -57,7 +57,7 @@ pub fn local(at_ms: u64) -> String {
     }
 }
 
-/// Like [`local`], with the UTC offset in the hour that occurs twice when the clocks go back.
+/// Like [`local`], but adds the UTC offset if the time is ambiguous because the clocks go back in that hour.
 pub fn local_exact(at_ms: u64, with_ms: bool) -> String {
     let (zone, text) = (TimeZone::system(), local(at_ms));
     let Some(point) = timestamp(at_ms) else { return text };

@@ -73,7 +73,7 @@ pub fn first_instant_ms(text: &str) -> Result<u64, String> {
 }
 
 fn positive_ms(text: &str, at_ms: Result<i64, &'static str>) -> Result<u64, String> {
-    // The API interprets 0 as the newest backup.
+    // Refuse 0 too, because the API takes it to mean the newest backup.
     let positive = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms > 0).ok_or("is before 1970");
     at_ms.and_then(positive).map_err(|reason| format!("`{}` {reason}", excerpt(text)))
 }
@@ -136,7 +136,7 @@ fn split(text: &str, now: &Zoned) -> Option<(jiff::civil::Date, String, String)>
         (now.date(), text)
     } else {
         let parts: Vec<&str> = text[..end].split(['-', '/', '.']).collect();
-        // With the year last, day and month cannot be told apart.
+        // Require the year first. If it came last, the order of day and month would be ambiguous.
         let [year, month, day] = parts[..] else { return None };
         let year = Some(year).filter(|year| year.len() == 4)?.parse().ok()?;
         let date = jiff::civil::Date::new(year, month.parse().ok()?, day.parse().ok()?).ok()?;

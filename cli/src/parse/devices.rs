@@ -84,7 +84,7 @@ pub fn disk(text: &str) -> Result<DiskArg, String> {
     let (managed, mut others): (Vec<&str>, Vec<&str>) =
         text.split(',').partition(|part| MANAGED_KEYS.contains(&key_of(part)));
     if others.iter().any(|part| key_of(part) == "path") {
-        // A doubled comma in a path can be followed by any text, so only the full parser can tell.
+        // A path may contain an escaped comma (`,,`), which the split above gets wrong. So let the full parser decide.
         return disk_at_path(text).map_err(|error| {
             if managed.is_empty() || text.contains(",,") {
                 error

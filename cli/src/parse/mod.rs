@@ -36,8 +36,8 @@ pub fn memory_mib(text: &str) -> Result<u64, String> {
 
 /// The size of a disk in MiB, written like that of memory.
 ///
-/// `qemu-img` and `truncate` take a plain number for bytes. A disk cannot shrink again, so a number that
-/// looks like bytes is refused.
+/// A plain number means MiB here, but bytes to `qemu-img` and `truncate`. A number that is large enough to be meant as
+/// bytes is refused, because an oversized disk cannot be shrunk.
 pub fn disk_mib(text: &str) -> Result<u64, String> {
     let mib = memory_mib(text)?;
     if mib > PLAIN_DISK_MIB_MAX && text.trim_end().ends_with(|c: char| c.is_ascii_digit()) {
@@ -163,7 +163,7 @@ pub fn cpu_limit(text: &str) -> Result<u32, String> {
     })
 }
 
-/// The address of a NIC. Without its prefix length, the guest could reach no neighbour.
+/// The address of a NIC, with its prefix length. Without that, the guest could not reach its neighbours.
 pub fn interface_address(text: &str) -> Result<Cidr, String> {
     text.parse().ok().filter(|_| text.contains('/')).ok_or_else(|| {
         format!("`{}` is not an address with a prefix length, such as 192.0.2.10/24", excerpt(text))

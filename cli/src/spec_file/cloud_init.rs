@@ -53,7 +53,7 @@ pub fn static_network(args: &StaticAddressArgs) -> Result<v1::CloudInit, Failure
     })
 }
 
-/// Reads the file only once, because it may be a pipe.
+/// Reads the user data. The file is read only once, because it may be a pipe.
 fn user_data(path: &Path) -> Result<Vec<u8>, Failure> {
     let bad = |why: String| Failure::usage(format!("user data {}: {why}", path.display()));
     let too_large = || {

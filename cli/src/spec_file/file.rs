@@ -33,7 +33,7 @@ pub struct SpecFile {
     pub initrd: Option<PathBuf>,
     pub cmdline: Option<String>,
     pub disks: Vec<DiskEntry>,
-    /// An empty list means no NIC, also with an image.
+    /// The NICs. An empty list means no NIC, even for a VM that is created from an image.
     pub nics: Option<Vec<NicEntry>>,
     pub possible_owners: Vec<NumberOrText>,
     pub priority: Option<u32>,
@@ -42,7 +42,7 @@ pub struct SpecFile {
     pub oem_strings: Vec<String>,
     pub preferred_owners: Option<Vec<NumberOrText>>,
     pub failback: Option<String>,
-    /// Groups, each with `hard` or `soft`.
+    /// The anti-affinity groups, each mapped to `hard` or `soft`.
     pub anti_affinity: Option<BTreeMap<String, String>>,
     pub affinity: Option<BTreeMap<String, String>>,
     pub start_after: Option<Vec<String>>,

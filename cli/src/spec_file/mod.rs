@@ -26,7 +26,7 @@ use crate::parse::{self, DiskArg, DiskSource, NicArg};
 
 /// The longest path or name in a specification: `PATH_MAX` of Linux, less its NUL.
 const VALUE_BYTES_MAX: usize = 4095;
-/// The maximum length of a refusal. The checks quote the offending value in full.
+/// The maximum length of a validation error. It needs a limit because the checks quote the offending value in full.
 const REFUSAL_CHARS_MAX: usize = 300;
 /// The default memory size of a VM that is created from an image.
 const IMAGE_MEMORY_MIB: u64 = 1024;
@@ -38,10 +38,10 @@ pub struct Draft {
     pub spec: VmSpec,
     pub disks: Vec<DiskArg>,
     pub cdrom: Option<v1::Cdrom>,
-    /// The machine type, if it was named instead of implied.
+    /// The machine type if the user named it, or `None` if it follows from other settings.
     pub machine: Option<MachineType>,
     pub nics: Vec<NicArg>,
-    /// Whether the VM gets a NIC on the network `default`, if there is one.
+    /// Whether the VM gets a NIC on the network `default`, if that network exists.
     pub wants_default_nic: bool,
     /// The possible owners, as node names or numbers.
     pub owners: Vec<String>,
@@ -63,7 +63,7 @@ impl Draft {
         self.disks.iter().filter_map(new).collect()
     }
 
-    /// Runs the checks that need no cluster, so that they have the exit code of a wrong command line.
+    /// Runs the checks that need no cluster. Failing here gives the exit code for a wrong command line.
     fn check(&self) -> Result<(), Failure> {
         let mut names = BTreeSet::new();
         if let Some(name) =
@@ -93,7 +93,7 @@ impl Draft {
     }
 }
 
-/// A path for the managed disk at this position, for checks that run before it has one.
+/// A placeholder path for the managed disk at this position, for checks that run before the real path is known.
 pub fn stand_in_path(index: usize) -> String {
     format!("/managed-disk-{index}")
 }
@@ -267,7 +267,7 @@ fn invalid(error: impl ToString) -> Failure {
     Failure::usage(shorten(&error.to_string(), REFUSAL_CHARS_MAX))
 }
 
-/// Refuses overlong values that only the cluster would check, and would quote in full in its answer.
+/// Refuses overlong values here. Otherwise the cluster would refuse them, and quote them in full in its error.
 fn check_lengths(Draft { spec, disks, owners, rules, .. }: &Draft) -> Result<(), Failure> {
     let disks = disks.iter().map(|disk| &disk.spec.path);
     let paths = spec.kernel.iter().chain(&spec.initrd).chain(disks).map(|it| it.to_string_lossy());

@@ -366,7 +366,7 @@ fn stuck_drain_gives_its_reason_and_continues_without_the_client() {
 
 #[test]
 fn task_continues_when_the_client_stops_waiting() {
-    // The one controller goes away while the task is watched, and none comes back.
+    // The only controller exits while the task is watched, and does not come back.
     let (lab, _) = Lab::with(Behaviour::BreakWatching);
     let mut child = lab.command("vm migrate web-1").stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr = BufReader::new(child.stderr.take().unwrap());
@@ -526,7 +526,7 @@ fn only_an_administrator_of_this_cluster_gets_in() {
     assert!(stranger.stderr.contains("certificate was refused"), "{stranger:?}");
     assert!(calls.lock().unwrap().is_empty());
 
-    // The Raft port rejects the handshake, so no request was read and the outcome is not unknown.
+    // The Raft port rejects the TLS handshake. No request was read, so `bell` knows that nothing was done.
     let mut wrong_port = Lab::new();
     wrong_port.serve_roles(Behaviour::Serve, bellwether_pki::RAFT_PORT_ROLES);
     let refused = wrong_port.bell("vm start web-1");

@@ -14,7 +14,7 @@ fn qemu_img(words: &[&str]) {
     assert!(status.expect("there is no qemu-img: run `cargo xtask setup`").success(), "{words:?}");
 }
 
-/// A cloud image, as far as `bell` can tell.
+/// Writes a file that `bell` takes for a cloud image.
 fn image(directory: &Path) -> (String, Vec<u8>) {
     let bytes = "a file system with much of the same, ".repeat(1 << 15).into_bytes();
     let bytes = bytes[..1 << 20].to_vec();

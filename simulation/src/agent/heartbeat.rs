@@ -1,5 +1,5 @@
-//! The node's heartbeat on shared storage, and the handover of its VMs when it alone is cut off from the
-//! controllers. The steps and the verdict are those of `node-agent/src/heartbeat.rs`.
+//! The node's heartbeat on shared storage, and the handover of its VMs when only this node is cut off from the
+//! controllers. It follows the same steps and rules as `node-agent/src/heartbeat.rs`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use crate::wire::{AgentCommand, CallError, Details, Request};
 const PERIOD: Nanos = SECOND;
 /// If a heartbeat takes longer than this, the storage counts as unreachable.
 const STORAGE_MAX: Nanos = 5 * SECOND;
-/// The pause before a hand-over that failed is tried again.
+/// The delay before a failed handover is tried again.
 const HANDOVER_RETRY_DELAY: Nanos = 10 * SECOND;
 /// In the product, a command that the node issues itself has no deadline.
 const ANSWER_MAX: Nanos = 3_600 * SECOND;
@@ -100,7 +100,7 @@ const fn word(verdict: Connectivity) -> &'static str {
     }
 }
 
-/// Hands over every running or sealed VM of this node. Returns false if one is left.
+/// Hands over every running or sealed VM of this node. Returns false if any handover failed.
 async fn hand_over_all(agent: &This, done: &RefCell<BTreeSet<(VmId, Epoch)>>) -> bool {
     let mut is_done = true;
     let seen: Vec<_> =
@@ -153,8 +153,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Has the oracle check a decision to hand over. It requires evidence of a quorum that is newer than the node's
-    /// last contact with the controllers.
+    /// Asks the oracle to check a decision to hand VMs over. The decision is valid only with evidence that the
+    /// controllers had a quorum after this node last reached them.
     fn check_verdict(&self) {
         let contact = self.session.borrow().heard_at;
         let rose = self.world.storage.server(|server| server.pulse_rose.get(&self.node).copied());

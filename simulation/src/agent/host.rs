@@ -145,7 +145,8 @@ impl Host for VmHost {
                 let terms = (order.term, world.runtime(node, |runtime| runtime.term));
                 world.oracle.borrow_mut().obeyed(node, self.agent.boot, terms, order.order.word());
             }
-            // Only a release may end a guest, so replacing a running VMM is a violation.
+            // Only a release command may end a guest, so replacing a VMM whose guest may have run violates an
+            // invariant.
             Witnessed::Replacing => {
                 if let Some(Body { record, process: Some(process), .. }) = &self.body
                     && record.may_have_run
@@ -269,7 +270,7 @@ impl Host for VmHost {
         let pause_ms =
             if agent.world.cluster.has_ownership(agent.node) { terms.pause_ms } else { 0 };
         if pause_ms != 0 && terms.may_shut_out {
-            // After a timeout, a change of owner that is in flight still takes effect.
+            // Even if this times out, a change of the files' owner that was already sent still takes effect.
             let _takeover_tells =
                 self.within(STORAGE_MAX, agent.shut_out((vm, &disk), epoch, pause_ms)).await;
         }
@@ -426,7 +427,7 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let call = match verb {
-            // A simulated pre-copy always ends before the next command is admitted.
+            // There is nothing to end: a simulated pre-copy always finishes before the agent accepts the next command.
             Verb::EndPreCopy => return Ok(()),
             Verb::HandOver => VmmCall::HandOver,
             Verb::Pause => VmmCall::Pause,
@@ -436,9 +437,9 @@ impl Host for VmHost {
         self.call(call, nanos(at_most), Some(order)).await.map(drop)
     }
 
-    /// Forwards a disk move or a pre-copy to the VMM. In the product, the VM's owner task hands out the connection for
-    /// a pre-copy and continues; here it waits for the pre-copy. Nothing depends on a prefetch, so that command is only
-    /// admitted.
+    /// Forwards a disk move or a pre-copy to the VMM. This waits for a pre-copy to end, whereas the product's per-VM
+    /// task hands the connection to the caller and continues. A prefetch command is checked but not executed, because
+    /// no invariant depends on it.
     async fn pass_on(&self, order: &AgentCommand) -> Result<Done<CommandReply>, Failure> {
         if let Details::MoveDisk { to, verb } = order.details.clone() {
             let call = self.call(VmmCall::MoveDisk { to, verb }, CHANGE_MAX, Some(&order.stamped));

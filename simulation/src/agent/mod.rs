@@ -1,8 +1,8 @@
 //! An agent on virtual time.
 //!
-//! As in the product, each VM has an owner: one task that executes one command at a time with the code of
-//! `bellwether-agent-steps`. `NodeSession` holds the lease and writes the lease pages; the renewal task reports to
-//! the controllers.
+//! As in the product, each VM has an *owner*: an async task that executes one command at a time with the code of
+//! `bellwether-agent-steps`. `NodeSession` holds the lease and writes the lease pages; the renewal task reports to the
+//! controllers.
 
 mod heartbeat;
 mod host;
@@ -54,7 +54,7 @@ pub type This = Rc<Agent>;
 struct NodeSession {
     lease: Lease,
     last_contact: Option<Stamp>,
-    /// The time of the last contact in true time, for the oracle.
+    /// When the agent last reached a controller, by the simulator's clock rather than the host's. For the oracle.
     heard_at: Nanos,
     lease_ms: u64,
     /// The highest pulse in the renewal replies so far. It is evidence that the controllers had a quorum.
@@ -63,10 +63,10 @@ struct NodeSession {
     /// Whether a registration has told the agent where the storage is.
     knows_storage: bool,
     grants: BTreeMap<VmId, Epoch>,
-    /// The newest request sent, and the newest one answered.
+    /// The number of the newest lease request that was sent, and (`answered`) of the newest one that was answered.
     asked: u64,
     answered: u64,
-    /// The VMs that have a lease page, each with the epoch that names its incarnation's directory.
+    /// The VMs that have a lease page. The epoch identifies the directory that holds the page.
     pages: BTreeMap<VmId, Epoch>,
 }
 
@@ -79,13 +79,13 @@ pub struct Handle {
     pub releases: Signal,
 }
 
-/// A command for an owner, with the channel for its reply.
+/// A command for a VM's owner task, with the channel for its reply.
 pub struct Message {
     pub order: AgentCommand,
     pub responder: Responder,
 }
 
-/// Starts an agent from the state that its predecessor left.
+/// Starts an agent from the state that the previous agent on this node left.
 pub fn start(world: &Shared, node: NodeId) {
     let process = world.kernel.start_process(HostId(node.0), format!("a{node}"));
     world.agents.borrow_mut().insert(node, process);
@@ -117,7 +117,7 @@ pub fn start(world: &Shared, node: NodeId) {
         owners: RefCell::default(),
     });
     world.kernel.spawn(process, async move {
-        // Adopt before serving or reporting, so that replies include the previous agent's VMs.
+        // Adopt the previous agent's VMs first, so that replies and reports include them.
         agent.record_recovery(agent.recovery_term()).await;
         adopt(&agent).await;
         listen(&agent);
@@ -155,7 +155,7 @@ fn listen(agent: &This) {
     agent.world.net.listen(Address::Agent(agent.node), agent.process, Rc::new(handler));
 }
 
-/// Passes a command to the owner of its VM.
+/// Passes a command to the owner task of the VM that it names.
 async fn take(this: This, order: AgentCommand, responder: Responder) {
     if let Err(refusal) = order.stamped.check_boot(order.vm, this.boot) {
         return responder.answer(Err(this.refuse(refusal)));
@@ -183,7 +183,7 @@ async fn take(this: This, order: AgentCommand, responder: Responder) {
     }
 }
 
-/// Reads all incarnations and keeps one for each VM; the others are ended.
+/// Reads the records of all incarnations. Adopts one incarnation for each VM, and ends the others.
 async fn adopt(agent: &This) {
     let (world, node) = (&agent.world, agent.node);
     let left = world.runtime(node, |runtime| runtime.incarnations.clone());
@@ -358,7 +358,7 @@ impl Agent {
         }
     }
 
-    /// Creates a VMM's lease page, or adopts the one that an earlier agent left.
+    /// Creates a VMM's lease page, or adopts the page that an earlier agent left. `home` identifies its directory.
     pub fn add_page(&self, vm: VmId, home: Epoch) {
         self.world.runtime(self.node, |runtime| {
             runtime.pages.entry((vm, home)).or_default();
@@ -425,7 +425,7 @@ impl Agent {
         request
     }
 
-    /// Waits for a live lease on this VM and epoch. Only replies to requests sent after this call count.
+    /// Waits for a valid lease on this VM and epoch. Only a lease that was requested after this call began counts.
     pub async fn granted(self: &Rc<Self>, vm: VmId, epoch: Epoch, at_most: Nanos) -> bool {
         let (this, after) = (Rc::clone(self), self.session.borrow().asked);
         let granted = self.answers.until(move || {
@@ -439,7 +439,7 @@ impl Agent {
 
 /// The agent's side of the protocol with this node's fencer.
 impl Agent {
-    /// The agent's promise to the controllers about its watchdog, derived from the facts that the fencer has recorded.
+    /// What the agent guarantees to the controllers about its watchdog, based on what the fencer has recorded.
     pub fn promise(&self) -> Promise {
         match self.world.runtime(self.node, |runtime| runtime.facts) {
             None => Err("the fencer is not running".to_owned()),

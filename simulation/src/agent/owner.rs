@@ -1,4 +1,4 @@
-//! The task that owns one VM on one node, and the guarantees that it reports to the oracle.
+//! The async task that executes the commands for one VM on one node, and reports their guarantees to the oracle.
 
 use std::rc::Rc;
 
@@ -78,7 +78,8 @@ impl VmHost {
         let starts = matches!(order.stamped.order, What::Activate { .. } | What::ClaimBack { .. });
         let gone = match result {
             Ok(CommandReply::Released { .. }) => true,
-            // For any other command, ABORTED is an ordinary refusal (`agent.proto`).
+            // ABORTED is a guarantee only for a command that starts a guest. Otherwise it is an ordinary refusal
+            // (`agent.proto`).
             Err(status) => status.code == Code::Aborted && starts,
             _ => false,
         };
@@ -96,7 +97,7 @@ impl VmHost {
         }
     }
 
-    /// Whether an agent that started now from the state on disk would refuse to prepare this epoch again.
+    /// Whether the agent, if it restarted now from its state on disk, would refuse to prepare this epoch again.
     fn next_agent_refuses(&self, epoch: Epoch) -> bool {
         let durable =
             self.agent.world.runtime(self.agent.node, |it| it.floors.get(&self.vm).cloned());

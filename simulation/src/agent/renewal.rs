@@ -141,7 +141,8 @@ impl Renewal {
         self.renew_through(*self.rotation.current()?, self.answer_max()).await
     }
 
-    /// If a probe is due, renews through the home controller and stays with it.
+    /// Periodically tries to renew the lease through this node's preferred ("home") controller. If that succeeds, the
+    /// agent keeps using that controller.
     async fn try_home(&mut self) {
         let Some(&home) = self.rotation.begin_trial() else { return };
         let at_most = self.answer_max() / Nanos::from(PROBE_TIMEOUT_DIVISOR);
@@ -171,7 +172,7 @@ impl Renewal {
             self.agent.world.hit("recovery", "lost leader refused");
             return None;
         }
-        // The term takes effect even if it cannot be persisted.
+        // The agent enforces the new term even if writing it to disk fails.
         let _logged = self.agent.record_term(term).await;
         if register {
             return Some(true);
@@ -202,7 +203,7 @@ impl Renewal {
         let world = &self.agent.world;
         let sent = world.leases_sent.borrow().get(&(self.agent.boot, nonce)).copied();
         let left = deadline_ns.saturating_sub(world.kernel.boottime(self.agent.host()));
-        // Ten percent is the drift that the formulas of protocol 1 allow.
+        // Allow ten percent of clock drift, as the lease formulas do.
         let ends = world.kernel.now() + left;
         let latest = sent.unwrap_or(0) + lease_ms * MS / 10 * 11;
         if left > 0 && ends > latest {

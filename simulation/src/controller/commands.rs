@@ -54,7 +54,7 @@ impl Agents for Commands {
     async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
         let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
         Ok(match self.ask(attempt, What::TakeOver, details).await? {
-            // The simulated takeover does not watch the claim, so it always reports the holder as alive.
+            // The simulated takeover does not watch the claim for writes, so it always reports the holder as alive.
             CommandReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
             CommandReply::Answer(Answer::TakenOver { handover, predecessor }) => {
                 let file = |it| state_file::handed_over(Path::new(""), self.vm_id, &it);
@@ -173,13 +173,13 @@ impl Agents for Commands {
         }
     }
 
-    /// Simulates a hotplug: the agent only admits the command, because the simulated VMM has no devices.
+    /// Simulates a hotplug. The agent checks the command but does nothing, because the simulated VMM has no devices.
     async fn plug(&self, runner: &Runner, _: bool) -> Result<StepEvent> {
         self.ask(of(runner), What::Adjust, Details::Plain).await?;
         Ok(StepEvent::Plugged { has: Plugged::of(&self.vm()?.to_plug()), problems: Vec::new() })
     }
 
-    /// Simulates a checkpoint: the agent only admits the command, and no file is written.
+    /// Simulates a checkpoint. The agent checks the command, but writes no file.
     async fn checkpoint(&self, runner: &Runner, _: &Progress) -> Result<StepEvent> {
         self.ask(of(runner), What::Adjust, Details::Plain).await?;
         let kept =
@@ -270,7 +270,7 @@ pub async fn send(
     }
 }
 
-/// Classifies a status code (`agent.proto`) as the product's shell does.
+/// Classifies a status code (`agent.proto`) as the real controller does.
 fn kind(code: Code) -> Kind {
     match code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Unknown => Kind::Silent,

@@ -1,5 +1,6 @@
 //! Evicts Ceph clients by the same rules as `controller/src/fencing/evictions.rs` and `node-agent/src/ceph/evict.rs`.
-//! The watch for writes runs in the leader's process, but uses the evicting node's connection to the storage.
+//! The check that the silent node has stopped writing runs in the leader's process, but reads through the evicting
+//! node's connection to the storage.
 
 use std::rc::Rc;
 

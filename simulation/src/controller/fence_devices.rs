@@ -18,7 +18,7 @@ use crate::world::Shared;
 
 /// The name of the simulated fence agent.
 const DEVICE: &str = "fence_sim";
-/// The timeouts for an `off`, for one `status`, and for a host that is still reported as on after an `off`.
+/// The timeout for an `off`. The next two limit one `status`, and the wait for a host to be reported as off.
 const OFF_MAX: Nanos = 40 * SECOND;
 const STATUS_MAX: Nanos = 10 * SECOND;
 const CONFIRM_MS: u64 = 5_000;
@@ -54,13 +54,13 @@ pub fn look(this: &This) {
     for (node, boot_id) in due {
         this.note_switch(node, |switch| switch.is_switching = true);
         let there = Rc::clone(this);
-        // The power-off outlives the leadership that requested it, but only a leader can commit its result.
+        // The power-off continues if this controller loses leadership, but only a leader can commit its result.
         this.world.kernel.spawn(this.process, switch_off(there, node, boot_id));
     }
 }
 
 async fn switch_off(this: This, node: NodeId, boot_id: BootId) {
-    // A partitioned leader may consider a host silent that has long since returned.
+    // Confirm the leadership first: a partitioned leader may not know that the host came back long ago.
     let leads = this.raft.confirm().await.is_some();
     let awaited = is_awaited(&this.state(), &this.observed.borrow(), this.now_ms(), node, boot_id);
     if !leads || !awaited {
@@ -96,7 +96,7 @@ impl super::Controller {
     }
 }
 
-/// One host's fence device, and the host that calls it.
+/// One host's fence device, and the controller's host that operates the device.
 struct Switch {
     world: Shared,
     asker: HostId,

@@ -111,8 +111,8 @@ impl Leader {
                 self.carry_on();
                 self.clear_strays();
                 self.maintain();
-                // In the product, a controller that a recovery has replaced is told to exit, and agents refuse its
-                // evictions.
+                // Skip fencing on a controller that a recovery has replaced. In the product, such a controller is told
+                // to exit, and agents refuse its evictions.
                 if !self.this.world.recovery.borrow().is_lost(self.this.id) {
                     fence_devices::look(&self.this);
                     evictions::look(&self.this);
@@ -133,7 +133,7 @@ impl Leader {
         }
     }
 
-    /// Gives every task an executor.
+    /// Starts an executor for every task that has none.
     fn carry_on(&mut self) {
         while let Some(id) = self.ended.try_pop() {
             self.carried.remove(&id);

@@ -1,4 +1,4 @@
-//! Adapts a leadership to the interface that disaster recovery and long-running work need.
+//! Adapts a `Leadership` to the interface that disaster recovery and long-running work need.
 
 use std::ops::Deref;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::sync::first;
 use crate::wire::{Code, Status};
 use crate::world::Shared;
 
-/// A leadership together with `part`, the state that one feature keeps in the leader's memory.
+/// One period of leadership together with `part`, the state that one feature keeps in the leader's memory.
 pub struct Leading<T> {
     pub leadership: Leadership,
     pub part: T,

@@ -1,5 +1,5 @@
-//! The I/O of a rolling maintenance. The host's side is modelled in `crate::maintain`, and runs in the leader's
-//! process whenever the agent can be reached.
+//! The I/O of a rolling maintenance. `crate::maintain` models what happens on the host. That model runs in the leader's
+//! process, but only while the leader can reach the host's agent.
 
 use bellwether_controller_steps::{CommandState, HostCommand, Hosts, Leader as _};
 use bellwether_core::maintenance::rolling::{Controllers, check_capacity};

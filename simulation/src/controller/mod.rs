@@ -1,6 +1,6 @@
 //! A controller that runs on the modelled Raft log and virtual time.
 //!
-//! It decides with the functions of `bellwether-core`, and leads with the code of `bellwether-controller-steps`.
+//! Its decisions come from `bellwether-core`. As the leader, it runs the code of `bellwether-controller-steps`.
 
 mod commands;
 mod evictions;
@@ -159,7 +159,7 @@ fn not_started(text: &str) -> Status {
     Status::new(Code::Unavailable, format!("{text}; nothing was done"))
 }
 
-/// Any controller takes a request; the leader answers it.
+/// Handles an API request. Any controller accepts one, but only the leader answers it.
 async fn serve(this: This, api: Api, responder: Responder) {
     let host = this.host();
     let raft = this.raft.clone();
@@ -331,7 +331,8 @@ impl Controller {
         }
     }
 
-    /// Commits the intent first. If this leader dies before it sends the command, a retry completes the request.
+    /// Commits the paused flag, then sends the command to the agent. If this leader dies in between, a retry of the
+    /// request sends the command.
     async fn set_paused(&self, vm: VmId, paused: bool) -> Result<ApiReply, Status> {
         let (outcome, index) = self.commit(Change::SetPaused { vm, paused }).await?;
         if matches!(outcome, Outcome::Rejected(_)) {

@@ -1,4 +1,5 @@
-//! The crash tests of each kind of task. A new kind does not compile until it has a line here, or in `work/kinds.rs`.
+//! The crash tests of each kind of task. Adding a kind is a compile error until it is listed here or in
+//! `work/kinds.rs`.
 
 use std::rc::Rc;
 
@@ -20,7 +21,7 @@ use crate::wire::ApiCall;
 use crate::world::{Shared, World};
 use crate::{rotation, sites, work};
 
-/// A list with a value for each variant of an enum. It does not compile if one is missing.
+/// Builds a list with a value for each variant of an enum. A missing variant is a compile error.
 macro_rules! each_kind {
     ($kinds:ident { $($kind:ident => $value:expr,)* }) => {{
         let _is_exhaustive = |kind: $kinds| match kind { $($kinds::$kind => (),)* };
@@ -40,9 +41,11 @@ macro_rules! in_file {
 /// How the crash tests start a task of one kind.
 #[derive(Clone, Copy)]
 enum How {
-    /// By a scenario file. All files are swept anyway, so this case only checks that the file has a task of the kind.
+    /// By a scenario file. Every file gets its own crash test, so this case only checks that the file starts such a
+    /// task.
     File(&'static str),
-    /// By requests that scenario files cannot express. They go to a running VM, and only the last one gets crashes.
+    /// By requests that scenario files cannot express. They act on a running VM, and crashes are injected only during
+    /// the last request.
     Requests(&'static [fn(VmId) -> Change]),
     Rotation,
     /// Each operation has its own case.
@@ -98,7 +101,7 @@ fn delete_checkpoint(vm: VmId) -> Change {
     Change::BeginCheckpoint { request, name: "before".into() }
 }
 
-/// The runs of one kind of task.
+/// The crash test of one kind of task.
 pub struct Case {
     pub name: String,
     crashes: &'static [Crash],
@@ -119,7 +122,7 @@ impl Case {
     }
 }
 
-/// Every kind of task, and the operations of two sites.
+/// The crash tests of every kind of task, and of the operations between two sites.
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for (kind, how) in vm_tasks() {
@@ -142,7 +145,8 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
-/// A cluster that runs these VMs. The operation starts just before the faults end, and the cluster must then converge.
+/// A script for this cluster, without faults. Shortly after the tested operation starts, the cluster is required to
+/// converge.
 fn calm(cluster: Cluster) -> Script {
     let (opening, heal_at_ms) = (Opening::WhenReady, PREPARATION_MS + 1_000);
     let scenario = Scenario { opening, heal_at_ms, ..Scenario::calm(cluster) };
@@ -158,7 +162,7 @@ impl How {
     ) -> Option<Case> {
         let latest = |vms: &[&str]| calm(Cluster { is_latest: true, ..Cluster::of(3, vms) });
         let (script, crashes) = match self {
-            // The file's own sweep reports parse errors.
+            // Ignore a parse error here, because the file's own crash test reports it.
             Self::File(text) => (Script::parse(text).ok()?, &[][..]),
             Self::Requests(_) => (latest(&["web"]), ALL),
             Self::Rotation => (latest(&[]), LEADER),
@@ -199,7 +203,8 @@ async fn rotate(world: Shared) {
     rotation::rotate_once(&world).await;
 }
 
-/// The case for one operation. Work that survives a change of leader must succeed unless it is cancelled.
+/// The crash test of one operation. If the operation is meant to survive a change of leader, it must succeed unless it
+/// is cancelled.
 fn work_case(name: String, operation: Operation, version: u32, keeps_running: bool) -> Case {
     Case::new(name, WORK, move |at| {
         let mut script = calm(Cluster::of(3, &[]));

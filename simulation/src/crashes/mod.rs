@@ -1,7 +1,8 @@
-//! A crash at each step: runs a scenario once to find the commits of its operation, and again for each crash at each.
+//! Injects a crash at each step of an operation. A first run of the scenario finds the operation's commits. The
+//! scenario then runs again for every combination of a commit and a kind of crash.
 //!
-//! Random faults seldom meet a step that lasts for milliseconds. Here the run is the same up to the crash, so the
-//! n-th commit is always the same step.
+//! Random faults seldom hit a step that lasts for milliseconds. Here the run is the same up to the crash, so the n-th
+//! commit is always the same step.
 
 mod kinds;
 
@@ -55,14 +56,15 @@ impl Crash {
 }
 
 pub(crate) const LEADER: &[Crash] = &[Crash::LeaderBeforeCommit, Crash::LeaderAfterCommit];
-/// The crashes for long-running work. They spare the agents, because the simulated jobs call none.
+/// The crashes for long-running work. No agent crashes, because the simulated jobs call no agent.
 pub(crate) const WORK: &[Crash] = &[
     Crash::LeaderBeforeCommit,
     Crash::LeaderAfterCommit,
     Crash::Cancel { kills_leader: false },
     Crash::Cancel { kills_leader: true },
 ];
-/// The crashes for tasks that call agents. The power cuts hit n1 and n3, between which the scenarios migrate their VMs.
+/// The crashes for tasks that call agents. The power cuts hit n1 and n3, because the scenarios migrate VMs between
+/// those two nodes.
 const ALL: &[Crash] = &[
     Crash::LeaderBeforeCommit,
     Crash::LeaderAfterCommit,
@@ -132,8 +134,8 @@ impl Trigger {
     }
 }
 
-/// Runs the script with each crash at each step. Its expectations must survive a leader's crash. Other crashes may fail
-/// the operation; then the invariants must still hold and the cluster must converge.
+/// Runs the script with each crash at each step. The script's expectations must hold even if a leader crashes. Other
+/// crashes may fail the operation, but the invariants must still hold and the cluster must converge.
 pub fn sweep(script: &Script) -> Sweep {
     let world = || World::new(script.scenario.seed, &script.scenario.cluster);
     sweep_with(ALL, &|at| play_in(world(), script, at, |_| (), |_| true))
@@ -191,7 +193,8 @@ fn play_in(
     (trigger.steps, what.map(|what| Failure { what, log: run.log }))
 }
 
-/// Notes a change that a leader is about to propose, and returns its crash with the delay after the commit.
+/// Records a change that a leader is about to propose. If a crash is planned at this step, returns the crash and its
+/// delay after the commit.
 pub(crate) fn due(
     world: &World,
     state: &State,
@@ -239,8 +242,8 @@ fn step_name(state: &State, change: &Change) -> Option<String> {
     })
 }
 
-/// The step name for a commit of work that is not recorded step by step. If a client sends the same change, it only
-/// prepares an operation.
+/// The step name for a commit of work that has no recorded steps. Only the leader's own commits count: the same change
+/// from a client just prepares the scenario.
 fn own_step_name(change: &Change) -> Option<String> {
     match change {
         Change::Catalog(change) => Some(variant(change)),
@@ -253,7 +256,7 @@ fn variant(change: &impl fmt::Debug) -> String {
     format!("{change:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
 }
 
-/// Runs a leader's commit, with the crash that is due at it.
+/// Runs a leader's commit, and injects the crash that is planned for that commit, if any.
 pub(crate) async fn around<T>(
     world: &Shared,
     leader: u64,

@@ -116,8 +116,8 @@ impl Raft {
         answer.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Confirms the leadership with a quorum after this call began, and waits until the local state has caught up (read
-    /// index). Returns the term.
+    /// Has a quorum confirm that this controller is still the leader, then waits until the local state has caught up
+    /// (Raft's read index). Only confirmations after this call began count. Returns the term.
     pub async fn confirm(&self) -> Option<u64> {
         let (term, read, round) = {
             let core = self.core.borrow();

@@ -49,8 +49,8 @@ impl Core {
         self.image.log[from..].to_vec()
     }
 
-    /// Appends a batch. Returns the index up to which the log now matches, and whether it changed. Returns `None` if
-    /// the preceding entry does not match.
+    /// Appends a batch. Returns the index up to which the log now matches the leader's, and whether the log changed.
+    /// Returns `None` if the entry before the batch does not match.
     pub(super) fn take(&mut self, batch: &Batch) -> Option<(u64, bool)> {
         let (previous, term) = batch.previous;
         let base = self.base().0;
@@ -110,7 +110,7 @@ pub(super) fn decode(bytes: &[u8]) -> State {
 }
 
 impl super::Image {
-    /// The state with the whole log applied, the term, and the last index.
+    /// Applies the whole log, and returns the resulting state, the term, and the last index.
     pub fn replay(&self) -> (State, u64, u64) {
         let mut state = self.snapshot.as_ref().map_or_else(State::default, |it| decode(&it.image));
         for command in self.log.iter().filter_map(|entry| entry.command.as_deref()) {

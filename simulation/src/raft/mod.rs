@@ -1,10 +1,9 @@
 //! A model of consensus: the replicated log that is applied to the real core.
 //!
-//! This is the deterministic mode: a small Raft (Ongaro and Ousterhout 2014, with read index) on virtual time, so
-//! that the seed determines the run. It keeps only what the core relies on: terms, elections, commitment by a
-//! quorum of *synced* logs, a leader that believes it leads until it learns of another, replay after a restart, and
-//! snapshots that serialize the real `State`. Membership is fixed. openraft, which the product runs, is not used
-//! here; its own suite tests it on our store.
+//! This is a small Raft (Ongaro and Ousterhout 2014, with read index) on virtual time, so that the seed determines the
+//! run. It keeps only what the core relies on: terms, elections, commitment by a quorum of *synced* logs, a leader that
+//! believes it leads until it learns of another, replay after a restart, and snapshots that serialize the real `State`.
+//! Membership is fixed. openraft, which the product runs, is not used here; its own suite tests it on our store.
 //!
 //! ```text
 //!   follower --timeout--> candidate --quorum--> leader (its first entry is empty)
@@ -45,7 +44,7 @@ const SNAPSHOT_ENTRIES: usize = 96;
 pub struct Entry {
     pub term: u64,
     pub command: Option<Rc<Command>>,
-    /// The client operation that proposed it. This field is for the oracle; the product does not have it.
+    /// The client operation that proposed this entry. This field is for the oracle; the product does not have it.
     pub by: Option<u64>,
 }
 
@@ -113,7 +112,7 @@ pub enum DiskFault {
 #[derive(Debug, Default)]
 pub struct Disk {
     pub fault: Option<DiskFault>,
-    /// Whether a commit was partly written. Its checksum reveals that, so the previous commit is used.
+    /// Whether the last commit was only partly written. A checksum reveals that, so the previous commit is used.
     torn: bool,
     synced: Image,
     /// Commits in progress, oldest first.
@@ -135,7 +134,7 @@ impl Disk {
         }
     }
 
-    /// Whether the last commit is found torn when the disk is read again.
+    /// Reopens the disk after a crash. Returns whether the last commit was only partly written.
     pub fn recover(&mut self) -> bool {
         std::mem::take(&mut self.torn)
     }
@@ -336,7 +335,7 @@ impl Raft {
 
     // --- disk ---
 
-    /// Syncs the in-memory state to disk, then runs `then`, which may rely on that state being durable.
+    /// Syncs the in-memory state to disk, then calls `then`, which may assume that the state is durable.
     fn persist(&self, then: impl FnOnce(&Raft) + 'static) {
         let (at, number) = {
             let image = self.core.borrow().image.clone();
@@ -350,7 +349,7 @@ impl Raft {
         };
         let raft = self.clone();
         self.kernel.at(at, move |kernel| {
-            // If the process died, the outcome of its pending commits was decided at that time.
+            // If the process has died, `Disk::crash` has already decided the outcome of its pending commits.
             if !kernel.lives(raft.process) {
                 return;
             }
@@ -364,7 +363,7 @@ impl Raft {
             disk.synced = image;
             drop(disk);
             raft.core.borrow_mut().synced = end;
-            // The disk keeps working while the process is paused, but the continuation must wait.
+            // The disk keeps working while the process is paused, but `then` must wait until the process resumes.
             let process = raft.process;
             kernel.spawn(process, async move { then(&raft) });
         });

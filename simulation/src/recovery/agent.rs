@@ -1,4 +1,4 @@
-//! The agent's part in a recovery.
+//! The agent's part in the recovery from a lost quorum.
 
 use bellwether_claim::record;
 use bellwether_core::Runner;
@@ -25,7 +25,7 @@ pub enum Reply {
 }
 
 impl Agent {
-    /// The term of the latest recovery that the agent knows of. It refuses leaders of lower terms.
+    /// The term of the latest recovery that the agent knows of. The agent refuses leaders of lower terms.
     pub fn recovery_term(&self) -> u64 {
         self.world.recovery.borrow().known.get(&self.node).copied().unwrap_or(0)
     }
@@ -33,12 +33,13 @@ impl Agent {
     pub async fn record_recovery(&self, term: u64) {
         if term > 0 {
             self.world.recovery.borrow_mut().known.insert(self.node, term);
-            // The term takes effect even if it cannot be persisted.
+            // The agent enforces the new term even if writing it to disk fails.
             let _logged = self.record_term(term).await;
         }
     }
 
-    /// Reads the recovery notice on the storage, without affecting runs that have none.
+    /// Reads the notice that a recovery leaves on the storage. Without a new notice it does no I/O, so that the timing
+    /// of other runs is unchanged.
     pub async fn read_notice(&self) {
         let term = self.world.recovery.borrow().on_storage;
         if term > self.recovery_term() && self.on_storage(|_| ()).await.is_ok() {

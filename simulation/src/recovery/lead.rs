@@ -1,4 +1,4 @@
-//! The leader's part in a recovery, as in `controller/src/recovery/reconcile.rs`.
+//! The leader's part in the recovery from a lost quorum, as in `controller/src/recovery/reconcile.rs`.
 
 use bellwether_controller_steps::Leader;
 use bellwether_core::Place;
@@ -21,7 +21,7 @@ pub struct Recoverer {
 }
 
 impl Recoverer {
-    /// Returns when the cluster is not recovering, or the leadership is lost.
+    /// Finishes a recovery. Returns once the cluster is no longer recovering, or this controller has lost leadership.
     pub async fn finish(&self) {
         let mut shut_out_at = None;
         while self.leader.state().is_recovering() && self.leader.still_leads() {

@@ -1,7 +1,8 @@
-//! The loss of the quorum: a survivor with an outdated log is recovered, and the lost controllers return.
+//! The loss of the quorum. The cluster is recovered from one surviving controller whose log is outdated, and the lost
+//! controllers later return.
 //!
-//! It happens in the middle of a random scenario, under its faults and with its oracles. The lost controllers form a
-//! quorum of their own and lead with the ordinary code until all faults have ended.
+//! The loss happens in the middle of a random scenario, whose faults and checks still apply. The lost controllers form
+//! a quorum of their own and lead with the ordinary code until all faults have ended.
 
 pub(crate) mod agent;
 pub(crate) mod lead;
@@ -26,7 +27,7 @@ use crate::{controller, faults};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuorumLoss {
     pub survivor: u64,
-    /// The survivor's log ends here.
+    /// The surviving controller's log has no entries after this time.
     pub log_until_ms: u64,
     pub lost_at_ms: u64,
     pub recovered_at_ms: u64,
@@ -36,13 +37,13 @@ pub struct QuorumLoss {
 /// The state of a world's recovery.
 #[derive(Default)]
 pub struct Recovery {
-    /// Agents watch the storage only if this is set, so that other runs are unaffected.
+    /// Whether this run has a recovery. Only then do agents watch the storage for one, so other runs are unaffected.
     pub is_planned: bool,
-    /// Set once the survivor has been recovered.
+    /// The surviving controller, once it has been recovered.
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
     down: Vec<u64>,
-    /// The recovery's term in the notice on the storage, and (`known`) in each agent's data directory.
+    /// The recovery's term as the notice on the storage has it. `known` has the term that each agent has recorded.
     on_storage: u64,
     known: BTreeMap<NodeId, u64>,
     /// The specification that each VMM was built from.
@@ -68,7 +69,7 @@ impl Recovery {
     }
 }
 
-/// The random scenario of a seed, with the loss of its quorum.
+/// Generates the random scenario of a seed, and the timing of its quorum loss.
 pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
     let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "quorum loss"));
     (scenario.cluster.controllers, scenario.cluster.is_latest) = (3, true);
@@ -86,7 +87,7 @@ pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
         recovered_at_ms,
     };
     if rng.below(5) == 0 {
-        // Cut one node off, so that the survivor reaches it only after the recovery has proceeded without it.
+        // Cut one node off from the surviving controller, so that the recovery has to proceed without that node.
         let (from, to, for_ms) = (loss.survivor, loss.survivor % 3 + 1, 30_000);
         let event = Event::Fault(Fault::Cut { from, to, both: true, for_ms });
         let index = scenario.events.partition_point(|it| it.at_ms <= lost_at_ms);
@@ -134,7 +135,7 @@ fn bring_back(world: &Shared) {
 fn recover(world: &Shared, id: u64, image: &Image) {
     let (mut state, term, index) = image.replay();
     let Some(cluster) = &mut state.cluster else {
-        // `recover` refuses a controller that never got the state.
+        // The real `recover` command refuses a controller that never received the cluster's state.
         return bring_back(world);
     };
     // The simulated storage names its files by relative paths.

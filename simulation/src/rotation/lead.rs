@@ -23,7 +23,7 @@ use crate::world::{Shared, World};
 
 const CALL_MAX: Nanos = 5 * SECOND;
 
-/// The command of `bell cluster rotate-ca`. The new CA inherits the key of state files that this controller has.
+/// Builds the change for `bell cluster rotate-ca`. The new CA inherits this controller's key for state files.
 pub fn begin(world: &World, controller: u64, old: &str) -> Result<Change, Status> {
     let own = world.identity_of((MemberRole::Controller, controller))?;
     let old = own.authority(old).filter(|ca| ca.pin == own.issuer).cloned();
@@ -36,7 +36,7 @@ pub fn begin(world: &World, controller: u64, old: &str) -> Result<Change, Status
     Ok(Change::Identity(IdentityChange::BeginRotation { old, new, by: "admin".into() }))
 }
 
-/// In a run with rotations, looks after the members' identities for as long as the leadership lasts.
+/// In a run with CA rotations, keeps the members' certificates up to date for as long as the leadership lasts.
 pub fn start(world: &Shared, leader: &Leadership, id: u64, process: ProcId) {
     if world.identities.borrow().is_some() {
         let rounds = Rounds { world: Rc::clone(world), leader: leader.clone(), id };
@@ -66,7 +66,7 @@ impl Rounds {
             checked.extend(done.iter().copied());
             let change = confirmation(&self.leader.state(), now, &done, !due.is_empty());
             if let Some(change) = change {
-                // If the proposal fails, the members stay due and are checked again in the next round.
+                // If the proposal fails, the next round checks the same members again.
                 let _repeated = self.leader.propose(Change::Identity(change)).await;
             }
         }
@@ -81,8 +81,8 @@ impl Rounds {
         members.filter(|member| !checked.contains(member) || is_missing(*member)).collect()
     }
 
-    /// Reads a member's identity, and replaces it if needed. Returns `None` if it is not certain that the member now
-    /// has the identity that the stage `asked_in` requires.
+    /// Reads a member's identity, and replaces it if needed. `asked_in` is the stage of the rotation that this check is
+    /// for. Returns `Some` only if the member certainly has the identity that this stage requires.
     async fn check(&self, member: MemberId, asked_in: Stage) -> Option<()> {
         let replaces = self.call(member, Call::Describe).await?;
         let new = self.wanted(&replaces)?;

@@ -17,7 +17,7 @@ use crate::world::{Shared, World};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub trusted: Vec<Authority>,
-    /// The pin of the CA that has issued its certificate.
+    /// The pin (fingerprint) of the CA that issued the member's certificate.
     pub issuer: String,
 }
 
@@ -29,7 +29,7 @@ impl Identity {
 
 pub struct Member {
     pub identity: Identity,
-    /// The process that is replacing the files. Its lock is released when it exits.
+    /// The process that is replacing the files. It holds a lock on them, which is released if the process exits.
     writer: Option<ProcId>,
 }
 
@@ -39,7 +39,7 @@ impl Member {
     }
 }
 
-/// The service `MemberIdentity`. Both calls return the identity.
+/// The calls of the `MemberIdentity` service. Both return the member's identity.
 #[derive(Clone, Debug)]
 pub enum Call {
     Describe,

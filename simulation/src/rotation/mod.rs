@@ -1,7 +1,7 @@
-//! Rotations of the CA under faults: a second run of every 32nd seed.
+//! Rotations of the CA under faults. Every 32nd seed gets this as an extra run.
 //!
-//! An administrator begins, cancels and finishes rotations while VMs are saved, restored and migrated. Besides a third
-//! of the seed's faults, most phases get a crash or a partition of their own.
+//! An administrator begins, cancels and finishes rotations while VMs are saved, restored and migrated. The run keeps a
+//! third of the seed's faults, and adds a crash or a partition to most phases of a rotation.
 
 pub(crate) mod lead;
 pub(crate) mod member;
@@ -53,9 +53,9 @@ pub const CASES: &[&str] = &[
     "partition in withdraw",
 ];
 
-/// The pin of the CA that a cluster is founded with.
+/// The pin (fingerprint) of the cluster's first CA.
 const FIRST_PIN: &str = "ca-0";
-/// The key of state files. It stands for all the secrets of a modelled CA.
+/// The cluster's key for state files. In this model it stands for all the secrets of a CA.
 const STATE_KEY: &str = "state key";
 /// A phase takes at least as long as the leader's pause between two rounds.
 const PHASE_MS: u64 = 250;
@@ -65,7 +65,7 @@ pub struct Identities {
     members: BTreeMap<MemberId, Member>,
     /// How many CAs were created after the first.
     created: u64,
-    /// The pin of the CA in use since the last rotation, and (`retired`) the pins of the earlier CAs.
+    /// The pin of the CA in use since the last rotation. `retired` has the pins of the earlier CAs.
     current: String,
     retired: BTreeSet<String>,
     stage: Stage,
@@ -89,7 +89,8 @@ impl Identities {
         }
     }
 
-    /// Checks the invariants after every write. They cover members that are down, because those must be able to rejoin.
+    /// Checks the invariants after every write. Members that are down are checked too, because they must be able to
+    /// rejoin.
     fn check(&self) -> Result<(), String> {
         let all = || self.members.iter().map(|(id, it)| (id, &it.identity));
         for ((role, id), own) in all() {
@@ -113,7 +114,7 @@ impl Identities {
 }
 
 impl World {
-    /// `None` in a run without rotations.
+    /// Applies `change` to the identities. Returns `None` in a run without CA rotations.
     fn with_identities<T>(&self, change: impl FnOnce(&mut Identities) -> T) -> Option<T> {
         self.identities.borrow_mut().as_mut().map(change)
     }
@@ -133,10 +134,10 @@ pub fn takes_part(seed: u64) -> bool {
 pub fn run(seed: u64) -> Run {
     let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "rotation scenario"));
     scenario.cluster.is_latest = true;
-    // Keep only a third of the faults: a phase waits for every member, so few phases would end under all of them.
+    // Keep only a third of the faults. Each phase waits for every member, so with all the faults few phases would end.
     scenario.events.retain(|it| match it.event {
         Event::Fault(_) => rng.below(3) == 0,
-        // Drop `confirm-down` requests, which could be false once their fault is removed.
+        // Drop `confirm-down` requests: without the fault that took it down, the node could be up.
         Event::Request(Request::ConfirmDown { .. }) => false,
         Event::Request(_) => true,
     });
@@ -153,7 +154,7 @@ fn run_with(scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Run {
     run_in(world, scenario, plan)
 }
 
-/// Gives the members their files. It is called before the first process starts.
+/// Gives the members their identity files. Call this before the first process starts.
 pub(crate) fn enable(world: &World, seed: u64) {
     world.identities.replace(Some(Identities::new(seed, &world.cluster)));
 }
@@ -212,14 +213,14 @@ fn current_pin(state: &State) -> &str {
     if state.authorities.pin.is_empty() { FIRST_PIN } else { &state.authorities.pin }
 }
 
-/// Follows the phases of the committed state.
+/// Tracks the rotation's phase in the committed state.
 pub(crate) fn applied(world: &Shared, state: &State) {
     let now = stage(state);
     let before = world.with_identities(|it| std::mem::replace(&mut it.stage, now));
     match (before.filter(|before| *before != now), now) {
         (Some(_), Some((_, phase))) => {
             world.say(GROUP, format!("phase {}", phase.as_str()));
-            // A run with a crash at one step has no other fault.
+            // A run that injects a crash at one step gets no other fault.
             if world.trigger.borrow().is_none() {
                 plan_fault(world, now);
             }
@@ -240,7 +241,7 @@ fn retire(world: &World, state: &State) {
     world.check_identities();
 }
 
-/// Aims a fault at a phase that has just begun.
+/// Schedules a fault for the rotation phase that has just begun.
 fn plan_fault(world: &Shared, aimed_at: Stage) {
     let drawn = world.with_identities(|it| {
         let rng = &mut it.rng;

@@ -327,8 +327,8 @@ fn arbiter(word: &str) -> Result<bool> {
     }
 }
 
-/// Parses one rule of a VM: an option of `bell vm set` and its value. `also` lists the caller's own options, and is
-/// appended to the error for an unknown option.
+/// Parses one rule of a VM: an option of `bell vm set` and its value. `also` lists further options that the caller
+/// accepts, for the error message about an unknown option.
 pub fn rule(
     rules: &mut Rules,
     option: &str,

@@ -309,7 +309,7 @@ fn together(timeline: &Timeline, vm: &str, other: &str) -> Option<String> {
     met.map(|moment| format!("both were on one node at {}", duration(moment.at_ms)))
 }
 
-/// Compares the first starts of the two VMs within the scenario.
+/// Checks the order of two VMs' first starts within the scenario.
 fn before(timeline: &Timeline, vm: &str, other: &str) -> Option<String> {
     let first = |name: &str| timeline.begun.iter().find(|it| it.vm == name).map(|it| it.at_ms);
     match (first(vm), first(other)) {

@@ -44,7 +44,7 @@ pub struct Script {
 /// The part of a file after the `log` line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recorded {
-    /// The number of the line `log`.
+    /// The number of the line that says `log`.
     pub line: usize,
     pub lines: Vec<String>,
 }
@@ -56,7 +56,7 @@ pub struct Played {
     pub log: Vec<String>,
     /// The same log as structured lines.
     pub entries: Vec<Line>,
-    /// A violated invariant. This is never the file's fault.
+    /// The invariant that the run violated, if any. That is a bug in the product or the simulator, never in the file.
     pub broken: Option<String>,
     pub unmet: Vec<Unmet>,
     /// The first line in which the recorded log differs.
@@ -97,7 +97,8 @@ impl Script {
     /// Runs the scenario, and compares the result with the file.
     pub fn play(&self) -> Played {
         let mut scenario = self.scenario.clone();
-        // Probes of the home controller shift the timing of messages, and so change the placements that 0.1 recorded.
+        // Do not let agents switch to their preferred controller if release 0.1 recorded the log. Switching shifts the
+        // timing of messages, which would change the recorded placements.
         scenario.cluster.tries_home &=
             !self.recorded.as_ref().is_some_and(|it| released::is_released_log(&it.lines));
         self.judge(&run_caught(&scenario))
@@ -166,7 +167,7 @@ fn decision_line(line: &Line) -> Option<Line> {
     Some(Line { at_ms: *at_ms, source: source.to_owned(), text })
 }
 
-/// Logs an attempt only once if it is repeated for the same reason.
+/// Drops a placement line if it repeats the previous placement of the same VM.
 fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
     let mut placements: BTreeMap<String, String> = BTreeMap::new();
     let mut is_new = |line: &Line| {
@@ -175,7 +176,7 @@ fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
             let last = placements.insert(vm.to_owned(), rest.to_owned());
             return last.is_none_or(|last| last != rest);
         }
-        // A new task makes a new decision.
+        // A new task of this VM places it again, so forget the previous placement.
         if let Some((_, vm)) = line.text.split_once(" of VM ").filter(|_| line.source == "cluster")
         {
             placements.remove(&format!("VM {}", vm.split(' ').next().unwrap_or_default()));
@@ -185,7 +186,7 @@ fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
     lines.filter(|line| is_new(line)).collect()
 }
 
-/// Times are given in tenths of a second. That is enough for readers, and small timing changes leave the files alone.
+/// Formats a log line. Times are in tenths of a second, so that small timing changes do not alter the recorded logs.
 fn written(line: &Line) -> String {
     let Line { at_ms, source, text } = line;
     let tenths = at_ms / 100;

@@ -1,7 +1,7 @@
 //! Keeps scenario files that were written for release 0.1 working, although the log has been reworded.
 //!
-//! `expect log` also looks at each line in the wording of that release. In a log that the release recorded, times and
-//! words belong to that release; what must still hold is that each VM runs on the recorded nodes, in that order.
+//! `expect log` also matches each line as release 0.1 would have worded it. If that release recorded a file's log, the
+//! times and the wording are not compared. Each VM must still run on the recorded nodes, in the recorded order.
 
 /// One phrase a line: `|CURRENT| <= |RELEASED|`. `{}` stands for any text without parentheses, and `$` for the end
 /// of the line.
@@ -12,13 +12,14 @@ pub fn is_released_log(log: &[String]) -> bool {
     log.first().is_some_and(|line| line.ends_with(" leads"))
 }
 
-/// Whether release 0.2 recorded a maintenance in this log. That release began a host's command before the last
-/// migration had ended, so the times differ from there on.
+/// Whether this log has a maintenance that release 0.2 recorded. That release began a host's command before the last
+/// migration had ended, so all later times differ from today's.
 pub fn has_released_maintenance(log: &[String]) -> bool {
     log.iter().any(|line| line.contains("s  host     ") && !line.ends_with(", and has no VMs"))
 }
 
-/// The first recorded start of a VM that did not happen again: its index, and the start that happened instead.
+/// Finds the first VM start in `recorded` that `log` does not repeat. Returns its index in `recorded`, and the start
+/// that `log` has instead.
 pub fn first_difference<'a>(
     recorded: &[String],
     log: &'a [String],

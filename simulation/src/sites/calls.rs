@@ -1,4 +1,4 @@
-//! The calls between the leaders of two sites, which the product's steps answer.
+//! The calls between the leaders of two sites. The product's own code answers them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -26,7 +26,8 @@ pub enum Call {
         vms: BTreeMap<VmId, ReplicaVm>,
     },
     Sync(Reports),
-    /// A whole replication stream, with one recovery point. `attempt` is 0 unless the point is a switchover's last.
+    /// A whole replication stream, which carries one recovery point. `attempt` is nonzero only for the final point of a
+    /// switchover.
     Point {
         generation: u64,
         term: u64,
@@ -43,7 +44,7 @@ pub enum Call {
     },
 }
 
-/// The other site's view after the call.
+/// The other site's view of the replication after the call.
 pub struct Reply {
     pub reports: Reports,
 }
@@ -134,7 +135,8 @@ impl Lead {
         steps::commit_point(self, opened, attempt, || Ok(encode(point))).await
     }
 
-    /// Selects the VMs that are new to the replica. Randomly refuses VMs that are in no recovery point yet.
+    /// Selects the VMs that are new to the replica. Sometimes fails at random if one of them is in no recovery point
+    /// yet.
     fn new_members(
         &self,
         own: &Replication,

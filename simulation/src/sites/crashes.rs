@@ -21,7 +21,7 @@ const OUTAGE_MS: u64 = 60_000;
 
 pub fn cases() -> Vec<Case> {
     let switchover = |is_cold| Event::Switchover { is_cold, keeps_running: true };
-    // The operation, the site at which it happens, the site that crashes, and how.
+    // The columns are the case's name, the operation, the site that runs it, the site that crashes, and the crashes.
     let all: [(_, _, _, _, &[Crash]); 8] = [
         ("switchover", switchover(false), EAST, EAST, WORK),
         ("switchover", switchover(false), EAST, WEST, LEADER),
@@ -46,7 +46,7 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
     let mut trigger = Trigger::default();
     let drive = |pair: &Rc<Pair>, oracle: &mut Oracle| {
         wait(pair, || now(pair) >= PREPARATION_MS * MS)?;
-        // A witness votes only on a replication whose owner has had a lease from it.
+        // Wait until the owner site has had a lease from the witness, because the witness does not vote before that.
         wait(pair, || !has_witness || pair.witness.state.borrow().dr.votes.contains_key(ID))?;
         let world = &pair.sites[crashed].world;
         world.trigger.replace(Some(Trigger::new(at)));
@@ -57,7 +57,7 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
         ended?;
         let may_fail = at.is_some_and(|(step, crash)| match event {
             _ if crash.may_fail() => true,
-            // A replica that loses its leader ends the stream, and with it a switchover.
+            // If the replica site loses its leader, the replication stream ends, which fails the switchover.
             Event::Switchover { .. } => crashed == WEST || has_ignored_shutdown(pair),
             // Adding a VM is a single commit and not a task, so a crash before that commit loses the request.
             Event::AddVm => {

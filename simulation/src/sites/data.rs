@@ -1,4 +1,5 @@
-//! The I/O of the product's steps: a modelled stream of points, the replica's files, and the link to the witness.
+//! The simulated I/O of disaster recovery: the stream of recovery points, the replica's files, and the link to the
+//! witness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,7 +130,8 @@ impl Site for Lead {
         self.part.pair.refuses(5).then(|| "there is no free space".to_owned())
     }
 
-    /// Does nothing: a recovery point's memory becomes a file only when its VM is installed.
+    /// Does nothing, because the memory in a recovery point is written to a file only when the VM is created at this
+    /// site.
     async fn discard_memory(&self, _: &Prepared) -> Result<()> {
         Ok(())
     }
@@ -154,7 +156,8 @@ impl Lead {
         own.vms.keys().filter_map(|id| state.vms.get(id).cloned()).collect()
     }
 
-    /// Puts the files in place, and describes the VM.
+    /// Turns the replica's files into the VM's disk and state file. Returns what is needed to create the VM at this
+    /// site.
     fn arrive(&self, own: &Replication, vm: VmId) -> Option<Install> {
         let Role::Arriving { point: Some(point), start, .. } = &own.role else { return None };
         let points = self.part.pair.points.borrow();

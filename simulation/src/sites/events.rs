@@ -42,7 +42,7 @@ pub enum Event {
     ElectionAtWitness,
 }
 
-/// The first site's cluster. The second has the same without the VMs.
+/// The first site's cluster. The second site gets the same cluster, without the VMs.
 pub fn cluster(rng: &mut Rng, has_witness: bool) -> Cluster {
     let mut cluster = Cluster::of(3, if has_witness { &[VM] } else { &[VM, ADDED_VM] });
     cluster.drift_ppm = i64::try_from(rng.below(40_000)).unwrap_or(0);
@@ -101,7 +101,7 @@ pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
             _ => {}
         }
     }
-    // Some VMs are added just before a failover, which then happens during their first copy.
+    // Add some VMs just before a failover, so that the failover happens during their first copy.
     let failovers = events.iter().filter(|(.., event)| matches!(event, Event::Failover));
     let mut times =
         Vec::from_iter(failovers.map(|(at_ms, ..)| at_ms.saturating_sub(rng.below(1_000))));

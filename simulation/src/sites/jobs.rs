@@ -1,4 +1,4 @@
-//! A switchover and a failover as tasks: the product's steps, without the checks and the reports around them.
+//! A switchover and a failover as tasks. They run the product's steps, but omit the product's checks and reports.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::ID;
 use super::lead::{Lead, Result, refused};
 use crate::work::{Task, step};
 
-/// The request of a cold switchover.
+/// The request text that marks a switchover as cold.
 pub const COLD: &str = "cold";
 const GENERATION_STEP: &str = "generation";
 const TAKEN_STEP: &str = "take the ownership";

@@ -1,4 +1,4 @@
-//! Starts the product's steps of disaster recovery in one leadership, and serves an operator's requests.
+//! Starts the product's disaster recovery code for one period of leadership, and serves an operator's requests.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub fn refused(text: impl Into<String>) -> Status {
     Status::new(Code::FailedPrecondition, text.into())
 }
 
-/// Starts a new leader's work, and returns when it may plan. It does nothing in a world that is not paired.
+/// Starts disaster recovery on a new leader, and returns once the leader may plan. Does nothing in a single-site run.
 pub async fn begin(world: &World, leadership: &Leadership) {
     let Some((pair, index)) = world.pair.borrow().clone() else { return };
     let (problems, timers, last_switch) = Default::default();
@@ -54,13 +54,13 @@ pub async fn begin(world: &World, leadership: &Leadership) {
     }
 }
 
-/// `None` in a world that is not paired, and until the leader has begun.
+/// The disaster recovery state of the leader of `term`. `None` in a single-site run, and before [`begin`].
 pub fn lead_of(world: &World, term: u64) -> Option<Rc<Lead>> {
     let (pair, index) = world.pair.borrow().clone()?;
     pair.sites[index].leads.borrow().get(&term).cloned()
 }
 
-/// Under automatic failover, a leader grants nothing without a site lease.
+/// Removes from `grants` the VMs that have automatic failover, unless this site holds its lease on them.
 pub fn withhold_grants(world: &World, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
     let count = grants.len();
     match lead_of(world, term) {
@@ -73,7 +73,7 @@ pub fn withhold_grants(world: &World, term: u64, grants: &mut Vec<(VmId, Epoch)>
     }
 }
 
-/// Keeps the pre-copy of a switchover's `Save` going until the VM may be sealed.
+/// Keeps the pre-copy of a switchover's `Save` task running until the switchover allows the VM to be sealed.
 pub async fn mirror(world: &World, term: u64, vm: VmId) -> std::result::Result<(), String> {
     let interrupted = || "the switchover was interrupted".to_owned();
     let lead = lead_of(world, term).ok_or_else(interrupted)?;

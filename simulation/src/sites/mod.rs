@@ -1,7 +1,7 @@
 //! Two whole clusters that replicate one VM, and a witness. Without a witness, a second VM is added to the group.
 //!
-//! Each site is an ordinary [`World`] with its own scheduler. The two advance in turn by [`STEP`], and no message
-//! between them is faster than that, so neither can see the other's future.
+//! Each site is an ordinary [`World`] with its own scheduler. The two worlds take turns to advance by [`STEP`]. Every
+//! message between them takes at least that long, so neither can see the other's future.
 
 mod calls;
 mod crashes;
@@ -141,7 +141,7 @@ fn wait(pair: &Pair, is_done: impl Fn() -> bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Commits a change of the setup, before any fault.
+/// Commits a change that sets the sites up, before any fault is injected.
 fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), String> {
     let (world, reply) = (&pair.sites[index].world, Rc::new(RefCell::new(None)));
     let (there, answer) = (Rc::clone(world), Rc::clone(&reply));
@@ -193,7 +193,7 @@ fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
     wait(pair, || pair.sites[1].files.get().point.is_some())?;
     let fence_ms = WatchdogTiming::default().wait_ms;
     let automatic = has_witness.then_some(Automatic { witness: ids[2], fence_ms });
-    // The owner gets its first lease meanwhile.
+    // Wait, so that the owner site gets its first lease.
     let end = now(pair) + 2 * SECOND;
     wait(pair, || now(pair) >= end)?;
     for index in [0, 1] {

@@ -14,16 +14,16 @@ use crate::storage::DiskRecord;
 pub struct Oracle {
     vm: VmId,
     seen: [Seen; 2],
-    /// Generations that an operator's failover took while the other site was down. That site must respect them when it
-    /// returns.
+    /// The generations created by an operator's failover while the other site was down. When that site returns, it must
+    /// not run its older guests.
     taken_in_outage: BTreeSet<u64>,
 }
 
-/// One site at the last check.
+/// What the oracle saw of one site at the last check.
 #[derive(Default)]
 struct Seen {
     role: Option<Role>,
-    /// The last generation that the site owned, and (`guest`) the generation under which its last guest started.
+    /// The last generation that the site owned. `guest` is the generation under which the site last started a guest.
     owned: u64,
     guest: u64,
     guests_begun: usize,
@@ -88,7 +88,7 @@ impl Oracle {
             _ => return,
         };
         site.note(case);
-        // Skip automatic failover, where a witness would confirm the old owner.
+        // Skip replications with automatic failover, because there the witness would confirm the old owner site.
         if is_new && own.automatic.is_none() && pair.sites[1 - index].was_down.get() {
             self.taken_in_outage.insert(own.generation);
             site.note("taken over in an outage");
@@ -137,7 +137,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that no guest acts after one of a newer generation has started, unless an operator has forced that.
+    /// Checks that a guest no longer runs once a guest of a newer generation has started. An operator's forced action
+    /// can excuse that.
     fn check_writer(&self, pair: &Pair, index: usize) -> Result<(), String> {
         let (old, new) = (self.seen[index].guest, self.seen[1 - index].guest);
         let excuses = |generation: &u64| {
@@ -151,7 +152,7 @@ impl Oracle {
     }
 }
 
-/// The reason why the sites have not converged to an owner and its replica, if any.
+/// Why the sites have not yet settled into one owner and one replica, or `None` if they have.
 pub fn why_not_converged(pair: &Pair) -> Option<String> {
     let [one, other] = pair.sites.each_ref().map(|site| replication(site).ok());
     let (one, other) = (one?, other?);

@@ -29,9 +29,9 @@ pub struct Pair {
     /// Whether the replica randomly refuses to take ownership, or to accept new VMs.
     pub has_refusals: Cell<bool>,
     pub rng: RefCell<Rng>,
-    /// Every point that was read, oldest first. Messages and commands name one by its index.
+    /// Every recovery point that was read, oldest first. Messages and commands refer to a point by its index.
     pub points: RefCell<Vec<Point>>,
-    /// For the oracle: the generations that an operator has forced, and (`has_confirmed`) whether an operator has
+    /// For the oracle: the generations that an operator has forced. `has_confirmed` says whether an operator has
     /// confirmed a site's ownership.
     pub forced: RefCell<BTreeSet<u64>>,
     pub has_confirmed: Cell<bool>,
@@ -41,14 +41,14 @@ pub struct Site {
     pub world: Shared,
     /// The site's leaders, by term.
     pub leads: RefCell<BTreeMap<u64, Rc<Lead>>>,
-    /// All hosts have lost power, and no leader has committed `Doubt` since.
+    /// Whether all hosts have lost power, and no leader has yet marked the site's ownership as unconfirmed (`Doubt`).
     pub was_down: Cell<bool>,
     pub files: Cell<Files>,
     /// The last point that began to arrive.
     begun: Cell<Sent>,
 }
 
-/// A point's generation, the term of its sender, and its index. Streams deliver points in this order.
+/// Identifies a recovery point by its generation, its sender's term, and its index. Points arrive in this order.
 pub type Sent = (u64, u64, usize);
 
 /// The replica's files. As in the product, they record their generation, so that a deposed leader cannot change them.
@@ -63,7 +63,7 @@ pub struct Files {
 /// A recovery point.
 pub type Point = BTreeMap<VmId, PointVm>;
 
-/// A VM in a recovery point. Its disk is represented by its highest record.
+/// A VM in a recovery point. The highest record number stands for the contents of the VM's disk.
 #[derive(Clone)]
 pub struct PointVm {
     pub vm: Vm,
@@ -137,12 +137,12 @@ impl Site {
         PointVm { vm, runs, top, memory }
     }
 
-    /// Returns false for a point that is repeated or overtaken.
+    /// Notes that a recovery point has begun to arrive. Returns false if the same or a newer point began earlier.
     pub fn begin_point(&self, sent: Sent) -> bool {
         self.begun.replace(self.begun.get().max(sent)) < sent
     }
 
-    /// Returns whether the replica now has this point.
+    /// Stores a recovery point in the replica, if the replica accepts it. Returns whether it did.
     pub fn receive(&self, sent @ (generation, _, point): Sent) -> bool {
         let files = self.files.get();
         let is_taken =
@@ -164,7 +164,7 @@ impl Site {
         for PointVm { vm, top, .. } in own.vms.keys().filter_map(|id| point.get(id)) {
             let record = DiskRecord { number: *top, epoch: vm.epoch, by: ProcId::default() };
             self.world.storage.server(|server| server.disks.insert(disk_path(vm.id), vec![record]));
-            // A failover discarded anything that the previous owner at this site wrote after this point.
+            // Reset the oracle's record: a failover discards whatever this site wrote after the recovery point.
             self.world.oracle.borrow_mut().acknowledged(vm.id, *top);
         }
     }

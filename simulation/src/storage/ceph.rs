@@ -1,5 +1,5 @@
-//! CephFS: watching a node's writes, and evicting its client. As after a change of owner, the evicted runner's locks
-//! are set aside, so the oracle checks that its guest has stopped before the next one starts.
+//! CephFS: watching a node's writes, and evicting its client. An eviction sets the runner's locks aside, as a change of
+//! a file's owner does. The oracle therefore checks that the evicted guest has stopped before the next one starts.
 
 use bellwether_types::{BootId, NodeId};
 
@@ -7,8 +7,8 @@ use super::{IoError, Lock, Server, Storage};
 use crate::kernel::HostId;
 
 impl Storage {
-    /// Checks that the watcher itself can write, and reads a node's heartbeat and claims. The result is empty if the
-    /// node's client does not answer Ceph.
+    /// Checks that `host` can write to the storage, and reads the heartbeat and claims of `node`. The result is empty
+    /// if that node's Ceph client is unresponsive.
     pub async fn watch_node(
         &self,
         host: HostId,
@@ -27,7 +27,7 @@ impl Storage {
         .await
     }
 
-    /// Blocklists the Ceph client of a boot. The client reconnects by itself, without its locks.
+    /// Blocklists the Ceph client of one boot of a host. The client reconnects by itself, without its locks.
     pub async fn evict(&self, host: HostId, boot: BootId) -> Result<(), IoError> {
         self.ask(host, move |server| server.check().map(|()| server.evict(boot))).await
     }
@@ -43,7 +43,7 @@ impl Server {
             if lock.is_by_owner {
                 self.shut_out.push((path, lock));
             } else {
-                // This lock's runner has made no pause promise, so treat the lock as revoked.
+                // The lock's holder has made no pause promise, so treat the lock as revoked.
                 self.expelled.insert(lock.process);
             }
         }

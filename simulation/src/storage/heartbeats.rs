@@ -8,7 +8,7 @@ use crate::kernel::{HostId, Nanos};
 use crate::sync::Promise;
 
 impl Storage {
-    /// Writes a node's heartbeat, and gives the highest pulse in those of the others.
+    /// Writes a node's heartbeat, and returns the highest pulse in the other nodes' heartbeats.
     pub async fn exchange_heartbeats(
         &self,
         host: HostId,

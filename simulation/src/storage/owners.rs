@@ -1,6 +1,6 @@
-//! Fencing by ownership. In this model, taking a lock as the file's owner stands for three steps together: the open,
-//! the lock and the check of the owner. So the server needs no uids, and a change of owner just sets that lock aside.
-//! `tests/model` explores the steps in between.
+//! Fencing by ownership. The product opens a file, locks it and checks its owner in three steps; this model does all
+//! three at once. So the server needs no uids, and a change of owner just sets the lock aside. `tests/model` explores
+//! what can happen between the three steps.
 
 use bellwether_claim::record::{self, Slot};
 
@@ -8,7 +8,7 @@ use super::{IoError, Lock, Server, Storage};
 use crate::kernel::{HostId, ProcId};
 
 impl Storage {
-    /// The current record of a claim that its owner has locked.
+    /// The current record of a claim, if the claim is locked by a runner that uses fencing by ownership.
     pub async fn read_owned_claim(
         &self,
         host: HostId,
@@ -37,12 +37,12 @@ impl Storage {
 }
 
 impl Server {
-    /// Whether a process still has a lock on a file that has got a new owner since.
+    /// Whether a process holds a lock on a file whose owner has changed since the lock was taken.
     pub fn is_shut_out(&self, process: ProcId) -> bool {
         self.shut_out.iter().any(|(_, lock)| lock.process == process)
     }
 
-    /// The host of an earlier owner's lock, which conflicts with a lock on the whole file.
+    /// If `ours` locks the whole file, it conflicts with a lock taken under an earlier owner. Returns that lock's host.
     pub(super) fn earlier_owner_in_the_way(&self, path: &str, ours: &Lock) -> Option<HostId> {
         let found = self.shut_out.iter().find(|(of, _)| of == path && !ours.is_by_owner);
         found.map(|(_, lock)| lock.host)

@@ -1,4 +1,4 @@
-//! A migration over the network: the state goes into the memory of one VMM, and into no file.
+//! A migration over the network. The VM's state goes straight into the destination VMM's memory, without a file.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use crate::net::Address;
 use crate::storage::StateFile;
 use crate::wire::{Code, Status, VmmReply};
 
-/// How long a load waits for the rest of the state.
+/// How long the destination waits for the rest of the VM's state.
 const RECEIVE_MAX: Nanos = 3 * SECOND;
 const RECEIVE_POLL: Nanos = 20 * MS;
 
@@ -33,7 +33,8 @@ impl Vmm {
         self.world.net.can_reach(self.host(), Address::Vmm(peer))
     }
 
-    /// Replies as soon as the guest is paused. The rest arrives later, or never.
+    /// Seals the VM for a migration to `peer`, and replies as soon as the guest is paused. The rest of the VM's state
+    /// reaches `peer` later, or never.
     pub(super) async fn seal_for(
         self: &Rc<Self>,
         peer: ProcId,
@@ -69,7 +70,7 @@ impl Vmm {
         Err(status(Code::FailedPrecondition, "the state has not arrived over the network"))
     }
 
-    /// Writes the state file before a handover, if the VM was sealed for a migration over the network and so has none.
+    /// Writes a state file before a handover. A VM that was sealed for a migration over the network has none yet.
     pub(super) async fn store_sealed(&self) -> Result<(), Status> {
         let sealed = self.state.borrow().sealed.clone();
         if let Some((_, generation)) = sealed.filter(|(file, _)| file.is_direct()) {

@@ -1,5 +1,5 @@
-//! Moves the disk to another file (`hypervisor/src/driver/disk_move.rs`). The copy takes a random time, and is then
-//! made at once while the guest's writes are held.
+//! Moves the disk to another file (`hypervisor/src/driver/disk_move.rs`). The model waits for a random time, then
+//! blocks the guest's writes and copies everything at once.
 
 use std::collections::BTreeSet;
 
@@ -21,10 +21,11 @@ pub(super) struct DiskFile {
 #[derive(Clone)]
 struct Moving {
     to: String,
-    /// The stamp of the lock on the target, and the stamp of the claim's lock at the time the target was locked.
+    /// The stamps that identify two locks: the one on the target, and the one on the claim when the target was locked.
     stamps: (u64, u64),
     copied_at: Nanos,
-    /// Whether the guest's writes are held. Between two commands, this means that the copy was reported as ready.
+    /// Whether the guest's writes are blocked. If this is set between two commands, the copy has been reported as
+    /// ready.
     is_held: bool,
 }
 
@@ -64,7 +65,8 @@ impl Vmm {
             (MoveVerb::Switch, _) if has_ended => return Err(refused("the move has ended")),
             (MoveVerb::Switch, Some(moving)) if moving.is_held => self.switch(moving).await?,
             (MoveVerb::Abort, moving) if !is_switched => {
-                // An abort takes up to a second, as a switch does, so that faults can happen during it.
+                // Let an abort take up to a second, like the switch to the new file, so that faults can happen
+                // meanwhile.
                 self.takes(MS, SECOND).await;
                 let disk = &mut self.state.borrow_mut().disk;
                 disk.moving.take_if(|_| moving.is_some());

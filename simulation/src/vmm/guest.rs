@@ -1,4 +1,4 @@
-//! Enforcement of the lease page, and the guest, which runs while the gate is open.
+//! The simulated guest, which runs while the vCPU gate is open, and the enforcement of the lease page.
 
 use bellwether_lease::{LeaseValidity, LeaseView, judge};
 use bellwether_types::Arbiter;
@@ -78,7 +78,8 @@ pub(super) async fn guest(this: This) {
         let state = &this.state;
         this.gate.until(|| state.borrow().holds.is_empty().then_some(())).await;
         this.takes(GUEST_PACE / 2, GUEST_PACE * 3 / 2).await;
-        // A guest that was frozen may wake up after its deadline. That instant does not count as execution.
+        // A frozen guest may wake up after its lease deadline. Enforce the lease first, so that this does not count as
+        // running.
         this.enforce();
         if !this.state.borrow().holds.is_empty() {
             continue;
@@ -124,7 +125,7 @@ async fn write(this: &This) {
         let record = DiskRecord { number, epoch: locks.epoch, by: this.process };
         let stamp = locks.disk;
         state.writing = true;
-        // Under the lease arbiter no lock rejects a delayed write, so its proofs need a bound on the delay.
+        // Under the lease arbiter, no lock rejects a delayed write. The fence proofs therefore assume a maximum delay.
         let leased = state.arbiter == Arbiter::Lease;
         (record, stamp, if leased { NET_MAX } else { Nanos::MAX })
     };
@@ -140,8 +141,8 @@ async fn write(this: &This) {
         // The storage is full, and nothing was written. The guest retries.
         Err(IoError::Full) => {}
         Err(IoError::Denied) => this.note_shut_out(),
-        // The server has revoked the locks. No acknowledged write is lost, because each had reached the server, and
-        // this write will be repeated.
+        // The server has revoked the locks. No acknowledged write is lost, because all of those have reached the
+        // server. This write will be repeated.
         Err(_) if this.world.storage.is_network() => {
             this.state.borrow_mut().is_revoked = true;
             this.set_hold(Hold::Unlocked, true);

@@ -1,5 +1,5 @@
-//! Releases the locks while the guest is paused and reacquires them, after the lease has expired or the server has
-//! revoked them (`hypervisor/src/driver/lapse.rs`).
+//! Handles an expired lease, and locks that the server has revoked (`hypervisor/src/driver/lapse.rs`). The VMM releases
+//! its locks while the guest is paused, and later reacquires them.
 
 use std::rc::Rc;
 
@@ -11,7 +11,7 @@ use crate::storage::IoError;
 use crate::wire::{Code, Status, claim_path};
 
 impl Vmm {
-    /// The epoch of the locks, whether held or released. It is 0 before they are first taken.
+    /// The epoch of the locks, whether they are held or were released. It is 0 until they are first taken.
     pub(super) fn epoch(&self) -> Epoch {
         let state = self.state.borrow();
         let held = state.locks.as_ref().map(|locks| locks.epoch);
@@ -50,7 +50,7 @@ impl Vmm {
         }
     }
 
-    /// Reacquires the locks under the same epoch, and removes their hold on the guest.
+    /// Reacquires the locks under the same epoch, so that the guest is no longer paused for lack of them.
     pub(super) async fn take_back(&self) -> Result<(), Status> {
         let Some(epoch) = self.state.borrow().unlocked else { return Ok(()) };
         match self.retake(epoch).await {

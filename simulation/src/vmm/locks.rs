@@ -9,7 +9,7 @@ use crate::storage::IoError;
 use crate::wire::{Code, Status, claim_path};
 
 impl Vmm {
-    /// Takes the locks, or raises the epoch of those that are held.
+    /// Takes the locks. If they are already held, raises the claim's epoch instead.
     pub(super) async fn ensure_locks(&self, epoch: Epoch, wait_ms: u64) -> Result<(), Status> {
         let held = self.state.borrow().locks.as_ref().map(|locks| locks.epoch);
         match held {
@@ -121,8 +121,9 @@ impl Vmm {
         Ok((next, at))
     }
 
-    /// Durably clears the handover from the claim before the guest's first instruction. The same write records this
-    /// runner's own promise. Without a handover, the write stands in for the VMM's check of the claim's owner.
+    /// Durably clears the handover from the claim, before the guest's first instruction. The same write records this
+    /// runner's pause promise. A runner with a promise writes even if there is no handover: that write models the real
+    /// VMM's check of the claim's owner.
     pub(super) async fn consume_handover(&self) -> Result<(), Status> {
         let known = self.state.borrow().locks.as_ref().and_then(|locks| locks.slot.handover);
         let promises = self.state.borrow().pause_ms != 0;
@@ -134,7 +135,7 @@ impl Vmm {
         self.in_turn(self.rewrite(|slot| Slot { handover, ..slot })).await
     }
 
-    /// Writes our changed record into the inactive slot.
+    /// Applies `change` to our claim record, and writes the result into the claim file's inactive slot.
     pub(super) async fn rewrite(&self, change: impl FnOnce(Slot) -> Slot) -> Result<(), Status> {
         let (next, at, claim) = {
             let state = self.state.borrow();

@@ -1,8 +1,8 @@
-//! A simulated VMM: one process, one VM. It has the product's lifecycle (`hypervisor/src/lifecycle.rs`), and the
-//! product's code interprets the claim record and the lease page.
+//! A simulated VMM: one process, one VM. It has the product's lifecycle (`bellwether-lifecycle`), and the product's
+//! code interprets the claim record and the lease page.
 //!
 //! The guest is a counter. Every record that it writes carries the next number, and its memory is the last number
-//! acknowledged after a flush. So the next write reveals a disk that lost data, or memory that is older than its
+//! acknowledged after a flush. So the next write shows whether the disk has lost data, or the memory is older than the
 //! disk.
 
 mod direct;
@@ -48,7 +48,7 @@ enum Hold {
     NotStarted,
     Superseded,
     Lease,
-    /// The VMM has neither a lease nor a recent write to its claim, so it keeps its pause promise.
+    /// The VMM has neither a lease nor a recent write to its claim, so it has paused the guest as it promised.
     Promise,
     /// The VM's files have a new owner.
     ShutOut,
@@ -77,11 +77,11 @@ struct State {
     /// Why the guest is paused, if the agent needs to know.
     reason: &'static str,
     nonce: u64,
-    /// The promised pause time, or 0 if the VMM does not use ownership.
+    /// The pause time of the VMM's pause promise, or 0 if the VMM does not use fencing by ownership.
     pause_ms: u32,
     /// Whether the claim records this VMM's own pause promise, rather than its predecessor's.
     has_promised: bool,
-    /// When its last successful write to the claim began.
+    /// When the VMM's last successful write to the claim began.
     written_ns: Nanos,
     /// Whether the server has refused a write under these locks.
     is_revoked: bool,
@@ -95,7 +95,7 @@ struct State {
     memory_complete: bool,
     consume: bool,
     sealed: Option<(StateFileRef, u64)>,
-    /// The generation that a pre-copy has sent over the network, and the VMM that received it.
+    /// The generation number of a pre-copy over the network, and the VMM that received that pre-copy.
     peer: Option<(u64, ProcId)>,
 }
 
@@ -108,7 +108,7 @@ struct Vmm {
     state: RefCell<State>,
     gate: Signal,
     stopping: Cell<bool>,
-    /// For the oracle: an operator has paused the guest, here or before its migration, and has not resumed it.
+    /// For the oracle: whether an operator has paused the guest and not resumed it. A pause before a migration counts.
     must_not_run: Cell<bool>,
     driver_busy: Cell<bool>,
     claim_busy: Cell<bool>,
@@ -314,7 +314,7 @@ impl Vmm {
         }
     }
 
-    /// Tells the fencer whether the guest is held and its I/O is drained. Only then need the VMM not be killed.
+    /// Tells the fencer whether the guest is paused with no I/O in flight. The fencer spares an overdue VMM only then.
     fn report_held(&self, held: bool) {
         self.world.runtime(self.node, |runtime| {
             if held {
@@ -393,7 +393,7 @@ impl Vmm {
             let state = self.state.borrow();
             (state.phase, state.locks.as_ref().map_or(Epoch(0), |locks| locks.epoch))
         };
-        // A sealed VM needs a higher epoch, because its file may have been promised to another node.
+        // Resuming a sealed VM needs a higher epoch, because another node may have been told to load its state file.
         if phase == Phase::Sealed && epoch <= held {
             return Err(status(Code::Aborted, format!("the VM is sealed at epoch {held}")));
         }
@@ -434,7 +434,8 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Whether the committed state has the VM paused and migrating. The oracle does not trust the start command.
+    /// Whether the committed state says that the VM is paused and migrating. The oracle relies on this rather than on
+    /// the start command.
     fn migrates_paused(&self) -> bool {
         self.world.committed(|state| {
             let vm = state.vms.get(&self.vm).filter(|vm| vm.paused);
@@ -467,7 +468,7 @@ impl Vmm {
         }
     }
 
-    /// Opens the gate, so that the guest executes its first instruction.
+    /// Opens the vCPU gate, so that the guest executes its first instruction.
     fn run(&self, file: Option<[u8; 32]>) {
         let counter = self.state.borrow().counter;
         self.enforce();
@@ -478,7 +479,7 @@ impl Vmm {
         self.enforce();
     }
 
-    /// Checks that the incarnation's record would tell an adopting agent that the guest may have run.
+    /// Checks that the agent has already recorded that the guest may have run, so that a restarted agent would know.
     fn check_record(&self) {
         let record = self.world.runtime(self.node, |runtime| {
             runtime.incarnations.get(&(self.vm, self.home)).map(|record| record.may_have_run)
@@ -516,7 +517,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Closes the gate, waits for the guest's pending I/O, and releases the locks.
+    /// Closes the vCPU gate, waits for the guest's pending I/O, and releases the locks.
     async fn settle(&self) {
         self.set_hold(Hold::NotStarted, true);
         self.drain().await;
@@ -527,8 +528,8 @@ impl Vmm {
         self.gate.until(|| (!state.borrow().writing).then_some(())).await;
     }
 
-    /// Simulates the pre-copy rounds. They take time but do not affect who may run the VM, because their data becomes
-    /// valid only with the seal.
+    /// Simulates the pre-copy rounds. They take time, but cannot affect who may run the VM, because the copied memory
+    /// is not used until it is sealed.
     async fn pre_copy(
         self: &Rc<Self>,
         may_give_up: bool,
@@ -543,7 +544,7 @@ impl Vmm {
                 0 => self.takes(10 * MS, 2 * SECOND).await,
                 _ => self.takes(MS, 10 * MS + left * MS / 10).await,
             }
-            // Each round writes what was changed during the one before it.
+            // Each round writes the memory that the guest changed during the previous round.
             left = left * dirty / bandwidth;
             if left * 100 < bandwidth {
                 break;
@@ -710,7 +711,7 @@ impl Vmm {
     }
 }
 
-/// Ends a guest from the inside, as an injected fault requests.
+/// Makes a guest end by itself, as in a crash or a shutdown. Injected faults call this.
 pub fn end_guest(world: &Shared, process: ProcId, fact: &Fact, reason: &str) {
     world.end_vmm(process, Some((fact.node, fact.vm, fact.home, reason.to_owned())));
 }

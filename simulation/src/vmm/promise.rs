@@ -1,5 +1,5 @@
-//! A runner on a storage that fences by ownership. It renews its claim, and pauses its guest by the product's rules in
-//! `bellwether_lease::promise`.
+//! A runner on a storage that fences by ownership. The runner renews its claim, and pauses its guest by the product's
+//! rules in `bellwether_lease::promise`.
 
 use bellwether_lease::promise::{lease_deadline_ns, promise, renewal_period_ms, run_until_ns};
 use bellwether_types::{PausePromise, VmmReason};
@@ -12,7 +12,8 @@ impl Vmm {
         lease_deadline_ns(self.epoch().0, Some(self.page()))
     }
 
-    /// The promise that a write to the claim records. `None` while the claim still carries the predecessor's promise.
+    /// The pause promise to record in the next write to the claim. `None` while the claim still carries the previous
+    /// runner's promise.
     pub(super) fn own_promise(&self, begun_ns: Nanos) -> Option<PausePromise> {
         let state = self.state.borrow();
         let own = || promise(state.pause_ms, self.lease_deadline_ns(), begun_ns);
@@ -43,7 +44,7 @@ impl Vmm {
         self.set_hold(Hold::ShutOut, true);
     }
 
-    /// Runs a write to the claim when no renewal is under way.
+    /// Waits until no renewal of the claim is in progress, then runs `write`.
     pub(super) async fn in_turn<T>(&self, write: impl Future<Output = T>) -> T {
         if self.state.borrow().pause_ms == 0 {
             return write.await;

@@ -8,7 +8,7 @@ use crate::crashes::each_kind;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Uses {
     Nothing,
-    /// While work replaces a VM's disks, the oracle allows no other work that reads or replaces them.
+    /// The work reads a VM's disks. The oracle checks that it never overlaps with work that replaces them.
     ReadsDisks,
     ReplacesDisks,
     Vm,
@@ -18,16 +18,17 @@ pub enum Uses {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// A step without a command. `Final` is a step that cannot be undone.
+    /// A step that commits no command. `Final` is a step after which the work cannot be undone.
     Note,
     Final,
     /// A step that records a new volume.
     Volume,
-    /// Takes time, and can fail or be cancelled until a final step is taken.
+    /// A step that takes time. It can fail or be cancelled, unless a `Final` step came before it.
     Copy,
-    /// Waits for conflicting work, as the table of exclusions requires.
+    /// A step that waits until conflicting work has ended.
     Wait,
-    /// The last step. `Done` has no command, `Finish` completes the volume, and `Provision` creates a VM with it.
+    /// The three kinds of last step. `Done` commits no command, `Finish` completes the volume, and `Provision` creates
+    /// a VM with the volume.
     Done,
     Finish,
     Provision,
@@ -41,7 +42,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
     use Uses::{Nothing, Plan, ReadsDisks, ReplacesDisks, Repository, Vm};
     let job = |uses, parts: &'static [Part]| Some((uses, parts));
     let all = each_kind!(Operation {
-        // `Copy` has no job of its own: cluster version 2 records the other kinds of copies under it.
+        // `Copy` has no job of its own. Cluster version 2 uses it as the operation of all the other kinds of copies.
         Copy => None,
         Create => job(Nothing, &[Volume, Copy, Provision]),
         CreateDisk => job(Nothing, &[Volume, Copy, Finish]),

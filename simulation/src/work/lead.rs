@@ -1,4 +1,4 @@
-//! One leadership's long work: the product's supervisor, and the modelled jobs.
+//! The long-running work of one period of leadership: the product's supervisor, and the modelled jobs.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ pub struct Lead {
     held: RefCell<BTreeSet<String>>,
 }
 
-/// Starts a new leader's part. It does nothing in a run without long work.
+/// Starts the supervision of long-running work on a new leader. Does nothing in a run without such work.
 pub fn start(world: &World, leadership: &Leadership) {
     if world.works.borrow().is_none() {
         return;
@@ -145,8 +145,8 @@ impl Lead {
         done
     }
 
-    /// The path of the job's volume. As in the product, a job that repeats the step which records its volume gets a
-    /// second volume.
+    /// The path of the job's volume. If a job repeats the step that records its volume, it gets a second volume, as in
+    /// the product.
     fn volume_path(&self, task: &Task) -> String {
         let known = task.value(VOLUME_STEP).and_then(|value| String::from_utf8(value).ok());
         let (key, term) = (task.read(|work| work.key.clone()), self.log.leadership.term);

@@ -1,7 +1,7 @@
-//! Long work under faults: a second run of every 32nd seed.
+//! Long-running work under faults. Every 32nd seed gets this as an extra run.
 //!
-//! An administrator requests work of every kind during the seed's faults, cancels some, disconnects from some, and
-//! kills leaders. The product's steps begin, resume and end the tasks; only what a job does between them is modelled.
+//! An administrator requests work of every kind during the seed's faults, cancels some of it, disconnects from some of
+//! it, and kills leaders. The product's code begins, resumes and ends the tasks. Only the jobs themselves are modelled.
 
 mod kinds;
 mod lead;
@@ -58,7 +58,7 @@ impl World {
         self.works.replace(Some(Works { lead: None, failure_permille, oracle, rng }));
     }
 
-    /// `None` in a run without long work.
+    /// Applies `change` to the state of the long-running work. Returns `None` in a run without such work.
     fn with_works<T>(&self, change: impl FnOnce(&mut Works) -> T) -> Option<T> {
         self.works.borrow_mut().as_mut().map(change)
     }
@@ -86,7 +86,7 @@ pub fn run(seed: u64) -> Run {
     result
 }
 
-/// The world of a scenario that gets the VMs for the work, and whose hosts support `version`.
+/// Adds [`VMS`] to the scenario, and creates a world for it in which the hosts support cluster version `version`.
 pub(crate) fn world(scenario: &mut Scenario, version: u32, failure_permille: u32) -> Shared {
     scenario.cluster.vms.extend(VMS.map(|name| VmSetup { start: false, ..VmSetup::new(name) }));
     let world = World::new(scenario.seed, &scenario.cluster);
@@ -108,7 +108,7 @@ pub(crate) fn request(
     Some(world.work_lead()?.request(operation, message, keeps_running))
 }
 
-/// Asks for the cancellation of the running task that `choose` picks by its index.
+/// Asks the leader to cancel one running task. `choose` returns that task's index, given the number of tasks.
 pub(crate) async fn cancel(world: &Shared, choose: impl FnOnce(usize) -> usize) {
     let running = |state: &State| {
         let all = state.active_cluster_tasks().filter(|task| task.work.is_some());

@@ -16,7 +16,7 @@ use super::lead::VOLUMES;
 use crate::raft::Applied;
 use crate::world::World;
 
-/// The checker of long-running work. It follows the log itself, rather than trusting the state's record of the work.
+/// The checker of long-running work. It follows the log entries, and does not trust the state's record of the work.
 #[derive(Default)]
 pub struct Oracle {
     steps: BTreeSet<(TaskId, String)>,
@@ -89,7 +89,8 @@ impl Oracle {
         let own = state.catalog.volumes.iter().filter(|(path, _)| path.starts_with(&prefix));
         let own = Vec::from_iter(own.map(|(_, volume)| volume.state));
         require(own.len() <= 1, id, "has recorded two volumes")?;
-        // Cluster version 2 records no result, so a task whose leader is lost fails even after its last commit.
+        // Cluster version 2 records no result. So if the leader is lost, a task fails even though its last commit
+        // succeeded.
         let Some((_, parts)) = kind_of(work.operation) else {
             let is_whole = own.iter().all(|it| *it == VolumeState::Ready);
             require(!is_done || is_whole, id, "is done without its volume")?;
@@ -109,7 +110,8 @@ impl Oracle {
     }
 }
 
-/// Checks new work against the table of exclusions, and against the conflicts that the table should prevent.
+/// Checks new work against the product's table of conflicting operations. Also checks for the conflicts themselves, in
+/// case the table misses one.
 fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String> {
     if let Some(obstacle) = state.obstacle((new, Rule::Refused), []) {
         return Err(format!("task {id} began although {}", obstacle.text));

@@ -54,7 +54,7 @@ impl<'a> BellwetherVm<'a> {
 }
 
 impl Vm for BellwetherVm<'_> {
-    /// The migration path, as a value of `MigrateVmRequest.via`.
+    /// Whether a migration uses the storage or the network, as a value of `MigrateVmRequest.via`.
     type Method = &'static str;
 
     fn serial(&self) -> &Serial {
@@ -108,7 +108,7 @@ impl Vm for BellwetherVm<'_> {
     }
 }
 
-/// The API socket of a VMM on this node that is not among `earlier`.
+/// Finds the API socket of a new VMM on this node: one whose socket is not in `earlier`.
 async fn socket_on(
     cluster: &Cluster,
     vm_id: &str,

@@ -1,6 +1,7 @@
-//! Compares live migration with QEMU's, in turns and with the same guest and load.
+//! Compares Bellwether's live migration with QEMU's. The two take turns, with the same guest and load.
 //!
-//! Each size has one guest in the cluster and one under QEMU. A guest is paused except during its own migrations.
+//! Each memory size has one guest in the cluster and one under QEMU. A guest is paused except during its own
+//! migrations.
 
 mod bellwether;
 mod certificates;
@@ -77,8 +78,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The order is reversed in every other turn, so that no contender always follows the same one, or always
-    /// migrates to the same node.
+    /// The order of the contenders in one turn. It is reversed in every other turn, so that no contender always runs
+    /// after the same rival, or always migrates to the same node.
     fn order(&self, turn: usize) -> Vec<Contender> {
         let mut order = self.contenders.clone();
         order.retain(|it| *it != Contender::QemuDefault || turn <= self.qemu_default_turns);
@@ -96,8 +97,8 @@ trait Vm {
     /// The serial port of the process that currently runs the guest.
     fn serial(&self) -> &Serial;
     async fn set_paused(&mut self, paused: bool) -> Result<()>;
-    /// Returns once the guest has run for [`STEADY_TICKS`] on the destination and the source is gone. None if
-    /// the migration did not converge and was cancelled.
+    /// Migrates the guest. Returns once it has run for [`STEADY_TICKS`] on the destination and the source is gone.
+    /// Returns `None` if the migration did not converge and was cancelled.
     async fn migrate(&mut self, method: Self::Method) -> Result<Option<Completed>>;
 }
 

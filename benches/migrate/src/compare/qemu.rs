@@ -18,7 +18,7 @@ const ADDRESS: &str = "127.0.0.1";
 const TUNED_DOWNTIME_LIMIT_MS: u64 = 10;
 /// The bandwidth limit of the tuned settings: far above what a loopback connection carries.
 const TUNED_BYTES_PER_S: u64 = 1 << 40;
-/// The cipher of Bellwether's direct path. It is faster than GnuTLS's first choice, AES-256-GCM.
+/// The cipher that Bellwether uses for migrations over the network. It is faster than GnuTLS's default, AES-256-GCM.
 const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
 /// QEMU never abandons a migration by itself. This timeout allows about five passes over memory at QEMU's default
 /// bandwidth limit.
@@ -75,7 +75,8 @@ impl QemuVm {
         Ok((process, format!("tcp:{ADDRESS}:{port}")))
     }
 
-    /// Sets every parameter that any of the settings change, because a cancelled migration leaves them behind.
+    /// Sets the migration parameters on the source. It sets all of them each time, because a cancelled migration leaves
+    /// its parameters in place.
     fn configure_source(&mut self, settings: Settings, defaults: &Value) -> Result<()> {
         let (downtime_ms, bytes_per_s) = match settings {
             Settings::Default => {
@@ -124,7 +125,8 @@ impl Vm for QemuVm {
         Ok(())
     }
 
-    /// The destination is started before the request, so its start is not in the total time, unlike Bellwether's.
+    /// Migrates the guest. The destination process starts before the timing does, whereas Bellwether's total time
+    /// includes that start.
     async fn migrate(&mut self, settings: Settings) -> Result<Option<Completed>> {
         let (mut destination, uri) = self.start_destination(settings).await?;
         let defaults = destination.qmp.execute("query-migrate-parameters", json!({}))?;

@@ -128,7 +128,7 @@ impl Cell {
         })
     }
 
-    /// The goals for which both sides have completed a migration.
+    /// The measured ratio for each goal. A goal is skipped unless both of its contenders have completed a migration.
     fn ratios(&self) -> impl Iterator<Item = (&'static Goal, f64)> {
         GOALS.iter().filter_map(|goal| {
             let of = |contender| Some(median(self.results.get(&contender)?.values(goal.metric)));
@@ -143,7 +143,7 @@ impl Results {
         self.migrations.iter().map(metric).collect()
     }
 
-    /// The median of everything that the contender itself reports.
+    /// The median of each measurement that the contender itself reports.
     fn measures(&self) -> BTreeMap<&str, f64> {
         let all = || self.migrations.iter().map(|it| &it.measures);
         let keys: BTreeSet<&str> = all().flat_map(BTreeMap::keys).map(String::as_str).collect();

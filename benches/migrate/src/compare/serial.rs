@@ -1,4 +1,4 @@
-//! The guest's serial port in one VMM process, Bellwether's or QEMU's: its lines with their arrival times.
+//! Reads the guest's serial port from one VMM process, Bellwether's or QEMU's, and records when each line arrives.
 //!
 //! Each port has its own thread, at real-time priority where that is allowed, so that busy CPUs do not delay it.
 
@@ -21,8 +21,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::silence::Sample;
 use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
 
-/// Bellwether's VMM batches console output for this long. QEMU's is read in the same batches, which also spares QEMU
-/// waking a reader for each byte.
+/// Bellwether's VMM batches console output for this long. QEMU's output is read in the same batches, so that QEMU does
+/// not have to wake a reader for each byte.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 pub enum Channel {
@@ -142,7 +142,7 @@ impl Serial {
         self.ask(&command, ANSWER_TIME, |line| *line == Line::Rate).await.map(drop)
     }
 
-    /// See [`rewritten`].
+    /// The guest's time in seconds, and the MiB that it has rewritten so far. See [`rewritten`].
     pub async fn rewritten(&self) -> Result<(f64, f64)> {
         rewritten(self.ask("stats", ANSWER_TIME, |line| matches!(line, Line::Stats { .. })).await?)
     }
@@ -207,7 +207,7 @@ impl Reader {
                 Some(command) = input.recv() => stdin.write_all(&command)?,
                 first = output.read_u8() => {
                     buffer[0] = first?;
-                    // Take the pipe out of Tokio during the sleep. Otherwise each byte would wake this thread.
+                    // Unregister the pipe from Tokio during the sleep. Otherwise each byte would wake this thread.
                     let mut unwatched = File::from(output.into_nonblocking_fd()?);
                     tokio::time::sleep(BATCH_DELAY).await;
                     let more = Read::read(&mut unwatched, &mut buffer[1..]).unwrap_or(0);

@@ -1,12 +1,13 @@
-//! Finds the silence of a guest's serial port at a migration, by the host's clock.
+//! Measures how long a guest's serial port is silent during a migration, by the host's clock.
 //!
-//! Output arrives in batches, so arrival times alone are up to [`BATCH_MS`] late. Ticks carry the guest's time, which
-//! places them within their batch: the tick that arrived soonest gives the offset between the two clocks. Source and
-//! destination each get their own offset, so it does not matter whether the guest's clock ran during the pause.
+//! Output arrives in batches, so arrival times alone are up to [`BATCH_MS`] late. The guest prints regular *ticks*,
+//! lines with its own time, which tell when each line of a batch was written. The tick with the smallest delay gives
+//! the offset between the guest's clock and the host's. Source and destination each get their own offset, so it does
+//! not matter whether the guest's clock ran during the pause.
 
 /// How long a batch is held: a sleep of 2 ms, which Tokio rounds up to the next millisecond.
 const BATCH_MS: f64 = 3.0;
-/// A silence that comes this close to the switchover counts as downtime.
+/// A silence counts as downtime if it is within this time of the moment at which the guest changes processes.
 const WINDOW_MS: f64 = 50.0;
 
 /// One line of output.
@@ -25,7 +26,7 @@ pub struct Silence {
     pub downtime_ms: f64,
     /// The time from the source's last line to the destination's first.
     pub switchover_ms: f64,
-    /// The switchover gap by raw arrival times, without the correction for batching.
+    /// Like `switchover_ms`, but from the raw arrival times, without the correction for batching.
     pub arrival_gap_ms: f64,
     /// The longest silence of the whole migration.
     pub longest_ms: f64,
@@ -65,8 +66,8 @@ fn clock_offset_ms(samples: &[Sample]) -> Option<f64> {
     samples.iter().filter_map(|it| Some(it.arrived_ms - it.guest_ms?)).min_by(f64::total_cmp)
 }
 
-/// When each line was written. A guest can be paused between reading its clock and printing, so no line is placed
-/// before the start of its batch.
+/// Estimates when each line was written. No estimate is earlier than the start of the line's batch, because a guest can
+/// be paused between reading its clock and printing.
 fn written_ms(samples: &[Sample], offset_ms: f64) -> Vec<f64> {
     let place = |latest: &mut f64, sample: &Sample| {
         let by_guest = sample.guest_ms.map_or(f64::MIN, |ms| ms + offset_ms);
@@ -84,7 +85,7 @@ fn longest<'a>(pairs: impl Iterator<Item = &'a [f64]>) -> f64 {
 mod tests {
     use super::*;
 
-    /// Ticks 2 ms apart, starting at the host's time `from_ms`, which arrive in pairs.
+    /// Test ticks that are written 2 ms apart and arrive in pairs. The first is at the host's time `from_ms`.
     fn ticks(from_ms: f64, count: u32, clock_lag_ms: f64) -> Vec<Sample> {
         let tick = |number: u32| Sample {
             arrived_ms: from_ms + f64::from(number / 2 * 4 + 3),

@@ -21,13 +21,13 @@ const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(3);
 /// One migration.
 struct Migration {
     outage_ms: f64,
-    /// The downtime without the time for which the whole machine stalled.
+    /// The downtime, minus the time for which the whole host stalled.
     without_stalls_ms: f64,
-    /// The longest pause that ended at the destination: the switchover, or a wait for memory after it.
+    /// The longest pause that ended at the destination: the migration's own pause, or a later wait for memory to load.
     switchover_ms: f64,
     total_s: f64,
-    /// The CPU time of both hosts and the controllers until the state file is gone. Their idle use is not subtracted:
-    /// it includes the guest's work and the host's work for it, which stop while the guest is paused or waiting.
+    /// The CPU time that both hosts and the controllers used until the state file was gone. The idle CPU use is not
+    /// subtracted. It includes running the guest, which stops while the guest is paused or waiting.
     processor_s: f64,
     /// The guest's actual dirty rate, which is lower than requested if its CPU is too slow.
     dirtied_mib_s: f64,
@@ -110,8 +110,9 @@ impl Run<'_> {
         let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = PAUSED_PHASES.iter().filter_map(|part| task.measures.get(*part)).sum();
         let inside = u64::try_from(outage.as_micros())?;
-        // The longest pause is the migration, or a later stall while memory loads. Both count as downtime. A pause far
-        // shorter than the task reports means that the guest's clock stopped too, and so measured nothing.
+        // The longest pause is the migration, or a later stall while memory loads. Both count as downtime. If that
+        // pause is far shorter than the task reports, the guest's clock must have stopped too, so the measurement is
+        // invalid.
         if inside < stood / 2 {
             bail!(
                 "the guest's clock counted {inside} us during a migration that paused it for {stood} us; \
@@ -160,7 +161,8 @@ fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Migration
     })
 }
 
-/// The phases in which the guest is certainly paused. The other phases end with a reply, which may arrive late.
+/// The phases during which the guest is certainly paused. Each other phase ends with a reply, which may arrive after
+/// the guest has resumed.
 const PAUSED_PHASES: [&str; 6] =
     ["stop_us", "save_us", "seal_us", "load_us", "lock_us", "resume_us"];
 

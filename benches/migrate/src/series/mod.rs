@@ -17,8 +17,8 @@ use crate::statistics::spread;
 use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
 
 const VM: &str = "bench";
-/// The guest prints every pause between its ticks, but ordinary ticks only this often, because each line takes CPU
-/// time.
+/// The interval at which the guest prints ordinary ticks, because each line takes CPU time. It prints every pause
+/// regardless.
 const QUIET_MS: u64 = 50;
 
 /// Runs the series, and returns its part of the report.
@@ -94,7 +94,7 @@ impl Run<'_> {
         ask_guest(self.cluster, watch, &command, ANSWER_TIME, is_set).await.map(drop)
     }
 
-    /// See [`rewritten`].
+    /// The guest's time in seconds, and the MiB that it has rewritten so far. See [`rewritten`].
     async fn rewritten(&self, watch: &Watch) -> Result<(f64, f64)> {
         let is_stats = |line: &Line| matches!(line, Line::Stats { .. });
         rewritten(ask_guest(self.cluster, watch, "stats", ANSWER_TIME, is_stats).await?)

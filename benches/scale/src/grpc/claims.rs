@@ -1,4 +1,4 @@
-//! Tracks the holder of each VM's claim, in place of the shared storage of the simulated hosts, and checks that no
+//! Stands in for the shared storage of the simulated hosts. It tracks the holder of each VM's claim, and checks that no
 //! VM is started while another runner is alive.
 
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Takes a claim whose last holder is gone. Otherwise the error describes the holder.
+    /// Takes a claim if its last holder is gone. Otherwise fails with a description of the holder.
     pub fn take(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), String> {
         let mut inner = self.lock();
         match inner.by_vm.get(&vm) {

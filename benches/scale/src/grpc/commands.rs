@@ -25,7 +25,7 @@ pub struct Host {
     pub dark: Arc<AtomicBool>,
 }
 
-/// The VM and epoch of a command whose boot ID and term have been checked, as an agent checks them.
+/// The VM and epoch that a command is for. Its boot ID and term have passed the same checks as in a real agent.
 struct CommandTarget {
     vm: VmId,
     epoch: Epoch,

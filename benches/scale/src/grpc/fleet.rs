@@ -1,5 +1,5 @@
-//! The simulated hosts. They use the agent's real join, registration, renewal, reports and TLS port, with a service
-//! that has no VMM behind it.
+//! The simulated hosts. They use the real agent's code for joining, registration, renewal, reports and the TLS port,
+//! but start no VMM.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -90,7 +90,8 @@ impl Fleet {
         self.agents.iter().map(|agent| agent.node.session.newest_request()).sum()
     }
 
-    /// Cuts the power of every tenth host, and at least one. Returns the number of hosts, and of VMs that ran there.
+    /// Cuts the power of every tenth host, and of at least one. Returns how many hosts that was, and how many VMs they
+    /// ran.
     pub fn cut_power_of_a_tenth(&mut self) -> (usize, usize) {
         let mut lost: Vec<NodeId> = Vec::new();
         for agent in self.agents.iter_mut().step_by(10) {

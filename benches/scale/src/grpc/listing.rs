@@ -1,4 +1,4 @@
-//! Measures filtered pages of VMs over REST, each from a new TLS connection to the parsed reply.
+//! Measures REST requests for filtered pages of VMs. Each is timed from opening a TLS connection to parsing the reply.
 
 use std::fmt::Write;
 use std::time::Instant;

@@ -283,7 +283,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Measures the snapshot in a separate process, so that the CPU time is that of the snapshot alone.
+    /// Measures a Raft snapshot in a separate process, so that the CPU time covers only the snapshot.
     fn measure_snapshot(&mut self, directory: &Path, number: usize) -> Result<()> {
         let copy = self.cluster.root().join("copy");
         std::fs::create_dir(&copy).context("create a directory for the copy")?;

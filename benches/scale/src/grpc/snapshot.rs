@@ -1,5 +1,5 @@
-//! Measures snapshots of a killed controller: opens a copy of its database with the controller's startup code, and
-//! takes a new snapshot of the recovered state.
+//! Measures the time to take a Raft snapshot. It opens a copy of a killed controller's database with the controller's
+//! startup code, and takes a new snapshot of the recovered state.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Opens the database in a directory, and takes a snapshot. The process must do nothing else, because the CPU time is
-/// that of all its threads.
+/// Opens the database in a directory, and takes a snapshot. The process must do nothing else meanwhile, because the CPU
+/// time of all its threads is counted.
 pub async fn measure(directory: &Path, node_id: u64) -> Result<Value> {
     let nobody = |_: u64, _: ControllerNode| async {
         Err::<Channel, ConnectError>("this benchmark has no peers".into())

@@ -43,7 +43,7 @@ pub struct VmSelection {
 }
 
 impl VmSelection {
-    /// The name, if the command line has exactly one.
+    /// The VM's name, if the command line names exactly one VM.
     pub fn single(&self) -> Option<&str> {
         match self.names.as_slice() {
             [name] => Some(name),

@@ -71,7 +71,8 @@ pub async fn login(session: &Session<'_>, args: LoginArgs) -> Result<(), Failure
     })
 }
 
-/// The login to renew: that of the named or current context, or with a URL, that of a context with this address.
+/// Finds the stored login to renew. Without `url`, it is that of the named or current context. With `url`, it is a
+/// login to that address.
 fn earlier_login(
     all: &Contexts,
     named: Option<&str>,
@@ -131,7 +132,7 @@ fn check_context_name(all: &Contexts, name: &str) -> Result<(), Failure> {
     }
 }
 
-/// `connect` is called for each request, so that the time spent typing does not count against `--timeout`.
+/// Logs in with a password. `connect` is called for each request, so that typing does not count against `--timeout`.
 async fn with_password(
     session: &Session<'_>,
     args: &LoginArgs,

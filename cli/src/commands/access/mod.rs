@@ -40,7 +40,7 @@ async fn change<S: Service, T>(
 ) -> Result<T, Failure> {
     cluster.change(what, &Subject::Cluster, call).await.map_err(|failure| match failure.exit {
         Exit::Unknown => failure.remedy("check `bell audit list` before you retry"),
-        // The cluster's message already ends with a remedy, so drop the default one, which is about VMs.
+        // The cluster's message already ends with a remedy. Drop the default remedy, which is about VMs.
         _ if split_remedy(&failure.message).1.is_some() => Failure { remedy: None, ..failure },
         _ => failure,
     })

@@ -20,7 +20,8 @@ use crate::output::escape;
 
 type Certificates = Vec<CertificateDer<'static>>;
 
-/// Only `--ca-file` or `--fingerprint` replaces an earlier pin. A prompt never does.
+/// Decides which certificate to trust. An already pinned certificate is replaced only by `--ca-file` or
+/// `--fingerprint`, never by a prompt.
 pub async fn establish_trust(
     session: &Session<'_>,
     args: &LoginArgs,
@@ -70,7 +71,8 @@ fn with_fingerprint(
     chain: Certificates,
     wanted: CaPin,
 ) -> Result<CertificateDer<'static>, Failure> {
-    // The last match is the CA. Its key must have signed the server's certificate, or be the server's own.
+    // Take the last certificate with this fingerprint as the CA. Its key must either have signed the server's
+    // certificate, or be the server's own key.
     chain.into_iter().rfind(|it| CaPin::of(it).is_ok_and(|pin| pin == wanted)).ok_or_else(|| {
         Failure::new(Exit::Forbidden, "cannot log in: no certificate of the server has this fingerprint")
             .remedy("check the address and the fingerprint; if the server has the operator's own certificate, use --ca-file")

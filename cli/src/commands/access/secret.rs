@@ -12,8 +12,8 @@ use crate::exit::Failure;
 const SECRET_BYTES_MAX: usize = 16 << 10;
 const CTRL_C: u8 = 3;
 
-/// Reads one line from `file`, or from standard input if that is `-`. Without a file it asks at the terminal
-/// without echo, or reads standard input if there is no terminal. `what` is a noun, such as "bind password".
+/// Reads a secret of one line from `file`, where `-` means standard input. Without a file, it prompts at the terminal
+/// with echo off, or reads standard input if there is no terminal. `what` is a noun, such as "bind password".
 pub fn read_secret(
     session: &Session<'_>,
     what: &str,
@@ -58,7 +58,7 @@ fn one_line(text: &str) -> Result<String, String> {
 fn prompt(session: &Session<'_>, what: &str) -> Result<String, String> {
     let before = tcgetattr(stdin()).map_err(|error| error.to_string())?;
     let mut hidden = before.clone();
-    // Make Ctrl-C end the line. If it ended the process, the terminal would be left without echo.
+    // Make Ctrl-C end the input line instead of the process, which would leave the terminal without echo.
     hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = CTRL_C;
     tcsetattr(stdin(), OptionalActions::Now, &hidden).map_err(|error| error.to_string())?;

@@ -63,7 +63,7 @@ pub async fn user(session: &Session<'_>, command: UserCommand) -> Result<(), Fai
     }
 }
 
-/// Reads the password from the file. Without a file it is empty, which makes the cluster generate one.
+/// Reads the password from `file`. Without a file, returns an empty password, which makes the cluster generate one.
 fn given_password(session: &Session<'_>, file: Option<&Path>) -> Result<String, Failure> {
     file.map_or(Ok(String::new()), |file| read_secret(session, "password", Some(file)))
 }

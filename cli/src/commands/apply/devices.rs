@@ -1,4 +1,4 @@
-//! Matches the disks and NICs of the file with those that a VM has.
+//! Matches the disks and NICs in the file of `bell apply` with those that a VM has.
 
 use bellwether_proto::v1;
 use bellwether_types::Mac;
@@ -73,8 +73,8 @@ pub struct Devices {
 
 type Rule<'a, W, E> = &'a dyn Fn(&W, &E) -> bool;
 
-/// Matches each wanted item with the first unmatched existing item that a rule accepts, trying the rules in order. Also
-/// returns the existing items that remain unmatched.
+/// Pairs each wanted item with the first unpaired existing item that matches it. The matching rules are tried in order.
+/// Also returns the existing items that remain unpaired.
 fn pair_up<'a, W, E>(
     wanted: &[W],
     mut free: Vec<&'a E>,
@@ -284,8 +284,8 @@ impl Devices {
     }
 }
 
-/// Refuses to recognise unnamed disks by their positions if one may have been removed from the middle of the list, or
-/// inserted there. `unnamed` has each such entry, with the disk at its position.
+/// Fails if unnamed disks cannot safely be matched by position, because an entry may have been removed from or inserted
+/// into the middle of the file's list. `unnamed` has each unnamed entry, with the existing disk at its position.
 fn check_unambiguous(
     unnamed: &[(&v1::NewDisk, Option<&v1::Volume>)],
     detached: &[&v1::Volume],
@@ -299,7 +299,7 @@ fn check_unambiguous(
         };
         paired.len() < unnamed.len() && resized.any(is_displaced)
     } else {
-        // A disk with an operator-chosen name must have been listed in the file under that name.
+        // Tell generated names from names that an operator chose. The file would have listed the latter by name.
         let is_numbered = |disk: &v1::Volume| {
             disk.name.rsplit_once('-').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
         };
@@ -337,7 +337,7 @@ fn spelled_out(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::VmSpec {
     spec
 }
 
-/// A NIC keeps the address and the slot that the cluster gave it, and the state of its link.
+/// Builds the NIC that replaces `old`. It keeps the address, slot and link state of `old`.
 fn in_place_of(new: v1::Nic, old: &v1::Nic) -> v1::Nic {
     v1::Nic { mac: old.mac.clone(), slot: new.slot.or(old.slot), link: old.link.clone(), ..new }
 }
@@ -349,7 +349,8 @@ mod tests {
     use super::super::file::from_text;
     use super::*;
 
-    /// The changes to a VM that has default MAC addresses on the networks `a` and `b`.
+    /// The changes needed to give a VM these NICs. The VM has NICs with default MAC addresses on the networks `a` and
+    /// `b`.
     fn changes(nics: &str) -> Vec<String> {
         let network = |name: &str| v1::Network {
             name: name.into(),
@@ -367,7 +368,8 @@ mod tests {
         Devices::compare(&wanted.unwrap().vms[0].0, &vm, &is, &known).unwrap().descriptions
     }
 
-    /// The changes to a VM whose managed disks have these names and sizes in MiB; `None` if they are refused.
+    /// The changes needed to give a VM disks of these `sizes`, or `None` if that is refused. `now` has the names and
+    /// sizes in MiB of its managed disks.
     fn disk_changes(now: &[(&str, u64)], sizes: &[u64]) -> Option<Vec<String>> {
         let volume = |&(name, mib): &(&str, u64)| {
             let (name, path) = (name.into(), format!("/{name}"));

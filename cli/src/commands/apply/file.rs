@@ -32,7 +32,7 @@ pub enum Presence {
 
 pub struct Wanted {
     pub networks: Vec<NetworkEntry>,
-    /// In dependency order: each VM follows the VMs that it starts after.
+    /// The VMs in dependency order: a VM comes after every VM that must start before it.
     pub vms: Vec<(Draft, Option<VmState>)>,
     pub absent_vms: Vec<String>,
     pub policies: Vec<PolicyEntry>,

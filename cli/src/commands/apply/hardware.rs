@@ -8,7 +8,8 @@ use super::step::Differences;
 use crate::exit::{Exit, Failure};
 use crate::spec_file::Draft;
 
-/// Whether the cluster manages a disk on this bus through other settings than the file's list of disks.
+/// Whether a disk on this bus comes from another setting rather than from the file's list of disks. That is so for a CD
+/// or NVRAM disk that the file does not list.
 pub fn is_implied(draft: &Draft, bus: &str) -> bool {
     let is_listed = draft.disks.iter().any(|disk| disk.spec.options.bus.as_str() == bus);
     [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()].contains(&bus) && !is_listed

@@ -14,7 +14,7 @@ use crate::output::escape;
 use crate::parse;
 
 const KIND: &str = "backup policy";
-/// The default is not this machine's time zone, so that a file means the same wherever it is applied.
+/// A fixed default, rather than this machine's time zone, so that a file means the same wherever it is applied.
 const DEFAULT_TIME_ZONE: &str = "UTC";
 
 #[derive(Deserialize, Default)]
@@ -44,7 +44,7 @@ struct Keep {
     monthly: u32,
 }
 
-/// A note for each policy that names no time zone, since `bell backup policy set` has another default.
+/// A note for each policy that names no time zone, because the default differs from that of `bell backup policy set`.
 pub fn time_zone_notes(wanted: &Wanted) -> Vec<String> {
     let note = |entry: &PolicyEntry| {
         let name = escape(&entry.name);
@@ -102,7 +102,8 @@ fn step(
         no_freeze: entry.no_freeze,
         ..is.clone()
     };
-    // The policy may still show the name of a deleted VM that the file creates again.
+    // The policy may list a deleted VM by name. If the file creates a new VM of that name, the policy does not cover it
+    // yet.
     let uncovered = entry
         .vms
         .iter()

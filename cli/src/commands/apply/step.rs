@@ -25,7 +25,7 @@ pub struct Step {
     pub verb: &'static str,
     pub kind: &'static str,
     pub name: String,
-    /// The ID of the VM that was compared with the file, since another may take its name before the step is made.
+    /// The ID of the VM that was compared with the file. Another VM may take the name before the step is carried out.
     vm_id: Option<String>,
     pub details: Vec<String>,
     /// Whether the step needs confirmation.
@@ -216,7 +216,7 @@ impl VmChange {
 pub struct Differences(pub Vec<String>);
 
 impl Differences {
-    /// The wanted value, if it differs.
+    /// Returns `wanted` if it differs from the current value `is`, and records the difference under `key`.
     pub fn of<T: PartialEq + Display>(&mut self, key: &str, is: T, wanted: T) -> Option<T> {
         self.shown_as(key, is, wanted, T::to_string)
     }

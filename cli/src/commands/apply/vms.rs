@@ -37,7 +37,7 @@ pub async fn plan(
     for name in &wanted.absent_vms {
         absent.extend(find(cluster, name).await?.map(|vm| (name, vm)));
     }
-    // A VM cannot be deleted while another starts after it.
+    // Delete dependent VMs first: a VM cannot be deleted while another VM's `start_after` names it.
     while !absent.is_empty() {
         let is_needed = |name: &String| {
             absent
@@ -153,8 +153,8 @@ fn change(
         ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
     };
     let edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
-    // Without `pool`, the VM stays in its current pool, because a delegated user's VMs are assigned to a pool
-    // automatically.
+    // If the file sets no `pool`, leave the VM in its current pool. The cluster may have assigned that pool by itself,
+    // as it does for the VMs of a delegated user.
     let pool = draft.pool.clone().and_then(|pool| found.of("pool", vm.pool, pool));
     Ok(VmChange { edit, changes, hardware, devices, pool })
 }

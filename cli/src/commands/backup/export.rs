@@ -97,7 +97,7 @@ fn is_plain(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// The exported file's name. A disk's extension is its format, because a read-only disk may be qcow2.
+/// The name of an exported file. A disk gets its format as the extension, because a read-only disk may be qcow2.
 fn file_name(vm: &v1::BackedUpVm, name: &str) -> String {
     let index = vm.disks.iter().position(|disk| disk.file == name);
     match index.and_then(|index| vm.spec.as_ref()?.disks.get(index)) {
@@ -120,7 +120,8 @@ fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
     write(unwritten, data.len())
 }
 
-/// The VM in the format of `bell vm create --file`. Owners are left out: they are node IDs of one cluster.
+/// The VM in the format of `bell vm create --file`. Possible and preferred owners are left out, because their node IDs
+/// are valid in only one cluster.
 fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
     // Name every field, so that adding one fails to compile until someone decides how to export it (ADR 0053).
     #[rustfmt::skip]
@@ -191,7 +192,8 @@ fn remove_defaults(value: &mut Value) {
     }
 }
 
-/// The files of an export. Unless all are published, dropping it removes them, and the directories that it created.
+/// The files of an export in progress. If it is dropped before all of them are published, it removes the files and any
+/// directories that it created.
 struct Staging {
     directory: PathBuf,
     created_directories: Vec<PathBuf>,

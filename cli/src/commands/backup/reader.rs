@@ -44,8 +44,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Passes each piece of a range to `take`, in order and with its offset. A piece is empty if the file is zero
-    /// from there up to the next piece. After a failure the reader is unusable.
+    /// Reads a range, and passes the data to `take` in consecutive parts, each with its offset. An empty part means
+    /// that the file is zero up to the next part. After a failure the reader is unusable.
     pub async fn read(
         &mut self,
         file: &str,
@@ -59,7 +59,7 @@ impl<'a> Reader<'a> {
             while offset < range.end && pending.len() < READS_MAX {
                 let length = (range.end - offset).min(READ_BYTES_MAX) as u32;
                 let read = v1::BackupRead { choice: None, file: file.to_owned(), offset, length };
-                // If the call has ended, the next reply says why.
+                // Ignore a failed send. It means that the call has ended, and the next reply says why.
                 drop(self.requests.send(read).await);
                 pending.push_back((offset, length as usize));
                 offset += u64::from(length);

@@ -126,7 +126,8 @@ fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
 /// Repositories depend on the result, so it must stay the same in every release.
 fn as_text(bytes: &[u8]) -> Option<String> {
     let text = decode(bytes).ok()?;
-    // Random bytes can pass for UTF-16 without a byte order mark, but not for mostly ASCII.
+    // Without a byte order mark, UTF-16 is only a guess, and random bytes can decode as UTF-16. So accept the guess
+    // only if the text is mostly ASCII.
     let is_guessed =
         bytes.contains(&0) && !matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 0, ..]);
     let is_mostly_ascii = text.chars().filter(char::is_ascii).count() * 2 > text.chars().count();
@@ -135,7 +136,8 @@ fn as_text(bytes: &[u8]) -> Option<String> {
     (!has_controls && (is_mostly_ascii || !is_guessed)).then(|| lines.join("\n"))
 }
 
-/// Only the certificates of a PEM file: the cluster shows them, and the file may also hold a private key.
+/// Reads only the certificates from a PEM file. The cluster displays this text, and the file may also hold a private
+/// key.
 fn certificates(path: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
@@ -175,7 +177,8 @@ fn access_key(setting: impl Fn(&str) -> Option<String>) -> Result<(String, Strin
     Ok((required(KEY_ID)?, required(SECRET_KEY)?))
 }
 
-/// The settings of the wanted profile, or else of the default or only one, with names in upper case.
+/// The settings of the `wanted` profile, with their names in upper case. Without `wanted`, it takes the default
+/// profile, or the only one.
 fn profile(text: &str, wanted: Option<&str>) -> Result<BTreeMap<String, String>, String> {
     let mut profiles = BTreeMap::<&str, BTreeMap<String, String>>::new();
     let mut current = DEFAULT_PROFILE;

@@ -100,8 +100,8 @@ struct Request {
     reply: oneshot::Sender<Vec<u8>>,
 }
 
-/// Answers requests. A failed request is retried once with a new reader, to survive a change of leader. Damage fails
-/// only the reads that touch it.
+/// Answers read requests. A failed read is retried once with a new reader, to survive a change of leader. If the backup
+/// is damaged, only reads of the damaged part fail.
 async fn answer<'a>(
     session: &Session<'_>,
     reader: Reader<'a>,
@@ -130,7 +130,7 @@ async fn answer<'a>(
     }
 }
 
-/// The most recently fetched blocks of small reads, each with its disk and offset.
+/// The blocks most recently fetched to serve small reads, each with its disk and offset.
 #[derive(Default)]
 struct Cache(VecDeque<(String, u64, Vec<u8>)>);
 

@@ -20,14 +20,14 @@ use crate::exit::{Exit, Failure, Subject, exit_of, reason_of};
 /// The maximum number of reads in flight.
 pub const READS_MAX: usize = 8;
 
-/// The replies of a call or a job. Dropping them cancels it.
+/// The stream of replies to an RPC or a data mover's job. Dropping the stream cancels the RPC or job.
 pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>>>;
 
 pub enum Source {
-    /// A repository that is read through the cluster, with its name, which may be empty.
+    /// A repository that is read through the cluster. The string is the repository's name, and may be empty.
     Cluster(Cluster, String),
-    /// A repository that is read directly: the template of a mover job, without its kind. The kind is never set to
-    /// `OpenJob`, the only job that creates a repository.
+    /// A repository that is read directly. This is a template for the data mover's jobs, whose `kind` is filled in for
+    /// each job. `OpenJob` is never used, so no repository is ever created.
     Direct(Box<v1::MoverJob>),
 }
 
@@ -183,7 +183,7 @@ impl Source {
 
 /// Starts a job, and returns a sender for its reads and the outputs that `pick` selects.
 ///
-/// It has a thread and a runtime of its own, so that a repository that hangs cannot keep the process from ending.
+/// The job has its own thread and runtime, so that a hung repository cannot keep the process from ending.
 fn start<T: Send + 'static>(
     job: &v1::MoverJob,
     kind: Job,
@@ -217,7 +217,7 @@ async fn relay<T>(
             let kind = Some(v1::mover_input::Kind::Read(read));
             drop(to_mover.send(v1::MoverInput { kind }).await);
         }
-        // The mover's input stays open meanwhile, because its end would cancel the job.
+        // Keep the data mover's input open during this wait, because closing it would cancel the job.
         replies.closed().await;
     };
     let forward_outputs = async {

@@ -149,7 +149,8 @@ async fn import(
     outcome.map_err(|error| failure(target, &error, exit))
 }
 
-/// The progress text. A terminal updates it in place; elsewhere each new text is a line, so the steps are coarser.
+/// The progress text. A terminal updates it in place. Elsewhere each change prints a new line, so it changes less
+/// often.
 fn how_far(session: &Session<'_>, done: u64, total: u64) -> String {
     let step = if session.output.stderr_is_terminal() { 1 } else { 25 };
     match (u128::from(done) * 100).checked_div(total.into()) {

@@ -24,7 +24,7 @@ pub fn remedy(args: &ImportArgs, target: &Path, error: &ImageError) -> Option<St
 /// The words of the commands, quoted for a shell.
 struct Commands {
     source: String,
-    /// An unused path for a temporary file. It is beside the target, where there must be space for a disk anyway.
+    /// An unused path for a temporary file. It is in the target's directory, which must have space for a disk anyway.
     scratch: String,
     /// The options of the import, except for the format.
     options: String,
@@ -81,8 +81,8 @@ impl Commands {
         )
     }
 
-    /// The command that imports the scratch file. The other tools write to that file and not to the target, because
-    /// only `bell disk import` refuses to overwrite a disk.
+    /// The command that imports the temporary file. The other tools write to that file rather than to the target,
+    /// because they would overwrite an existing disk, which `bell disk import` refuses to do.
     fn import_scratch(&self, format: Format) -> String {
         let Self { scratch, options, .. } = self;
         format!("bell disk import {scratch} --format {format} {options} && rm {scratch}")

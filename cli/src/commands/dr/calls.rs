@@ -57,7 +57,8 @@ pub async fn recover<S: Service>(
     })
 }
 
-/// Waits for `work` until a signal or `--timeout`. `consequence` tells the operator what then happens to the work.
+/// Waits for `work`, unless a signal or `--timeout` interrupts the wait. `consequence` tells the operator what happens
+/// to the work after an interruption.
 pub async fn until_interrupted<T>(
     session: &Session<'_>,
     consequence: &str,

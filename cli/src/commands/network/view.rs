@@ -30,7 +30,7 @@ fn status(network: &v1::Network) -> &'static str {
     }
 }
 
-/// The subnet that the cluster manages, or else the existing bridge.
+/// The network's subnet if the cluster manages one, or else the name of its existing bridge.
 pub fn place(network: &v1::Network) -> String {
     if network.subnet.is_empty() { bridge(network) } else { network.subnet.clone() }
 }

@@ -88,8 +88,8 @@ pub(super) async fn poll_node(
     }
 }
 
-/// The MiB of memory that running migrations have already copied, for the VMs that are still on the node. A migration
-/// whose task cannot be read counts as not started.
+/// How many MiB of memory the running migrations have already copied, counting only VMs that are still on the node. A
+/// migration whose task cannot be read counts as not started.
 async fn under_way_mib(cluster: &Cluster, node: &v1::Node, tasks: &[u64]) -> u64 {
     let mut all = 0;
     for id in tasks {
@@ -103,7 +103,8 @@ async fn under_way_mib(cluster: &Cluster, node: &v1::Node, tasks: &[u64]) -> u64
     all
 }
 
-/// All memory counts as written after the first round: later rounds rewrite pages, and unused memory is never written.
+/// How many MiB a migration has copied. After the first pre-copy round, all memory counts as copied. Counting bytes
+/// would mislead: later rounds rewrite pages, and unused memory is never written.
 fn written_mib(task: &v1::Task, memory_mib: u64) -> u64 {
     let part = |name: &str| task.measures.get(name).copied().unwrap_or(0);
     match part("precopy_rounds") {
@@ -117,8 +118,8 @@ struct DrainProgress {
     begun: Instant,
     vms: usize,
     memory_mib: u64,
-    /// The last reported percentage, and the seconds left at that time. The estimate changes only with the percentage,
-    /// because in a log each new text is a line.
+    /// The last reported percentage, and the seconds left at that time. The estimate is updated only when the
+    /// percentage changes, because without a terminal every change prints a new line.
     told: (u64, u64),
 }
 
@@ -128,7 +129,7 @@ impl DrainProgress {
         Self { begun: Instant::now(), vms, memory_mib, told: (0, 0) }
     }
 
-    /// Describes how much has migrated, and estimates the remaining time. A migration's duration depends on its memory.
+    /// Describes how much has migrated, and estimates the remaining time from the memory that is still to be copied.
     fn so_far(&mut self, node: &v1::Node, under_way_mib: u64, elapsed: Duration) -> String {
         let to_come_mib = node.memory_used_mib.saturating_sub(under_way_mib);
         let done_mib = self.memory_mib.saturating_sub(to_come_mib);

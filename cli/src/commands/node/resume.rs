@@ -1,4 +1,4 @@
-//! `bell node resume`. Like a drain, a return is not a task, so this polls the node until no VM is left to come back.
+//! `bell node resume`. The return of drained VMs is not a task, so this polls the node until no VM is left to return.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,8 @@ pub async fn run(
         check_supported(cluster).await?;
     }
     let return_vms = (args.return_vms || args.no_return).then_some(args.return_vms);
-    // Read this first, because the cluster may abandon a return before it replies to the resume.
+    // List the VMs that are due to return first. The cluster may give up on one of them before it replies to the
+    // resume.
     let drained = get(cluster, &args.node).await?.returning_vms;
     let request = v1::NodeRequest { node: args.node, return_vms, ..Default::default() };
     let reply = act(cluster, "resume", &request, async |mut client, request| {
@@ -46,7 +47,7 @@ pub async fn run(
     report(session, &node?, &drained)
 }
 
-/// An older leader would ignore the option.
+/// Fails if the leader is too old for the option to return VMs, because it would silently ignore that option.
 async fn check_supported(cluster: &Cluster) -> Result<(), Failure> {
     let settings = cluster_status(cluster).await?.settings.unwrap_or_default();
     if settings.host_shutdown.is_empty() {
@@ -99,7 +100,7 @@ fn report(session: &Session<'_>, node: &v1::Node, drained: &[String]) -> Result<
         .remedy(format!("fix the cause, then run `bell vm migrate VM --to {name}`")))
 }
 
-/// The reason for each of the `drained` VMs that will not return.
+/// The VMs among `drained` that will not return, each with the reason.
 fn given_up<'a>(node: &'a v1::Node, drained: &[String]) -> BTreeMap<&'a String, &'a String> {
     node.not_returned.iter().filter(|(vm, _)| drained.contains(vm)).collect()
 }

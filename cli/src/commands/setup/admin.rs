@@ -18,7 +18,7 @@ use crate::exit::{Exit, Failure};
 pub const CLUSTER_NAME: &str = "bellwether";
 pub const ADMIN_NAME: &str = "admin";
 
-/// The name of the context that leads to this host's cluster, or a free name for it.
+/// The name of the existing context for this host's cluster, or else an unused name for a new context.
 pub fn context_name(session: &Session<'_>, host: &Host) -> Result<String, Failure> {
     let file = session.contexts()?;
     check_path("the configuration file", file.path())?;

@@ -15,7 +15,7 @@ use super::services::Services;
 use crate::commands::cluster::member_failure;
 use crate::exit::{Exit, Failure};
 
-/// The VMMs' sockets are below `--dir`, and a socket's path is limited to 107 bytes.
+/// The maximum length of `--dir`. The VMMs' sockets are inside it, and a socket's path is limited to 107 bytes.
 const DIR_BYTES_MAX: usize = 32;
 
 #[derive(Default)]
@@ -85,7 +85,7 @@ fn check_rights(layout: &Layout) -> Result<(), Failure> {
         .remedy("give a directory that you can write to with --dir"))
 }
 
-/// The path itself, or the directory in which it would be created.
+/// The path itself if it exists, or else its nearest ancestor that does.
 pub fn nearest_existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(path)
 }
@@ -105,7 +105,7 @@ fn check_ports(host: &Host, role: MemberRole, ports: Ports) -> Result<(), Failur
         MemberRole::Controller => vec![ports.api, ports.raft, ports.join],
         MemberRole::Agent => vec![ports.agent],
     };
-    // Any other error concerns the address, which has its own check.
+    // Only "address in use" counts here. Other errors mean a bad IP address, which is checked separately.
     let is_taken = |address: &SocketAddr| {
         TcpListener::bind(address).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
     };

@@ -30,7 +30,7 @@ use crate::contexts::Context;
 use crate::exit::{Failure, Subject};
 
 const ROLES: [MemberRole; 2] = [Controller, Agent];
-/// The cluster version with networks, users and the recovery key.
+/// The lowest cluster version that supports networks, users and the recovery key.
 const VERSION_NEEDED: u32 = 2;
 /// The lifetime of the agent's join token. It is short, because the token is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -43,14 +43,14 @@ struct Plan {
     is_finished: bool,
 }
 
-/// The working cluster.
+/// The cluster once it is up and running.
 struct Ready {
     controller: MemberConfig,
     context: Context,
     storage: String,
     network: Option<v1::Network>,
     console: Console,
-    /// Set only if this run created the key.
+    /// The recovery key, only if this run created it.
     recovery_key: Option<String>,
 }
 
@@ -166,7 +166,7 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     } else {
         Console::default()
     };
-    // An unfinished run may have created a key without showing it.
+    // Create a new key until the setup has finished once, because an interrupted run may not have shown its key.
     let recovery_key = if is_supported && !plan.is_finished {
         Some(recovery::create_key(&cluster, true).await?)
     } else {
@@ -175,7 +175,8 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     Ok(Ready { controller, context, storage: status.storage, network, console, recovery_key })
 }
 
-/// Enables the settings that are off by default only so that existing clusters keep their behaviour.
+/// Enables the settings that every new cluster should have. They are off by default only so that existing clusters keep
+/// their behaviour.
 async fn set_policy(cluster: &Cluster) -> Result<(), Failure> {
     let request = v1::SetClusterRequest {
         return_after_drain: Some(true),
@@ -255,7 +256,7 @@ async fn add_node(run: &mut Run<'_>, cluster: &Cluster) -> Result<MemberConfig, 
     let agent = bellwether_member::join(options).await.map_err(|error| member_failure(&error))?;
     match host.controller {
         None => run.record(Made::Path(data_dir)),
-        // The cluster outlives this run and now knows the node, so these steps must not be undone.
+        // The cluster existed before this run and now knows the node, so the steps so far must not be undone.
         Some(_) => run.keep(),
     }
     Ok(agent)

@@ -1,4 +1,4 @@
-//! This host: where its files are, and which members it has already.
+//! The host that `bell setup` runs on: where its files are, and whether it already has a controller or an agent.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::commands::cluster::{host_name, member_failure};
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 
-/// Where the packages' units expect the data directories.
+/// Where the packaged systemd units expect the data directories.
 const SYSTEM_DIR: &str = "/var/lib/bellwether";
 
 /// The directory with all files of this host's members.
@@ -39,7 +39,7 @@ impl Layout {
         self.base.join("storage")
     }
 
-    /// The agent's runtime directory, in a private layout.
+    /// The agent's runtime directory when `--dir` is given.
     pub fn runtime_dir(&self) -> PathBuf {
         self.base.join("run")
     }
@@ -49,7 +49,7 @@ impl Layout {
         self.base.join("unfinished")
     }
 
-    /// `bell VERB` for this layout.
+    /// The command line `bell VERB`, with the options that select this layout.
     pub fn command(&self, verb: &str) -> String {
         if self.is_private {
             format!("bell {verb} --dir {}", shell_word(&self.base))
@@ -75,12 +75,12 @@ pub struct Host {
     pub address: IpAddr,
     pub controller: Option<MemberConfig>,
     pub agent: Option<MemberConfig>,
-    /// An earlier run has begun and not finished.
+    /// Whether an earlier run of the setup began and did not finish.
     pub is_unfinished: bool,
 }
 
 impl Host {
-    /// Options that contradict an existing member are added to `problems`.
+    /// Inspects this host. Options that contradict an existing controller or agent are added to `problems`.
     pub fn find(
         args: &HostArgs,
         output: &Output,
@@ -144,7 +144,7 @@ fn default_address(output: &Output) -> IpAddr {
 pub fn absolute(option: &str, path: &Path) -> Result<PathBuf, Failure> {
     check_path(option, path)?;
     let full = std::path::absolute(path).map_err(|error| io_failure("find", path, &error))?;
-    // Without a trailing slash, so that two spellings of a directory compare equal as text.
+    // Remove any trailing slash, so that two spellings of a directory compare equal as text.
     Ok(full.components().collect())
 }
 

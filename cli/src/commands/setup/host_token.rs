@@ -79,8 +79,8 @@ fn warn_of_obstacles(output: &Output, token: &HostToken, status: &v1::ClusterSta
     }
 }
 
-/// Whether the cluster's storage is a local file system of this machine. The owner is checked first, because on another
-/// machine the same path may be an unrelated directory.
+/// Whether the cluster's storage is a local file system of this machine. It first checks that the directory belongs to
+/// this cluster, because on another machine the same path may be an unrelated directory.
 fn is_local_storage(token: &HostToken) -> bool {
     let path = &token.storage;
     storage_owner(path).is_ok_and(|owner| owner == Some(token.cluster))

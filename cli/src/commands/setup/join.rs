@@ -1,7 +1,7 @@
 //! `bell join`: adds this host to a cluster.
 //!
-//! The host has no administrator identity, so it cannot ask the cluster about itself. It knows that its agent
-//! serves when the agent's heartbeat changes, and that its controller does when a request reaches the leader.
+//! The host has no administrator identity, so it cannot ask the cluster about itself. The agent counts as up once its
+//! heartbeat changes. The controller counts as up once a request through it reaches the leader.
 
 use bellwether_member::MemberRole::{Agent, Controller};
 use bellwether_member::{JoinOptions, MemberConfig, MemberRole, OtherRole, Ports};
@@ -67,10 +67,12 @@ async fn check_ticket(ticket: &Ticket, host: &Host, roles: &[MemberRole], proble
     }
 }
 
-/// The cluster may count a controller as a voter as soon as it has joined, and then has no quorum until that one
-/// runs. So the agent must serve before the controller's token is used, and the controller starts right after.
+/// Joins and starts the agent first, then the controller. The cluster may count a controller as a voter as soon as it
+/// has joined, and may have no quorum until that controller runs. So the controller joins only when the agent is up,
+/// and starts right afterwards.
 ///
-/// Only the waits can be interrupted: an identity that the cluster has granted and this host has not saved is lost.
+/// Only the waits can be interrupted. An interrupted join could lose a certificate that the cluster has issued but this
+/// host has not saved.
 async fn carry_out(
     run: &mut Run<'_>,
     interrupt: &mut Interrupt,
@@ -84,7 +86,7 @@ async fn carry_out(
         start_controller(run).await?;
     }
     if host.is_finished(roles) && host.agent.is_some() {
-        // After an outage, the agent must keep running while it waits for the other hosts.
+        // Keep the agent running even if this run fails. After an outage it has to wait for the other hosts.
         run.start(Agent).await?;
         run.keep();
     }
@@ -137,7 +139,7 @@ async fn become_member(
 }
 
 async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Failure> {
-    // A token for one role does not name the storage, so this may be the first check.
+    // Check the storage here too. A token for one role does not name the storage, so it may not have been checked yet.
     check_cluster_storage(&agent.storage, agent.cluster_id)?;
     let path = agent.storage.join("heartbeats").join(agent.id.to_string());
     let before = std::fs::read(&path).unwrap_or_default();
@@ -149,7 +151,7 @@ async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Fail
     .await
 }
 
-/// Starts the controller. A later failure does not stop it, because that could cost the cluster its quorum.
+/// Starts the controller. It keeps running if this run fails later, because the cluster's quorum may depend on it.
 async fn start_controller(run: &mut Run<'_>) -> Result<(), Failure> {
     run.start(Controller).await?;
     run.keep();
@@ -168,7 +170,8 @@ async fn wait_for_controller(run: &mut Run<'_>, controller: &MemberConfig) -> Re
             tls.clone(),
             server,
         ));
-        // Only a leader with a quorum gets far enough to reject the caller for not being an administrator.
+        // "Permission denied" counts as success. Only a leader with a quorum gets far enough to reject a caller for not
+        // being an administrator.
         match client.get_cluster_status(v1::ClusterStatusRequest {}).await {
             Err(status) if status.code() != Code::PermissionDenied => {
                 Err(status.message().to_owned())

@@ -68,7 +68,7 @@ pub async fn delete(cluster: &Cluster) -> Result<(), Failure> {
     }
 }
 
-/// Refuses a `--subnet` that an earlier run did not use.
+/// Refuses a `--subnet` that differs from the one that this host was set up with.
 pub fn check_unchanged(present: Option<&v1::Network>, given: Option<Cidr>) -> Result<(), Failure> {
     let Some(given) = given else { return Ok(()) };
     let before = match present {
@@ -84,7 +84,7 @@ pub fn check_unchanged(present: Option<&v1::Network>, given: Option<Cidr>) -> Re
     ))
 }
 
-/// Refuses a subnet that would hide this host's own address.
+/// Refuses a subnet that contains this host's own address.
 pub fn check_subnet(subnet: Option<Cidr>, address: std::net::IpAddr) -> Result<(), Failure> {
     match subnet.zip(address.to_string().parse::<Cidr>().ok()) {
         Some((subnet, host)) if subnet.overlaps(host) => {

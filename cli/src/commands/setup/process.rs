@@ -49,7 +49,7 @@ pub fn log_file(layout: &Layout, role: MemberRole) -> PathBuf {
     layout.base.join(format!("{role}.log"))
 }
 
-/// The files that starting a role can create.
+/// The files that may be created when the role's program is started.
 pub fn files(layout: &Layout, role: MemberRole) -> Vec<PathBuf> {
     let mut files = vec![pid_file(layout, role), log_file(layout, role)];
     if role == MemberRole::Agent && layout.is_private {
@@ -66,7 +66,8 @@ fn boot_id_file(layout: &Layout) -> PathBuf {
     layout.base.join("boot_id")
 }
 
-/// Whether the pid file names a process of this data directory. After a reboot it may name an unrelated process.
+/// Whether the pid file names a running process that uses this data directory. After a reboot, the pid may belong to an
+/// unrelated process.
 pub fn is_running(layout: &Layout, role: MemberRole) -> bool {
     let pid =
         read_text(&pid_file(layout, role)).ok().and_then(|pid| pid.trim().parse::<u32>().ok());
@@ -98,8 +99,8 @@ pub fn spawn(layout: &Layout, role: MemberRole) -> Result<Child, Failure> {
     let mut child = spawned.map_err(|error| io_failure("start", &program, &error))?;
     let pid = format!("{}\n", child.id().unwrap_or_default());
     if let Err(failure) = write(&pid_file(layout, role), &pid) {
-        // Kill the process, because nothing could stop it without its pid file. That fails only if it has already
-        // exited.
+        // Kill the process, because without a pid file nothing could stop it later. The kill fails only if the process
+        // has already exited.
         let _ = child.start_kill();
         return Err(failure);
     }
@@ -135,7 +136,7 @@ fn link_controller_settings(layout: &Layout) -> Result<(), Failure> {
     std::os::unix::fs::symlink(packaged, &link).map_err(|error| io_failure("create", &link, &error))
 }
 
-/// The agent's settings file. In a private layout it is written only once, so that the user's edits are kept.
+/// The agent's settings file. With `--dir`, the file is written only once, so that the user's edits are kept.
 fn agent_settings(layout: &Layout) -> Result<Option<PathBuf>, Failure> {
     if !layout.is_private {
         return Ok(Some(locate(Path::new("/etc/bellwether/agent.toml"))).filter(|it| it.exists()));
@@ -149,7 +150,7 @@ fn agent_settings(layout: &Layout) -> Result<Option<PathBuf>, Failure> {
     Ok(Some(path))
 }
 
-/// The agent expects its runtime directory to be empty after a reboot, as `/run` is.
+/// Removes the agent's runtime directory if the host has rebooted. The agent expects it to be empty then, like `/run`.
 fn notice_reboot(layout: &Layout) -> Result<(), Failure> {
     let kernel = Path::new(KERNEL_BOOT_ID);
     let current = read_text(kernel).map_err(|error| io_failure("read", kernel, &error))?;

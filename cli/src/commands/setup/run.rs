@@ -17,14 +17,14 @@ use crate::client::{Cluster, RETRY_INTERVAL};
 use crate::commands::Session;
 use crate::exit::{Exit, Failure};
 
-/// How long a service may take to serve, unless `--timeout` is given. A few seconds are usual.
+/// How long a service may take to come up, unless `--timeout` is longer. It usually takes a few seconds.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A change that is undone if the run fails.
 pub enum Made {
     /// A file, or a directory with all that is in it.
     Path(PathBuf),
-    /// A directory that stays if something else has been put into it.
+    /// A parent directory. It is removed only if it is empty.
     Parent(PathBuf),
     Service(MemberRole),
     /// A context, and the one that was current before it.
@@ -41,7 +41,7 @@ pub struct Run<'a> {
     pub host: &'a Host,
     pub services: Services,
     made: Vec<Made>,
-    /// Prevents a concurrent run.
+    /// The lock that prevents a concurrent run.
     lock: Option<File>,
 }
 
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
         self.made.clear();
     }
 
-    /// Starts a service unless it runs.
+    /// Starts a service, unless it is already running.
     pub async fn start(&mut self, role: MemberRole) -> Result<(), Failure> {
         if self.services.is_running(role) {
             return Ok(());
@@ -189,8 +189,8 @@ fn remove(path: &Path) -> Result<(), Failure> {
     removed.map_err(|error| io_failure("remove", path, &error))
 }
 
-/// Catches Ctrl-C, SIGTERM, a closed terminal and `--timeout`. Once this value exists, they take effect only in
-/// [`Self::guard`].
+/// Catches Ctrl-C, SIGTERM, a closed terminal and `--timeout`. Once this value exists, these events interrupt only work
+/// that runs in [`Self::guard`].
 pub struct Interrupt {
     signals: [Signal; 3],
     deadline: Option<Instant>,

@@ -54,7 +54,7 @@ impl Services {
         if self.uses_systemd {
             unit_property(role, "ActiveState") == "active"
         } else {
-            // Just after the start, /proc does not show a process's arguments yet.
+            // Check our own children first: just after a process starts, /proc does not show its arguments yet.
             self.children.contains_key(&role) || process::is_running(&self.layout, role)
         }
     }
@@ -72,7 +72,7 @@ impl Services {
         Ok(())
     }
 
-    /// Restarts a unit that is running. Returns whether there is a unit.
+    /// Restarts the role's systemd unit if it is running. Returns whether the role is run by a unit.
     pub async fn restart_unit(&self, role: MemberRole) -> Result<bool, Failure> {
         if self.uses_systemd {
             systemctl("try-restart", role).await.map(|()| true)
@@ -92,8 +92,8 @@ impl Services {
         Ok(())
     }
 
-    /// Fails if a process that this run started has exited. Units are not checked: systemd restarts them, so they get
-    /// the full timeout.
+    /// Fails if a process that this run started has exited. systemd units are not checked, because systemd restarts
+    /// them and they may still come up in time.
     pub fn check_alive(&mut self) -> Result<(), Failure> {
         let mut children = self.children.iter_mut();
         match children.find_map(|(role, child)| Some((*role, child.try_wait().ok()??))) {
@@ -117,7 +117,7 @@ impl Services {
         text.lines().skip(skipped).map(|line| format!("{role} log: {line}")).collect()
     }
 
-    /// For plain processes: how to stop them, and how to start them again with `bell VERB`.
+    /// Without systemd, returns advice on how to stop the processes, and how to start them again with `bell VERB`.
     pub fn advice(&self, verb: &str, roles: &[MemberRole]) -> Option<String> {
         let pid_file = |role: &MemberRole| shell_word(process::pid_file(&self.layout, *role));
         let pid_files: Vec<_> = roles.iter().map(pid_file).collect();
@@ -147,7 +147,7 @@ fn unit_property(role: MemberRole, property: &str) -> String {
     output_of("systemctl", &["show", "--value", "--property", property, &name(role)])
 }
 
-/// A program's output, which is empty if it cannot be run.
+/// Runs a program and returns its output, or an empty string if it cannot be run.
 fn output_of(program: &str, arguments: &[&str]) -> String {
     let output = std::process::Command::new(program).args(arguments).stdin(Stdio::null()).output();
     output.map(|it| String::from_utf8_lossy(&it.stdout).trim().to_owned()).unwrap_or_default()

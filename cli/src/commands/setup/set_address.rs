@@ -16,7 +16,7 @@ use crate::commands::cluster::member_failure;
 use crate::contexts::Context;
 use crate::exit::{Exit, Failure};
 
-/// One member of this host.
+/// The change to the configuration of this host's controller or agent.
 struct Edit {
     data_dir: PathBuf,
     old: MemberConfig,
@@ -87,7 +87,7 @@ fn edit(data_dir: PathBuf, args: &SetAddressArgs) -> Result<Edit, Failure> {
     Ok(Edit { data_dir, old, new })
 }
 
-/// Changes the contexts that have a certificate of the members' cluster.
+/// Updates the endpoints of the contexts whose certificate is from this host's cluster.
 fn update_contexts(session: &Session<'_>, edits: &[Edit]) -> Result<(), Failure> {
     let file = session.contexts()?;
     if !file.path().exists() {
@@ -103,7 +103,8 @@ fn update_contexts(session: &Session<'_>, edits: &[Edit]) -> Result<(), Failure>
     })
 }
 
-/// Puts the new addresses first, because this host may not know which of the others they replace.
+/// Replaces the changed addresses in a context. The new ones go first, because stale addresses that this host does not
+/// know about may remain in the list.
 fn update_endpoints(context: &mut Context, Edit { old, new, .. }: &Edit) {
     let addresses = |config: &MemberConfig| -> Vec<SocketAddr> {
         let own = (config.role == MemberRole::Controller).then(|| config.api_addr());

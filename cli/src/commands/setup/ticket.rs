@@ -1,4 +1,4 @@
-//! The token that `bell join` was given, of either kind, and the roles that follow from it.
+//! The token that `bell join` was given, and the roles that it allows. It is a host token, or a token for one role.
 
 use std::io::Read;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Ticket {
     /// None for a token that was made with `--role`.
     pub host_token: Option<HostToken>,
-    /// The join token. For a host token, this is the agent's.
+    /// The join token. A host token contains one for the agent, which is used here.
     join_token: JoinToken,
     text: String,
 }
@@ -91,7 +91,7 @@ impl Ticket {
     }
 }
 
-/// The roles that this host will have: those that it has, and those that the token and the options add.
+/// The roles that this host will have: its present roles, plus those that the token and the options add.
 pub fn roles(
     host: &Host,
     ticket: Option<&Ticket>,
@@ -130,7 +130,7 @@ pub fn roles(
 
 fn read_stdin() -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    // One byte more, so that the parsers notice a text that is too long.
+    // Read one byte more than the limit, so that the parsers notice a token that is too long.
     std::io::stdin().take(TOKEN_LEN_MAX as u64 + 1).read_to_end(&mut bytes).map_err(bad_token)?;
     bellwether_input::decode(&bytes).map_err(bad_token)
 }

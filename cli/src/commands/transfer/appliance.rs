@@ -1,4 +1,5 @@
-//! Uploads an OVA, from which the cluster creates a VM. It first asks whether the cluster would accept that VM.
+//! Uploads an OVA, from which the cluster creates a VM. Before the upload, asks whether the cluster would accept the
+//! VM.
 
 use bellwether_import::{Image, Location, describe, pack};
 use bellwether_proto::v1;
@@ -31,7 +32,7 @@ impl<'a> Plan<'a> {
         plan.ask(None).await.map(|_| plan)
     }
 
-    /// The request for an import from a URL, without that URL.
+    /// The request for an import from a URL. The caller fills in the URL.
     pub fn request(self) -> v1::ImportRequest {
         let v1::PlanImportRequest { name, storage, vm, .. } = self.request;
         v1::ImportRequest { kind: "vm".into(), name, storage, vm, ..Default::default() }
@@ -74,7 +75,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Shows the new VM once it has started, and the warnings that were not `printed` before.
+/// Shows the new VM once it has started. Also prints the warnings, except those in `printed`.
 pub async fn conclude(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -152,7 +152,7 @@ async fn download(
     Err(broken)
 }
 
-/// A file beside the target, which is removed unless it is published.
+/// Creates a temporary file in the target's directory. It is removed on drop, unless [`publish`] renames it.
 pub fn create_partial(target: &Path) -> io::Result<NamedTempFile> {
     let names_directory = target.as_os_str().as_encoded_bytes().ends_with(b"/");
     match target.symlink_metadata() {
@@ -166,7 +166,7 @@ pub fn create_partial(target: &Path) -> io::Result<NamedTempFile> {
     })
 }
 
-/// Renames the file without replacing another, and returns its size.
+/// Renames the temporary file to `target`, but never replaces an existing file. Returns the size.
 pub fn publish(partial: NamedTempFile, target: &Path) -> io::Result<u64> {
     let file = partial.persist_noclobber(target)?;
     sync_parent(target)?;

@@ -1,7 +1,7 @@
 //! Uploads a raw disk as a managed disk or image, or an OVA as a VM.
 //!
-//! The cluster keeps an interrupted upload for an hour, as a task. An upload with the same resume key continues it,
-//! whether this command retries or the operator repeats it.
+//! The cluster keeps an interrupted upload for an hour, as a task. A later upload with the same resume key continues
+//! from there. That covers both this command's retries and an operator who runs the command again.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
@@ -64,7 +64,7 @@ impl Found {
         if let Self::Upload(upload) = self { Some(upload) } else { None }
     }
 
-    /// The unfinished upload, if its resume key and size match this header.
+    /// Returns the unfinished upload if its resume key and size match `header`.
     fn own(self, header: &v1::UploadHeader) -> Option<v1::UploadStatus> {
         self.upload().filter(|it| it.resume_key == header.resume_key && it.bytes == header.bytes)
     }
@@ -99,12 +99,12 @@ impl<'a> Destination<'a> {
         from: &Location,
     ) -> Self {
         let file = Self::new(cluster, Kind::Disk, Some(storage).filter(|it| !it.is_empty()), from);
-        // Different options make it a different import, which must not resume this one.
+        // Include the options in the fingerprint, so that an import with other options does not resume this one.
         let identity = hash((file.identity, format!("{options:?}")));
         Self { product: Product::Vm(Box::new(options)), identity, ..file }
     }
 
-    /// Includes in the source's fingerprint the options that affect the contents.
+    /// Adds the options that affect the contents to the source's fingerprint.
     #[must_use]
     pub fn read_with(self, format: Option<Format>, companions: &[PathBuf]) -> Self {
         let companions = Vec::from_iter(companions.iter().map(|path| identity(path)));
@@ -122,7 +122,8 @@ impl<'a> Destination<'a> {
         format!("{:016x}", hash((self.identity, &self.storage)))
     }
 
-    /// Checks, before the long work, that the storage exists and that a volume's name is free or can be resumed.
+    /// Checks, before the long work, that the storage exists. For a volume, also checks that the name is free or
+    /// belongs to an upload that can be resumed.
     pub async fn check(&self, name: &str) -> Result<(), Failure> {
         if let Some(name) = &self.storage {
             storage::get(self.cluster, name).await?;
@@ -152,8 +153,8 @@ impl<'a> Destination<'a> {
         Ok(self.find(self.cluster, &volume.name).await?.1.upload())
     }
 
-    /// Looks for the unfinished upload of this name, and also returns a client of the controller that has answered. The
-    /// upload uses that client, because `Cluster::change` would limit it to the timeout of a single reply.
+    /// Looks for an unfinished upload of this name. Also returns a client of the controller that answered. The upload
+    /// uses that client directly, because `Cluster::change` would allow it only the timeout of a single reply.
     async fn find(&self, cluster: &Cluster, name: &str) -> Result<(Storages, Found), Failure> {
         let request = v1::UploadRequest { kind: self.kind().into(), name: name.to_owned() };
         let call = async |mut client: Storages| {
@@ -161,7 +162,7 @@ impl<'a> Destination<'a> {
                 Ok(reply) => Found::Upload(reply.into_inner()),
                 Err(status) if status.code() == Code::NotFound => Found::Nothing,
                 Err(status) if status.code() == Code::Unimplemented => {
-                    // That reply does not prove that the controller has a leader, so make a call that does.
+                    // "Unimplemented" does not prove that the controller has a leader, so make a call that needs one.
                     client
                         .list_volumes(v1::ListVolumesRequest { kind: request.kind.clone() })
                         .await?;
@@ -178,8 +179,8 @@ impl<'a> Destination<'a> {
         format!("upload {} {name}", self.kind())
     }
 
-    /// Creates a volume of `bytes` bytes that begins with `raw`. For a VM, the result names the task that
-    /// converts it.
+    /// Uploads `raw` as the start of a new volume of `bytes` bytes. For an OVA, the result names the task that converts
+    /// it into a VM.
     pub async fn upload(
         &self,
         local: &mut Local<'_>,
@@ -273,7 +274,7 @@ impl<'a> Destination<'a> {
                 done.volume.unwrap_or(v1::Volume { task, ..Default::default() }),
             )));
         }
-        // If the name is taken now, the upload may have completed. Otherwise it has left nothing, and begins again.
+        // If the name is taken now, the upload may have completed. Otherwise nothing is left of it, so start it again.
         self.check(&header.name).await.map_err(|_| failure)?;
         Ok(Next::Resume(Box::new(client), v1::UploadStatus::default()))
     }
@@ -334,7 +335,7 @@ async fn attempt(
     reply.map(Response::into_inner).map_err(Stop::Remote)
 }
 
-/// Sends all data frames. It stops without an error if the call ends first, since the reply then says why.
+/// Sends all data frames. If the RPC ends early, this stops without an error, because the RPC's reply gives the reason.
 fn send(
     job: &Job,
     header: &v1::UploadHeader,
@@ -359,7 +360,8 @@ fn send(
     Ok(())
 }
 
-/// The part of an extent from `offset` on, and where it begins.
+/// Cuts off the part of `data` that lies before `offset`. `at` is the position of `data`. Returns the rest with its
+/// position.
 fn trim(at: u64, data: &[u8], offset: u64) -> Option<(u64, &[u8])> {
     let rest = data.get(usize::try_from(offset.saturating_sub(at)).ok()?..)?;
     (!rest.is_empty()).then_some((at.max(offset), rest))
@@ -370,7 +372,7 @@ fn is_transient(status: &Status, offset: u64) -> bool {
     match status.code() {
         // The leader has changed.
         Code::Aborted => true,
-        // The upload has ended since `GetUpload`, or has less data now.
+        // Since `GetUpload` was called, the upload has ended or has lost some of its data.
         Code::NotFound | Code::OutOfRange => offset > 0,
         code => {
             matches!(exit_of(code), Exit::Unknown | Exit::Unreachable)
@@ -379,8 +381,8 @@ fn is_transient(status: &Status, offset: u64) -> bool {
     }
 }
 
-/// A number that stays the same while a file is unchanged. It is random if the metadata would not show a change: for a
-/// block device, and for an OVF descriptor, whose disks are other files.
+/// A number that stays the same while a file is unchanged. For a block device or an OVF descriptor it is random,
+/// because their metadata would not show a change. (A descriptor's disks are separate files.)
 fn identity(path: &Path) -> u64 {
     match path.metadata() {
         Ok(it) if it.is_file() && !has_extension(path, "ovf") => {

@@ -31,7 +31,8 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
     let reply = match edit {
         None => set_vm(&cluster, request).await?,
         Some(edit) if sets_nothing => edit_vm(&cluster, edit).await?,
-        // Send the edit first: a cluster that is too old for it then changes nothing, and the VM's name is still valid.
+        // Send the edit first. If the cluster is too old for it, nothing has changed yet. Also, the second request may
+        // rename the VM.
         Some(edit) => {
             edit_vm(&cluster, edit).await?;
             let done = "the changes to its tags, description and guest services were made";
@@ -56,8 +57,8 @@ async fn set_vm(cluster: &Cluster, request: v1::SetVmRequest) -> Result<v1::VmRe
     let vm = request.vm.clone();
     let needs_pc = request.hardware.as_ref().is_some_and(needs_pc);
     let reply = act(cluster, "change", &vm, request, async |mut c, r| c.set_vm(r).await).await?;
-    // A leader that knows the `pc-1` settings refuses them for another machine type. So if the request succeeded and
-    // the VM has no `hardware`, the leader has ignored them.
+    // Detect a leader that is too old for the `pc-1` settings. A newer leader would have refused them for another
+    // machine type. So if the request succeeded and the VM has no `hardware`, the leader ignored them.
     let spec = reply.vm.as_ref().and_then(|vm| vm.spec.as_ref());
     if needs_pc && spec.is_some_and(|spec| spec.hardware.is_none()) {
         let message = "the leader is too old for the hardware of pc-1, and ignored those settings";

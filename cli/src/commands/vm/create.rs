@@ -20,7 +20,8 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     let draft = draft(args)?;
     let cluster = session.cluster()?;
     let name = draft.spec.name.clone();
-    // Prefer the plain `CreateVm` RPC, which old controllers have too. Not for a PC, whose hardware they would ignore.
+    // Prefer the plain `CreateVm` RPC, which old controllers have too. Do not use it for a PC, because old controllers
+    // would silently ignore the PC's hardware.
     let is_plain =
         draft.cloud_init.is_none() && draft.edit.is_none() && !draft.spec.options.hardware.is_pc();
     if draft.new_disks().is_empty() && is_plain {
@@ -42,7 +43,8 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     conclude(session, &cluster, (&name, &done), args.start, &settings).await
 }
 
-/// Warns if the new VM is quarantined, which it inherits from its disks or from the VM that it was cloned from.
+/// Warns if the new VM is quarantined. A VM inherits a quarantine from its disks, or from the VM that it was cloned
+/// from.
 fn warn_of_quarantine(session: &Session<'_>, reply: &v1::VmReply) {
     if let Some(name) = reply.vm.as_ref().filter(|vm| vm.quarantined).map(super::name_of) {
         session.output.warning(&format!(
@@ -78,8 +80,8 @@ pub async fn provision(
         work::follow(session, cluster, &what, &subject, stream).await
     };
     let done = provision.await.map_err(|failure| name_lists(failure, "image"))?;
-    // Skip the note that repeats the cloud-init warning. `bell` prints that itself, so that it appears before the copy,
-    // and also with a controller that sends no notes.
+    // Skip the cluster's note that repeats the cloud-init warning. `bell` has already printed that warning itself, so
+    // that it appears before the copy, even if the controller sends no notes.
     let printed = request.cloud_init.as_ref().and_then(seed_warning);
     let notes = done.notes.iter().filter(|note| Some(*note) != printed.as_ref());
     notes.for_each(|note| session.output.warning(note));
@@ -118,7 +120,7 @@ fn name_lists(failure: Failure, source: &str) -> Failure {
     }
 }
 
-/// Waits for the start of a new VM if that was asked for, and says how to reach it.
+/// Waits for the new VM to start, if a start was requested, and prints how to reach the VM.
 async fn conclude(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -145,7 +147,7 @@ async fn conclude(
     concluded.await.map_err(|failure| failure.details([exists]))
 }
 
-/// The lines that give a new VM's address, and the commands that lead to a login.
+/// The output lines with a new VM's address and the commands for logging in to it.
 fn next_steps(vm: &v1::Vm, settings: &v1::CloudInit, options: &str) -> Vec<String> {
     let name = name_of(vm);
     let configured = settings.address.parse().ok().map(Cidr::address);

@@ -91,8 +91,8 @@ async fn unshared_disks(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<v1::Vol
     Ok(managed_disks(cluster).await?.into_iter().filter(is_unshared).collect())
 }
 
-/// Asks for confirmation if saved state, TPM state, disks or checkpoints would be lost, or if the VMs were selected by
-/// tag, so that the operator has not seen their names.
+/// Asks for confirmation if saved state, TPM state, disks or checkpoints would be lost. Also asks if the VMs were
+/// selected by tag, because the operator has not seen their names.
 fn confirm(
     session: &Session<'_>,
     args: &ConfirmedSelection,
@@ -149,7 +149,7 @@ fn resume_instead(vm: &str) -> String {
 }
 
 /// Deletes the VM by its ID, because another VM may have taken the name since the operator confirmed. `gone` collects
-/// the paths of the disks that were deleted with any VM.
+/// the paths of deleted disks, across all VMs of the command.
 async fn delete_vm(
     cluster: &Cluster,
     (name, vm): (&str, &v1::Vm),
@@ -176,8 +176,8 @@ async fn delete_vm(
     cluster.act(&what, &subject, call).await.map(drop)
 }
 
-/// Lists each managed disk of a deleted VM as deleted or kept. Before cluster version 3 the cluster does not delete the
-/// disks, so this function does.
+/// Records for each managed disk of a deleted VM whether the disk was deleted or kept. Before cluster version 3 the
+/// cluster does not delete the disks, so this function does.
 async fn settle_disks(
     cluster: &Cluster,
     vm: &v1::Vm,
@@ -247,8 +247,8 @@ impl Deletion {
     }
 }
 
-/// The VM is stopped when the reply arrives. If deleting its state file takes long, the task continues in the
-/// background.
+/// Runs `bell vm discard`. The VM counts as stopped as soon as the cluster replies. If deleting the state file takes
+/// long, that task continues in the background.
 pub async fn discard(session: &Session<'_>, args: &ConfirmArgs) -> Result<(), Failure> {
     let cluster = &session.cluster()?;
     let word = shell_word(&args.vm);

@@ -19,7 +19,8 @@ const WHAT: &str = "list the VMs";
 pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure> {
     let cluster = session.cluster()?;
     let node = match &args.node {
-        // Look the node up: VMs carry only their node's name, and a wrong name must not look like a node without VMs.
+        // Look the node up first. The filter needs the node's name, and a mistyped name must fail rather than list no
+        // VMs.
         Some(node) => node::query_node(&cluster, node).await?.node.unwrap_or_default().name,
         None => String::new(),
     };
@@ -48,7 +49,7 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
         .unwrap_or(Ok(()))
 }
 
-/// Shows `vms`, and then each list that differs from the last. It survives a failover of the controllers.
+/// Shows `vms`, and shows the list again whenever it changes. Keeps working across a change of leader.
 async fn watch(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -110,7 +111,7 @@ pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<
         }
     }
     vms.sort_by(|a, b| a.id.cmp(&b.id));
-    // Pages are ordered by name, so a VM that was renamed meanwhile can be on two of them.
+    // Remove duplicates. Pages are ordered by name, so a VM that was renamed meanwhile can appear on two pages.
     vms.dedup_by(|a, b| a.id == b.id);
     Ok(vms)
 }

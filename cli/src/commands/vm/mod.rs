@@ -90,7 +90,7 @@ pub(super) async fn act<R: Clone>(
         .await
 }
 
-/// Turns the answer of a controller that lacks a call into `None`, so that the caller can use an older one.
+/// Turns an "unimplemented" error into `None`, so that the caller can fall back to an older RPC.
 pub(super) fn if_implemented<T>(
     answer: Result<Response<T>, Status>,
 ) -> Result<Response<Option<T>>, Status> {
@@ -104,7 +104,7 @@ pub(super) async fn get(cluster: &Cluster, vm: &str) -> Result<v1::Vm, Failure> 
     get_to(cluster, "show", vm).await
 }
 
-/// Looks a VM up as the first step of an operation. A failure names `verb` as that operation.
+/// Looks a VM up as the first step of an operation. `verb` names that operation in an error message.
 pub(super) async fn get_to(cluster: &Cluster, verb: &str, vm: &str) -> Result<v1::Vm, Failure> {
     let request = v1::VmRequest { vm: vm.to_owned() };
     let reply = cluster
@@ -115,7 +115,7 @@ pub(super) async fn get_to(cluster: &Cluster, verb: &str, vm: &str) -> Result<v1
     Ok(reply.vm.unwrap_or_default())
 }
 
-/// The names of these VMs and of those that have all these tags, each once.
+/// The names of the given VMs, plus those of the VMs that have all the given tags, without duplicates.
 pub(super) async fn names(
     cluster: &Cluster,
     verb: &str,
@@ -207,7 +207,7 @@ fn outcome_json(vm: &v1::Vm, task_id: u64, task: Option<&v1::Task>) -> Value {
     json!({ "vm": vm.to_json(), "task_id": task_id, "task": task.map(ToJson::to_json) })
 }
 
-/// The output of `--no-wait`: the number of the task, or nothing if there is nothing to do.
+/// The output of `--no-wait`: the task's number, or nothing if no task was needed.
 fn number(tasks: &[u64]) -> String {
     tasks.first().map(u64::to_string).unwrap_or_default()
 }
@@ -220,7 +220,7 @@ fn summary(vm: &v1::Vm, task: Option<&v1::Task>) -> String {
 
 /// The summary of a migration or checkpoint task, or `None` for tasks where the VM's state says enough.
 pub(super) fn task_summary(task: &v1::Task) -> Option<String> {
-    // A migration at the step `release` has ended with a stop that was waiting for it, so it gets no summary.
+    // A migration that ends at the step `release` was cut short by a request to stop the VM, so it gets no summary.
     if task.kind == "migrate" && task.step != "release" {
         return Some(migration(task));
     }

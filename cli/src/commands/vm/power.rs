@@ -12,7 +12,7 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, migration_plan};
 use crate::watch::{Rpc, Watcher};
 
-/// One request, sent once. The node in a variant is the destination; without one, the cluster chooses.
+/// One request to change a VM's state. A node in a variant is the destination; without one, the cluster chooses.
 pub enum Verb {
     Start(Option<String>),
     Restore(Option<String>),
@@ -22,8 +22,8 @@ pub enum Verb {
     },
     Shutdown,
     Stop,
-    /// A cluster before version 3 only shuts the VM down or stops it, so `Start` must follow. Such a cluster refuses
-    /// `detach`.
+    /// Before cluster version 3, a reboot only shuts the VM down or stops it, so `Start` must follow. Such a cluster
+    /// also refuses `detach`.
     Reboot {
         hard: bool,
         detach: bool,
@@ -91,8 +91,8 @@ impl Verb {
         act(cluster, self.word(), name, key.to_owned(), call).await
     }
 
-    /// Sends the request that follows the task `earlier`. If that task was a reboot, it has already started the VM, so
-    /// this returns its start task instead.
+    /// Sends this request after the task `earlier` has ended. A reboot task starts the VM by itself, so after one this
+    /// sends nothing and returns the reboot's start task.
     async fn send_after(
         &self,
         cluster: &Cluster,
@@ -198,7 +198,8 @@ struct Member {
     failure: Option<Failure>,
 }
 
-/// Applies each verb in turn to all VMs for which the earlier ones succeeded.
+/// Sends each request in `verbs` to all VMs, one request after the other. A VM is skipped once a request for it has
+/// failed.
 async fn run_all(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -14,7 +14,7 @@ use crate::spec_file::{Draft, owner_numbers};
 
 const DEFAULT_NETWORK: &str = "default";
 
-/// The request for a draft. Disks that are still to be created have an empty path.
+/// Builds the request that creates the VM in `draft`. Disks that are still to be created have an empty path.
 pub async fn create_request(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -81,7 +81,8 @@ async fn image_path(cluster: &Cluster, name: &str) -> Result<String, Failure> {
     })
 }
 
-/// The path of a VM's disk that is given by name or path. Anything else is passed on for the cluster to refuse.
+/// Resolves the name or path of one of a VM's disks to its path. An unknown value is returned unchanged, so that the
+/// cluster refuses it.
 pub async fn disk_path(cluster: &Cluster, vm: &str, disk: String) -> Result<String, Failure> {
     if disk.starts_with('/') {
         return Ok(disk);

@@ -1,7 +1,7 @@
 //! Follows long work in the cluster until it has a result.
 //!
-//! The progress comes from the request's own stream, and from `AwaitTask` once that has failed. Work with a task
-//! outlives its stream, so it is cancelled with `CancelTask`. Work without one is cancelled by dropping the stream.
+//! The progress comes from the request's own stream, or from `AwaitTask` if that stream fails. Work with a task
+//! outlives its stream, so it is cancelled with `CancelTask`. Work without a task is cancelled by dropping the stream.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -73,8 +73,8 @@ pub enum OnInterrupt {
     Cancel,
     /// The work continues, and the command ends with this failure.
     Leave(Failure),
-    /// For a dry run before a prompt. No signal handlers are installed, because they cannot be removed and Ctrl-C must
-    /// still end the prompt.
+    /// For a dry run that is followed by a prompt. No signal handlers are installed: they cannot be removed again, and
+    /// would keep Ctrl-C from ending the prompt.
     EndDryRun,
 }
 
@@ -92,7 +92,7 @@ pub async fn follow<R: Reply>(
 
 pub struct Follower<'a> {
     session: &'a Session<'a>,
-    /// `None` for work on this machine.
+    /// The cluster that does the work, or `None` for work on this machine.
     cluster: Option<&'a Cluster>,
     what: &'a str,
     subject: &'a Subject,
@@ -101,14 +101,14 @@ pub struct Follower<'a> {
     /// Stops following at the first update for which this returns true.
     pub is_enough: fn(&v1::TaskProgress) -> bool,
     source: Source,
-    /// 0 until the work has a task.
+    /// The task's number, or 0 until the work has a task.
     task: u64,
     warned: Vec<String>,
 }
 
 enum Source {
     Request(Updates),
-    /// Updates come from `AwaitTask`. Also holds the failure of the request's own stream, if there was one.
+    /// Updates come from `AwaitTask`. The `Failure` is why the request's own stream ended, if it failed.
     Task(Box<Watcher>, Option<Failure>),
 }
 
@@ -150,7 +150,7 @@ impl<'a> Follower<'a> {
         })
     }
 
-    /// Shows the progress, and returns the last update. It may be that of a task that has failed.
+    /// Shows the progress, and returns the last update, even if the task has failed.
     pub async fn last(&mut self, on_interrupt: OnInterrupt) -> Result<v1::TaskProgress, Failure> {
         let session = self.session;
         let mut interrupt = match on_interrupt {
@@ -158,7 +158,7 @@ impl<'a> Follower<'a> {
             _ => Interrupt::new(session)?,
         };
         let followed = tokio::select! {
-            // Read pending updates first, because one may carry the task's number, which cancelling needs.
+            // Read pending updates first, because one of them may carry the task number that a cancellation needs.
             biased;
             last = self.show_progress() => Ok(last),
             exit = interrupt.wait() => Err(exit),
@@ -208,7 +208,7 @@ impl<'a> Follower<'a> {
                     Some(Err(status)) => status,
                     None => Status::unknown("the call ended early"),
                 },
-                // If `AwaitTask` is refused, the stream's failure is all that is known.
+                // If the cluster refuses `AwaitTask`, report the failure of the original stream instead.
                 Source::Task(watcher, original) => {
                     return watcher.next().await.map_err(|failure| {
                         original.take().filter(|_| failure.exit != Exit::Unknown).unwrap_or(failure)
@@ -231,7 +231,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Cancels the work, and returns its last update if it has ended by itself first. A second signal stops waiting.
+    /// Cancels the work. If the work ends by itself first, returns its last update. A second signal ends the wait.
     async fn cancel(
         &mut self,
         exit: Exit,
@@ -278,20 +278,20 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// The exit code of a command whose task someone else has cancelled. Copies and backups keep the code that earlier
+/// The exit code of a command whose task was cancelled by someone else. Copies and backups keep the code that earlier
 /// releases gave them.
 fn exit_if_cancelled(task: &v1::Task) -> Option<Exit> {
     let is_released = matches!(task.kind.as_str(), "copy" | "backup");
     task.cancelled.then_some(if is_released { Exit::Conflict } else { Exit::Refused })
 }
 
-/// The reply in an update, or the error that the request's stream would have had.
+/// Extracts the request's reply from a task's update, or the error that the request's own stream would have ended with.
 pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
     let code = i32::try_from(update.error_code).map_or(Code::Unknown, Code::from_i32);
     let task = update.task.take().unwrap_or_default();
     match (code, R::from_update(update)) {
         (Code::Ok, Some(reply)) => Ok(reply),
-        // Cluster version 2 records neither a result nor a code.
+        // Cluster version 2 records neither a task's result nor its status code.
         (Code::Ok, None) if task.outcome == "done" => {
             Err(Status::unknown(format!("task {} is done, but its result was lost", task.id)))
         }

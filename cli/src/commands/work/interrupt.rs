@@ -44,8 +44,8 @@ impl Interrupt {
     }
 }
 
-/// Keeps listening for signals after long work has ended, so that they can still end the command. This is needed
-/// because signal handlers cannot be removed.
+/// Keeps listening for signals after long work has ended. Signal handlers cannot be removed, so without this a signal
+/// could no longer end the command.
 #[derive(Default)]
 pub struct Signals {
     kept: RefCell<Vec<Signal>>,
@@ -61,12 +61,13 @@ impl Signals {
         self.was_interrupted.set(true);
     }
 
-    /// Fails after an interrupt that came too late to cancel its work, so that no further work begins.
+    /// Fails if the command was interrupted too late to cancel the previous work. Call it before beginning more work.
     pub fn check(&self) -> Result<(), Failure> {
         if self.was_interrupted.get() { Err(interrupted()) } else { Ok(()) }
     }
 
-    /// Completes at a signal after [`Self::keep`]. Poll it after the command, which may handle the signal itself.
+    /// Completes when a signal arrives after [`Self::keep`] was called. Poll the command's future first, because the
+    /// command may handle the signal itself.
     pub async fn unhandled(&self) -> Failure {
         poll_fn(|context| poll_any(&mut self.kept.borrow_mut(), context)).await;
         interrupted()

@@ -40,7 +40,7 @@ impl<'a> Local<'a> {
         self.resume(0, work).await
     }
 
-    /// Runs a job whose first `done_bytes` were handled by an earlier one.
+    /// Like [`Self::run`], for a job that continues an earlier one. Progress starts at `done_bytes`.
     pub async fn resume<T: Send + 'static>(
         &mut self,
         done_bytes: u64,
@@ -85,7 +85,7 @@ impl<'a> Local<'a> {
     }
 }
 
-/// A guard for a running job. Dropping it clears the progress line, and cancels the job at its next report.
+/// A guard for a running job. Dropping it clears the progress line, and cancels the job when it next reports progress.
 struct Running(Arc<Mutex<Option<Meter>>>);
 
 impl Drop for Running {

@@ -26,12 +26,12 @@ pub struct State {
     pub vms: Vec<Vm>,
     pub status: BackupStatus,
     pub policies: Vec<BackupPolicy>,
-    /// The replies of any long work. Unless `ends` is set, the stream then stays open.
+    /// The replies to any request for long-running work. After them the stream stays open, unless `ends` is set.
     pub progress: Vec<Result<BackupProgress, Status>>,
     pub ends: bool,
     /// The final update of that work's task. If `None`, the mock lacks `AwaitTask`, like release 0.2.
     pub result: Option<TaskProgress>,
-    /// It is too late to cancel the task.
+    /// Whether it is too late to cancel the task.
     pub is_committed: bool,
     /// A read that includes this offset fails.
     pub damaged_at: Option<u64>,

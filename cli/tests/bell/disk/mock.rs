@@ -21,7 +21,7 @@ pub struct State {
     pub volumes: BTreeMap<String, (Volume, Vec<u8>)>,
     /// The total number of bytes uploaded.
     pub uploaded_bytes: usize,
-    /// The storage is full when the volume of this name is uploaded.
+    /// An upload of the volume with this name fails because the storage is full.
     pub full_at: String,
     /// The leader changes once, when an upload has stored this much.
     pub interrupt_at: Option<usize>,

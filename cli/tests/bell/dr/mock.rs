@@ -35,7 +35,7 @@ impl Mock {
         self.replies.lock().unwrap().push_back(Box::new(reply));
     }
 
-    /// Takes the requests so far that have this type, and drops the others.
+    /// Takes the recorded requests of type `T`, and discards all others.
     pub fn requests<T: 'static>(&self) -> Vec<T> {
         let mut all = self.requests.lock().unwrap();
         all.drain(..).filter_map(|it| it.downcast::<T>().ok()).map(|it| *it).collect()

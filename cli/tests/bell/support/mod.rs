@@ -41,7 +41,7 @@ pub enum Behaviour {
     Break,
     /// Sends the first update of a watched task, then exits.
     BreakWatching,
-    /// Waits for a leader and has none.
+    /// Behaves like a controller without a leader.
     Leaderless,
     /// Never answers.
     Silent,
@@ -52,7 +52,7 @@ pub enum Behaviour {
 /// The calls that a server received, in order.
 pub type Calls = Arc<Mutex<Vec<String>>>;
 
-/// Takes the calls so far, without those that only look at a VM or a task.
+/// Takes the recorded calls, omitting those that only read a VM or a task.
 pub fn take_requests(calls: &Calls) -> Vec<String> {
     let mut all = std::mem::take(&mut *calls.lock().unwrap());
     all.retain(|call| !call.starts_with("get ") && !call.starts_with("watch "));

@@ -1,4 +1,4 @@
-//! `--crashes`: runs scenario files and each kind of task with a crash at each step, and prints the results.
+//! `--crashes`: tests scenario files and each kind of task by injecting a crash at each step. Prints the results.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use bellwether_simulation::crashes::{Sweep, cases, sweep};
 use bellwether_simulation::script::Script;
 
-/// Returns whether all runs passed. Each argument is a prefix of case names, or else a file.
+/// Returns whether all runs passed. Each argument selects the cases whose names begin with it, or else names a file.
 pub fn run(arguments: &[String]) -> Result<bool> {
     let mut cases = cases();
     let is_file = |it: &&String| !cases.iter().any(|case| case.name.starts_with(it.as_str()));

@@ -15,7 +15,7 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     for path in &paths {
         let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
         let script = Script::parse(&text).with_context(|| path.display().to_string())?;
-        // A log of release 0.1 changes how its scenario runs, and a new log must not depend on the old one.
+        // When recording, drop the old log first: a log from release 0.1 would change how the scenario runs.
         let played =
             if bless { Script { recorded: None, ..script.clone() }.play() } else { script.play() };
         let blessed = bless && write_log(path, &text, &played)?;
@@ -42,7 +42,7 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     Ok(failed == 0)
 }
 
-/// The named files, or else all in this directory of the crate.
+/// The named files or, if none is named, all files in the crate's `directory`.
 pub fn chosen(names: &[String], directory: &str) -> Result<Vec<PathBuf>> {
     if !names.is_empty() {
         return Ok(names.iter().map(PathBuf::from).collect());

@@ -183,7 +183,7 @@ fn one(seed: u64, json: bool) -> Result<bool> {
     Ok(second.map_or(held, |(name, result)| print_second(seed, name, &result)))
 }
 
-/// Prints the decision log of a seed's second run, and returns whether the run passed.
+/// Prints the decision log of the extra run that some seeds have (see `run_second_caught`). Returns whether it passed.
 fn print_second(seed: u64, name: &str, result: &Run) -> bool {
     println!("\nseed {seed}, {name}:");
     result.log.iter().for_each(|line| println!("{line}"));

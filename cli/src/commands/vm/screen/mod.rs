@@ -88,7 +88,8 @@ fn read_text() -> Result<String, Failure> {
     }
 }
 
-/// Checks everything first, so that a mistake near the end does not leave half a command typed.
+/// Builds and checks all requests before any is sent, so that a mistake near the end does not leave half a command
+/// typed.
 fn requests(args: &SendKeysArgs, text: &str) -> Result<Vec<v1::SendKeysRequest>, Failure> {
     let delay_ms = u32::try_from(args.delay.as_millis()).ok();
     let delay_ms = delay_ms.filter(|ms| (1..=DELAY_MAX_MS).contains(ms));

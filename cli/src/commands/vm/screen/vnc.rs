@@ -32,7 +32,7 @@ use crate::output::escape;
 
 const PORTS: RangeInclusive<u16> = 5900..=5999;
 const WRONG_PASSWORDS_MAX: u32 = 10;
-/// The maximum number of connections that have not given the password yet. Further ones wait.
+/// The maximum number of connections that have not given the password yet. Further connections have to wait.
 const LOGINS_MAX: usize = 32;
 /// The login timeout is long, because viewers prompt their users for the password in the middle of the handshake.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,7 +42,7 @@ const READ_BYTES: usize = 4096;
 
 pub async fn serve(session: &Session<'_>, args: &VncArgs) -> Result<(), Failure> {
     let (cluster, vm, output) = (session.cluster()?, args.vm.as_str(), session.output);
-    // Report errors that would affect every viewer before listening.
+    // Take a screenshot before listening, so that an error that would affect every viewer is reported at once.
     super::picture(&cluster, &opening(vm), vm).await?;
     let listener = listen(args.port).await?;
     let mut signals = Signals::new()?;
@@ -137,7 +137,7 @@ async fn log_in(
         socket.read_exact(&mut message).await?;
         let step = handshake.step(&message, &mut reply);
         let written = socket.write_all(&reply).await;
-        // A wrong password counts even if the viewer has disconnected.
+        // Report a wrong password even if the write failed because the viewer has disconnected.
         if let Err(error) = step {
             return Ok(Err(error));
         }
