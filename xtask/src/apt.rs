@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::command::{output, run};
 
-/// Shared by the simulation and the installation, so that both resolve to the same packages.
+/// The arguments that the simulated and the real installation share, so that both resolve to the same packages.
 const INSTALL: [&str; 3] = ["install", "-q", "--no-install-recommends"];
 
 /// The changes that apt would make to install some packages.
@@ -57,7 +57,8 @@ pub fn update() -> Result<()> {
     run(as_root().args(["update", "-q"]))
 }
 
-/// Simulates an installation. Holds are ignored, so that a conflict with a held package shows as its removal.
+/// Simulates an installation. apt is told to ignore holds on packages, so that a conflict with a held package shows up
+/// as that package's removal.
 pub fn simulate(packages: &[&str]) -> Result<Changes> {
     let mut apt = Command::new("apt-get");
     apt.args(INSTALL).args(["--simulate", "--ignore-hold"]).args(packages).env("LC_ALL", "C");

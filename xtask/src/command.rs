@@ -17,8 +17,8 @@ pub fn cargo(arguments: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
     command.args(arguments).current_dir(root());
-    // Do not pass on the variables that cargo set for this package. Crates whose build scripts read them (ring) would
-    // be rebuilt at each switch between `cargo xtask …` and `cargo build`.
+    // Do not pass on the variables that cargo has set for xtask's own package. Some build scripts, such as ring's, read
+    // them. Those crates would be rebuilt at each switch between `cargo xtask …` and `cargo build`.
     let own = std::env::vars_os().map(|(name, _)| name).filter(|name| is_about_this_package(name));
     own.for_each(|name| {
         command.env_remove(name);
@@ -76,8 +76,8 @@ impl Profile {
     }
 }
 
-/// Builds these programs. The whole workspace is selected, so that dependencies get the same features
-/// whichever programs are asked for, and are compiled once for each profile.
+/// Builds these programs. It always selects the whole workspace, so that dependencies get the same features for any
+/// choice of programs. They are then compiled only once for each profile.
 pub fn build_programs(profile: Profile, programs: &[&str]) -> Result<()> {
     let mut build = cargo(&["build", "--locked", "--workspace", "--profile", profile.name()]);
     if profile == Profile::Release {

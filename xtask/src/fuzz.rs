@@ -99,7 +99,7 @@ fn fuzz(target: &str, home: &Path, minutes: u32) -> Result<()> {
             .args([&time, &failures, "-len_control=10", "-print_final_stats=1"])
             .arg(&inputs))?;
     }
-    // Only new edges count here, not how often an input takes them.
+    // Keep an input only if it covers a new edge of the control flow, regardless of how often it takes each edge.
     run(fuzzer(target)
         .args(["-set_cover_merge=1", "-use_counters=0", &failures])
         .args([&kept, &inputs]))?;

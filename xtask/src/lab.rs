@@ -1,4 +1,4 @@
-//! `cargo xtask lab`: makes what the lab's hosts boot from, and starts the lab.
+//! `cargo xtask lab`: builds the images from which the lab's hosts boot, and starts the lab.
 //!
 //! ```text
 //! tests/lab/hosts/image.sh   Debian's packages       ->  <target>/lab-hosts/   kept until the recipe changes
@@ -200,7 +200,7 @@ fn ensure_image(place: &Path) -> Result<PathBuf> {
     Ok(image)
 }
 
-/// A hash of the image's recipe.
+/// A hash of the files from which the image is built.
 fn recipe() -> Result<u64> {
     let directory = root().join(RECIPE);
     let names: BTreeSet<&str> = ["image.sh", "init", "masked", "modules", "packages"].into();
@@ -215,7 +215,8 @@ fn recipe() -> Result<u64> {
     Ok(hash)
 }
 
-/// Builds the layer on top of Debian: our packages, the test guest and the lab's program for hosts.
+/// Builds the file system layer that the hosts mount over Debian. It has our packages, the test guest and the lab
+/// agent.
 fn make_layer(place: &Path, profile: Profile, released: Option<&Path>) -> Result<()> {
     let packages = package::make_for_lab(profile)?;
     build_lab(profile)?;

@@ -125,7 +125,8 @@ pub fn run_command(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The emulator sometimes freezes or aborts. A new host then continues with the interrupted job, once for each job.
+/// Runs the jobs. The emulator sometimes freezes or aborts, and a new host then continues with the interrupted job.
+/// Each job gets one such retry.
 fn run_jobs(jobs: &[&str], console: &Path, boot: impl Fn(&[&str]) -> Result<()>) -> Result<()> {
     let (mut text, mut left) = (String::new(), jobs);
     loop {
@@ -176,15 +177,17 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
         LONGEST_PER_JOB.as_secs(),
         jobs.join(",")
     );
-    // The host itself ends a job that hangs, and has its logs. This timeout is for a host that hangs.
+    // The host ends a hung job by itself, and can then report that job's logs. This timeout only catches a hang of the
+    // whole host.
     let longest = LONGEST_PER_JOB * (jobs.len() as u32 + 1);
     let mut command = Command::new(root().join("tests/linux/run-host"));
     command
         .arg(console)
         .arg(longest.as_secs().to_string())
         .env("PATH", qemu::search_path()?)
-        // The emulated AMD-V does not intercept XSETBV, so guests would lose the features that they enable with it.
-        // QEMU would still offer AVX, which is useless without it.
+        // The emulated AMD-V does not intercept XSETBV, so guests would lose the features that they enable with that
+        // instruction. XSAVE is therefore off. So is AVX, which QEMU would still offer although it is useless without
+        // XSAVE.
         .args(["-accel", "tcg,thread=multi,tb-size=256"])
         .args(["-cpu", "max,+svm,+npt,-xsave,-avx,-avx2"])
         // One CPU for each vCPU of the largest guest. With fewer, QEMU's AMD-V occasionally writes into the host's own

@@ -101,7 +101,8 @@ pub fn mutate(Args { list, json, names }: &Args) -> Result<()> {
     for mutation in &chosen {
         mutation.apply(&read(&root().join(&mutation.file))?)?;
     }
-    // Group the mutations by file, because the crate that the previous one touched has to be rebuilt anyway.
+    // Sort the mutations by file. Undoing a mutation forces a rebuild of its crate, so the next mutation of the same
+    // file costs no extra build.
     chosen.sort_by(|one, other| (&one.file, &one.name).cmp(&(&other.file, &other.name)));
     let mut results = hunt(&chosen)?;
     results.sort_by(|one, other| one.name.cmp(&other.name));

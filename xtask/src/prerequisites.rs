@@ -102,7 +102,7 @@ fn tests_in(source: &str) -> Result<Vec<Test>> {
     source.split(MARK).skip(1).map(marked_test).collect()
 }
 
-/// Reads what follows a [`MARK`].
+/// Parses the source text that follows a [`MARK`], to find the prerequisite and the test's name.
 fn marked_test(rest: &str) -> Result<Test> {
     let (name, rest) = rest.split_once('"').context("an attribute has no end")?;
     let needs = PREREQUISITES.iter().find(|known| known.name == name).with_context(|| {

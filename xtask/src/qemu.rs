@@ -1,5 +1,5 @@
-//! A private copy of QEMU under the target directory, for machines on which installing it would remove another
-//! package. Debian 12's `qemu-system-x86` conflicts with the `qemu-utils` of its backports, for example.
+//! A private copy of QEMU under the target directory. It is used where installing QEMU would remove another package.
+//! For example, Debian 12's `qemu-system-x86` conflicts with `qemu-utils` from the backports.
 
 use std::ffi::OsString;
 use std::fs;
@@ -17,8 +17,8 @@ pub const PACKAGE: &str = "qemu-system-x86";
 
 /// The directory of the launcher, inside the copy.
 const LAUNCHER_DIR: &str = "launcher";
-/// The script that starts the copy. Libraries and firmware that were already installed are not in the copy, so it
-/// searches both the copy and the system.
+/// The script that starts the private copy of QEMU. The copy omits libraries and firmware that were already installed,
+/// so the script searches both the copy and the system.
 const LAUNCHER: &str = r#"#!/bin/sh
 tree=${0%/*}/..
 export LD_LIBRARY_PATH="$tree/usr/lib/x86_64-linux-gnu:$tree/lib/x86_64-linux-gnu"
@@ -33,7 +33,8 @@ fn directory() -> PathBuf {
     Profile::Dev.directory().with_file_name("qemu")
 }
 
-/// Whether there is a copy that runs. One that lacks a library, because the machine has changed, does not count.
+/// Whether a private copy of QEMU exists and runs. After a change to the machine, a copy may lack a library, and then
+/// does not count.
 pub fn is_unpacked() -> bool {
     let version = launcher(&directory()).arg("--version").output();
     version.is_ok_and(|version| version.status.success())
@@ -51,7 +52,7 @@ pub fn unpack(changes: &Changes) -> Result<()> {
         fs::remove_dir_all(&tree).with_context(|| format!("remove {}", tree.display()))?;
     }
     apt::unpack(changes, &tree)?;
-    // The launcher comes last: a copy that was interrupted has none, and is made again.
+    // Write the launcher last. An interrupted copy then has no launcher, and so is made again.
     write_launcher(&tree).with_context(|| format!("write the launcher in {}", tree.display()))?;
     output(launcher(&tree).arg("--version")).map(drop).context("run the unpacked QEMU")
 }

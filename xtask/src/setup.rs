@@ -188,7 +188,7 @@ fn provide(missing: &[&str]) -> Result<()> {
     if plan.unpack_qemu { qemu::unpack(&apt::simulate(&[qemu::PACKAGE])?) } else { Ok(()) }
 }
 
-/// How missing packages are provided without removing any.
+/// A plan for providing the missing packages without removing any installed one.
 #[derive(PartialEq, Eq, Debug)]
 struct Plan<'a> {
     install: Vec<&'a str>,
@@ -215,8 +215,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Installs the missing rustup components. Without rustup, the distribution's packages must provide them, and a command
-/// that needs one reports that.
+/// Installs the missing rustup components. If rustup is absent, this does nothing: the distribution's packages must
+/// provide the components, and a command that needs a missing one reports it.
 pub fn ensure_components() {
     for (program, component) in COMPONENTS {
         if !is_installed(program) && is_installed("rustup") {
@@ -271,7 +271,7 @@ pub fn check_kvm() -> Result<()> {
 mod tests {
     use super::*;
 
-    /// A machine on which installing `conflicting` removes `qemu-utils`.
+    /// Simulates apt on a machine where installing the package `conflicting` would remove `qemu-utils`.
     fn machine(conflicting: &str) -> impl Fn(&[&str]) -> Result<Changes> {
         move |packages| {
             let conflicts = packages.contains(&conflicting);

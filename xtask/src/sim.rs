@@ -44,7 +44,8 @@ fn openraft(arguments: &[&str]) -> Result<()> {
     run(command.env("BELLWETHER_CHAOS_SEED", seed.to_string()))
 }
 
-/// Runs our scenario files, those of each release, the crashes at each step, and this many seeds.
+/// Runs the simulator on the current scenario files and on those of each release, then with a crash at each step, and
+/// with `seeds` random seeds.
 pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
     sim(&["--golden"])?;
     let mut released = Vec::new();

@@ -9,7 +9,8 @@ pub fn paths(source: &str, first: &str) -> Vec<String> {
     let start = format!("{first}::");
     let mut found = Vec::new();
     for (at, _) in code.match_indices(&start) {
-        // `mystd::` is another name, and `my::std::` begins elsewhere; `::std::` is the same path.
+        // Skip `mystd::`, which is another name, and `my::std::`, which starts with another module. Accept `::std::`,
+        // which is the same path.
         let before = code[..at].strip_suffix("::").unwrap_or(&code[..at]);
         if !before.ends_with(is_name) {
             expand(&code[at + start.len()..], first, &mut found);
@@ -22,7 +23,8 @@ fn is_name(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// Reads a path's rest, or a tree in braces, and adds each whole path. Returns what follows.
+/// Parses the rest of a path, or a `use` tree in braces, and adds each complete path to `found`. Returns the remaining
+/// text.
 fn expand<'a>(rest: &'a str, prefix: &str, found: &mut Vec<String>) -> &'a str {
     let rest = rest.trim_start();
     if let Some(inside) = rest.strip_prefix('{') {
@@ -84,7 +86,7 @@ fn skipped(rest: &str) -> usize {
     if let Some(raw) = rest.strip_prefix("r#\"") {
         return raw.find("\"#").map_or(rest.len(), |end| end + 5);
     }
-    // A character literal could be a quote.
+    // Skip the character literal `'"'`, whose quotation mark does not start a string.
     if rest.starts_with("'\"'") {
         return 3;
     }

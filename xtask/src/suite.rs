@@ -130,7 +130,7 @@ fn other_tests() -> Result<()> {
     run(&mut cargo(&["test", "--quiet", "--workspace", "--doc"]))
 }
 
-/// Runs both, and gives the processes of `background` only the CPU time that nothing else wants.
+/// Runs two jobs at once. The processes of `background` get only CPU time that would otherwise be idle.
 fn in_idle_time_of(
     foreground: impl FnOnce() -> Result<()>,
     background: impl FnOnce() -> Result<()> + Send,

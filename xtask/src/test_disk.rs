@@ -22,7 +22,7 @@ use crate::{prerequisites, sim};
 /// Packages whose tests start VMs without a cluster. The lab's scenarios cover clusters.
 const PACKAGES: [&str; 2] = ["hypervisor", "node-agent"];
 /// The test module that is skipped. Its leases last a tenth of a second, which is too short for an emulated host. The
-/// scenarios with `under lease` replace it.
+/// lab's scenarios that use `under lease` cover leases instead.
 const IN_REAL_TIME: &str = "fencing";
 /// Programs that these tests start.
 const PROGRAMS: [&str; 3] = ["bellwether-vmm", "bellwether-agent", "examples/stand_in_vmm"];
@@ -34,8 +34,8 @@ const BOOT_LOADER: &str = "/usr/lib/grub/i386-pc";
 /// Free space for the tests' files. The disk image is sparse.
 const FREE_SPACE_MIB: u64 = 16 << 10;
 
-/// Makes the disk, and the list of the test modules with these names, or of all if there are none. Returns
-/// the paths of both.
+/// Builds the disk, and a list of the test modules to run. Returns the paths of both. The list has the modules in
+/// `names`, or all modules if `names` is empty.
 pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     build_guest()?;
     let programs = build()?;
@@ -65,7 +65,7 @@ pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     for empty in [&scratch, Path::new("/tmp")] {
         fs::create_dir_all(stage.place_of(empty)?)?;
     }
-    // The order matters: a directory that is mounted earlier may contain the later ones.
+    // The order matters: these directories are mounted in turn, and an earlier one may contain later ones.
     let roots = ["/tmp".into(), root(), target_dir(true), scratch, FIRMWARE.into()];
     let roots = roots.map(|path| path.display().to_string() + "\n");
     fs::write(tree.join("directories"), roots.concat())?;
@@ -183,8 +183,8 @@ impl Stage<'_> {
         let libraries = output(Command::new("ldd").arg(&program))?;
         let libraries = libraries.split_whitespace().filter(|word| word.starts_with('/'));
         for file in libraries.map(Path::new).chain([program.as_path()]) {
-            // Resolve links in the directory but not in the file name, because the loader asks for the file by that
-            // name.
+            // Resolve symlinks in the library's directory, but not in its file name. The dynamic loader looks the
+            // library up by that name.
             let (above, name) =
                 (file.parent().unwrap_or(file), file.file_name().unwrap_or_default());
             let place = self.place_of(&above.canonicalize()?.join(name))?;

@@ -1,5 +1,5 @@
-//! Checks that every test and scenario named in the failure model's coverage tables exists, both for our own faults
-//! and for those of other systems.
+//! The failure model's coverage tables name tests and scenarios, both for our own faults and for those of other
+//! systems. This checks that each of them exists.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::command::root;
 
 const PAGE: &str = "docs/dev/fault-coverage.md";
-/// The heading of the first of the two tables. Nothing else follows them.
+/// The heading of the first coverage table. The two tables are the rest of the page.
 const SECTION: &str = "## Coverage";
 
 #[test]

@@ -130,7 +130,8 @@ fn check_out(commit: &str, source: &Path) -> Result<()> {
     run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(source))
 }
 
-/// Builds in our target directory, beside our own crates, which have a different version.
+/// Builds the release's programs in our own target directory. They do not collide with our crates there, because the
+/// versions differ.
 fn build(source: &Path) -> Result<()> {
     let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name()]);
     build.args(PROGRAMS.into_iter().flat_map(|name| ["-p", name, "--bin", name]));

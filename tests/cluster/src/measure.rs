@@ -13,7 +13,7 @@ use crate::process::{pids, processes_of};
 
 /// The size of one write, as an efficient writer of large files would choose it.
 const BLOCK: usize = 4 << 20;
-/// The maximum number of attempts to count CPU time while processes start and exit.
+/// How often the CPU time is counted at most. A count is repeated if a process starts or exits during it.
 const COUNTS_MAX: usize = 10;
 
 /// The nearest-rank percentile of sorted values, with `part` between 0 and 1.
@@ -41,8 +41,9 @@ pub fn available_mib() -> Result<u64> {
     Ok(kib.context("/proc/meminfo has no MemAvailable")?.trim().parse::<u64>()? >> 10)
 }
 
-/// The CPU seconds of a cluster's programs and their children, alive or exited: in user mode, in the kernel **and in
-/// guests**. Kernel threads are excluded. The count never decreases while the controllers and agents are alive.
+/// The CPU seconds used by a cluster's programs and their children, including children that have exited. It covers user
+/// mode, the kernel **and guests**, but not kernel threads. The count never decreases while the controllers and agents
+/// are alive.
 ///
 /// Guest time cannot be subtracted. The scheduler measures the total precisely, but most kernels sample guest time at
 /// each tick, so a guest that wakes in step with the ticks is charged more than its whole process has run.
@@ -57,8 +58,8 @@ pub fn processor_s(root: &Path) -> f64 {
     for _ in 0..COUNTS_MAX {
         let counted = family();
         ticks = counted.iter().copied().filter_map(Stat::read).map(|stat| stat.ticks).sum();
-        // The time of a child that was reaped meanwhile has moved to its parent, and so was counted twice or not at
-        // all.
+        // If a child was reaped during the count, its time moved to its parent and was counted twice or not at all. So
+        // accept the count only if the set of processes is unchanged.
         if family() == counted {
             break;
         }
@@ -117,8 +118,8 @@ fn write_and_read(path: &Path, mib: usize) -> Result<Plain> {
         .truncate(true)
         .custom_flags(flags)
         .open(path)?;
-    // With small pages, the same disk reaches between half and all of its throughput, depending on their physical
-    // layout.
+    // Use a buffer for bulk I/O. With small pages, throughput varies by a factor of two, depending on where the pages
+    // are in physical memory.
     let mut buffer = AlignedBuf::for_bulk(BLOCK);
     let block = buffer.as_mut_slice();
     block.fill(0x5a);

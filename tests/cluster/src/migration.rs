@@ -64,7 +64,7 @@ pub async fn verifies_all(cluster: &Cluster, watch: &Watch, limit: Duration) -> 
     watch.check()
 }
 
-/// Types a command on the console of a guest that runs, and waits for its answer.
+/// Types a command on a running guest's console, and waits for the guest's answer.
 pub async fn ask_guest(
     cluster: &Cluster,
     watch: &Watch,

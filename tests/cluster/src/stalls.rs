@@ -13,8 +13,8 @@ use anyhow::{Context, Result};
 use bellwether_schedule::be_on_time;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The interval at which the monitor threads wake. More frequent wake-ups would use up the CPU quota, because the host
-/// polls for a vCPU that never sleeps for long.
+/// The interval at which the monitor threads wake. If a vCPU sleeps only briefly, its host polls instead of idling.
+/// More frequent wake-ups would therefore use up this machine's CPU quota.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
 /// The shortest delay that counts as a stall. Ordinary scheduling delays are shorter.
 const SHORTEST: Duration = Duration::from_millis(1);
@@ -31,8 +31,8 @@ pub struct Stalls {
 }
 
 impl Stalls {
-    /// Starts the monitor threads. Fails if they cannot get real-time priority, because they would then also wake late
-    /// without a stall.
+    /// Starts the monitor threads. Fails if they cannot get real-time priority, because at normal priority they would
+    /// wake late even without a stall.
     pub fn watch() -> Result<Self> {
         let allowed = sched_getaffinity(None).context("read this thread's CPU affinity")?;
         // On an error, dropping this stops the threads that have already started.

@@ -112,7 +112,7 @@ async fn replays(cluster: &Cluster, web: &Rest, first: &Reply) -> Result<()> {
     expect(set_pool(&other, "other").await?, 200).context("keys are per caller").map(drop)
 }
 
-/// Of several changes that have all seen the same version, exactly one succeeds.
+/// Sends several changes with the same version in `If-Match`, and checks that exactly one succeeds.
 async fn if_match(web: &Rest) -> Result<()> {
     let read = web.get(POOL).await?;
     let web = web.with_header("if-match", read.headers.get("etag").context("no ETag")?.to_str()?);

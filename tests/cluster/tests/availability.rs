@@ -1,4 +1,5 @@
-//! `bell cluster balance` spreads real guests, and `bell cluster ha off` keeps them on an isolated node.
+//! Tests that `bell cluster balance` spreads real guests over the nodes, and that `bell cluster ha off` keeps a guest
+//! on its node when that node is isolated.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -64,7 +65,8 @@ async fn one_vm(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Suspends failover for longer than a node needs to detect its isolation, and checks that the VM stays until then.
+/// Suspends failover for longer than a node needs to detect its isolation. Checks that the VM stays on the isolated
+/// node during that time.
 async fn isolated(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let (bell, home) = (cluster.bell(), cluster.home_of(VMS[0]).await?);
     let reply = bell.json(&["cluster", "ha", "off", "--for", "10s"]).await?;

@@ -13,8 +13,9 @@ use bellwether_cluster_tests::{Cases, Options};
 /// The most that an incremental backup should read or store: the kernel, a few changed blocks, and the journal's
 /// blocks.
 const FEW_BYTES: u64 = 3 << 20;
-/// The same limit after a crash, when the backup also reads every 4 MiB region that is marked as changed: the
-/// journal's, and at most two for the last change. With so few marks, the regions are never widened.
+/// The limit that replaces [`FEW_BYTES`] after a crash. The backup then also reads every 4 MiB region that is marked as
+/// changed: one for the journal, and at most two for the last change. With so few marked regions, the tracker never
+/// switches to larger ones.
 const AFTER_A_CRASH_BYTES: u64 = FEW_BYTES + 3 * (4 << 20);
 
 #[tokio::test]
@@ -53,7 +54,8 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
     site.finish().await
 }
 
-/// Checks that a backup's data mover is jailed if the agent is root, and always has an OOM score that spares guests.
+/// Checks that a backup's data mover has an OOM score at which the kernel kills it before any guest. If the agent is
+/// root, the mover must also be jailed.
 fn mover_is_confined(site: &Site) -> Result<()> {
     let mut movers = site.movers();
     movers.retain(|mover| mover.arguments.iter().any(|it| it == "--background"));
@@ -68,7 +70,8 @@ fn mover_is_confined(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// The guest overwrites a third of its disk after the backup's point is taken and before it is uploaded.
+/// Takes the first backup. The guest overwrites a third of its disk after the point is cut, but before the data is
+/// uploaded.
 async fn first_backup(site: &Site, web: &Subject) -> Result<()> {
     ensure!(site.status("web").await?["last_at_ms"].as_u64().unwrap_or(0) == 0);
     let points = site.cluster.failpoints()?;
@@ -96,7 +99,8 @@ async fn start(site: &Site, web: &Subject) -> Result<()> {
     web.boots(mark).await
 }
 
-/// Checks that a change made before `event` is found afterwards, without reading the whole disk.
+/// Changes the disk, and then runs `event`. Checks that the next backup finds the change without reading the whole
+/// disk.
 async fn tracks(
     site: &Site,
     web: &Subject,

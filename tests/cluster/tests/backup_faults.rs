@@ -68,7 +68,7 @@ async fn migrates(site: &Site, web: &Subject) -> Result<()> {
     web.writes().await
 }
 
-/// While a backup is running, all the backups on which it builds are deleted, and their space is freed.
+/// Deletes all the backups on which a running backup builds, and frees their space.
 async fn is_pruned(site: &Site, web: &Subject) -> Result<()> {
     web.change(site, 5).await?;
     let (before, older) = (web.read()?, site.list("web").await?);
@@ -96,7 +96,7 @@ async fn wrong_key(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// Flips a bit in data that two backups share. The backup before them must not be reported as damaged.
+/// Flips a bit in data that two backups share. An older backup, which lacks that data, must not be reported as damaged.
 async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     let (sound, old_files) = (site.back_up("web").await?, files_below(&site.repository()));
     web.change(site, 10).await?;

@@ -40,7 +40,8 @@ async fn as_copy(site: &Site, backup: &Backup, expected: &[u8]) -> Result<()> {
     same_bytes(&Subject::restored(site, "old").await?.read()?, expected)
 }
 
-/// A restore uses the original kernel file only if it is unchanged and another VM still uses it.
+/// A restored VM uses the kernel file at its original path only if that file is unchanged and another VM still uses it.
+/// Otherwise it gets a copy from the backup.
 async fn old_kernel(site: &Site) -> Result<()> {
     let (kernel, name) = (site.cluster.storage().join("own-kernel"), "own");
     let mut spec = site.cluster.guest(name)?.spec();
@@ -65,7 +66,7 @@ async fn old_kernel(site: &Site) -> Result<()> {
     same_bytes(&fs::read(kernel_of("other").await?)?, &original)
 }
 
-/// An unreadable manifest causes a warning, because it may belong to a newer backup.
+/// An unreadable manifest causes a warning, because it may belong to a backup that is newer than the chosen one.
 async fn warns(site: &Site) -> Result<()> {
     let manifest = site.repository().join("backups/00000000000000ff");
     fs::write(&manifest, [7; 200])?;
@@ -160,7 +161,7 @@ async fn a_policy_takes_backups_that_a_new_cluster_restores() -> Result<()> {
     old.keeps_the_key_secret().await?;
     old.cluster.node(1).power_off();
 
-    // Only the repository and the key are left.
+    // Start a new cluster. Nothing of the old one is left but the repository and its key.
     let new = Site::without_repository(Options::patient(1)).await?;
     fs::rename(old.repository(), new.repository())?;
     old.cluster.finish()?;

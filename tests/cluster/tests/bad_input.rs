@@ -120,7 +120,7 @@ async fn sizes(cluster: &Cluster) -> Result<()> {
     let described = |memory| Described { memory, ..Described::new(cluster, "bad-size") };
     described("0M").refused(cluster, USAGE, &["memory"]).await?;
     described("1000G").refused(cluster, REFUSED, &["memory", "MiB"]).await?;
-    // Send the same through the API, because `bell` refuses some input itself.
+    // Send the invalid size through the API too, because `bell` refuses some input before it reaches the cluster.
     let spec = cluster.guest("bad-size")?.memory_mib(0).spec();
     match cluster.admin().create_vm(&spec, true).await {
         Err(status) if status.code() == Code::InvalidArgument => {}
@@ -147,8 +147,8 @@ async fn is_left_alone(cluster: &Cluster, name: &str) -> Result<()> {
     .await
 }
 
-/// A small kernel file whose segments are larger than the memory. Only the VMM can detect that, so the error appears
-/// when the VM starts.
+/// Starts a VM whose kernel file is small, but declares segments larger than the VM's memory. Only the VMM can detect
+/// that, so the error appears at the start and not at creation.
 async fn huge_segments(cluster: &Cluster) -> Result<()> {
     let kernel = cluster.storage().join("segments.elf");
     enlarge_segment(&cluster.binaries().guest, &kernel, 1 << 30)?;

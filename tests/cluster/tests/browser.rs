@@ -1,4 +1,4 @@
-//! Runs the browser tests of `web/tests` against three nodes, whose power they control through a socket.
+//! Runs the browser tests of `web/tests` against three nodes. The tests power the nodes off and on through a socket.
 
 use std::path::Path;
 

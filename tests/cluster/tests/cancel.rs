@@ -25,7 +25,7 @@ async fn tasks_are_cancelled_where_that_is_safe_and_paused_vms_migrate() -> Resu
     cluster.finish()
 }
 
-/// Begins a task, and holds the leader at a failpoint of it.
+/// Begins a task, and holds the leader at the failpoint `point` of that task.
 async fn held(cluster: &Cluster, command: &[&str], point: &str) -> Result<(u64, Hold)> {
     let hold = cluster.failpoints()?.hold(point)?;
     let task = cluster.bell().text(&[command, &["--no-wait"]].concat()).await?;
@@ -62,7 +62,8 @@ async fn cancelled_tasks_leave_nothing(cluster: &Cluster, watch: &Watch) -> Resu
     Ok(())
 }
 
-/// A paused VM stays paused through two migrations. The second one seals a guest that never ran in its current VMM.
+/// A paused VM stays paused through two migrations. In the second, the source VMM has to seal a guest that it has never
+/// run.
 async fn a_paused_vm_stays_paused(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let home_name = format!("node{home}");

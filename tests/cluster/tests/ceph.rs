@@ -226,7 +226,8 @@ async fn readmits_after_a_freeze(ceph: &mut Ceph, site: &mut Site, web: &Subject
     })
     .await?;
     is_intact(site, web).await?;
-    // Until it is remounted, ceph-fuse cannot lock the files that it had locked when it was evicted.
+    // Restart the host to remount CephFS. Until it is remounted, an evicted ceph-fuse cannot lock the files on which it
+    // held locks.
     cut_power(ceph, site, home)?;
     restore_power(ceph, site, home).await?;
     wait_for("the readmitted host to take the VM", SOON, async || {
@@ -248,7 +249,7 @@ async fn fails_over(ceph: &mut Ceph, site: &mut Site, web: &Subject) -> Result<(
 }
 
 fn cut_power(ceph: &Ceph, site: &mut Site, node: usize) -> Result<()> {
-    // Freeze the node's processes first, so that they do not notice that the Ceph client dies before them.
+    // Freeze the node's processes first. The Ceph client is killed before them, and they must not notice that.
     processes_of(site.cluster.node(node).dir()).iter().for_each(process::freeze);
     signal(ceph.clients[node].pid(), Signal::KILL)?;
     site.cluster.node(node).power_off();

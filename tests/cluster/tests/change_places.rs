@@ -81,8 +81,8 @@ impl TestVm {
         Ok(Self { name, watch, journal, other })
     }
 
-    /// Migrates the VM. At the destination, its NIC must ask the guest to announce itself, and its disk must accept
-    /// records.
+    /// Migrates the VM. At the destination, the NIC must ask the guest to announce its MAC address, and the disk must
+    /// accept new journal records.
     async fn travel(&self, cluster: &Cluster, to: usize) -> Result<()> {
         let mark = self.watch.mark();
         cluster.migrate(self.name, to).await?;
@@ -114,7 +114,7 @@ async fn start_on(cluster: &Cluster, spec: &v1::VmSpec, node: &str) -> Result<Wa
     Ok(watch)
 }
 
-/// Checks that the guest keeps running with the memory from its only boot.
+/// Checks that the guest keeps running with its memory intact, and has booted only once.
 async fn goes_on(watch: &Watch) -> Result<()> {
     watch.verifies_again(SOON).await?;
     ensure!(watch.record().boots() == 1, "VM {} booted anew", watch.vm_id());

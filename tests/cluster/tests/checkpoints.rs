@@ -1,4 +1,4 @@
-//! A running VM is checkpointed and repeatedly reverted, whichever process is killed in the middle.
+//! Checkpoints a running VM and reverts it repeatedly. Both must work even if a process is killed in the middle.
 
 use std::io::Write;
 use std::ops::RangeInclusive;
@@ -41,7 +41,7 @@ async fn vm_reverts_to_its_checkpoints_whichever_process_dies() -> Result<()> {
     cluster.finish()
 }
 
-/// The guest's last tick before an instant, and the first one after it.
+/// An instant, given by the numbers of the guest's last tick before it and first tick after it.
 type Moment = RangeInclusive<u64>;
 
 fn last_tick(watch: &Watch) -> Result<u64> {
@@ -88,7 +88,7 @@ async fn undisturbed(watch: &Watch) -> Result<()> {
     watch.check()
 }
 
-/// Reverts the VM, and checks that the guest resumes from the checkpoint's instant with its memory and writes its disk.
+/// Reverts the VM. Checks that the guest resumes at the checkpoint's instant, has its memory, and writes to its disk.
 async fn back(cluster: &Cluster, name: &str, moment: &Moment) -> Result<()> {
     cluster.bell().text(&["vm", "checkpoint", "restore", VM, name, "--stop", "--yes"]).await?;
     came_back(cluster, moment).await
@@ -143,7 +143,7 @@ async fn agent_dies(cluster: &mut Cluster) -> Result<()> {
 async fn vmm_dies(cluster: &Cluster) -> Result<()> {
     let vm = cluster.admin().vm(VM).await?;
     let bell = cluster.bell().clone();
-    // Two VMs may be copied at once, and share this limit.
+    // Slow the copy down. This VM gets half of the rate limit, because two VMs may be copied at once.
     bell.text(&["cluster", "set", "--pre-copy-mib-s", "16"]).await?;
     let create = ["vm", "checkpoint", "create", VM, "--name", "four"];
     let create = tokio::spawn(async move { bell.run(&create).await });

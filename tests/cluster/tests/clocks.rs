@@ -1,5 +1,5 @@
-//! Wall clocks jump by an hour, forwards and backwards, on a VM's node, on the leader, and on both: nothing happens
-//! twice, and the cluster remains usable. Also covers a guest that stays saved for a day.
+//! Makes wall clocks jump by an hour, forwards and backwards: on a VM's node, on the leader, and on both. No action may
+//! happen twice, and the cluster must remain usable. Another test keeps a guest saved for a day.
 //!
 //! The processes see a real jump: a preloaded library shifts their time of day while they run. Monotonic clocks
 //! cannot jump on a real host, and do not here.
@@ -35,7 +35,8 @@ async fn a_clock_that_jumps_makes_nothing_happen_twice() -> Result<()> {
     cluster.finish()
 }
 
-/// The restored guest's clock must include the day that has passed, and must not go back when the hosts' clocks do.
+/// After a restore, the guest's clock must have advanced by the day that has passed. It must not go back when the
+/// hosts' clocks are set back.
 #[tokio::test]
 async fn guest_saved_for_a_day_resumes_with_the_correct_time() -> Result<()> {
     let options = Options { wall_clocks: true, ..Options::default() };

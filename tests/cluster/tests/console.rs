@@ -1,4 +1,5 @@
-//! A console follows its VM through migrations and says why it ends, and the log keeps the output.
+//! Tests that a console follows its VM through migrations, that it reports why it has closed, and that the console log
+//! keeps the output.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -63,7 +64,7 @@ impl Console {
         Ok(())
     }
 
-    /// Waits for a normal end with this notice, and returns all the guest's lines.
+    /// Waits for the console to exit normally with the message `notice`. Returns all lines that the guest printed.
     async fn ends_with(mut self, notice: &str) -> Result<Vec<String>> {
         while let Some(line) =
             timeout(SOON, self.lines.next_line()).await.context("it stays open")??

@@ -1,5 +1,5 @@
-//! Migration over the network, and what happens if it fails before the switchover. `migration_faults.rs` has the
-//! failures after it.
+//! Migration over the network, and failures before the destination takes over. `migration_faults.rs` covers later
+//! failures.
 
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
@@ -63,7 +63,8 @@ async fn there_and_back(cluster: &Cluster, watch: &Watch) -> Result<()> {
 }
 
 async fn no_address(cluster: &Cluster) -> Result<()> {
-    // A loopback subnet below those of test clusters. The destination refuses before anything listens or connects.
+    // No test cluster has an address in this loopback subnet. The destination therefore refuses the migration before
+    // anything listens or connects.
     cluster.bell().text(&["cluster", "set", "--migration-network", "127.1.0.0/24"]).await?;
     let home = cluster.home_of(VM).await?;
     let task = cluster.admin().migrate(VM, "").await?;
@@ -74,7 +75,8 @@ async fn no_address(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Kills the destination twice: between its reply and the source's connection, and after the last pre-copy round.
+/// Kills the destination in two migrations. In the first, it has replied but the source has not connected yet. In the
+/// second, the last pre-copy round has ended.
 async fn killed_destination(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let (home, to) = (cluster.home_of(VM).await?, other_node(cluster).await?);
     for point in ["agent.pre-copy.before", "task.migrate.pre-copy.after"] {

@@ -73,8 +73,8 @@ impl Setup {
         }
         fs::remove_file(hard)?;
 
-        // The symlink points to an unused file when it is added to the VM `other`, and is then redirected to web's
-        // disk.
+        // The symlink pointed to an unused file when it was added to the VM `other`. Now redirect it to the disk of the
+        // VM `web`.
         fs::remove_file(&soft)?;
         symlink(empty_disk(cluster, "other.raw")?, &soft)?;
         bell.text(&["vm", "disk", "add", "other", &option(&soft)]).await?;
@@ -148,7 +148,7 @@ impl Setup {
     async fn written_while_saved(&self) -> Result<()> {
         let bell = self.cluster.bell();
         bell.text(&["vm", "save", VM]).await?;
-        // The journal has not reached this sector, so the content stays valid.
+        // The guest's journal has not reached this sector, so writing zeros there leaves the disk valid.
         File::options().write(true).open(&self.disk)?.write_all_at(&[0; 512], 8191 * 512)?;
         let words = ["was written since", "bell vm disk accept web", "bell vm discard web"];
         bell.refused(&["vm", "restore", VM], REFUSED, &words).await?;

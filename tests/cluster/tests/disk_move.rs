@@ -1,4 +1,5 @@
-//! A guest's second disk moves between two storages and keeps every record, whichever process is killed at which step.
+//! Moves a guest's second disk between two storages. The disk must keep every journal record, even if any process is
+//! killed at any step.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
@@ -52,7 +53,7 @@ async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result
     cluster.finish()
 }
 
-/// Starts a guest that writes to its second disk. The first disk is read-only, so `--all` leaves it out.
+/// Starts a guest that writes to its second disk. The first disk is read-only, so `vm disk move --all` skips it.
 async fn run(cluster: &Cluster) -> Result<Watch> {
     let (mut spec, first) = (cluster.guest(VM)?.spec(), cluster.storage().join("first.raw"));
     std::fs::write(&first, [0; 4096])?;
@@ -148,7 +149,7 @@ async fn crash(cluster: &mut Cluster, watch: &Watch, victim: Victim, point: &str
         Victim::Vmm => ensure!(cluster.kill_vmm(home, watch.vm_id()) > 0, "there is no VMM"),
     }
     hold.release();
-    // If the agent was killed, the runner is revoked, so another task has to tell the VMM which file to use.
+    // If the agent was killed, the leader revokes the runner. Another task must then tell the VMM which file to use.
     cluster.admin().task_ended(task, SOON).await?;
     match victim {
         Victim::Leader => cluster.node(leader).start_controller()?,
@@ -175,7 +176,7 @@ async fn reverts(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
     cluster.admin().task_done(begin(cluster).await?, SOON).await?;
     intact(cluster, watch).await?;
     let path = disk(cluster).await?;
-    // The last byte is after the journal.
+    // Use the disk's last byte, which the guest's journal never reaches.
     let file = std::fs::File::options().write(true).open(&path)?;
     file.write_all_at(&[1], file.metadata()?.len() - 1)?;
     bell.text(&["vm", "checkpoint", "restore", VM, "moved", "--stop", "--yes"]).await?;

@@ -31,7 +31,8 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
     pair.runs_at(WEST, &web).await?;
     west.cluster.admin().settled("data", &["running"], SOON).await?;
 
-    // East has its own disk of this VM, which the replica must keep using.
+    // East still has its disk from when it ran this VM. After West moves its disk, East's replica must keep using the
+    // old one.
     let fast = west.cluster.root().join("fast");
     std::fs::create_dir(&fast)?;
     west.bell(&format!("storage add fast --path {}", fast.display())).await?;

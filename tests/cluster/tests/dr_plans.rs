@@ -1,4 +1,4 @@
-//! A recovery plan as a test, a drill, a switchover and a failover.
+//! Runs a recovery plan in each mode: test failover, drill, switchover and failover.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 

@@ -22,7 +22,8 @@ async fn a_switchover_loses_nothing_although_the_clocks_differ_by_hours() -> Res
     pair.cluster(EAST).nodes()[0].set_clock(-3600)?;
     pair.cluster(WEST).nodes()[0].set_clock(3600)?;
 
-    // The site that runs the command, the command, the destination, and the boots that the guest has had then.
+    // Each row has the site that runs the command, the command, the VM's destination, and the expected total of the
+    // guest's boots afterwards.
     for (at, line, to, boots) in [
         (EAST, "dr switchover web --to west", WEST, 1),
         (EAST, "dr failback web", EAST, 1),
@@ -141,7 +142,8 @@ async fn a_restart_of_the_leader_alone_is_no_outage_of_its_site() -> Result<()> 
         let raft = "[raft]\nheartbeat_ms = 100\nelection_ms_min = 500\nelection_ms_max = 600\n";
         fs::write(&settings, fs::read_to_string(&settings)? + raft)?;
         node.start_controller()?;
-        // Wait for a task to succeed: a leader decides whether its site was down before it carries out any task.
+        // Wait for a task to succeed. That shows that the leader has decided whether its site was down, because it runs
+        // no task before then.
         wait_for("a stop", SOON, async || {
             pair.sites[EAST].bell("vm stop web --yes").await.map(Some)
         })
@@ -176,7 +178,8 @@ async fn fail_back(pair: &Pair, web: &Subject) -> Result<()> {
     Ok(())
 }
 
-/// No watchdog resets the host here, so the end of the VM's lease alone must keep it from running at both sites.
+/// No watchdog resets the host in this test. So only the expiry of the VM's lease keeps the VM from running at both
+/// sites.
 #[tokio::test]
 async fn with_a_witness_an_isolated_site_stops_before_the_other_takes_over() -> Result<()> {
     let (pair, north) = tokio::try_join!(Pair::small(), start_site("north", Options::patient(1)))?;
@@ -214,7 +217,7 @@ async fn with_a_witness_an_isolated_site_stops_before_the_other_takes_over() -> 
     pair.finish()
 }
 
-/// Writes the files of a fencer that has armed a hardware watchdog.
+/// Writes the files that a fencer would write after arming a hardware watchdog.
 fn imitate_fencer(cluster: &Cluster) -> Result<LeasePage> {
     let directory = cluster.nodes()[0].runtime_dir().join("fencer");
     fs::create_dir_all(&directory)?;

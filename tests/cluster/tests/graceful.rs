@@ -61,8 +61,8 @@ impl Guests {
     }
 }
 
-/// Checks that each start boots the guest once. A status report from before the guest ran must not be mistaken for its
-/// exit.
+/// Checks that each start boots the guest exactly once. A status report from before the guest ran must not be taken to
+/// mean that the guest has exited.
 async fn starts(cluster: &Cluster) -> Result<()> {
     for number in 0..4 {
         let name = format!("start-{number}");
@@ -94,7 +94,8 @@ async fn disk_that_boots(cluster: &Cluster) -> Result<()> {
     cluster.remove("loader").await
 }
 
-/// A change to a running VM takes effect after its next stop, and does not affect migrations before that.
+/// A hardware change to a running VM takes effect only after the VM's next stop. Migrations before that stop must not
+/// be affected.
 async fn change_that_waits(cluster: &Cluster) -> Result<()> {
     let (bell, disk) = (cluster.bell(), cluster.storage().join("more.raw"));
     let watch = cluster.run(&cluster.guest("sized")?).await?;
@@ -240,7 +241,8 @@ async fn restart_controllers(cluster: &mut Cluster, guests: &Guests) -> Result<(
     guests.undisturbed()
 }
 
-/// An operator confirms that a node is down. That is recorded, and stays valid until the node returns.
+/// An operator confirms that a node is down. The cluster records the confirmation, which stays valid until the node
+/// returns.
 async fn confirm_down(cluster: &mut Cluster, guests: &Guests) -> Result<()> {
     let node = cluster.home_of("web").await?;
     let name = format!("node{node}");

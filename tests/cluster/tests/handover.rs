@@ -1,5 +1,5 @@
-//! A node that is the only one cut off from the controllers hands its VMs over. They resume elsewhere with their
-//! memory, whichever process dies or returns in the middle.
+//! When only one node is cut off from the controllers, it hands its VMs over. The VMs must resume elsewhere with their
+//! memory, even if a process dies or contact returns in the middle.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ async fn cut_off(cluster: &Cluster) -> Result<(usize, Hold)> {
     Ok((home, cluster.failpoints()?.hold(&format!("agent.renew.node{home}"))?))
 }
 
-/// Checks that the VM runs on another node with its memory, and then restores the cluster.
+/// Checks that the VM runs on another node than `not`, and that the guest has kept its memory.
 async fn goes_on_elsewhere(
     cluster: &Cluster,
     watch: &Watch,
@@ -87,7 +87,8 @@ async fn leaves(cluster: &Cluster, home: usize) -> Result<()> {
     .await
 }
 
-/// The VM is sealed, and contact with the controllers returns before the handover is recorded and the claim released.
+/// The node seals the VM, but regains contact with the controllers before it has recorded the handover and released the
+/// claim.
 async fn contact_back(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     let sealed = cluster.failpoints()?.hold("agent.seal.after")?;
@@ -115,7 +116,7 @@ async fn agent_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// No other node gets replies either, so there is no node to hand over to, and the VM keeps running.
+/// The controllers answer no node at all. There is then no node to hand over to, so the VM keeps running.
 async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     let all = |points: &Failpoints| -> Result<Vec<Hold>> {

@@ -1,4 +1,4 @@
-//! Disk hotplug and removal on a running VM, whichever process is killed in the middle.
+//! Adds disks to a running VM and removes them, also while processes are killed in the middle.
 
 use std::fs::File;
 use std::path::Path;
@@ -17,7 +17,7 @@ async fn disk_is_hotplugged_and_removed_while_its_vm_runs() -> Result<()> {
     let options = Options { failpoints: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     let mut guest = cluster.guest(VM)?;
-    // The disk file exists from the start, so it is known to be valid, but the VM does not have it yet.
+    // Create the guest's disk file now, so that it is known to be valid, but start the VM without it.
     let path = guest.disk.take().context("the guest has a disk")?;
     let watch = cluster.run(&guest).await?;
     let mut cases = Cases::new();
@@ -35,7 +35,7 @@ fn written(path: &Path) -> String {
     format!("path={},format=raw", path.display())
 }
 
-/// The number of disks that the VM has, and of changes that wait for its next stop.
+/// Returns the number of the VM's disks, and the number of changes that are pending until its next stop.
 async fn disks(cluster: &Cluster) -> Result<(usize, usize)> {
     let vm = cluster.admin().vm(VM).await?;
     Ok((vm.spec.context("the VM has no specification")?.disks.len(), vm.next_changes.len()))
@@ -92,7 +92,7 @@ async fn comes_and_goes(cluster: &Cluster, watch: &Watch, path: &Path) -> Result
     reads_it_whole(cluster, path, watch.acknowledged()).await
 }
 
-/// Checks that another VM that is given the disk finds every acknowledged record.
+/// Gives the disk to another VM, and checks that this VM finds every acknowledged journal record.
 async fn reads_it_whole(cluster: &Cluster, path: &Path, acknowledged: u64) -> Result<()> {
     let mut reader = cluster.guest("reader")?;
     reader.disk = Some(path.to_owned());
@@ -124,7 +124,7 @@ async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Resul
     cluster.wait_whole().await
 }
 
-/// The guest is asked to release the disk, and the reply is lost.
+/// The agent dies after the guest has been asked to release the disk, so the reply is lost.
 async fn agent_dies(cluster: &mut Cluster, path: &Path) -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let hold = cluster.failpoints()?.hold("agent.adjust.after")?;

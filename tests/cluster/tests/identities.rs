@@ -97,7 +97,7 @@ fn controller(cluster: &Cluster, verb: &str, data_dir: &Path, words: &[&str]) ->
     Ok(output.stdout)
 }
 
-/// Makes an administrator with a context of the same name, and uses it once.
+/// Creates an administrator and a `bell` context, both called `name`, and uses that context once.
 async fn administrator(cluster: &Cluster, name: &str) -> Result<PathBuf> {
     let (dir, first) = (cluster.root().join(name), &cluster.nodes()[0]);
     let (to, endpoint) = (text(&dir), first.api().to_string());
@@ -165,7 +165,8 @@ async fn renumber_and_renew(cluster: &mut Cluster) -> Result<()> {
     cluster.bell().text(&["cluster", "status"]).await.map(drop)
 }
 
-/// A controller announces another address, and returns to its own before the change has reached it.
+/// A controller announces a wrong address by mistake. It then restarts at its real address, before it has seen the
+/// committed change.
 async fn undo_a_new_address(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader().await?;
     let (number, mistake) = (cluster.other_than(&[leader])?, cluster.subnet().address(20));

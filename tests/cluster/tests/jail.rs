@@ -1,4 +1,5 @@
-//! The jail of a real VMM as the kernel shows it, its CPU weight and limit, and the refusal of the cluster's own files.
+//! Tests a real VMM's jail as the kernel shows it, and the VMM's CPU weight and limit. Also tests that no VM can be
+//! given the cluster's own files.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -95,7 +96,8 @@ async fn own_files(cluster: &Cluster, watch: &Watch) -> Result<()> {
     }
     fs::remove_file(hard)?;
 
-    // The node checks again: this file is harmless when the VM is created.
+    // This file is harmless when the VM is created, and is then replaced by a symlink. The node must check it again at
+    // the start.
     let initrd = storage.join("initrd");
     fs::write(&initrd, "harmless")?;
     bell.text(&[&create[..], &[kernel.as_str(), "--initrd", text(&initrd).as_str()]].concat())
@@ -119,7 +121,7 @@ async fn is_confined(cluster: &Cluster) -> Result<()> {
     is_jailed(&vmm(cluster).await?, "4097")
 }
 
-/// Checks that a VMM, or a data mover without a network, is jailed.
+/// Checks that a process is jailed. The process is a VMM, or a data mover that needs no network.
 pub(crate) fn is_jailed(process: &Found, tasks_max: &str) -> Result<()> {
     let jailer = jailer_of(process).context("it has no jailer")?;
     let directory = PathBuf::from(format!("/proc/{}", process.pid));
@@ -245,7 +247,7 @@ async fn adopted(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     is_confined(cluster).await
 }
 
-/// Each VMM has an swtpm in its cgroup, which outlives the agent and ends with the VMM.
+/// Each VMM has an swtpm in its cgroup. The swtpm outlives the agent, and exits with the VMM.
 async fn tpm(cluster: &mut Cluster) -> Result<()> {
     let kernel = cluster.binaries().guest.display().to_string();
     let create = ["vm", "create", "sealed", "--memory", "64M", "--tpm", "--kernel", &kernel];
@@ -283,8 +285,8 @@ fn swtpm(cluster: &Cluster, node: usize) -> Result<u32> {
     found.context("no VMM has an swtpm beside it")
 }
 
-/// Migrates the VM from an adopted jail to an agent with the jail turned off. That agent is then restarted with the
-/// jail on, and adopts the unjailed VMM.
+/// Migrates the VM from an adopted, jailed VMM to a node whose agent has the jail turned off. That agent is then
+/// restarted with the jail on, and adopts the unjailed VMM.
 async fn unjailed(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let other = cluster.other_than(&[home])?;

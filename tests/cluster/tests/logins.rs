@@ -54,7 +54,7 @@ fn utf8(path: &Path) -> Result<&str> {
     path.to_str().context("the path is not UTF-8")
 }
 
-/// `bell` with contexts of its own.
+/// Returns a `bell` that keeps its contexts apart from those of the cluster's own `bell`.
 fn other_bell(cluster: &Cluster, name: &str) -> Bell {
     Bell::new(&cluster.binaries().bell, &cluster.root().join(format!("{name}.toml")))
 }

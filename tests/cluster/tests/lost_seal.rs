@@ -21,7 +21,7 @@ async fn node_that_goes_silent_during_a_seal_loses_no_memory() -> Result<()> {
     cluster.finish()
 }
 
-/// The agent dies after a seal but before its reply, and returns after its node has been declared lost.
+/// The agent dies after sealing the VM, but before replying. It restarts after its node has been declared lost.
 async fn silent(cluster: &mut Cluster, watch: &Watch, kill_vmm: bool) -> Result<()> {
     watch.ticks_on(SOON).await.context("before")?;
     let boots = watch.record().boots();
@@ -32,7 +32,8 @@ async fn silent(cluster: &mut Cluster, watch: &Watch, kill_vmm: bool) -> Result<
     hold.wait_reached(SOON).await?;
     cluster.node(home).kill_agent();
     if kill_vmm {
-        // Drain the other nodes. With no locks to stop them, they would take the VM over and boot it from its disks.
+        // Killing the VMM frees its locks, so another node would take the VM over and boot it from its disks. Drain the
+        // other nodes to prevent that.
         for other in (1..=3).filter(|other| *other != home) {
             cluster.bell().text(&["node", "drain", &format!("node{other}")]).await?;
         }

@@ -1,4 +1,5 @@
-//! `bell cluster maintain` on three hosts. A reboot command only leaves a file; the test then restarts that node.
+//! `bell cluster maintain` on three hosts. Each host's reboot command only creates a file. When the test sees that
+//! file, it restarts the node.
 
 use std::time::Duration;
 
@@ -79,7 +80,8 @@ fn configure(cluster: &mut Cluster, number: usize) -> Result<()> {
     node.restart_agent_gracefully().map(drop)
 }
 
-/// Kills the agent while the command runs, and reboots the node when it is asked to.
+/// Acts as the host during its maintenance: kills the agent while the upgrade command runs, and restarts the node when
+/// the cluster requests a reboot.
 async fn play_host(cluster: &mut Cluster, number: usize) -> Result<()> {
     let node = cluster.node(number);
     let dir = node.dir().to_owned();

@@ -1,4 +1,5 @@
-//! Metrics, charts and the overview of a real guest, and the shipped alert rules and dashboard in a real Prometheus.
+//! Tests the metrics, charts and overview with a real guest. Also runs the shipped alert rules and dashboard queries in
+//! a real Prometheus.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,13 +28,13 @@ const ENDED: &str = "the stream has ended";
 const WITHOUT_DATA: [&str; 3] =
     ["vm_backup_age", "replication_rpo_seconds", "notifications_pending"];
 
-/// The value of the first series of a metric whose labels contain this text.
+/// The value of the first series of the metric `name` that has the text `label` in its labels.
 fn value(text: &str, name: &str, label: &str) -> Option<f64> {
     let mut series = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{'));
     series.find(|rest| rest.contains(label))?.rsplit_once(' ')?.1.parse().ok()
 }
 
-/// The metrics that a text names, without the suffixes of their series.
+/// The metric names that occur in a text, without the suffixes that mark individual series.
 fn names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
     let metrics = words.filter(|word| word.starts_with("bellwether_"));
@@ -58,7 +59,8 @@ async fn attention(rest: &Rest, words: &str) -> Result<Value> {
     .await
 }
 
-/// The revision must stop changing, although agents renew their leases and refusals are audited.
+/// The revision in `WatchCluster` must change only when the cluster does. Lease renewals and audit entries for refused
+/// requests must not change it.
 async fn revision_follows_changes_only(cluster: &Cluster, rest: &Rest, token: &str) -> Result<()> {
     let mut request = tonic::Request::new(v1::WatchClusterRequest { after: 0 });
     request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
@@ -177,7 +179,7 @@ fn configure(cluster: &Cluster, dir: &Path, token: &str) -> Result<()> {
     Ok(())
 }
 
-/// The title of each panel with each of its queries, as Grafana would send them.
+/// Returns each query of the dashboard as Grafana would send it, paired with its panel's title.
 fn dashboard_queries(cluster: &str) -> Result<Vec<(String, String)>> {
     let dashboard = DASHBOARD.replace("$cluster", cluster).replace("$__rate_interval", "1m");
     let (dashboard, mut queries) = (serde_json::from_str::<Value>(&dashboard)?, Vec::new());

@@ -99,14 +99,14 @@ async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// Whether killing `victim` at `point` is a distinct case. Only a commit lies between the end of one step and the start
-/// of the next, so those two failpoints differ only for the leader.
+/// Whether killing `victim` at `point` tests anything new. Between the end of one step and the start of the next, only
+/// the leader acts, by committing. For any other victim those two failpoints are therefore equivalent.
 fn differs(point: &str, victim: Victim) -> bool {
     victim == Victim::Leader || point.ends_with(".before") || Some(&point) == POINTS.last()
 }
 
-/// Failpoints inside the steps of the saga: an agent has done work that the leader does not know of yet, and then an
-/// agent or the leader dies.
+/// Uses failpoints inside the steps of the saga. At each, an agent has done work that the leader does not know of yet.
+/// An agent or the leader is then killed.
 #[tokio::test]
 async fn kill_with_an_order_half_done() -> Result<()> {
     let mut matrix = Matrix::start().await?;
@@ -127,8 +127,8 @@ async fn kill_with_an_order_half_done() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// When the destination is lost, the source has already released the VM, and the leader does not know whether the
-/// command to run arrived. Only the claim shows that the guest has not run since its seal.
+/// The destination is lost after the source has released the VM, and the leader cannot tell whether its command to run
+/// the guest arrived. Only the claim shows that the guest has not run since it was sealed.
 #[tokio::test]
 async fn a_guest_keeps_its_memory_when_its_destination_is_lost_before_it_runs() -> Result<()> {
     let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;

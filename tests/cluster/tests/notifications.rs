@@ -1,4 +1,5 @@
-//! A node dies, and webhooks and a real mail server are notified, although a receiver is down and the leader changes.
+//! When a node dies, webhooks and a real mail server must be notified, even though one receiver is down and the leader
+//! changes.
 
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -103,8 +103,8 @@ async fn import_iso(site: &Site) -> Result<PathBuf> {
     Ok(iso)
 }
 
-/// Reverts the NVRAM to a checkpoint after a restore. The restore has replaced the VM's disk too, so the revert is
-/// first refused, with the commands that get the old disk back.
+/// Reverts the NVRAM to a checkpoint after a backup was restored over the VM. The restore has replaced the VM's disk
+/// too, so the revert is refused at first. The refusal lists the commands that get the old disk back.
 async fn reverts_after_a_restore(site: &Site) -> Result<()> {
     site.bell("vm create safe --memory 64M --disk size=1M --tpm").await?;
     site.back_up("safe").await?;

@@ -1,4 +1,5 @@
-//! Every RPC has a permission, and is tried with each role through a follower, over gRPC and REST.
+//! Checks that every RPC requires a permission. Each RPC is called with each role, through a follower, over both gRPC
+//! and REST.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -25,8 +26,8 @@ const SOON: Duration = Duration::from_secs(30);
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
     HostRecovery HostScreens Peers Presence Raft SiteLink Vmm VmmUsage";
 
-/// The callers allowed for each RPC. `pool` is an administrator of one pool. This is deliberately not derived from the
-/// `.proto` files.
+/// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately
+/// not derived from the `.proto` files.
 const EXPECTED: &[(&str, &str)] = &[
     ("nobody viewer operator admin pool", "GetLoginOptions Login BeginOidcLogin FinishOidcLogin"),
     (
@@ -233,13 +234,14 @@ async fn try_all(web: &Rest, who: &str, token: Option<&str>) -> Result<()> {
                 false if token.is_none() => PermissionResult::NeedsLogin,
                 false => PermissionResult::Forbidden,
             };
-        // This many failed logins would be throttled.
+        // Skip the login RPCs for callers with a token, because so many failed logins would be throttled.
         if ["Login", "FinishOidcLogin"].contains(&name) && token.is_some() {
             continue;
         }
         let mut found =
             vec![wait_for(name, SOON, async || over_grpc(&channel, operation, token).await).await?];
-        // A plain HTTP request cannot open a WebSocket, and this client cannot leave an endless stream.
+        // Some calls cannot be tried here: a plain HTTP request cannot open a WebSocket, and this client would read an
+        // endless stream forever.
         let is_endless = name == "WatchCluster" && wanted == PermissionResult::Passed;
         if !operation.method.is_client_streaming() && !is_endless {
             found.push(wait_for(name, SOON, async || over_rest(&web, operation).await).await?);

@@ -198,7 +198,7 @@ async fn a_pools_operator_runs_a_vm_from_an_image_within_the_quota() -> Result<(
     cluster.finish()
 }
 
-/// The quota also holds for a path with a doubled slash.
+/// Checks that the quota also applies when a disk's path is spelled with a doubled slash.
 async fn resize_by_another_spelling(cluster: &Cluster, vm: &Value) -> Result<()> {
     let path = vm["spec"]["disks"][0]["path"].as_str().context("no disk")?.replace('/', "//");
     let disk = Some(v1::DiskSize { path, bytes: 200 << 20 });

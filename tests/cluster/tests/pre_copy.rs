@@ -47,7 +47,8 @@ async fn busy_guest_migrates_back_and_forth_and_is_saved() -> Result<()> {
         ensure!(plan["refusals"] == serde_json::json!([]), "{plan}");
         ensure!(plan["effort"]["rounds"].as_u64() > Some(0), "{plan}");
         ensure!(plan["effort"]["bandwidth_assumed"] == (number == 0), "{plan}");
-        // Check the dirty-rate sample only before the first migration. There is none while memory is still loading.
+        // Check the dirty-rate sample only before the first migration. After a migration, no sample is taken while the
+        // memory is still loading.
         if number == 0 {
             ensure!(plan["effort"]["sampled"]["bytes_per_s"].as_u64() > Some(0), "{plan}");
             ensure!(plan["effort"]["dirtying"].is_null(), "a sample was kept: {plan}");
@@ -79,8 +80,8 @@ async fn rules_say_whether_and_how() -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let to = cluster.other_than(&[home])?;
 
-    // These dry runs must not sample the dirty rate. Check that before any migration, because there would be no sample
-    // anyway while memory is still loading.
+    // These dry runs must not sample the dirty rate. Check that before the first migration: after one, there would be
+    // no sample in any case while the memory is still loading.
     for (rule, node) in [("finish", home), ("never", to)] {
         cluster.bell().text(&["vm", "set", VM, "--pre-copy", rule]).await?;
         let name = format!("node{node}");
@@ -90,7 +91,7 @@ async fn rules_say_whether_and_how() -> Result<()> {
         ensure!(plan["effort"]["sampled"].is_null(), "the guest was slowed for nothing: {plan}");
     }
 
-    // No round meets a target of 1 ms, however little the guest dirties on a busy machine.
+    // However little the guest dirties on a busy machine, no round can meet a downtime target of 1 ms.
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "64"]).await?;
     cluster.bell().text(&["vm", "set", VM, "--pre-copy", "give-up", "--downtime-ms", "1"]).await?;
     let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
@@ -149,7 +150,8 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
     cluster.finish()
 }
 
-/// Starts a migration, and returns once the source is held back in round 0 by a destination that has read none of it.
+/// Starts a migration whose destination reads nothing. Returns once the source is waiting for the destination in
+/// pre-copy round 0.
 async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
     // When the source reaches this failpoint, the destination has already reported that it can prefetch.
@@ -166,7 +168,8 @@ async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     Ok((task, destination))
 }
 
-/// The agent refuses the seal, so the VMM never receives it. On its own, the VMM would give up after a minute.
+/// The agent refuses the command to seal, so the VMM never receives it. The pre-copy must still end promptly, and not
+/// only at the VMM's own timeout of a minute.
 #[tokio::test]
 async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
     let cluster = Cluster::start(Options { failpoints: true, ..Options::patient(2) }).await?;
@@ -186,8 +189,8 @@ async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
     cluster.finish()
 }
 
-/// Kills each process during the pre-copy rounds, and not at a failpoint. The rate limit makes the rounds long enough
-/// to hit.
+/// Kills each process in the middle of the pre-copy rounds, without a failpoint. The rate limit makes the rounds long
+/// enough for the kill to land in one.
 #[tokio::test]
 async fn kill_anybody_while_rounds_are_written() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;

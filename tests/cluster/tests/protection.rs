@@ -1,5 +1,5 @@
-//! `bell protection`, what-if, the overview, the metrics, the validation and the events give one answer, and a real
-//! failover does what they say.
+//! Checks that `bell protection`, the what-if forecast, the overview, the metrics, the validation and the events all
+//! agree. A real failover must then match their prediction.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,7 +24,8 @@ fn on_node(cluster: &Cluster, node: usize, command: &[&str], path: &Path) -> Res
     Ok(())
 }
 
-/// The state of web's failover and its detail, after checking the exit code against them.
+/// Returns the failover state and detail that `bell protection` shows for the VM `web`. Also checks that the exit code
+/// matches that state.
 async fn failover(cluster: &Cluster) -> Result<(String, String)> {
     let answer = cluster.bell().run(&["-o", "json", "protection"]).await?;
     let all: Value = serde_json::from_str(&answer.out).with_context(|| answer.err.clone())?;

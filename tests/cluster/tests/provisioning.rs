@@ -40,7 +40,7 @@ async fn wait_until(
     wait_for(what, timeout, async || Ok(condition().await?.then_some(()))).await
 }
 
-/// A cluster whose nodes have reported that they can work on files.
+/// Starts a cluster, and waits until its nodes have reported that they can perform file operations on the storage.
 async fn start(options: Options) -> Result<Cluster> {
     let nodes = options.nodes;
     let cluster = Cluster::start(options).await?;

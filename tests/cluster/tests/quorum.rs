@@ -1,5 +1,5 @@
-//! A leader whose followers stall for several leases reports nothing about the nodes whose renewals it cannot
-//! confirm, and takes no action when the followers return.
+//! The followers stall for several lease periods, so the leader cannot confirm any lease renewal. The leader must not
+//! report any node as unreachable, and must start no failover when the followers return.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use bellwether_cluster_tests::process::{freeze, processes_of, thaw};
 use bellwether_cluster_tests::{Cluster, Options, wait_for};
 
 const SOON: Duration = Duration::from_secs(40);
-/// Several leases, in ticks of the guest.
+/// Several lease periods, counted in ticks of the guest.
 const TICKS: usize = 5_000 / 10;
 
 #[tokio::test]

@@ -96,7 +96,7 @@ async fn a_cluster_survives_the_loss_of_two_controllers_and_then_of_all() -> Res
     std::fs::write(&key, cluster.bell().text(&["cluster", "recovery-key"]).await?)?;
     refused(&cluster, &["--yes"], "the controller is running").await?;
 
-    // The survivor misses a migration, a new VM and two disk moves.
+    // Stop the controller that will be recovered later, so that it misses a migration, a new VM and two disk moves.
     cluster.node(1).kill_controller();
     refused(&cluster, &["--yes"], "the quorum is not lost").await?;
     let away = cluster.other_than(&[cluster.home_of("web").await?])?;

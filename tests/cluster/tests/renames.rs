@@ -45,7 +45,7 @@ async fn failed_verification(site: &Site, vm: &str) -> Result<()> {
     Ok(())
 }
 
-/// Applies a file with a VM, its disk, and a policy that is named like the disk, and returns the changes.
+/// Applies a file that defines a VM, its disk, and a policy with the same name as the disk. Returns the changes.
 async fn apply(site: &Site, vm: &str, disk: &str) -> Result<Value> {
     let file = site.cluster.root().join("site.toml");
     let disks = format!("disks = [{{ name = \"{disk}\", size = \"8M\" }}]");
@@ -101,7 +101,8 @@ async fn disk_names(site: &Site) -> Result<()> {
     site.refused("disk rename a-root-replaced a-root", "already exists").await?;
     ensure!(site.bell("disk rename a-root boot").await?["used_by"] == json!(["a"]));
 
-    // A deletion that has selected its disk must not hit another disk that takes the name.
+    // A request to delete a disk names it by path too. If another disk has taken the name meanwhile, that disk must not
+    // be deleted.
     let chosen = site.bell("disk create scratch --size 1M").await?["path"].take();
     site.bell("disk rename scratch chosen").await?;
     site.bell("disk create scratch --size 1M").await?;
@@ -155,7 +156,7 @@ async fn lost_repository(site: &Site) -> Result<()> {
     site.back_up("db").await?;
     ensure!(site.status("db").await?["state"] == "ready");
 
-    // The VM has no backup that can be read.
+    // Damage the manifest, so that the VM has no readable backup.
     fs::write(&manifest, [7; 200])?;
     site.refused("backup verify spare", "cannot be restored").await?;
     Ok(())

@@ -172,7 +172,7 @@ async fn networks_and_disks_can_be_sent_back(rest: &Rest) -> Result<()> {
 }
 
 async fn mistakes_in_files_are_reported(rest: &Rest) -> Result<()> {
-    // Counting the JSON quotation mark, this body has the signature of bzip2 at byte 4.
+    // With the opening quotation mark of the JSON string, this body has bzip2's signature at byte 4.
     let archive = json!("...1AY&SY");
     let upload = "/api/v1/upload?kind=image&name=archive";
     refused(rest.post(upload, archive.clone()).await?, 400, "invalid_argument")?;
@@ -254,8 +254,8 @@ async fn a_busy_port_and_a_bad_certificate_are_warnings() -> Result<()> {
     cluster.finish()
 }
 
-/// The permissions of the token for generated requests. None lets generated input name a URL, an address or a path that
-/// the cluster then uses.
+/// The permissions of the token that generated requests use. With none of them can a request make the cluster use a
+/// URL, an address or a path from the generated input.
 const GENERATED_INPUT_PERMISSIONS: &[&str] = &[
     "audit.view",
     "backup.view",
@@ -266,8 +266,8 @@ const GENERATED_INPUT_PERMISSIONS: &[&str] = &[
     "vm.migrate",
     "vm.view",
 ];
-/// The operations that are left out. They take a URL or paths without a further permission, would end the test's own
-/// login, or never end.
+/// The operations for which no requests are generated. Each of them accepts a URL or paths without needing a further
+/// permission, or would end the test's own login, or never returns.
 const LEFT_OUT: &str = "^(BeginOidcLogin|WhatIf|RevokeToken|Logout|WatchCluster)$";
 /// The schemathesis checks to run. `positive_data_acceptance` is left out, because the schema cannot say which names
 /// are valid.

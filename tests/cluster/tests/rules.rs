@@ -89,7 +89,8 @@ async fn too_many_restarts(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The forecast for the loss of a node matches what then happens, and both are explained afterwards.
+/// Checks that the forecast for a node's loss matches what happens when the node is lost. The cluster must explain both
+/// afterwards.
 async fn forecast(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let name = cluster.admin().vm("web").await?.node;

@@ -174,7 +174,7 @@ async fn real_viewer(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A viewer with a token of its own, on the web port of a follower.
+/// A VNC viewer that has its own API token, and connects to a follower's web port.
 struct Vnc {
     viewer: Viewer,
     requests: mpsc::Sender<v1::VncInput>,
@@ -213,7 +213,7 @@ impl Vnc {
         }
     }
 
-    /// Waits for the end, and returns the last notice.
+    /// Waits for the session to end, and returns its last notice.
     async fn end(mut self) -> Result<Result<String, Status>> {
         let read = async {
             let mut notice = String::new();

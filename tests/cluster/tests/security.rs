@@ -78,7 +78,7 @@ async fn forged_tokens(cluster: &Cluster) -> Result<()> {
     let mut forged: JoinToken = token.parse()?;
     forged.secret = JoinSecret::generate()?;
     must_not_join(cluster, &forged.to_text()?, "guesser", &["token"]).await?;
-    // With another CA's pin, the joining member itself refuses to talk to this cluster.
+    // If the token pins another CA, the joining member itself refuses to talk to this cluster.
     let mut other: JoinToken = token.parse()?;
     other.ca_pin = bellwether_pki::CaPin::from_bytes([7; 32]);
     must_not_join(cluster, &other.to_text()?, "lured", &[]).await?;
@@ -184,7 +184,7 @@ async fn agent_port(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// HTTP/2 without TLS on every port.
+/// Tries HTTP/2 without TLS on every port.
 async fn plain_text(cluster: &Cluster) -> Result<()> {
     let node = &cluster.nodes()[0];
     for port in [node.api(), node.raft(), node.join_port(), node.agent_port()] {

@@ -70,7 +70,8 @@ impl Site {
         Ok(nodes.filter(|it| it["phase"] == "online").map(|it| it["name"].clone()).collect())
     }
 
-    /// Sends a signal to a command while its agent waits to register, and returns what it printed.
+    /// Runs a command, and sends it a signal while the agent that it started is waiting to register. Returns the
+    /// command's output.
     async fn interrupt(&self, line: &str, host: usize, signal: Signal) -> Result<String> {
         let failpoints = Failpoints::create(self.root.join("fp"))?;
         let hold = failpoints.hold(&format!("agent.renew.n{host}"))?;
@@ -86,7 +87,7 @@ impl Site {
         Ok(String::from_utf8(output.stderr)?)
     }
 
-    /// The processes of a host, which must be those in its pid files.
+    /// Returns the IDs of a host's processes, and checks that they match the host's pid files.
     fn pids(&self, host: usize) -> Result<Vec<u32>> {
         let dir = self.dir(host);
         let services = processes_of(&dir)
@@ -137,7 +138,7 @@ async fn setup_makes_a_cluster_and_can_be_run_again() -> Result<()> {
     let other = format!("setup --dir {} --name other --storage {root}", dir.display());
     site.refused(&other, 4, &["2 problems", "--name n1, not other", "another storage"]).await?;
 
-    // As after a reboot, and with the administrator's files lost.
+    // Simulate a reboot of the host, and the loss of the administrator's files.
     kill_all_of(&dir);
     std::fs::remove_dir_all(site.root.join("bell"))?;
     std::fs::write(dir.join("boot_id"), "an earlier boot")?;
@@ -263,7 +264,8 @@ async fn refused_join_keeps_the_token_and_interrupted_join_keeps_the_identity() 
     let used = format!("{} {}", site.line("join", 3), words(&line)[1]);
     site.refused(&used, 7, &["already used"]).await?;
     ensure!(!site.dir(3).exists());
-    // The controller half of the token must be used up too, because joining with it would give a host the CA's key.
+    // The token has a second part, for joining as a controller. That part must be used up too, because it would give a
+    // host the CA's key.
     let controller_half = words(&line)[1].split(':').nth(5).context("no host token")?;
     site.refused(&site.line(&format!("join {controller_half}"), 3), 7, &["already used"]).await?;
     site.refused(&line.replace("--no-controller", "--controller"), 7, &["already used"]).await?;

@@ -1,4 +1,5 @@
-//! Console input that a guest does not read must not delay commands, on any connection that it passes.
+//! Console input that a guest does not read must not delay commands, on any connection between the client and the
+//! guest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,15 +13,15 @@ use tokio::time::timeout;
 
 /// How long a command may take on a busy machine. One that waits behind the console takes minutes.
 const COMMAND_MAX: Duration = Duration::from_secs(20);
-/// The console counts as stalled when it has accepted no input during this many commands.
+/// The console counts as stalled once this many commands have run without it accepting any input.
 const QUIET_COMMANDS: usize = 10;
 
 #[tokio::test]
 async fn a_guest_that_reads_no_console_input_delays_no_command() -> Result<()> {
     let cluster = Cluster::start(Options::default()).await?;
     let watch = cluster.run(&cluster.guest("web")?).await?;
-    // Through a follower, so that console and commands share a connection at every hop: from the client to the
-    // follower, to the leader, to the agent.
+    // Connect through a follower. The console and the commands then share a connection at every hop: from the client to
+    // the follower, from there to the leader, and from there to the agent.
     let follower = cluster.other_than(&[cluster.leader().await?])?;
     let mut client = cluster.admin().of(follower);
     let web = || v1::VmRequest { vm: "web".into() };

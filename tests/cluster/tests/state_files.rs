@@ -13,8 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// Offsets in the header, from docs/reference/formats.md: the slot that a seal writes, the version and the checksum in
-/// it, and the offset of the memory.
+/// Offsets in a state file's header, from docs/reference/formats.md. They locate the header slot that sealing writes,
+/// that slot's version and checksum, and the field that holds the memory's offset.
 const SEALED_SLOT: u64 = 4096;
 const SLOT_BYTES: usize = 4096;
 const VERSION_AT: usize = 8;
@@ -139,7 +139,7 @@ async fn missing(cluster: &Cluster) -> Result<()> {
     cluster.admin().settled("beta", &["running"], SOON).await.map(|_| ())
 }
 
-/// Discarding loses the memory, so it needs confirmation. The VM and its disk remain.
+/// Discarding the state file loses the guest's memory, so it needs confirmation. The VM and its disk remain.
 async fn given_up(cluster: &Cluster) -> Result<()> {
     let file = save(cluster, "beta").await?;
     cluster.bell().refused(&["vm", "discard", "beta"], 2, &["vm discard beta --yes"]).await?;
@@ -222,8 +222,9 @@ fn newer(file: &Path) -> Result<()> {
 /// The test guest's own code and data end below this address.
 const GUEST_KERNEL_END: u64 = 8 << 20;
 
-/// Memory is loaded on demand, so the damage is found when the guest needs the page, or earlier. The guest must never
-/// see it, the administrator must be told, and the VM must be able to start again.
+/// Damages the memory in a state file. Memory is loaded on demand, so the damage is found at the latest when the guest
+/// needs the page. The guest must never see damaged memory, the administrator must be told, and the VM must be able to
+/// start again.
 async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let guest = cluster.guest("gamma")?.cmdline("mem_mib=16 verify_mib_s=64 fill=100");
     let watch = cluster.run(&guest).await?;
@@ -231,16 +232,17 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
         *line == bellwether_cluster_tests::lines::Line::Filled
     };
     watch.await_line_since(0, "the guest to fill its memory", SOON, filled).await?;
-    // Without pre-copy, all memory is loaded on demand. Damage in a later pre-copy round would be found when the file
-    // is first loaded, like damage in a device's state.
+    // Turn pre-copy off, so that all memory is loaded on demand. The pages of later pre-copy rounds are read when the
+    // file is first loaded, so damage there would be found at once.
     cluster.bell().text(&["vm", "set", "gamma", "--pre-copy", "never"]).await?;
     let path = save(cluster, "gamma").await?;
     let file = open(&path)?;
     let mut offset = [0; 8];
     file.read_exact_at(&mut offset, MEMORY_OFFSET_AT)?;
     let start = u64::from_le_bytes(offset);
-    // Damage all memory that the guest verifies, but not its kernel below that. The kernel has the clock's page, which
-    // KVM needs for the load: without it the load is refused, and the VM stays saved.
+    // Damage all memory that the guest verifies, but spare the guest's kernel at the lower addresses. KVM needs the
+    // kernel's clock page during the load. If that page were damaged, the load would be refused and the VM would stay
+    // saved.
     for at in (start + GUEST_KERNEL_END..file.metadata()?.len() - (1 << 20)).step_by(64 << 10) {
         flip(&file, at + 100)?;
     }
@@ -249,8 +251,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let task = cluster.admin().task_ended(task, SOON).await?;
     await_damage_report(cluster, &task).await?;
     watch.check().context("the guest saw the damage")?;
-    // The memory is lost, which an operator has to confirm, but the disk is intact. The VM counts as running until the
-    // damage is found.
+    // The VM counts as running until the damage is found, so wait for that. The disk is intact, but an operator has to
+    // confirm the loss of the memory.
     cluster.admin().settled("gamma", &["paused", "saved"], SOON).await?;
     let bell = cluster.bell();
     bell.text(&["vm", "stop", "gamma", "--yes"]).await.context("give the memory up")?;

@@ -1,4 +1,5 @@
-//! Long work outlives its client and its leader, can be awaited and cancelled, and excludes other work.
+//! Tests that long work, such as a clone or a backup, survives the loss of its client and of the leader. It can be
+//! awaited and cancelled, and it blocks conflicting work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +17,7 @@ use serde_json::Value;
 
 /// A leader reaches one of these failpoints after each commit of a task.
 const STEPS: [&str; 3] = ["task.begun", "task.step", "task.committed"];
-/// Large enough for a restore to write each disk on its own.
+/// The size of a test disk. It is large enough that a restore writes each disk separately.
 const DISK_BYTES: usize = 16 << 20;
 
 /// A site with the image `base`, and the stopped VM `web` with two disks from it.
@@ -158,7 +159,8 @@ async fn backups_and_restores_pass_from_leader_to_leader() -> Result<()> {
 
 #[tokio::test]
 async fn recoveries_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
-    // A site whose only controller is killed has been down, and holds its VMs until the other site answers.
+    // Give east three controllers. If a site's only controller is killed, the site counts as having been down, and
+    // starts no replicated VM until the other site answers.
     let mut pair = Pair::start([Options::patient(3), Options::patient(1)], Shape::NEAR).await?;
     let web = pair.protected("web").await?;
     pair.apply_plan(WEST, "name = \"shop\"\n[[tier]]\nname = \"all\"\nvms = [\"web\"]\n").await?;

@@ -1,4 +1,5 @@
-//! The cluster converts uploads, imports from URLs, and imports and exports OVAs, in a node's jail.
+//! Tests converting uploads, importing from URLs, and importing and exporting OVAs. A jailed process on a node does
+//! that work.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,7 +13,7 @@ use bellwether_cluster_tests::rest::{Reply, Rest};
 use bellwether_cluster_tests::{Options, wait_for};
 use serde_json::{Value, json};
 
-/// A cluster, and the directory of the test's files, which has the raw disk `disk.raw`.
+/// A cluster, and a directory for the test's files. The directory contains the raw disk `disk.raw`.
 struct Bench {
     site: Site,
     rest: Rest,
@@ -41,7 +42,8 @@ impl Bench {
         Ok(output.stdout)
     }
 
-    /// Runs `bell` with `@` for the directory of the files, and checks its exit code and a part of its output.
+    /// Runs `bell`, and checks its exit code and that its output contains `text`. An `@` in `line` stands for the
+    /// directory of the test's files.
     async fn expect(&self, line: &str, code: i32, text: &str) -> Result<()> {
         let line = line.replace('@', &format!("{}/", self.directory.display()));
         let answer = self.site.spawn(&line).answer().await?;
@@ -66,7 +68,7 @@ impl Bench {
         Ok(volumes.filter_map(|it| it["name"].as_str().map(str::to_owned)).collect())
     }
 
-    /// Waits until the storage has no temporary file, and the files of only `count` disks and images.
+    /// Waits until the storage has no temporary file, and has files for only `count` disks and images.
     async fn holds_only(&self, count: usize) -> Result<()> {
         let below = |name: &str| files_below(&self.site.cluster.storage().join(name)).len();
         wait_for("temporary files to be gone", SOON, async || {
@@ -206,7 +208,7 @@ async fn the_cluster_exports_and_imports_ovas() -> Result<()> {
         "vm create web --image base --memory 96M --vcpus 2 --no-nic --no-cloud-init --disk size=1M",
     )
     .await?;
-    // A guest can make its disk begin like any format.
+    // A guest can write the signature of any image format to the start of its raw disk. Write qcow2's.
     let second =
         site.cluster.admin().vm("web").await?.spec.context("no spec")?.disks[1].path.clone();
     fs::write(second, b"QFI\xfb".repeat(1 << 18))?;
@@ -220,7 +222,7 @@ async fn the_cluster_exports_and_imports_ovas() -> Result<()> {
     bench.expect("vm import @web.ova --name copy", 0, "copy").await?;
     let spec = site.cluster.admin().vm("copy").await?.spec.context("no spec")?;
     ensure!((spec.vcpus, spec.memory_mib) == (2, 96) && bench.disks("copy").await? == disks);
-    // The disks of the deleted VM keep their names.
+    // The deleted VM's disks remain under their names, which must not prevent the next import.
     site.bell("vm delete copy").await?;
     bench.expect("image import @web.ova --name copy", 0, "becomes a VM").await?;
     ensure!(

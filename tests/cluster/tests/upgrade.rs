@@ -1,4 +1,5 @@
-//! Upgrades from release 0.2, for `cargo xtask upgrade-test`. A cluster's own `bell` stays the released one.
+//! Tests upgrades from release 0.2, for `cargo xtask upgrade-test`. The test keeps using that release's `bell` for the
+//! cluster.
 
 use std::path::PathBuf;
 
@@ -85,7 +86,7 @@ async fn prints_as_the_release(site: &Site, lines: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `bell protection` finds nothing wrong, and these protections of `web` ready.
+/// Waits until `bell protection` finds nothing wrong, and shows each of `protections` as ready for the VM `web`.
 async fn is_protected(site: &Site, protections: &[&str]) -> Result<()> {
     wait_for("web to be protected", SOON, async || {
         let printed = ours(site, "protection web").await?;
@@ -169,7 +170,8 @@ async fn what_the_release_stored_works(site: &Site, idle: Subject) -> Result<()>
     idle.watch.verifies_again(SOON).await?;
     idle.noticed_nothing()?;
     ensure!(idle.watch.record().boots() == 1, "the saved guest has rebooted");
-    // A revert turns the guest's time back, which its watch would mistake for a second runner.
+    // Stop watching the guest. A revert turns the guest's time back, and the watch would mistake that for a second
+    // runner.
     drop(idle);
     site.bell("vm checkpoint restore idle before --stop --yes").await?;
     Subject::restored(site, "idle").await?.watch.verifies_again(SOON).await?;
@@ -223,7 +225,7 @@ async fn one_of_two_paired_sites_is_upgraded_first() -> Result<()> {
         "site list, site show east, replication status, replication points web, dr plan list";
     prints_as_the_release(&pair.sites[WEST], lines).await?;
 
-    // The plan that the release has stored follows a rename.
+    // A recovery plan that the old release has stored must still refer to a VM after that VM is renamed.
     pair.sites[EAST].bell("vm set web --name shop").await?;
     let id = sites::replication(pair.cluster(WEST), web.watch.vm_id()).await?.id;
     pair.caught_up(WEST, &id).await?;

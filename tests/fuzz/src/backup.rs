@@ -1,7 +1,8 @@
-//! Backup manifests and index objects, encrypted with the repository's key so that they reach the parsers. An input
-//! replaces one object in a copy of the golden repository.
+//! Fuzzes backup manifests and index objects. An input replaces one such object in a copy of the golden tests'
+//! repository. The input is encrypted with the repository's key, so that it reaches the parsers.
 //!
-//! All ways to read a file agree and stay within it, and the other backup remains readable.
+//! All ways of reading a backed-up file must agree and stay within that file. The repository's other backup must remain
+//! readable.
 
 use std::fs;
 use std::path::Path;
@@ -87,7 +88,8 @@ impl Backups {
 
 impl Target for Backups {
     fn seeds(&self) -> Vec<Vec<u8>> {
-        // A root is a blob's ID, pack, offset and length. An index has a pack, a count, and IDs with lengths.
+        // A file's root reference consists of a blob's ID, pack, offset and length. An index consists of a pack, a
+        // count, and blob IDs with their lengths.
         let root = &self.golden[0].files[0].root;
         let index = [&[7], &root[16..32], &1u32.to_le_bytes(), &root[..16], &root[36..]].concat();
         let manifests =
@@ -105,7 +107,8 @@ impl Target for Backups {
         let reader = self.repository.reader(&other.files[0]).unwrap();
         assert_eq!(reader.read_at(0, 10).unwrap(), b"bellwether");
         let _may_be_absent = fs::remove_dir_all(self.directory.path().join("condemned"));
-        // An index that contradicts its pack may fail the verification.
+        // Count every index as accepted, because even a well-formed index fails the verification if it contradicts its
+        // pack.
         is_accepted || is_index
     }
 }

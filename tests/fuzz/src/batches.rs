@@ -1,6 +1,6 @@
-//! The batches of pages that a migration's source sends over the network.
+//! Fuzzes the batches of pages that a migration's source sends over the network.
 //!
-//! Discarding the received data always leaves the memory empty.
+//! Discarding the received data must always leave the memory empty.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! The south bridge and the real-time clock of `pc-1`: port and configuration accesses, and edits of their saved state.
+//! Fuzzes the south bridge and the real-time clock of `pc-1`, with port accesses, configuration accesses and edits of
+//! their saved state.
 //!
-//! Each device accepts its own state, and a restore to the state after power-on leaves no interrupt raised.
+//! Each device must accept the state that it has saved. Restoring the power-on state must leave no interrupt raised.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -32,7 +33,7 @@ pub struct Chipset;
 
 impl Target for Chipset {
     fn seeds(&self) -> Vec<Vec<u8>> {
-        // The kind of step, an offset, the index of a width, and a value.
+        // Each step consists of its kind, an offset, the index of an access width, and a value.
         let steps: [&[[u64; 4]]; 4] = [
             &[[RTC, 0, 1, 0x820b], [RTC, 0, 1, 0x3107], [RTC, 0, 1, 0x720b], [RTC, 0, 0, 0x0c]],
             &[[PM_CONFIG, 0x40, 2, 0xb001], [PM_CONFIG, 0x80, 0, 1], [PM, 2, 1, 0x101]],

@@ -1,8 +1,9 @@
-//! The sections of a state file that belong to no virtio device. An input edits one section of a real machine, and then
-//! accesses the restored device.
+//! Fuzzes the sections of a state file other than those of virtio devices. An input edits one section that a real
+//! machine has saved, and then accesses the restored device.
 //!
-//! Any state that decodes also encodes, and a device that accepts a state works and can be saved again. The state of
-//! vCPUs and interrupt controllers is only decoded: KVM checks it, and the host's kernel is not under test.
+//! Any state that decodes must also encode. A device that accepts a state must work, and must be able to save again.
+//! The state of vCPUs and interrupt controllers is only decoded, because KVM checks it and the host's kernel is not
+//! under test.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A virtio driver that remembers what it has allowed its device to write.
+//! A virtio driver that records which memory it has allowed the device to write.
 //!
 //! Devices run on their own threads, but only within [`Driver::run`], so an input has the same effect each time.
 
@@ -34,8 +34,8 @@ const STATUS: u64 = 0x14;
 const NEEDS_RESET: u8 = 64;
 const HANG: Duration = Duration::from_secs(60);
 
-/// Creates a VM without vCPUs, whose gate is closed so that its devices do not run yet. Its disks get two queues, and
-/// its NICs two queue pairs.
+/// Creates a VM without vCPUs. Its vCPU gate is closed, so its devices do not run yet. Each disk gets two queues, and
+/// each NIC two queue pairs.
 pub fn host() -> Host {
     let (ram, gate) = (Arc::new(GuestRam::new(RAM).unwrap()), Arc::new(Gate::new()));
     let (vm, disk_faults) = (Arc::new(Vm::new(&ram).unwrap()), DiskFaults::new(Arc::clone(&gate)));
@@ -44,7 +44,7 @@ pub fn host() -> Host {
     Host { vm, ram, gate, disk_faults, caching: Caching::UntilFlush, vcpus: 2, machine, interrupts }
 }
 
-/// How closely the driver has followed the specification, which decides what the device must guarantee.
+/// How closely the driver has followed the virtio specification so far. That decides what the device must guarantee.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 pub enum Conduct {
     /// The driver follows the specification. Each reply must belong to a request, and fit into its buffers.
@@ -83,7 +83,7 @@ pub struct Driver<'a> {
     device: &'a dyn VirtioDevice,
     transport: &'a VirtioPci,
     rings: Vec<Ring>,
-    /// The driver's memory as the driver wrote it.
+    /// A copy of the driver's memory that contains only the driver's own writes.
     written: Vec<u8>,
     writable: Vec<Range<u64>>,
     next_table: u64,
@@ -92,7 +92,8 @@ pub struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
-    /// Resets the device and starts it, with those of `features` that it offers and queues of at most `size`.
+    /// Resets the device and starts it. Negotiates those of `features` that the device offers, and sets up queues with
+    /// at most `size` entries.
     pub fn start<D: VirtioDevice>(
         host: &'a Host,
         unit: &'a Unit<D>,
@@ -192,7 +193,7 @@ impl<'a> Driver<'a> {
         self.write_descriptor(table + 16 * u64::from(index), descriptor);
     }
 
-    /// Makes a head available, and advances the available index by `count`.
+    /// Adds a head descriptor to the available ring, and advances the available index by `count`.
     pub fn publish(&mut self, queue: usize, head: u16, count: u16) {
         let ring = &mut self.rings[queue];
         let (start, slot) = (ring.table + AVAILABLE, u64::from(ring.available % ring.size));
@@ -244,13 +245,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Lets the device work until it is idle. `doorbells` has one queue for each of its threads, and `finish_pass`
-    /// waits for a lock that they hold while they work.
+    /// Lets the device work until it is idle. `doorbells` lists one queue to notify for each of the device's threads.
+    /// `finish_pass` must wait for a lock that those threads hold while they work.
     pub fn run(&self, doorbells: &[usize], finish_pass: impl FnOnce()) {
         self.host.gate.release(Hold::NotStarted);
         let deadline = Instant::now() + HANG;
         for doorbell in doorbells.iter().map(|queue| &self.device.queue_events()[*queue]) {
-            // A thread that consumes the second notification has finished handling the first.
+            // Notify twice: once a thread has consumed the second notification, it has finished handling the first.
             for _ in 0..2 {
                 doorbell.write(1).unwrap();
                 let mut rung = [PollFd::from_borrowed_fd(borrow_event(doorbell), PollFlags::IN)];
@@ -287,7 +288,8 @@ impl<'a> Driver<'a> {
         self.rings[queue].waiting.len()
     }
 
-    /// Checks that the device has written only where it was allowed to, apart from zeros if `may_zero` is set.
+    /// Checks that the device has written only where it was allowed to. If `may_zero` is set, it may also have written
+    /// zeros elsewhere.
     pub fn check_memory(mut self, may_zero: bool) {
         if self.conduct == Conduct::Wild {
             return;

@@ -1,5 +1,6 @@
-//! The flash of the UEFI variables, on an NVRAM disk. Whatever the guest sends and whenever the gate closes, the disk
-//! has the flash's content once a write has ended, and nothing else on the disk changes.
+//! Fuzzes the flash that holds the UEFI variables and is backed by an NVRAM disk. Once a write has ended, the disk must
+//! match the flash, and the rest of the disk must be unchanged. That holds whatever the guest sends, and whenever the
+//! vCPU gate closes.
 
 use std::fs;
 use std::sync::Arc;
@@ -104,7 +105,7 @@ impl Target for Variables {
                 Some(_) => is_edited |= self.restore(input),
             }
         }
-        // The first write may be interpreted as data.
+        // Send the command 0xff twice, because an unfinished command may take the first byte as its data.
         self.flash.write(0, &[0xff]);
         self.flash.write(0, &[0xff]);
         self.open_gate();

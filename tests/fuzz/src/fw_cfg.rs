@@ -1,5 +1,5 @@
-//! The firmware configuration device, against a model of its specification: every byte that it returns or writes to
-//! memory is predicted.
+//! Fuzzes the firmware configuration device against a model of its specification. The model predicts every byte that
+//! the device returns or writes to memory.
 
 use bellwether_memory::GuestRam;
 use bellwether_vmm::devices::PortDevice;
@@ -15,7 +15,8 @@ const READ: u64 = 1;
 const TRANSFER: u64 = 2;
 const ANY_PORT: u64 = 3;
 const STEPS_MAX: usize = 32;
-/// Memory is compared from here to its end. Addresses in an input count from here.
+/// The start of the memory that is compared with the model, which extends to the end of RAM. Addresses in an input are
+/// relative to this one.
 const WATCHED: u64 = RAM - 0x2000;
 const TRANSFER_BYTES_MAX: u32 = 1 << 20;
 

@@ -1,6 +1,7 @@
-//! The guest agent's answers. An input sets what the agent answers to each command, and what the host asks meanwhile.
+//! Fuzzes the guest agent's answers. An input decides what the agent answers to each command, and which calls the host
+//! makes.
 //!
-//! Every call ends in bounded time, and all text that reaches an operator is bounded and printable.
+//! Every call must end in bounded time, and all text that reaches an operator must be bounded and printable.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::input::{Input, Seed};
 use crate::rig::{Rig, pass};
 use crate::scripted::{Agent, SYNC};
 
-/// Each command, with a good result.
+/// Each command, with a valid result for it.
 const COMMANDS: [(&str, &str); 14] = [
     (
         "guest-info",
@@ -49,7 +50,7 @@ const RESTORE: u64 = 5;
 const WAIT: u64 = 6;
 const CALL: u64 = 7;
 const STEPS_MAX: usize = 12;
-/// The timeout of one call, on the paused clock.
+/// The timeout of one call, measured on tokio's paused clock.
 const CALL_MAX: Duration = Duration::from_secs(600);
 
 pub struct Answers;

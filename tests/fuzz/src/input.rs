@@ -1,7 +1,8 @@
-//! How targets read their input, and how seeds are written. Any bytes are a valid input: after the end come zeros.
+//! Reads the input of fuzz targets, and writes their seeds. Any bytes are a valid input, and reading past the end
+//! yields zeros.
 
-/// The marker bytes that select how a number is encoded. A first byte below them is the number itself. With these
-/// markers, one mutation can turn a number into an integer limit.
+/// The marker bytes that select how a number is encoded. If the first byte is lower than all markers, it is the number
+/// itself. The markers let a single mutation turn a number into a limit of an integer type.
 const U16: u8 = 0xfa;
 const U32: u8 = 0xfb;
 const U64: u8 = 0xfc;
@@ -9,7 +10,7 @@ const BELOW_U32_MAX: u8 = 0xfd;
 const BELOW_U64_MAX: u8 = 0xfe;
 const POWER_OF_TWO: u8 = 0xff;
 
-/// A file in a seed is stored as sparse pieces. A run of this many zeros separates two pieces.
+/// A seed stores a file sparsely, as separate runs of data. This many consecutive zeros end a run.
 const GAP_BYTES: usize = 48;
 
 pub struct Input<'a>(pub &'a [u8]);
@@ -45,7 +46,7 @@ impl<'a> Input<'a> {
         choices[self.below(choices.len())]
     }
 
-    /// Reads the kind of the next step, below `kinds`. Returns `None` at the end of the input.
+    /// Reads the kind of the next step, as a number less than `kinds`. Returns `None` at the end of the input.
     pub fn step(&mut self, kinds: u64) -> Option<u64> {
         (!self.0.is_empty()).then(|| self.number() % kinds)
     }
@@ -119,7 +120,7 @@ impl Seed {
     }
 }
 
-/// Writes into a file, as far as the bytes fit.
+/// Copies `bytes` into `file` at the offset `at`, and drops whatever does not fit.
 pub fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(place) = file.get_mut(at..).and_then(|rest| rest.get_mut(..bytes.len())) {
         place.copy_from_slice(bytes);

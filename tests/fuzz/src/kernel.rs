@@ -1,5 +1,5 @@
-//! Kernel images, ELF and bzImage. A kernel that loads leaves the command line, the initrd and the lowest pages
-//! intact, and one that is refused for its headers leaves all memory untouched.
+//! Fuzzes the loading of ELF and bzImage kernels. A successful load must leave the command line, the initrd and the
+//! lowest pages intact. If a kernel is refused because of its headers, all memory must be untouched.
 
 use std::fs;
 
@@ -38,7 +38,8 @@ impl Kernels {
     }
 }
 
-/// A file with these little-endian fields. Later ones overwrite the unused bytes of earlier ones.
+/// Builds a file from little-endian fields, each an offset and a value. A later field overwrites the unused high bytes
+/// of an earlier one.
 fn image(bytes: usize, fields: &[(usize, u64)]) -> Vec<u8> {
     let mut file = vec![0; bytes];
     fields.iter().for_each(|(at, value)| put(&mut file, *at, &value.to_le_bytes()));

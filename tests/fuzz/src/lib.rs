@@ -51,15 +51,15 @@ pub trait Target {
     /// Well-formed inputs, from which the fuzzer starts.
     fn seeds(&self) -> Vec<Vec<u8>>;
 
-    /// Panics if the product violates an invariant. Returns whether the product accepted the input, as it must for a
-    /// seed.
+    /// Runs one input, and panics if the product violates an invariant. Returns whether the product accepted the input.
+    /// Every seed must be accepted.
     fn run(&mut self, input: &[u8]) -> bool;
 }
 
 /// The only target that needs a network namespace of its own.
 pub const NET: &str = "net";
 
-/// Sets up the target of this name. Each has a file in `corpus/`.
+/// Sets up the fuzz target `name`. Each target has a file in `corpus/`.
 pub fn target(name: &str) -> Box<dyn Target> {
     match name {
         "ahci" => Box::new(ahci::Controller::new()),
@@ -90,7 +90,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
     }
 }
 
-/// A directory in memory, unless TMPDIR names another place, so that syncs take no time.
+/// Creates a temporary directory. It is in memory, so that syncs take no time, unless TMPDIR names another place.
 fn scratch() -> TempDir {
     TempDir::new_in(std::env::var_os("TMPDIR").unwrap_or("/dev/shm".into())).unwrap()
 }

@@ -1,4 +1,4 @@
-//! A target's corpus as one file: each input follows its length, which has 2 bytes, little-endian.
+//! Stores a target's corpus in one file. Each input is preceded by its length, as two little-endian bytes.
 
 /// The maximum length of an input from libFuzzer.
 pub const INPUT_BYTES_MAX: usize = 8192;
@@ -11,7 +11,7 @@ pub fn pack(inputs: &[Vec<u8>]) -> Vec<u8> {
         .collect()
 }
 
-/// `None` if the file ends within an input.
+/// Splits a corpus file into its inputs. Returns `None` if the last input is truncated.
 pub fn unpack(mut file: &[u8]) -> Option<Vec<&[u8]>> {
     let mut inputs = Vec::new();
     while !file.is_empty() {

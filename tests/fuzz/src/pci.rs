@@ -1,7 +1,7 @@
-//! The PCI bus and the virtio transport: any accesses through the configuration ports, the memory-mapped
+//! Fuzzes the PCI bus and the virtio transport, with arbitrary accesses to the configuration ports, the memory-mapped
 //! configuration space and the BARs.
 //!
-//! A device keeps its identity, can be saved and restored in any state, and works after a reset.
+//! Each device must keep its identity, must survive a save and restore in any state, and must work after a reset.
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ impl Pci {
         let directory = crate::scratch();
         let (rng, balloon) = (host.rng().unwrap(), host.balloon().unwrap());
         let disk = disk(&host, directory.path(), 0, "cache=host");
-        // The watchdog's gate stays closed, so the watchdog never expires.
+        // The watchdog gets a vCPU gate that stays closed, so it never expires.
         let watchdog =
             Watchdog::start(Arc::new(Gate::new()), Arc::clone(&host.ram), Arc::new(|_| ()));
         let watchdog = watchdog.unwrap();
@@ -124,7 +124,7 @@ impl Pci {
         self.ports.restore(PciHostV1::default());
     }
 
-    /// A driver of the entropy device that has made a request.
+    /// Starts a driver for the entropy device, and submits one request.
     fn ask(&self) -> Driver<'_> {
         let mut driver = Driver::start(&self.host, &self.rng, u64::MAX, 16);
         driver.offer(&Request { room: 64, ..Request::default() });

@@ -1,5 +1,5 @@
-//! Fuzzes the qcow2 reader. Extents must advance and stay within the disk, holes must read as zeros, and the data that
-//! a read returns must depend neither on its size nor on earlier reads.
+//! Fuzzes the qcow2 reader. Extents must advance and stay within the disk, and holes must read as zeros. The data at an
+//! offset must not depend on the size of the read, or on earlier reads.
 
 use std::fs;
 

@@ -1,6 +1,7 @@
-//! The RFB server. An input sets what a viewer sends, and what the guest shows meanwhile.
+//! Fuzzes the RFB server. An input decides what a viewer sends, and what the guest's screen shows meanwhile.
 //!
-//! A viewer can always decode the output, and ends up with the guest's picture. Only valid input reaches the VMM.
+//! A viewer must always be able to decode the output, and must end up with the guest's picture. Only valid input may
+//! reach the VMM.
 
 use bellwether_proto::v1::screen_input::Input as Event;
 use bellwether_screen::rfb::{RfbError, Server};

@@ -1,6 +1,7 @@
-//! State files of all formats, with their checksums corrected or not.
+//! Fuzzes state files of all formats, both with and without corrected checksums.
 //!
-//! All ways to read a page agree. If a file reads, then with one more bit flipped it reads the same or is refused.
+//! All ways of reading a page must agree. If a file is readable, then after one more bit is flipped it must either read
+//! the same or be refused.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -69,7 +70,7 @@ impl StateFiles {
         Some((pages, format!("{:?}", file.take_sections())))
     }
 
-    /// Reads the segments as the destination of a pre-copy does, and as a replication does.
+    /// Reads the file's segments in two ways: as the destination of a pre-copy does, and as a replication does.
     fn follow(&mut self, file: &StateFile) {
         let tail = TailFile::open(&self.path, &file.header().identity, Some(&self.key));
         let export = Export::open(&self.path).unwrap();

@@ -1,5 +1,5 @@
-//! Corrects the checksums of a state file from the inside out, so that a mutation reaches the checks behind them.
-//! Authentication tags stay as they are.
+//! Recomputes the checksums of a mutated state file, innermost first, so that the mutation reaches the checks that
+//! follow the checksum tests. Authentication tags are not recomputed.
 
 use bellwether_statefile::{Layout, MemoryRegion, REGIONS_MAX};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -11,7 +11,8 @@ const PAGE: usize = 4096;
 const HEADER: usize = PAGE;
 /// The maximum number of rows that are corrected in a table.
 const ROWS_MAX: usize = 16;
-/// Larger numbers are outside every file, and are capped so that sums of them cannot overflow.
+/// The cap on numbers read from the file, so that their sums cannot overflow. Any larger offset or length would be
+/// outside the file anyway.
 const NUMBER_MAX: u64 = 1 << 40;
 
 const KIND_MEMORY: usize = 2;
@@ -47,7 +48,7 @@ impl File<'_> {
         self.set(at + 16, xxh3_64(self.bytes(self.long(at), self.long(at + 8))));
     }
 
-    /// The kind of each record of the section table, and where its reference is.
+    /// Returns each record of the section table, as its kind and the position of its reference.
     fn records(&self) -> Vec<(usize, usize)> {
         let start = self.long(HEADER + 96);
         let starts = std::iter::successors(Some(start), |at| Some(at + 36 + self.short(at + 32)));

@@ -1,5 +1,5 @@
-//! The three things that feed the TPM: the guest's register accesses, with edits of the saved state; the NVRAM disk;
-//! and swtpm's replies. No swtpm runs.
+//! Fuzzes the TPM's three inputs: the guest's register accesses (with edits of the saved state), the NVRAM disk, and
+//! swtpm's replies. No real swtpm runs.
 
 use std::io::{self, Write};
 use std::net::Shutdown;
@@ -53,7 +53,7 @@ impl Target for Tpm {
     }
 }
 
-/// Fuzzes the TPM's registers. Only well-formed commands may start, and each can be saved.
+/// Fuzzes the TPM's registers. Only well-formed commands may start, and every state must survive a save and restore.
 fn registers(input: &mut Input<'_>) -> bool {
     let (mut crb, mut has_started) = (Crb::default(), false);
     for _ in 0..STEPS_MAX {
@@ -109,8 +109,8 @@ impl Medium for Disk {
     }
 }
 
-/// Fuzzes the TPM's state on the NVRAM disk. Damage to one copy must change nothing, and damage to both must never
-/// yield a different state.
+/// Fuzzes the TPM's state on the NVRAM disk, which holds two copies. Damage to one copy must change nothing, and damage
+/// to both must never yield a different state.
 fn disk(input: &mut Input<'_>) -> bool {
     let disk = Disk(Arc::new(Mutex::new(vec![0; 2 * COPY_BYTES as usize])));
     let state = vec![7; 1 + input.below(10_000)];

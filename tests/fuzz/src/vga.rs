@@ -1,6 +1,7 @@
-//! The graphics adapter: its ports, its register BAR, its window, edits of its saved state, and rendering.
+//! Fuzzes the graphics adapter: its ports, its register BAR, its memory window, edits of its saved state, and
+//! rendering.
 //!
-//! Every state has a picture and can be restored, and nothing but video RAM is written.
+//! Every state must render a picture and be restorable. The adapter may write nothing but video RAM.
 
 use std::sync::Arc;
 

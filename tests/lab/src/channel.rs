@@ -15,7 +15,8 @@ use crate::timeline::Timeline;
 use crate::watch::Watch;
 use crate::wire::{FromHost, Outcome, ToHost};
 
-/// How much longer than a program's own time limit to wait for its result, because emulated hosts are slow.
+/// The extra time to wait for a program's result after the program's own time limit. It is needed because emulated
+/// hosts are slow.
 const ANSWER_GRACE: Duration = Duration::from_secs(10);
 
 /// The recipients of messages from hosts.
@@ -122,7 +123,7 @@ impl Channel {
         Ok(stream.write_all(text.as_bytes())?)
     }
 
-    /// Waits until the agent of this boot is gone.
+    /// Waits until the lab agent of the host's current boot has disconnected.
     pub fn await_end(&self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         let mut state = self.lock();

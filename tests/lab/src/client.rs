@@ -20,8 +20,8 @@ const LEAVE: u8 = 0x1d;
 /// The polling interval while another process starts the lab.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts this program again, in the background and without a terminal, and waits until its lab is up. Its output is
-/// copied to the screen meanwhile.
+/// Starts this program again, in the background and without a terminal, and waits until the new process has its lab up.
+/// Meanwhile, copies that process's output to the screen.
 pub fn start(directory: &Path, arguments: &[&str]) -> Result<()> {
     std::fs::create_dir_all(directory)?;
     let log = directory.join("up.log");
@@ -123,7 +123,7 @@ fn type_on(mut console: UnixStream) -> Result<()> {
     Ok(console.shutdown(std::net::Shutdown::Both)?)
 }
 
-/// The terminal passes on every key, Ctrl-C included, until this is dropped.
+/// Keeps the terminal in raw mode until dropped, so that every key is passed on, including Ctrl-C.
 struct RawTerminal(Option<Termios>);
 
 impl RawTerminal {

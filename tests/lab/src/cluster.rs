@@ -17,8 +17,8 @@ const EXPORT: &str = "/export";
 pub(crate) const STORAGE_PATH: &str = "/srv/bellwether";
 /// The name of a storage that a scenario may add, and of its directory in the export.
 const SECOND: &str = "second";
-/// The nodes' symlink to the second storage's directory. It is needed because the path of a storage cannot be inside
-/// another.
+/// The path at which the nodes see the second storage. It is a symlink into the export, because one storage's path
+/// cannot be inside another's.
 const SECOND_PATH: &str = "/srv/second";
 /// The timeout for one administrative command. TLS is slow under emulation, and starting a VM can take a minute on
 /// hosts that run the debug build.
@@ -82,8 +82,8 @@ pub fn proof_outlook(lab: &mut Lab, node: &str, proof: &str) -> Result<Value> {
     Ok(found.cloned().unwrap_or_default())
 }
 
-/// Waits until `bell node show` gives one of these methods for each storage of a node. Unless the method is `locks`,
-/// none of its VMs may depend on the server's lease.
+/// Waits until `bell node show` gives one of these fencing methods for each storage of a node. Unless the method is
+/// `locks`, the fencing of the node's VMs must not depend on the NFS server's lease.
 pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duration) -> Result<()> {
     let from = any_well(lab)?;
     let lab = &*lab;
@@ -100,7 +100,7 @@ pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duratio
     })
 }
 
-/// Configures the watchdog of a node's fencer. The fencer restarts if that is a change.
+/// Configures the watchdog of a node's fencer. Restarts the fencer if the setting has changed.
 pub fn set_watchdog(lab: &Lab, node: &str, way: WatchdogWay) -> Result<()> {
     let way = match way {
         WatchdogWay::Off => "off",
@@ -127,7 +127,7 @@ pub fn set_switch(lab: &Lab, host: &str, manner: Option<SwitchMode>) -> Result<(
     lab.nodes().into_iter().try_for_each(set)
 }
 
-/// Configures the controllers to revoke a node's access to the NFS server, as the server's administrator would.
+/// Configures a fence agent on every controller that can revoke a node's access to the NFS server.
 pub fn obey(lab: &Lab) -> Result<()> {
     let output = lab.exec_ok(STORAGE, &["/usr/lib/lab/sshd"], COMMAND)?;
     let at = output.find("storage ssh-").context("the server's key is missing")?;
@@ -314,8 +314,8 @@ pub fn remove_second_storage(lab: &mut Lab) -> Result<()> {
     lab.exec_ok(&from, &["rm", "-r", &format!("{STORAGE_PATH}/{SECOND}")], COMMAND).map(drop)
 }
 
-/// The path of a VM's disk on the storage host. The cluster is asked only if the disk can have moved, so that other
-/// disks can be checked while it is down.
+/// The path of a VM's disk on the storage host. The cluster is asked for it only if the disk can have moved. All other
+/// disks can therefore be checked while the cluster is down.
 fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     if !has_second_storage(lab)? {
         return Ok(format!("{EXPORT}/{name}.raw"));
@@ -365,6 +365,6 @@ pub fn retry<T>(
     limit: Duration,
     probe: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    // Each `bell` takes seconds of an emulated host's only CPU.
+    // Poll slowly, because each run of `bell` occupies an emulated host's only CPU for seconds.
     retry_every(Duration::from_secs(2), what, limit, probe)
 }

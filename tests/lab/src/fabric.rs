@@ -1,5 +1,6 @@
-//! The lab's networks: one switch each, with a port per host, over the sockets of QEMU's stream network backend
-//! (length, then frame). It needs no privileges or host devices, and each link can be cut in each direction.
+//! The lab's networks. Each is one switch with a port per host. A port is a socket of QEMU's stream network backend,
+//! which sends each frame after its length. This needs no privileges or host devices, and each link can be cut in each
+//! direction.
 //!
 //! ```text
 //! host --socket--> reader --(cut out?)--> by address --(cut in?)--> queue --> writer --socket--> host
@@ -65,7 +66,7 @@ struct Port {
     queue: SyncSender<Frame>,
     cut_in: AtomicBool,
     cut_out: AtomicBool,
-    /// The number of frames dropped by cuts, in either direction.
+    /// The number of frames, in either direction, that were dropped because the cable was cut.
     lost: AtomicU64,
 }
 
@@ -127,7 +128,7 @@ impl Fabric {
         Ok(())
     }
 
-    /// The number of frames that cuts of this cable have dropped so far.
+    /// The number of frames that have been dropped so far because this cable was cut.
     pub fn lost(&self, network: Network, host: &str) -> Result<u64> {
         Ok(self.port(network, host)?.lost.load(Ordering::Relaxed))
     }
@@ -262,8 +263,8 @@ mod tests {
         let mut a = TestNic::plug(&fabric, &directory, "a", 1);
         let mut b = TestNic::plug(&fabric, &directory, "b", 2);
         let mut c = TestNic::plug(&fabric, &directory, "c", 3);
-        // A broadcast reaches both other hosts, and a unicast only its destination. Wait for frames to arrive first,
-        // because only that shows that a writer has its connection.
+        // A broadcast must reach both other hosts, and a unicast only its destination. First wait until frames get
+        // through, because nothing else shows that a port's writer thread has its connection.
         until_heard(&mut a, &mut b);
         until_heard(&mut b, &mut a);
         until_heard(&mut a, &mut c);

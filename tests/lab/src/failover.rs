@@ -50,13 +50,14 @@ pub fn measure(
         let line = log.iter().rev().find(|line| contains(line, text));
         line.and_then(|line| since_fault(&line["at_ms"]))
     };
-    // The second wording is that of the released controller.
+    // The last release's controller words this event differently, so both wordings are accepted.
     let mut later = events.iter().filter(|event| since_fault(&event["at_ms"]) >= Some(0.0));
     let lost = later.find(|event| {
         contains(event, "is unreachable; it may") || contains(event, "is not heard from")
     });
     let placed = logged_at("is chosen");
-    // Take the first incarnation after the placement, because later ones may have been migrated or restored.
+    // Use the first incarnation after a node was chosen. Later ones may come from a migration or a restore, not from
+    // this failover.
     let ticks = guest.incarnations.values().filter_map(|it| it.first_tick);
     let ticks = ticks.map(|tick| tick.as_secs_f64() - fault.as_secs_f64());
     let ticked =

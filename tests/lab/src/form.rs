@@ -34,7 +34,8 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     if is_released || others.is_empty() {
         return Ok(());
     }
-    // Wait for the storage probes, because a VM that starts before its node is probed is fenced only by locks.
+    // Wait until the nodes have probed which fencing the storage supports. A VM that starts before its node's probe is
+    // fenced only by locks.
     nodes.iter().try_for_each(|node| await_fencing(lab, node, &["ownership", "eviction"], COMMAND))
 }
 

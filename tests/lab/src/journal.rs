@@ -1,10 +1,10 @@
 //! Checks the journal on a guest's disk, as the storage host has it: every acknowledged record must be there, and
 //! no fenced guest may have written.
 //!
-//! Each record contains the checksum of its predecessor (`demo/guest/logic/src/journal_format.rs`). A stale guest that
-//! writes after a newer one has started overwrites a record that the newer guest's next record refers to, which
-//! breaks the chain. The chain cannot reveal an overwrite of the newest record; the count of acknowledged records
-//! does, unless both records have the same number.
+//! Each record contains the checksum of its predecessor (`demo/guest/logic/src/journal_format.rs`). If a stale guest
+//! writes after a newer one has started, it overwrites one of the newer guest's records. The following record's
+//! checksum then no longer matches. An overwrite of the newest record cannot be found this way. The count of
+//! acknowledged records reveals it instead, unless the old and the new record have the same number.
 
 use std::collections::BTreeMap;
 use std::fmt;

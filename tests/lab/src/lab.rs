@@ -29,7 +29,8 @@ pub const NODES_MAX: u8 = 5;
 /// The timeout from power-on to the lab agent's `Hello`. Four hosts that boot at once need half a minute on two idle
 /// cores, and five minutes on a heavily loaded machine.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(600);
-/// The time limit that the lab agent gets for the program that hangs a host. Only a reset ends that program.
+/// The time limit of the program that makes a host hang. The lab agent needs some limit, but in practice only a reset
+/// ends that program.
 const HANG_LIMIT: Duration = Duration::from_secs(3600);
 /// The timeout for setting the clock of a host that is still booting.
 const CLOCK_LIMIT: Duration = Duration::from_secs(60);
@@ -59,7 +60,7 @@ pub struct Lab {
     pub timeline: Timeline,
     pub watch: Watch,
     cuts: BTreeMap<(String, Network), &'static str>,
-    /// The hung hosts, each with the ID of the boot that hangs.
+    /// The hosts that were made to hang, each with its boot ID at that time.
     hung: BTreeMap<String, Option<String>>,
     panel: Panel,
     traces: Traces,
@@ -159,7 +160,7 @@ impl Lab {
         listener::announce(&self.directory, &socket)
     }
 
-    /// Also removes the timeline and Ceph's logs at exit, when they are not needed for a diagnosis.
+    /// Marks the timeline and Ceph's logs for removal at exit. Call it when they are not needed for a diagnosis.
     pub fn forget_timeline(&self) {
         self.traces.add(self.timeline.path().to_owned());
         if let Some(ceph) = &self.ceph {
@@ -224,8 +225,8 @@ impl Lab {
         Ok(self.host(host)?.monitor.fired())
     }
 
-    /// Sets whether the watchdog resets its host. A broken one fires without a reset, until the machine is next
-    /// powered on.
+    /// Sets whether the watchdog resets its host. With `resets` false, the watchdog fires without a reset, until the
+    /// machine is next powered on.
     pub fn set_watchdog_resets(&mut self, host: &str, resets: bool) -> Result<()> {
         self.note(&format!("the watchdog of {host} resets: {resets}"));
         self.host(host)?.monitor.set_watchdog_resets(resets)
@@ -304,7 +305,7 @@ impl Lab {
         channel.begin(&["sh", "-c", busy], HANG_LIMIT)
     }
 
-    /// With CephFS, freezing the storage stops Ceph's daemons.
+    /// Freezes a host. With CephFS, freezing the storage host stops Ceph's daemons.
     pub fn freeze(&mut self, host: &str) -> Result<()> {
         if host == STORAGE && self.ceph.is_some() {
             return self.run_ceph_script("freeze", &[]);

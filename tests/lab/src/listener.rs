@@ -43,7 +43,7 @@ pub enum ClientRequest {
     Command { line: String },
     /// A program in a host.
     Exec { host: String, argv: Vec<String> },
-    /// The serial console of a host. The reply to the request comes first.
+    /// Attaches to a host's serial console. The socket carries the reply first, and then the console's bytes.
     Console { host: String },
 }
 

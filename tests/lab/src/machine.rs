@@ -53,7 +53,8 @@ impl Spec {
             Role::Storage => (448, 1, 1024),
             // The scenario `dr` keeps a Debian guest and its memory on this disk.
             Role::Node => (768, 1, 2048),
-            // One CPU only: with two, each a thread of QEMU, the host's guests die of triple faults (docs/dev/lab.md).
+            // Use only one CPU. With two, each emulated by its own QEMU thread, the host's guests die of triple faults
+            // (docs/dev/lab.md).
             Role::Tests => (3072, 1, 512),
         };
         Self {
@@ -111,8 +112,8 @@ impl Machine {
         }
         let log = self.socket("qemu.log");
         let log = File::create(&log).with_context(|| format!("create {}", log.display()))?;
-        // QEMU gets its own session, so that Ctrl-C at a terminal reaches only the lab, and the scheduler gives it
-        // its own share. It is killed when the thread that started it exits, and so with the lab.
+        // Give QEMU its own session, so that Ctrl-C at a terminal reaches only the lab, and the scheduler gives QEMU
+        // its own share of the CPU. QEMU is killed when the thread that started it exits, so it never outlives the lab.
         let process = Command::new("setsid")
             .args(["setpriv", "--pdeathsig", "KILL", "qemu-system-x86_64"])
             .args(self.arguments())
@@ -125,7 +126,7 @@ impl Machine {
         Ok(())
     }
 
-    /// QEMU's log, which explains why it exited by itself.
+    /// Returns QEMU's log, which gives the reason if QEMU has exited by itself.
     pub fn last_words(&self) -> String {
         std::fs::read_to_string(self.socket("qemu.log")).unwrap_or_default().trim().to_owned()
     }
@@ -155,8 +156,8 @@ impl Machine {
     fn arguments(&self) -> Vec<String> {
         let mut words = vec![
             format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
-            // Its KVM is AMD-V with nested paging, whatever this machine's CPU is. With ERMS, Linux would copy
-            // and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
+            // The emulated CPU offers AMD-V with nested paging, whatever this machine's CPU is. ERMS is off, because
+            // Linux would otherwise copy and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
             "-cpu max,+svm,+npt,-erms -machine q35,usb=off,vmport=off".to_owned(),
             "-nodefaults -no-user-config -display none".to_owned(),
             format!("-m {} -smp {}", self.spec.memory_mib, self.spec.processors),

@@ -248,7 +248,7 @@ fn guest_image(arguments: &Arguments, variant: Variant) -> Result<ExtraDisk> {
 }
 
 fn plan(arguments: &Arguments, nodes: u8) -> Plan {
-    // Only commands that boot hosts are given the image and the layer.
+    // xtask passes the base image and the layer with our programs only to commands that boot hosts.
     let (base, layer) = (arguments.image.clone(), arguments.layer.clone());
     let image = Image { base: base.unwrap_or_default(), layer: layer.unwrap_or_default() };
     Plan {
@@ -260,8 +260,8 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
     }
 }
 
-/// Runs the test programs, and retries each failure once, as `cargo xtask test` does on a machine with KVM: slow
-/// hosts miss deadlines, and an emulated one can stall indefinitely.
+/// Runs the test programs, and retries each failure once, as `cargo xtask test` does on a machine with KVM. The retry
+/// is needed because slow hosts miss deadlines, and an emulated host can stall indefinitely.
 fn run_tests(arguments: &Arguments, disk: &Path, list: &Path) -> Result<i32> {
     let text = fs::read(list).with_context(|| format!("read {}", list.display()))?;
     let programs: Vec<Program> = serde_json::from_slice(&text)?;
@@ -275,7 +275,8 @@ fn run_tests(arguments: &Arguments, disk: &Path, list: &Path) -> Result<i32> {
     if failed.is_empty() { Ok(0) } else { bail!("tests failed twice in {}", names(&failed)) }
 }
 
-/// Runs the programs, and returns those that failed. If one does not finish, its host is abandoned too.
+/// Runs the programs, and returns those that failed. If a program does not finish, the host on which it ran is not used
+/// again.
 fn run_programs(plan: &Plan, disk: &Path, programs: &[Program]) -> Result<Vec<Program>> {
     let mut host = TestHost::boot(plan, disk)?;
     let mut failed = Vec::new();

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use crate::lab::{Lab, Plan};
 
 const HOST: &str = "tests";
-/// Mounts the programs' files at their paths on the build machine, because tests find their build artifacts by
-/// absolute path. Their writes go to the same disk, and are visible only to this host.
+/// A script that mounts the test programs' files at the same paths as on the build machine, because tests find their
+/// build artifacts by absolute path. Whatever the tests write goes to the same disk, and is visible only to this host.
 const PREPARE: &str = "
     set -e
     mkdir /tests
@@ -96,7 +96,7 @@ impl Ended {
         counted.unwrap_or("it ended without a result")
     }
 
-    /// Fails if a guest lost data or ran twice. Unlike a timeout, that is never excused.
+    /// Fails if a guest lost data or ran twice. Unlike a timeout, such a failure is never retried.
     pub fn check_promises(&self) -> Result<()> {
         match self.text.lines().find(|line| line.contains(BROKEN_PROMISE)) {
             None => Ok(()),

@@ -13,7 +13,8 @@ use crate::lab::{Lab, STORAGE};
 const RELEASES: &str = "/usr/lib/lab/releases";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Makes all nodes begin with the released programs, `bell` included, if the hosts have them. Returns whether they do.
+/// Makes all nodes start with the programs of the old release, including `bell`, if the hosts have those programs.
+/// Returns whether the hosts have them.
 pub fn begin_with_released(lab: &Lab) -> Result<bool> {
     if lab.exec(STORAGE, &["test", "-d", RELEASES], "", COMMAND_TIMEOUT)?.code != 0 {
         return Ok(false);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::Timeline;
 
-/// A tick that follows a longer silence of its guest is written to the timeline.
+/// If a guest has been silent for longer than this, its next tick is written to the timeline.
 const NOTED_SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]
@@ -56,7 +56,8 @@ impl Watch {
         let mut vms = self.lock();
         let vm = vms.entry(vm_id.to_owned()).or_default();
         let known = vm.incarnations.get(&(host.to_owned(), epoch));
-        // A console that is attached again repeats its last lines, which are no sign of life.
+        // When the lab agent reattaches to a console, the last lines are repeated. Ignore them, because they do not
+        // show that the guest is running.
         let latest = known.and_then(|it| tick_number(&it.last_tick_line));
         if tick_number(line).is_some_and(|number| Some(number) <= latest) {
             return;
@@ -80,7 +81,7 @@ impl Watch {
         }
     }
 
-    /// Measures silence from now on.
+    /// Resets the VM's longest silence, so that only the time from now on counts.
     pub fn forget_silence(&self, vm_id: &str) {
         if let Some(vm) = self.lock().get_mut(vm_id) {
             vm.longest_silence = Duration::ZERO;

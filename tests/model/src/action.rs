@@ -26,12 +26,13 @@ pub enum Action {
     Tick,
     /// A node timestamps and sends a lease request.
     Ask(NodeId),
-    /// The leader confirms its leadership with a quorum after the request has arrived, and grants the lease.
+    /// The leader receives a lease request, confirms its leadership with a quorum, and then grants the lease.
     Grant(NodeId),
     GrantArrives(NodeId),
 }
 
-/// The core's `StepEvent` and `BeginTask`, and the release that `Choose` sends to a node that has returned.
+/// The leader's steps for a VM. They mirror the core's `StepEvent` and `BeginTask`, plus the release command that the
+/// `Choose` step sends to a node that has returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Commit {
     BeginTask(Kind),
@@ -46,11 +47,12 @@ pub enum Commit {
         handed: Option<Epoch>,
     },
     Sealed,
-    /// Commits the seal and, at the same time, makes the attempt that is reading the file the runner.
+    /// Commits the seal. The same commit makes the destination, which is already reading the file, the VM's runner.
     SealedFor,
-    /// In `Resume`: the leader that committed the step sends `Activate` to the attempt and `Release` to the source.
+    /// In the `Resume` step: the leader that committed this step sends `Activate` to the destination and `Release` to
+    /// the source.
     Tell,
-    /// In `Resume`: another leader continues the task.
+    /// In the `Resume` step: a new leader continues the task.
     Adopted,
     Loaded,
     Activated,
@@ -75,7 +77,7 @@ pub enum Proof {
 pub enum VmmAct {
     /// A VMM that received a start takes its locks and runs the guest.
     Run,
-    /// The start was refused, and the agent releases the VMM before it reports that.
+    /// The VMM could not start the guest. The agent releases the VMM before it reports the failure.
     GiveUp,
     /// The handover is recorded under the claim's lock.
     HandOverRecord,

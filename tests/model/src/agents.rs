@@ -9,8 +9,8 @@ use crate::state::{
 };
 
 impl Protocol {
-    /// Delivers a command. A refused command changes nothing and gets no reply: such a refusal would tell the leader
-    /// no more than its own timeout does.
+    /// Delivers a command to an agent. A refused command changes nothing. Its reply is not modelled, because a refusal
+    /// tells the leader no more than a timeout does.
     pub(crate) fn deliver(&self, s: &mut State, id: VmId, order: AgentCommand) -> Option<()> {
         let AgentCommand { node, epoch, kind, boot } = order;
         let current = s.node(node).boot == boot || self.config.has(Flaw::OrdersWithoutBoot);
@@ -39,7 +39,8 @@ impl Protocol {
                 agent.floor = agent.floor.max(epoch);
             }
             Some(_) if runs_on && self.config.has(Flaw::ReleasedTooEarly) => {}
-            // Releasing a sealed guest records a handover in the claim. A VMM that dies instead records nothing.
+            // When a sealed guest is released, its VMM records a handover in the claim. A VMM that dies records
+            // nothing.
             Some(vmm) if vmm.phase == Phase::Sealed && vmm.locked && !vmm.cut => {
                 if !vm.files.is_direct(vmm.epoch) {
                     vm.claim.handed = Some(vmm.epoch);
@@ -52,7 +53,8 @@ impl Protocol {
         Some(())
     }
 
-    /// A node has at most one incarnation. A higher epoch replaces one that never ran a guest or has ended.
+    /// Executes `Prepare`. A node has at most one incarnation of a VM. A higher epoch replaces an existing incarnation
+    /// only if that one has ended or never ran its guest.
     fn obey_prepare(&self, s: &mut State, id: VmId, node: NodeId, epoch: Epoch) -> Option<()> {
         let vm = s.vm_mut(id);
         match vm.vmm(node).copied() {
@@ -130,7 +132,8 @@ impl Protocol {
                 vmm.may_have_run = true;
             }
             Phase::Running => self.answer(s, id, node, epoch, Answer::Activated),
-            // The VMM exited before the guest ran. The agent releases it, so the guest never will.
+            // The VMM exited before the guest ran. The agent releases the VMM, so the guest can never run under this
+            // epoch.
             Phase::Ended if !vmm.may_have_run => {
                 s.vm_mut(id).release(node, epoch);
                 self.answer(s, id, node, epoch, Answer::NeverRan);
@@ -187,7 +190,7 @@ impl Protocol {
         Some(())
     }
 
-    /// The source raises its claim to the new epoch, and resumes its guest under it.
+    /// Executes `ClaimBack`: the source writes the new epoch to its claim, and resumes its guest under that epoch.
     fn obey_claim_back(
         &self,
         s: &mut State,
@@ -209,7 +212,7 @@ impl Protocol {
                 vmm.loaded = Some(sealed);
                 (vmm.handing, vmm.promised, vmm.lease) = (false, false, None);
                 if !exact {
-                    // The guest stays paused until a grant names the new epoch.
+                    // The guest stays paused until the node gets a lease for the new epoch.
                     vmm.phase = Phase::Starting;
                     return Some(());
                 }
@@ -234,7 +237,7 @@ impl Protocol {
     pub(crate) fn start(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         let vm = s.vm_mut(id);
         let vmm = *vm.vmm(node).filter(|vmm| vmm.phase == Phase::Starting)?;
-        // Under the `lease` arbiter the guest stays paused until a grant names its epoch.
+        // Under the `lease` arbiter, the guest stays paused until the node gets a lease for this epoch.
         (self.config.arbiter == Arbiter::Storage || vmm.lease.is_some()).then_some(())?;
         if !self.config.has(Flaw::NoClaimLock) {
             self.lock(vm, node)?;
@@ -248,8 +251,8 @@ impl Protocol {
         Some(())
     }
 
-    /// Handles a refused start. The guest provably never ran only if no earlier start went unanswered. In that case
-    /// the VMM is released before this is reported.
+    /// Handles a start that the VMM has refused. If an earlier start went unanswered, the guest may have run, so
+    /// nothing is reported. Otherwise the agent releases the VMM, and then reports that the guest never ran.
     pub(crate) fn give_up(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         let vm = s.vm_mut(id);
         let vmm = *vm.vmm(node).filter(|vmm| vmm.phase == Phase::Starting)?;
@@ -266,8 +269,8 @@ impl Protocol {
         self.never_ran(s, id, node, vmm.epoch)
     }
 
-    /// Whether the locks refuse a start: another VMM holds them, a higher epoch has held them, or the storage has
-    /// revoked them.
+    /// Whether the locks prevent a start: another VMM holds them, a VMM with a higher epoch has held them, or the
+    /// storage has revoked them.
     pub(crate) fn is_refused(&self, vm: &Vm, node: NodeId) -> bool {
         self.config.arbiter == Arbiter::Storage && self.lock(&mut vm.clone(), node).is_none()
     }
@@ -352,7 +355,7 @@ fn stop(vm: &mut Vm, node: NodeId) -> Option<Epoch> {
     Some(epoch)
 }
 
-/// Whether the replicated state names this incarnation as the runner, or did so until the revocation.
+/// Whether the replicated state names this incarnation as the VM's runner, either current or revoked.
 pub(crate) fn is_named(place: &Place, node: NodeId, epoch: Epoch) -> bool {
     match place {
         Place::Runner(runner) | Place::Revoked(runner) => {

@@ -1,8 +1,8 @@
-//! Models leases, the watchdog and the leader's wait.
+//! Models leases, the watchdog, and the leader's wait for a silent node to stop its VMs.
 //!
-//! A tick is real time. Each clock may drift within a bound, which the tick counts include. A node's deadline and
-//! its watchdog expire *at the latest* after their tick counts, because its clock may be slow. The leader's wait
-//! ends *at the earliest* after its count, because its clock may be fast. Other transitions cover the other
+//! Ticks measure real time. Each clock may drift within a bound, and the tick counts below allow for that drift. A
+//! node's clock may be slow, so its deadline and its watchdog expire *at the latest* after their tick counts. The
+//! leader's clock may be fast, so its wait ends *at the earliest* after its count. Other transitions cover all other
 //! timings: a host may lose power at any time, a command may be delayed, and a leader may wait longer.
 
 use crate::config::Flaw;
@@ -11,17 +11,17 @@ use crate::marks::Mark;
 use crate::model::Protocol;
 use crate::state::{Answer, Node, Phase, Place, Renewal, State, Step, VMS_MAX, Vm, Vmm};
 
-/// The latest time after a request's timestamp at which a guest may write: `L/(1-d) + stop + drain`, for the lease L
-/// and the clock drift d.
+/// How long a guest may still write, counted from the timestamp of its node's lease request: `L/(1-d) + stop + drain`,
+/// for the lease L and the clock drift d.
 const LEASE_TICKS: u8 = 2;
-/// The latest time after a request's timestamp at which the watchdog resets the host: `P/(1-d) + Twd*(1+e) + reset`,
-/// for the pet period P and the watchdog's period Twd.
+/// How long the watchdog may take to reset the host, counted from the timestamp of the lease request:
+/// `P/(1-d) + Twd*(1+e) + reset`, for the pet period P and the watchdog's period Twd.
 const RESET_TICKS: u8 = 3;
 /// The shortest time that the leader waits, `W/(1+d)`. It must be at least the larger of the two bounds above.
 const WAIT_TICKS: u8 = 3;
 
 impl Protocol {
-    /// Whether a VMM may write the disks: its gate is open, and nothing rejects its writes.
+    /// Whether a VMM may write the disks: its vCPU gate is open, and nothing rejects its writes.
     pub(crate) fn writes(&self, vmm: &Vmm) -> bool {
         let leave = match self.config.arbiter {
             crate::config::Arbiter::Storage => !vmm.cut,
@@ -37,7 +37,7 @@ impl Protocol {
         Some(())
     }
 
-    /// Grants a lease as the core's `grants` does, after a quorum has confirmed the leader since the request arrived.
+    /// Grants a lease, like the core's function `grants`. A quorum has confirmed the leader since the request arrived.
     pub(crate) fn grant(&self, s: &mut State, id: NodeId) -> Option<()> {
         let Node { renewal: Renewal::Asked { age }, boot, known_boot, .. } = *s.node(id) else {
             return None;
@@ -64,7 +64,8 @@ impl Protocol {
         (runner.node == node && runner.boot == boot).then_some(runner.epoch)
     }
 
-    /// The deadline counts from the request's timestamp, however long the reply took, and never moves back.
+    /// Delivers a granted lease to its node. The new deadline counts from the request's timestamp, however long the
+    /// reply took. A deadline never moves back.
     pub(crate) fn grant_arrives(&self, s: &mut State, id: NodeId) -> Option<()> {
         let Renewal::Granted { age, names } = s.node(id).renewal else { return None };
         let age = if self.config.has(Flaw::LeaseFromArrival) { 0 } else { age };
@@ -135,7 +136,8 @@ impl Protocol {
         Some(())
     }
 
-    /// A new leader has no record of earlier contact, so its wait starts at its election.
+    /// Replaces the leader. The new one has no record of earlier contact with the nodes, so its wait for them starts at
+    /// its election.
     pub(crate) fn leader_lost(&self, s: &mut State) -> Option<()> {
         let nodes = self.node_ids();
         for id in nodes {

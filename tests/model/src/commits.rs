@@ -80,9 +80,9 @@ impl Protocol {
         self.enter(s, id, step)
     }
 
-    /// Commits the revocation. From here on, no grant names the runner.
+    /// Commits the revocation of the runner. From now on, no lease is granted for that runner.
     fn runner_lost(&self, s: &mut State, id: VmId) -> Option<()> {
-        // A deposed leader that has committed a claim may still act on it.
+        // A deposed leader that has committed the destination as the runner may still send it `Activate`.
         let _only_in_resume = self.tell(s, id);
         let (place, task) = (s.vm(id).place, s.vm(id).task);
         let given_up = matches!(
@@ -247,7 +247,8 @@ impl Protocol {
         }
     }
 
-    /// The destination did not load the state. The guest resumes at the source, if it still can.
+    /// Handles a destination that has failed to load the state. The guest resumes on the source, if the source can
+    /// still run it.
     fn not_loaded(&self, s: &mut State, id: VmId, task: Task, attempt: Attempt) -> Option<()> {
         match s.vm(id).place {
             Place::Sealed { sealer: Some(sealer), .. }
@@ -268,8 +269,8 @@ impl Protocol {
         self.enter(s, id, Step::ClaimBack { source, sealed: sealer.epoch })
     }
 
-    /// Revokes the source after a failed migration over the network. No other node can load that state, so a failover
-    /// follows.
+    /// Revokes the source after a failed migration over the network. There is no state file that another node could
+    /// load, so a failover follows.
     fn revoke_sealer(&self, s: &mut State, id: VmId, sealer: Runner) -> Option<()> {
         self.mark(Mark::SealerRevoked);
         s.vm_mut(id).place = Place::Revoked(sealer);
@@ -406,7 +407,7 @@ impl Protocol {
     fn next_epoch(&self, s: &mut State, id: VmId) -> Option<Epoch> {
         let vm = s.vm_mut(id);
         let next = vm.epoch.next();
-        // The second VM exists only to cover what two VMs share, so it gets fewer attempts.
+        // The second VM is there only to test what two VMs share, such as a host's lease. So it gets fewer attempts.
         let most = Epoch(self.config.epoch_max.0 - id.0);
         (next <= most).then_some(())?;
         vm.epoch = next;
@@ -481,7 +482,7 @@ impl Protocol {
     }
 }
 
-/// The runner of a place, as `Place::runner`.
+/// The runner that a `Place` names. Mirrors the core's `Place::runner`.
 pub(crate) fn place_runner(place: &Place) -> Option<&Runner> {
     match place {
         Place::Runner(runner) => Some(runner),

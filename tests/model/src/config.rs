@@ -12,8 +12,9 @@ pub enum Arbiter {
     Lease,
 }
 
-/// The faults that a configuration can enable. Delayed, repeated and lost messages and wrongly suspected nodes are
-/// not listed: they occur in every configuration, and do not count towards its limit on faults.
+/// The faults that a configuration can enable. Delayed, repeated and lost messages are not listed, and neither are
+/// healthy nodes that the leader takes for failed. Those occur in every configuration, and do not count towards its
+/// limit on faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum FaultKind {
     /// A VMM process dies.
@@ -45,17 +46,17 @@ pub enum Flaw {
     RestartBeforeProof,
     /// The guest runs without the claim's lock.
     NoClaimLock,
-    /// The claim's epoch is not compared.
+    /// The claim's epoch is not compared with that of the VMM that takes the claim.
     NoEpochCompare,
     /// The destination starts as soon as the source reports the seal, before the seal is committed.
     ActivateBeforeSealed,
-    /// The floor is lost when the agent dies.
+    /// The agent's floor, the highest epoch that it has released, is lost when the agent dies.
     FloorNotDurable,
     /// A command is executed even if it was meant for an earlier boot.
     OrdersWithoutBoot,
     /// `Activate` does not name the state file from which the guest must resume.
     ActivateNamesNoFile,
-    /// The watchdog proof is taken a tick too early.
+    /// The leader accepts the watchdog as a fence proof one tick too early.
     WaitTooShort,
     /// A new leader does not count its wait from its election.
     WaitIgnoresElection,
@@ -65,21 +66,21 @@ pub enum Flaw {
     SilenceIsReboot,
     /// A start with an unknown outcome is treated as failed.
     UnknownIsFailed,
-    /// A leader that does not know whether the attempt was sent `Activate` assumes that it was not.
+    /// A leader that cannot know whether `Activate` was sent to the attempt assumes that it was not sent.
     TakenBackWhenTold,
     /// The old runner is reported as released before its process has exited.
     ReleasedTooEarly,
-    /// A failover resumes the file from which the lost runner was resumed.
+    /// A failover loads the state file from which the lost runner had already resumed, although that file is stale.
     ConsumedFileAgain,
     /// The source resumes by itself when it does not learn the outcome of its seal.
     SourceGoesOn,
-    /// A handover leaves no record: any sealed file of the lost runner is taken.
+    /// A handover is not recorded in the claim, so a failover loads any file that the lost runner has sealed.
     NoHandoverRecord,
     /// The handover record is not erased when the guest next runs.
     RecordKept,
     /// A handover is cancelled without erasing its record.
     CalledOffWithRecord,
-    /// A handover is cancelled although the same guest may have been reported to the leader as sealed.
+    /// A handover is cancelled, although the leader may already have been told that the guest is sealed.
     CalledOffAfterPromise,
 }
 

@@ -68,7 +68,8 @@ impl Protocol {
         self.proven(s, id, Mark::ProvenOperator)
     }
 
-    /// A node that is cut off seals its guest. A guest that a command has already sealed is handed over as it is.
+    /// Begins a handover: a node that is cut off seals its guest. If a command from the leader has already sealed the
+    /// guest, that seal is used.
     fn hand_over(&self, s: &mut State, id: VmId, node: NodeId) -> Option<()> {
         (self.config.arbiter == Arbiter::Storage).then_some(())?;
         let vm = s.vm_mut(id);
@@ -99,7 +100,7 @@ impl Protocol {
             VmmAct::HandOverRecord => {
                 (vmm.handing && vmm.locked && !vmm.cut && !recorded).then_some(())?;
                 vm.claim.handed = Some(vmm.epoch);
-                // State that went over the network is written to a file first.
+                // If the state was only sent over the network, the handover first writes it to a file.
                 vm.files.seal(vmm.epoch);
             }
             VmmAct::LetGo => {

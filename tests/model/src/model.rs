@@ -204,7 +204,8 @@ impl Protocol {
                 Some(())
             }
             Action::NodeOnline(node) => {
-                // A node can come back online only in the boot that registered last.
+                // Only the boot that registered last can be marked online again. After a reboot, the node has to
+                // register first.
                 (s.node(node).boot == s.node(node).known_boot).then_some(())?;
                 s.node_mut(node).unknown = false;
                 Some(())
@@ -227,7 +228,7 @@ impl Protocol {
     }
 }
 
-/// Whether the replicated state refers to a node for any VM. Only then does the node's silence matter.
+/// Whether the replicated state refers to this node for any VM. If it does not, the node's silence has no effect.
 pub(crate) fn is_counted_on(s: &State, node: NodeId) -> bool {
     s.vms.iter().any(|vm| match vm.place {
         Place::Runner(runner) | Place::Revoked(runner) => runner.node == node,
@@ -258,8 +259,8 @@ impl Model for Protocol {
         for node in self.node_ids() {
             self.node_actions(s, node, actions);
         }
-        // Under the storage arbiter, losing the leader would only discard replies, which may already be delayed
-        // indefinitely.
+        // Model the loss of the leader only under the lease arbiter. Under the storage arbiter it would merely discard
+        // replies, and those can be delayed indefinitely anyway.
         if self.config.arbiter == Arbiter::Lease {
             actions.extend([Action::LeaderLost, Action::Tick]);
         }
@@ -274,8 +275,8 @@ impl Model for Protocol {
         Some(next)
     }
 
-    /// All invariants form one property, so that the search stops at the first state that breaks any of them, with
-    /// the shortest trace.
+    /// Returns all invariants as one property. The search then stops at the first state that breaks any of them, which
+    /// gives the shortest trace.
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always("the invariants hold", |model, s| model.broken(s).is_none())]
     }
@@ -288,8 +289,9 @@ fn has_one_writer(model: &Protocol, s: &State) -> bool {
     })
 }
 
-/// Every guest that writes is named in the replicated state, revoked or not. So no other runner was committed without
-/// a fence proof, and no proof was false. Only an operator's assertion may be false, and the locks cover that case.
+/// Whether every guest that writes is named in the replicated state as the runner, revoked or not. If so, no other
+/// runner was committed without a fence proof, and no proof was false. Only an operator's assertion may be false, and
+/// the locks cover that case.
 fn writers_are_named(model: &Protocol, s: &State) -> bool {
     s.vms.iter().all(|vm| {
         model.node_ids().all(|node| {

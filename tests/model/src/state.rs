@@ -27,7 +27,8 @@ pub struct Node {
     /// Replicated: the node is silent. It may still be running its VMs.
     pub unknown: bool,
     pub renewal: Renewal,
-    /// Ticks since the timestamp of the newest grant that arrived; `None` after the watchdog's bound.
+    /// Ticks since the node requested the newest lease that it has received. `None` once the watchdog's time limit has
+    /// passed.
     pub granted: Option<u8>,
     /// The leader's clock: ticks since its last grant to this node, or since its election.
     pub quiet: u8,
@@ -96,7 +97,7 @@ pub enum Step {
     TakeOver(Attempt),
     Seal(Option<Attempt>),
     Load(Attempt),
-    /// `told`: `Activate` has been sent. Only the leader that committed the step knows this.
+    /// `told` is true once `Activate` has been sent. Only the leader that committed this step knows its value.
     Resume {
         attempt: Attempt,
         from: Runner,
@@ -142,7 +143,7 @@ pub struct Agent {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Phase {
-    /// Prepared; perhaps locked, perhaps loaded.
+    /// The VMM is prepared. It may already hold the locks, and may have loaded a state file.
     Idle,
     /// It has received a start, and will take the locks and run.
     Starting,
@@ -159,18 +160,20 @@ pub struct Vmm {
     pub phase: Phase,
     /// It holds the claim and the disks.
     pub locked: bool,
-    /// The storage has revoked its locks, so its writes fail. `overtaken`: another guest has run since.
+    /// The storage has revoked this VMM's locks, so its writes fail. The next field, `overtaken`, says whether another
+    /// guest has run since then.
     pub cut: bool,
     pub overtaken: bool,
     pub loaded: Option<Epoch>,
     pub may_have_run: bool,
-    /// A start went unanswered, so that a later refusal proves nothing.
+    /// An earlier start got no reply. A later refusal therefore does not prove that the guest never ran.
     pub start_lost: bool,
     /// Whether the VMM's agent was cut off, and is handing the VM over.
     pub handing: bool,
     /// Whether the leader was, or may have been, told that this VMM's guest is sealed.
     pub promised: bool,
-    /// Ticks since the timestamp of the newest grant that names its epoch; `None` after the deadline.
+    /// Ticks since the node requested the newest lease that it has received for this VMM's epoch. `None` once that
+    /// lease has expired.
     pub lease: Option<u8>,
     /// Whether the VMM fails to stop at its deadline, so that only the watchdog ends it.
     pub stuck: bool,
@@ -204,11 +207,11 @@ impl Vmm {
 /// The claim file: its lock and its record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Claim {
-    /// The highest epoch that ever held it.
+    /// The highest epoch that has ever held the claim.
     pub epoch: Epoch,
     pub holder: Option<NodeId>,
-    /// The handover record: the file in which the last guest that ran was sealed. Later claims preserve it, until one
-    /// starts a guest.
+    /// The handover record. It names the state file into which the guest was sealed after it last ran. Later holders of
+    /// the claim keep the record until one of them starts the guest.
     pub handed: Option<Epoch>,
 }
 
@@ -276,7 +279,7 @@ pub struct AgentCommand {
     pub boot: Boot,
 }
 
-/// A reply to the task's current step, which determines the node and the epoch.
+/// A reply to the task's current step. The node and the epoch are omitted, because the step determines them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Answer {
     Prepared,

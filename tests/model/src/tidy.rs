@@ -24,7 +24,7 @@ impl Protocol {
             self.tidy_orders(vm, &boots);
             self.tidy_agents(vm);
             if !handovers {
-                // Only a handover reads `promised`.
+                // Only a handover reads the field `promised`, so its value matters nowhere else.
                 let vmms = vm.agents.iter_mut().filter_map(|agent| agent.vmm.as_mut());
                 vmms.for_each(|vmm| vmm.promised = false);
             }
@@ -50,9 +50,10 @@ impl Protocol {
         });
     }
 
-    /// Removes each VMM that has ended and may have run, and raises its agent's floor instead, because no command of
-    /// its epoch is executed. Then removes the commands that each floor forbids, and resets the floor. That is safe
-    /// because only `Prepare` creates a VMM, and no `Prepare` is sent twice under one epoch.
+    /// Simplifies the agents in two steps. First, it removes each VMM that has ended and may have run, and raises the
+    /// agent's floor to that VMM's epoch. No command of that epoch would be executed anyway. Second, it removes the
+    /// commands that each floor forbids, and resets the floor. The reset is safe because only `Prepare` creates a VMM,
+    /// and no `Prepare` is sent twice under one epoch.
     fn tidy_agents(&self, vm: &mut Vm) {
         if self.config.has(Flaw::OrdersWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;
@@ -111,7 +112,8 @@ impl Protocol {
     }
 }
 
-/// Removes a node's lease unless a guest runs or is starting there, and the parts of a grant that name no such guest.
+/// Removes a node's lease unless a guest is running or starting there. From a grant in flight, removes the entries for
+/// all other guests.
 fn tidy_lease(s: &mut State, id: NodeId) {
     let begun = |vm: &Vm| {
         vm.vmm(id).filter(|vmm| !matches!(vmm.phase, Phase::Idle | Phase::Ended)).map(|it| it.epoch)
@@ -149,8 +151,8 @@ fn waits_for(step: &Step, place: &Place, order: &AgentCommand) -> bool {
     }
 }
 
-/// Whether a command can still change anything on its node, or produce a reply for which the leader `waits`.
-/// `to_come` are the `Prepare` commands that may still arrive.
+/// Whether a command can still change anything on its node, or produce a reply that matters. `waits` says whether the
+/// leader is waiting for the reply. `to_come` lists the `Prepare` commands that may still arrive.
 fn can_act(agent: &Agent, order: &AgentCommand, to_come: &[AgentCommand], waits: bool) -> bool {
     let here = |other: &&AgentCommand| other.node == order.node;
     if order.kind == CommandKind::Release {

@@ -64,7 +64,7 @@ fn a_false_proof_under_a_lease_lets_two_guests_write() {
     }
 }
 
-/// A source may only be failed over, or resumed, if the destination certainly has not run.
+/// The source may resume the guest, or the VM may fail over, only if the destination has certainly not run the guest.
 #[test]
 fn a_direct_migration_must_know_that_its_destination_never_ran() {
     for flaw in [Flaw::TakenBackWhenTold, Flaw::UnknownIsFailed] {

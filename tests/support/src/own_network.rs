@@ -17,7 +17,8 @@ pub fn in_a_network_of_its_own(name: &str, body: impl FnOnce()) {
 
 /// Restarts the whole program, with the same arguments, in a network namespace of its own.
 pub fn move_to_a_network_of_its_own() {
-    // The variable holds this process's ID, so that a child process that inherits it still gets its own namespace.
+    // The variable holds the ID of the process that has entered its namespace. A child inherits the variable but has
+    // another ID, so it still gets a namespace of its own.
     let id = std::process::id().to_string();
     if std::env::var(INSIDE).as_ref() != Ok(&id) {
         let error = this_program_inside().env(INSIDE, id).args(std::env::args_os().skip(1)).exec();

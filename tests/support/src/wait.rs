@@ -63,7 +63,7 @@ pub async fn wait_for_ok<T, E: Display>(
                 Ok(found) => return found,
                 Err(error) => last = format!("{error:#}"),
             }
-            // A costly probe runs less often, to leave the CPU to what is waited for.
+            // Pause longer after a costly probe, to leave the CPU free for the work that we are waiting for.
             time::sleep((started.elapsed() * 4).clamp(PAUSE_MIN, PAUSE_MAX)).await;
         }
     };

@@ -33,7 +33,8 @@ pub fn unshared() -> Result<Vec<String>> {
 /// Each crate that the selected packages need, with its version and features.
 fn resolved(selection: &str, edges: &str) -> Result<BTreeSet<String>> {
     let mut tree = cargo(&["tree", "--locked", selection, "--prefix=none", "--edges", edges]);
-    // With a target, crates of the build host are listed separately from those of the programs.
+    // With `--target`, cargo lists the crates for build scripts and macros separately from those that go into the
+    // programs.
     let text = output(tree.args(["--target=x86_64-unknown-linux-gnu", "--format={p} [{f}]"]))?;
     Ok(text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
 }

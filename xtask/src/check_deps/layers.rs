@@ -63,7 +63,8 @@ impl File {
         Self { name: name.into(), module, code: source::without_comments_and_strings(product) }
     }
 
-    /// The methods that this file adds to `AdminApi` for other modules. Calling one needs no import.
+    /// The methods that this file adds to `AdminApi` for other modules. Such a method can be called without an import,
+    /// so imports alone do not show the dependency.
     fn api_methods(&self) -> impl Iterator<Item = &str> {
         let blocks = self.code.split("\nimpl AdminApi {").skip(1);
         let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));

@@ -165,7 +165,7 @@ mod tests {
         }
     }
 
-    /// Two packages are installed on one host: no file may be in both.
+    /// Several packages can be installed on one host, so no file may be in more than one.
     #[test]
     fn packages_do_not_overlap() {
         let places: Vec<_> = PACKAGES.iter().flat_map(|p| p.files).map(|(_, at)| at).collect();

@@ -74,7 +74,8 @@ impl Tree {
         Ok(kib)
     }
 
-    /// Builds the package. `epoch` is the Unix timestamp for all files, and `compression` has the options for dpkg-deb.
+    /// Builds the package. `epoch` is the Unix timestamp to give all files, and `compression` has dpkg-deb's
+    /// compression options.
     pub fn pack(&self, deb: &Path, epoch: &str, compression: &[&str]) -> Result<()> {
         let files = self.files()?;
         let sums = output(Command::new("md5sum").arg("--").args(&files).current_dir(&self.root))?;

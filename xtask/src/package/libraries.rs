@@ -16,7 +16,7 @@ const LIBRARIES: [(&str, &str); 4] = [
     ("libgcc_s.so.1", "libgcc-s1"),
 ];
 
-/// The dependencies of these programs, as a control file has them.
+/// The packages that these programs depend on, in the syntax of a control file's `Depends` field.
 pub fn dependencies<'a>(programs: impl Iterator<Item = &'a Path>) -> Result<String> {
     let mut packages = BTreeSet::new();
     let mut glibc = (0, 0);
@@ -50,7 +50,7 @@ fn readelf(program: &Path) -> Result<String> {
     )
 }
 
-/// The libraries that a program names.
+/// The shared libraries that a program links to, according to `readelf`'s output.
 fn needed(readelf: &str) -> impl Iterator<Item = &str> {
     let lines = readelf.lines().filter(|line| line.contains("(NEEDED)"));
     lines.filter_map(|line| Some(line.split_once('[')?.1.split_once(']')?.0))

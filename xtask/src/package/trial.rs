@@ -67,7 +67,8 @@ fn verify_units(scratch: &Path) -> Result<()> {
     if ours.is_empty() { Ok(()) } else { bail!("systemd-analyze verify:\n{}", ours.join("\n")) }
 }
 
-/// A copy of the unit with its programs' paths in the scratch directory, because `verify` checks that they exist.
+/// Writes a copy of the unit whose program paths point into the scratch directory. `systemd-analyze verify` checks that
+/// those programs exist.
 fn with_programs_of(scratch: &Path, unit: &Path) -> Result<PathBuf> {
     let text = fs::read_to_string(unit)?;
     let here = |program: &str| format!("={}{program}", scratch.display());

@@ -54,8 +54,8 @@ const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre
 /// Part of the name of each test that needs the programs of `cargo xtask setup --servers`.
 const WITH_SERVERS: &str = "with_servers_";
 
-/// Which of the workspace's tests run. `Standard` is `Crates` and `Clusters`; the others do not overlap, and together
-/// they have every test.
+/// Which of the workspace's tests run. `Standard` is the union of `Crates` and `Clusters`. Apart from `Standard`, the
+/// scopes do not overlap, and together they cover every test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
     Standard,
@@ -146,8 +146,8 @@ fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
 /// The prefix with which the VM and cluster harnesses report a safety violation: a VM ran twice, or a guest lost data.
 const BROKEN_PROMISE: &str = "broken promise: ";
 
-/// Fails if the report shows a safety violation, even in a test that passed on retry. Other retried tests may only have
-/// missed a deadline the first time.
+/// Fails if the report shows a safety violation, even in a test that passed on retry. Any other failure before a retry
+/// is tolerated, because the test may only have missed a deadline.
 fn forgive_no_broken_promise(report: &str) -> Result<()> {
     match report.lines().find(|line| line.contains(BROKEN_PROMISE)) {
         None => Ok(()),

@@ -121,7 +121,8 @@ impl Run {
         hold.release();
         self.heal().await?;
         if running.answer().await?.code != 0 && step == COPYING {
-            // The failed restore's leftovers must be removed automatically, which frees the name.
+            // The cluster must remove the failed restore's leftovers by itself. Only then can a new restore use the
+            // VM's name.
             wait_for("a new restore", SOON, async || self.site.bell(&line).await.map(Some)).await?;
         }
         let copy = Subject::restored(&self.site, COPY).await?;
@@ -168,7 +169,7 @@ impl Run {
         self.site.cluster.ensure_running()?;
         self.site.cluster.wait_whole().await?;
         self.site.cluster.admin().settled(VM, &["running"], SOON).await?;
-        // A restarted agent counts as online before it serves again.
+        // The cluster shows a restarted agent as online before that agent can serve requests, so retry.
         wait_for("the repository", SOON, async || self.site.list(VM).await.map(Some)).await?;
         Ok(())
     }
@@ -200,7 +201,8 @@ impl Run {
         backup.expect("file-system", method)
     }
 
-    /// Checks that every backup restores, even after a prune has freed the space that killed movers wasted.
+    /// Checks that every backup can be restored, even after a prune has freed the data that killed data movers left
+    /// behind.
     async fn all_restore(&self) -> Result<()> {
         self.site.bell("backup prune").await?;
         self.site.bell("backup verify").await?;

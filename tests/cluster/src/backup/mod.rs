@@ -50,7 +50,7 @@ impl Backup {
         Ok(())
     }
 
-    /// The backups in a list, or in the result of a command.
+    /// Extracts the backups from `bell`'s output, which is either a list or the result of a command.
     pub fn all(printed: &Value) -> Vec<Self> {
         let list = printed.as_array().or(printed["backups"].as_array());
         list.into_iter().flatten().cloned().map(Self).collect()
@@ -122,7 +122,7 @@ impl Site {
         self.cluster.root().join("backup.key")
     }
 
-    /// The options that open a repository without the cluster.
+    /// The `bell` options that open a repository directly, without the cluster.
     pub fn access(&self, repository: &Path) -> String {
         format!("--path {} --key-file {}", repository.display(), self.key_file().display())
     }
@@ -153,7 +153,7 @@ impl Site {
         self.spawn_json(line).json().await.with_context(|| format!("bell {line}"))
     }
 
-    /// Runs a command that must fail, and mention `cause`.
+    /// Runs a command that must fail with a message that contains `cause`.
     pub async fn refused(&self, line: &str, cause: &str) -> Result<Answer> {
         let answer = self.spawn(line).answer().await?;
         let output = format!("{}{}", answer.out, answer.err).to_lowercase();
@@ -170,7 +170,8 @@ impl Site {
         Ok(Backup::all(&self.bell(&format!("backup list {arguments}")).await?))
     }
 
-    /// The contents of the first disk of a backup in `main`, read without the cluster.
+    /// Returns the contents of a backup's first disk. Reads them directly from the repository `main`, without the
+    /// cluster.
     pub async fn export(&self, backup: &Backup) -> Result<Vec<u8>> {
         self.export_from(backup, &self.access(&self.repository())).await
     }

@@ -1,4 +1,5 @@
-//! A VM that tests back up. It runs the test guest with a guest agent, and its disk has a journal followed by data.
+//! A VM that tests back up. It runs the test guest with a guest agent. Its disk starts with the guest's journal of
+//! numbered records, and the rest is data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,8 +63,8 @@ impl Subject {
         fs::read(&self.disk).with_context(|| format!("read {}", self.disk.display()))
     }
 
-    /// Waits until the guest has opened its guest agent's port after the console position `mark`, and writes to its
-    /// disk.
+    /// Waits until the guest has opened the guest agent's port, and then until it writes to its disk. Only console
+    /// output after the position `mark` counts.
     pub async fn boots(&self, mark: usize) -> Result<()> {
         let is_open = |line: &Line| matches!(line, Line::Other(text) if text == "agent open");
         self.watch.await_line_since(mark, "the guest's agent", SOON, is_open).await?;
@@ -79,13 +80,14 @@ impl Subject {
             .map(drop)
     }
 
-    /// Waits until the guest has been thawed after the console position `mark`, and writes to its disk again.
+    /// Waits until the guest has been thawed, and then until it writes to its disk again. Only console output after the
+    /// position `mark` counts.
     pub async fn thaws(&self, mark: usize) -> Result<()> {
         self.watch.await_line_since(mark, "the thaw", SOON, |line| *line == Line::Thawed).await?;
         self.writes().await
     }
 
-    /// Has the guest rewrite a percentage of its data.
+    /// Tells the guest to rewrite a percentage of its data.
     pub async fn change(&self, site: &Site, percent: u32) -> Result<()> {
         let (command, is_done) =
             (format!("change {percent}"), |it: &Line| matches!(it, Line::Changed(_)));
@@ -117,8 +119,9 @@ impl Subject {
         Ok((after - before) / (to_s - from_s))
     }
 
-    /// Checks that a backup has the same data as the disk contents `before`, and all their journal records. The guest
-    /// must have written only its journal since `before` was read. Returns the backup's disk contents.
+    /// Compares a backup with `before`, an earlier copy of the disk, and returns the backup's disk contents. The backup
+    /// must have the same data, and every journal record of `before`. The guest must have written only its journal
+    /// since `before` was read.
     pub async fn is_in(&self, site: &Site, backup: &Backup, before: &[u8]) -> Result<Vec<u8>> {
         let disk = site.export(backup).await?;
         ensure!(disk.len() == before.len(), "the disk has {} bytes", disk.len());

@@ -19,7 +19,8 @@ async fn main() -> Result<()> {
     let mut chosen = faults::all();
     chosen.retain(|(step, _)| step.contains(&cli.step));
     ensure!(!chosen.is_empty(), "no step has `{}` in its name", cli.step);
-    // Each VMM crash doubles the delay before the next restart, so a new cluster takes over after three steps.
+    // Each VMM crash doubles the delay before the next restart, so start a new cluster after every three steps (12
+    // faults).
     for faults in chosen.chunks(12) {
         faults::run(faults).await?;
     }

@@ -58,7 +58,8 @@ pub fn all() -> Vec<(&'static str, Fault)> {
     steps.flat_map(|step| faults.map(|fault| (step, fault))).collect()
 }
 
-/// Injects these faults one after the other. A failure leaves the sites in an unknown state, so they are then replaced.
+/// Injects these faults one after the other. A failed check leaves the sites in an unknown state, so new sites are
+/// started after one.
 pub async fn run(faults: &[(&str, Fault)]) -> Result<()> {
     let (mut cases, mut kept) = (Cases::new(), None);
     for &(step, fault) in faults {
@@ -118,7 +119,8 @@ impl Run {
         if is_streaming { self.pair.sent_only_changes(sent) } else { Ok(()) }
     }
 
-    /// Starts the command that reaches this step. Returns `None` for the steps of replication, which runs by itself.
+    /// Starts the command that reaches the failpoint `step`. Returns `None` for a step of replication, which needs no
+    /// command.
     async fn begin(&self, step: &str) -> Result<Option<Running>> {
         if step.starts_with("dr.send.") || step.starts_with("dr.receive.") {
             return Ok(None);

@@ -20,7 +20,7 @@ use crate::{Cluster, Guest, Options, process, sites, wait_for};
 
 pub const EAST: usize = 0;
 pub const WEST: usize = 1;
-/// The amount of incompressible data after the journal of a small guest.
+/// The amount of incompressible data on a small guest's disk. It follows the guest's journal.
 pub const DATA_BYTES: u64 = 12 << 20;
 
 const CMDLINE: &str = "agent=1 tick_ms=10 tick_quiet_ms=100 mem_mib=2 dirty_mib_s=1 \
@@ -124,7 +124,8 @@ impl Pair {
         .await
     }
 
-    /// Fails if the link has carried more than a third of a small guest's data since its counter was at `before`.
+    /// Fails if the link has carried too much since its byte counter read `before`. The limit is a third of a small
+    /// guest's data.
     pub fn sent_only_changes(&self, before: u64) -> Result<()> {
         let sent = self.wan.bytes() - before;
         ensure!(sent < DATA_BYTES / 3, "the link has carried {sent} bytes");
@@ -151,7 +152,8 @@ impl Pair {
         subject.noticed_nothing()
     }
 
-    /// Kills everything on a VM's host at east but the controller, and waits for the VM to boot on another.
+    /// Kills every process except the controller on the VM's host at east. Then waits for the VM to boot on another
+    /// host.
     pub async fn crash_host(&mut self, subject: &Subject) -> Result<()> {
         let (east, mark) = (&mut self.sites[EAST].cluster, subject.watch.mark());
         let home = east.home_of(&subject.name).await?;
@@ -163,8 +165,8 @@ impl Pair {
         east.ensure_running()
     }
 
-    /// Starts a test failover. Returns the test's name and each copy's first disk, once the copies have read their
-    /// journals.
+    /// Starts a test failover, and waits until the test copies have read their journals. Returns the test's name and
+    /// the contents of each copy's first disk.
     pub async fn test(&self, site: usize, arguments: &str) -> Result<(String, Vec<Vec<u8>>)> {
         self.sites[site].bell(&format!("dr test {arguments} --keep 1h")).await?;
         let test = self.tests(site).await?.pop().context("no test is listed")?;
@@ -216,7 +218,8 @@ pub fn append_random(path: &Path, bytes: u64) -> Result<()> {
     buffered.flush().with_context(|| format!("write {}", path.display()))
 }
 
-/// Whether `disk` has the same data as `earlier`, and a journal without gaps that is at least as long.
+/// Whether `disk` has the same data as `earlier`, and its journal has no gaps and is at least as long as that of
+/// `earlier`.
 pub fn continues(disk: &[u8], earlier: &[u8]) -> bool {
     disk.get(JOURNAL_BYTES..) == earlier.get(JOURNAL_BYTES..)
         && Journal::of(disk).lost(Journal::of(earlier).last) == 0

@@ -67,13 +67,14 @@ impl Fault {
         matches!(victim, DestinationAgent | DestinationVmm)
     }
 
-    /// All faults that can be injected. File faults need a directory that can fail.
+    /// All faults that can be injected. Faults of file I/O are included only if `files_can_fail` is set.
     pub fn menu(files_can_fail: bool) -> Vec<Self> {
         let can_be = |fault: &Self| files_can_fail || !matches!(fault, Self::Files(_));
         MENU.into_iter().filter(can_be).collect()
     }
 
-    /// The fault's duration in milliseconds, given the randomly drawn duration.
+    /// How long the fault lasts, in milliseconds. `drawn_ms` is the random duration, which a fault with a fixed
+    /// duration ignores.
     pub fn lasts_ms(self, drawn_ms: u64) -> u64 {
         match self {
             Self::Files(IoMode::Stalls) => STALL_MS,
@@ -146,8 +147,8 @@ async fn processes(victim: Victim, cluster: &Cluster, at: &Move) -> Result<Vec<F
     Ok(found)
 }
 
-/// Fills the storage with a ballast file. Only a small file system is filled, because filling the machine's own would
-/// affect other programs.
+/// Fills the storage with a ballast file. This is done only on a small file system, because filling the machine's main
+/// file system would affect other programs.
 fn fill(storage: &Path) -> Result<PathBuf> {
     const SMALL: u64 = 4 << 30;
     let path = storage.join("ballast");

@@ -55,14 +55,15 @@ impl FaultyDir {
         rustix::process::geteuid().is_root() && device.is_ok()
     }
 
-    /// Replaces an empty directory with a link to the mount, so that a test can still remove the name.
+    /// Mounts the file system, and replaces the empty directory `dir` with a symlink to it. Unlike a mount point, a
+    /// symlink can be removed by a test.
     pub fn put_before(dir: &Path) -> Result<Self> {
         let (behind, front) = (dir.with_extension("behind"), dir.with_extension("front"));
         std::fs::rename(dir, &behind).context("rename the backing directory")?;
         std::fs::create_dir(&front).context("make the mount point")?;
         let manner = Arc::<Switch>::default();
         let files = Files { dir: behind, manner: Arc::clone(&manner), known: Mutex::default() };
-        // Jailed VMMs run under other users than the one that mounts.
+        // Jailed VMMs do not run as the user who mounts the file system, so allow other users.
         let mut config = Config::default();
         config.acl = fuser::SessionACL::All;
         let session = fuser::spawn_mount(files, &front, &config);
@@ -107,7 +108,8 @@ struct Files {
     known: Mutex<BTreeMap<INodeNo, Known>>,
 }
 
-/// A file that the kernel has looked up. It is kept open, because it may be unlinked while a process still uses it.
+/// A file that the kernel has looked up. The file is kept open, because it may be unlinked while a process still uses
+/// it.
 struct Known {
     file: Arc<File>,
     lookups: u64,

@@ -144,8 +144,8 @@ impl Torture {
         Ok(())
     }
 
-    /// Checks that a migration succeeds and leaves no file. Files that could not be removed while the storage failed
-    /// are swept after the next start, so a second migration may be needed.
+    /// Checks that a migration succeeds and leaves no state file. A second migration may be needed: files that could
+    /// not be removed during the storage fault are cleaned up only after the VM's next start.
     async fn new_attempt(&self) -> Result<()> {
         for attempt in 1..=2 {
             self.cluster.wait_whole().await?;
@@ -178,7 +178,8 @@ async fn start_guest(cluster: &Cluster) -> Result<(Guest, Watch)> {
     Ok((guest, watch))
 }
 
-/// The state that the clusters of one run share. Together they try each fault at each step before repeating any.
+/// The state that all clusters of one run share. Together the clusters try each fault at each step before any
+/// combination is repeated.
 struct Run {
     seed: u64,
     until: Instant,

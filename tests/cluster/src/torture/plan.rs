@@ -46,7 +46,8 @@ const STEPS: [Step; 14] = [
     step(Verb::Migrate, "task.migrate.prepare.before", MemoryHolder::Source, 60),
     step(Verb::Migrate, "task.migrate.pre-copy.before", MemoryHolder::Source, 250),
     step(Verb::Migrate, "task.migrate.seal.before", MemoryHolder::Source, 20),
-    // This step covers the commit of the seal and the claim, and the load that runs concurrently.
+    // This step covers the leader's commit of the seal and of the new runner. The destination loads the file at the
+    // same time.
     step(Verb::Migrate, "task.migrate.seal.after", MemoryHolder::File, 10),
     step(Verb::Migrate, "task.migrate.activate.before", MemoryHolder::File, 10),
     // This step covers the last commit, the loading of the remaining memory, and the removal of the file.
@@ -54,7 +55,7 @@ const STEPS: [Step; 14] = [
     step(Verb::Direct, "task.migrate.pre-copy.before", MemoryHolder::Source, 250),
     step(Verb::Direct, "task.migrate.seal.before", MemoryHolder::Source, 20),
     step(Verb::Direct, "task.migrate.seal.after", MemoryHolder::Both, 10),
-    // Once the leader continues from here, it releases the source.
+    // As soon as the leader passes this failpoint, it releases the source.
     step(Verb::Direct, "task.migrate.activate.before", MemoryHolder::Destination, 10),
     step(Verb::Direct, "task.migrate.activate.after", MemoryHolder::Destination, 50),
     step(Verb::Save, "task.save.pre-copy.before", MemoryHolder::Source, 250),
@@ -68,8 +69,8 @@ const STEPS: [Step; 14] = [
 pub struct Round {
     pub step: Step,
     pub fault: Fault,
-    /// The delay from the start of the step to the fault. With `None`, the leader is held there until the fault is
-    /// injected.
+    /// The delay from the start of the step to the fault. With `None`, the leader is held at the step's failpoint until
+    /// the fault is injected.
     pub after: Option<Duration>,
     pub lasts: Duration,
 }
@@ -85,7 +86,8 @@ impl Round {
             Fault::Kill(Victim::DestinationVmm) => {
                 self.step.keeper == MemoryHolder::Destination || self.after.is_some()
             }
-            // If the destination is considered lost, there is no file from which another node could resume the guest.
+            // A migration over the network writes no state file. So if the leader considers the destination lost, no
+            // other node can resume the guest.
             Fault::Kill(Victim::DestinationAgent)
             | Fault::Stop(Victim::DestinationAgent | Victim::DestinationVmm) => {
                 self.step.verb == Verb::Direct
@@ -117,7 +119,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `faults` must not be empty.
+    /// Creates the plan. `faults` must not be empty.
     pub fn new(seed: u64, faults: &[Fault]) -> Self {
         let with_each = |step| faults.iter().map(move |fault| (step, *fault));
         let can_be =

@@ -93,7 +93,7 @@ impl Browser<'_> {
         )
     }
 
-    /// Gets a page or posts a form at the provider, and returns where that redirects to.
+    /// Gets a page from the provider or posts a form to it, and returns the target of the redirect.
     async fn follow(
         &self,
         url: &str,

@@ -29,7 +29,7 @@ pub struct Rings(GuestRam);
 fn ring(base_register: u64, control: [u64; 2], descriptors: &[[u64; 2]]) -> Seed {
     let bytes: Vec<u8> = descriptors.concat().into_iter().flat_map(u64::to_le_bytes).collect();
     let tail = [base_register + 0x18, descriptors.len() as u64];
-    // The first write ends a loopback.
+    // The first register write turns off loopback mode, in case it is on.
     let writes =
         [[0, 1 << 31], [0, 1 << 26], [0, 1 << 30], [base_register + 8, 128], tail, control];
     let write = |seed: Seed, [register, value]: [u64; 2]| seed.numbers(&[WRITE, register, value]);

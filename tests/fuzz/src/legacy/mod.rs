@@ -1,4 +1,4 @@
-//! The emulated input devices and the e1000. Each input starts with a new device, and needs no KVM.
+//! Fuzzes the emulated input devices and the e1000. Each fuzz input starts with a new device, and needs no KVM.
 
 pub mod e1000;
 pub mod ps2;
@@ -36,7 +36,7 @@ fn edited<T: SavedForm>(state: &T, input: &mut Input<'_>) -> Option<T> {
     decode(&section).ok()
 }
 
-/// Checks that the device accepts its own state, and then offers it an edited one.
+/// Checks that the device accepts the state that it has saved. Then tries to restore an edited copy of that state.
 fn migrate(device: &impl SavedDevice, input: &mut Input<'_>) {
     let saved = device.save();
     device.restore(&saved).unwrap();

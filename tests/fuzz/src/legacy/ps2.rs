@@ -15,7 +15,8 @@ const KEY: u64 = 3;
 const MOVE: u64 = 4;
 const MIGRATE: u64 = 5;
 
-/// A bound on the controller's output: both queues, and the most motion that the mouse accumulates.
+/// An upper bound on the controller's output. It covers both full queues, and the most motion that the mouse can
+/// accumulate.
 const OUTPUT_BYTES_MAX: usize = 32 << 10;
 
 pub struct Controllers;
@@ -61,7 +62,7 @@ impl Target for Controllers {
         }
         ps2.release_stuck_keys();
         let has_output = !drain(&ps2).is_empty();
-        // Translation on, the mouse off, and a reset of the keyboard.
+        // Turn scan code translation on and the mouse off, and then reset the keyboard.
         for (port, byte) in [(4, 0x60), (0, 0x60), (0, 0xff)] {
             ps2.write(port, &[byte]);
         }

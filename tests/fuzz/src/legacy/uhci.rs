@@ -21,7 +21,8 @@ const RUN: u64 = 3;
 const POINT: u64 = 4;
 const MIGRATE: u64 = 5;
 
-/// The frame list is at 0. Entries that are zero lead to the same address, and so loop.
+/// The address of the transfer queue. The frame list is at address 0, so an entry that is zero points back to the list
+/// and forms a loop.
 const QUEUE: u32 = 0x1000;
 const REQUEST: u32 = QUEUE + 0x40;
 const REPLY: u32 = QUEUE + 0x50;
@@ -55,7 +56,8 @@ impl Schedules {
         Self(small_ram())
     }
 
-    /// Performs the input's steps. Returns whether the guest's memory has a reply at the end, or the tablet took input.
+    /// Performs the input's steps. Returns true if guest memory holds a reply at the end, or if the tablet has accepted
+    /// input.
     fn follow(&self, uhci: &Uhci, input: &mut Input<'_>) -> bool {
         let (mut now_ns, mut has_pointed) = (0, false);
         for _ in 0..STEPS_MAX {

@@ -1,5 +1,5 @@
-//! Block devices: with system calls, with io_uring, and read-only. No disk changes its size, and the read-only one
-//! keeps its contents.
+//! Fuzzes three block devices: one that uses system calls, one that uses io_uring, and a read-only one. No disk may
+//! change its size, and the read-only one must keep its contents.
 
 use std::fs;
 use std::os::unix::fs::FileExt;

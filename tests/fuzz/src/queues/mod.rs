@@ -1,6 +1,8 @@
-//! The virtqueues of a device. An input is a series of steps by its driver, by its host, and by a migration.
+//! Fuzzes the virtqueues of a device. An input is a series of steps, each an action of the driver, an action of the
+//! host, or a migration.
 //!
-//! The device keeps the promises of [`Conduct`], can be saved and restored at any time, and works after a reset.
+//! The device must give the guarantees that [`Conduct`] describes, must survive a save and restore at any time, and
+//! must work after a reset.
 
 pub mod block;
 pub mod net;
@@ -30,13 +32,14 @@ const STEP_KINDS: u64 = 8;
 const STEPS_MAX: usize = 48;
 /// The largest buffer. It is larger than the largest packet.
 const BUFFER_BYTES_MAX: usize = 70_000;
-/// The most copies of one request. It is more than a device handles in one pass.
+/// The most copies of one request that a step submits. It is more than a device handles in one pass over its queue.
 const COPIES_MAX: usize = 80;
 
 /// A device under test, and its backend on the host.
 pub trait Subject {
     type Device: VirtioDevice + SavedDevice;
-    /// The queues whose requests never wait for the host. The first of them must answer a request of 16 zero bytes.
+    /// The queues whose requests never wait for the host. The first of these queues must answer a request of 16 zero
+    /// bytes.
     const PROMPT: &[usize];
     /// One queue for each of the device's threads.
     const DOORBELLS: &[usize] = &[0];
@@ -48,11 +51,12 @@ pub trait Subject {
     fn seeds(&self) -> Vec<Seed>;
     /// Performs an action on the host's side.
     fn act(&self, _action: u64, _bytes: &[u8]) {}
-    /// May fill in parts of a payload. Returns the conduct that sending this payload amounts to.
+    /// Lets the target fill in parts of a payload before it is sent. Returns the [`Conduct`] of a driver that sends
+    /// this payload.
     fn prepare(&self, _queue: usize, _payload: &mut [u8]) -> Conduct {
         Conduct::Honest
     }
-    /// Checks an answer to an honest driver.
+    /// Checks a reply to a driver that has followed the specification.
     fn check_answer(&self, _queue: usize, _answer: &[u8]) {}
     /// Checks the host's side, and resets it.
     fn finish(&self) {}
@@ -74,7 +78,7 @@ impl Seed {
 
 pub struct Queues<S> {
     subject: S,
-    /// The sections of each unit after power-on.
+    /// The saved state of each device variant after power-on, as two state file sections.
     pristine: Vec<[Section; 2]>,
     host: Host,
 }
@@ -87,7 +91,8 @@ impl<S: Subject> Queues<S> {
         Self { subject, pristine, host }
     }
 
-    /// Takes one step. False if the device has refused a saved state, which ends a VM.
+    /// Performs one step of the input. Returns false if the device has refused a saved state, which would end a real
+    /// VM.
     fn step(
         &self,
         unit: &Unit<S::Device>,
@@ -220,7 +225,8 @@ fn restore<D: VirtioDevice + SavedDevice>(
     let (Ok(transport), Ok(device)) = (decode::<VirtioPciV1>(transport), decode(device)) else {
         return false;
     };
-    // Skip this for a state with fewer queues, because the device would then keep fewer queues for all later inputs.
+    // Skip this if the saved state has fewer queues than the device. The device would otherwise lose those queues for
+    // all later inputs.
     if transport.queues.len() >= unit.device.queue_sizes().len() {
         unit.transport.make_way(&transport).unwrap();
     }

@@ -1,5 +1,5 @@
-//! A NIC with two queue pairs, on a bridge with one other port. No frame with a forged source address reaches that
-//! port.
+//! Fuzzes a NIC with two queue pairs, on a bridge that has one other port. No frame with a forged source address may
+//! reach that port.
 
 use bellwether_test_support::own_network::is_in_a_network_of_its_own;
 use bellwether_types::Mac;
@@ -13,7 +13,7 @@ use crate::input::Seed;
 
 const GUEST: [u8; 6] = [2, 0, 0x5e, 0x10, 0, 1];
 const PEER: [u8; 6] = [2, 0, 0x5e, 0x10, 0, 2];
-/// The MAC address of the taps and their bridge, from which the kernel also sends frames.
+/// The MAC address of the taps and their bridge. The host's kernel also sends frames from this address.
 const HOST: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
 const HEADER_BYTES: usize = 12;
 
@@ -35,7 +35,7 @@ impl Nic {
     }
 }
 
-/// A broadcast frame with the experimental EtherType, after its virtio header.
+/// Builds a virtio header, followed by a broadcast frame with the experimental EtherType.
 fn frame(source: [u8; 6], payload_bytes: usize) -> Vec<u8> {
     [&[0; HEADER_BYTES][..], &[0xff; 6], &source, &[0x88, 0xb5], &vec![7; payload_bytes]].concat()
 }

@@ -1,4 +1,4 @@
-//! The devices that need no file or socket on the host: entropy, the balloon and the console's ports.
+//! Fuzzes the devices that need no file or socket on the host: entropy, the balloon and the console's ports.
 
 use std::cell::RefCell;
 use std::io;
@@ -99,7 +99,8 @@ impl Subject for Balloons {
         }
     }
 
-    /// Putting the driver's own rings into the balloon counts as malformed, because the device then zeroes them.
+    /// A request that puts the driver's own rings into the balloon counts as malformed, because the device then zeroes
+    /// the rings.
     fn prepare(&self, queue: usize, payload: &mut [u8]) -> Conduct {
         let pages = payload.as_chunks().0.iter().take(1024);
         let mut addresses = pages.map(|page| u64::from(u32::from_le_bytes(*page)) << 12);

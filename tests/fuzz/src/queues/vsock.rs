@@ -15,7 +15,8 @@ use crate::driver::Conduct;
 use crate::input::Seed;
 
 const SOCKET: &str = "vsock.sock";
-/// In a guest's packet, this stands for the port of the last client that connected, which no input can know.
+/// A placeholder port in the guest's packets. It is replaced by the port of the last client that connected, which an
+/// input cannot know in advance.
 const CALLER: u32 = 1;
 const SENT: u8 = b's';
 
@@ -58,7 +59,7 @@ fn packet(to_port: u32, op: u16, flags: u32, data: &[u8]) -> Vec<u8> {
 
 impl Subject for Sockets {
     type Device = Vsock;
-    /// The device processes no guest packets while the guest accepts no replies.
+    /// Any queue may have to wait: the device processes no packets from the guest while the guest accepts no replies.
     const PROMPT: &[usize] = &[];
 
     fn units(&self) -> &[Unit<Vsock>] {
@@ -79,7 +80,7 @@ impl Subject for Sockets {
         ]
     }
 
-    /// Operations on a stream that the device has closed fail, which is not a bug.
+    /// Errors are ignored, because the device may rightly have closed the stream.
     fn act(&self, action: u64, bytes: &[u8]) {
         self.accept();
         let mut streams = self.streams.borrow_mut();

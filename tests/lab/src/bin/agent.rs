@@ -1,8 +1,8 @@
 //! The lab's agent in a host: runs commands and forwards guest output over a virtio serial port. It uses neither
 //! the network nor shared storage, so it responds when both are down.
 //!
-//! Invoked as `fence_lab`, it is a fence agent that reaches the lab's fence devices through the lab agent of its
-//! own host. With the argument `peer` it is the other end of the Debian guest's TCP connection.
+//! When invoked as `fence_lab`, this program is a fence agent. It then reaches the lab's fence devices through the lab
+//! agent of its own host. With the argument `peer`, it is the other end of the Debian guest's TCP connection.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stderr)]
 
@@ -174,19 +174,21 @@ fn sockets() -> Vec<PathBuf> {
     sockets.filter(|socket| socket.exists()).collect()
 }
 
-/// Forwards a VMM's console until it closes. The scan attaches again if the VMM still exists.
+/// Forwards a VMM's console until it closes. If the VMM still exists, the next scan for VMMs attaches to it again.
 fn follow(socket: &Path, line: &Line) -> Result<()> {
     let name = socket.parent().and_then(Path::file_name).context("a socket without a directory")?;
     let name = name.to_string_lossy();
     let (vm_id, epoch) = name.split_once('.').context("a directory without an epoch")?;
     let epoch: u64 = epoch.parse()?;
-    // The lab times the guest by the arrival of its lines, so they must not wait for a busy vCPU.
+    // The lab measures the guest's timing by when its lines arrive. Raise this thread's priority, so that it does not
+    // wait behind a busy vCPU.
     bellwether_schedule::be_prompt();
     let send = |text| line.send(&FromHost::Guest { vm_id: vm_id.to_owned(), epoch, line: text });
     let mut pending = Vec::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
-        // In this process, because starting a client for each attempt would slow down the VMM that is starting.
+        // Connect from this process, because starting a client program for each try would slow down a VMM that is still
+        // starting.
         let mut output = vmm::connect(socket).await?.console(tokio_stream::pending()).await?;
         while let Some(frame) = output.get_mut().message().await? {
             for byte in frame.data {
@@ -199,8 +201,8 @@ fn follow(socket: &Path, line: &Line) -> Result<()> {
         Ok(())
     });
     if !pending.is_empty() {
-        // The guest was paused in the middle of a line. The fragment is sent when the VMM exits, and is no sign of
-        // life.
+        // The guest was paused in the middle of a line. This fragment is sent only when the VMM exits, so mark it: it
+        // does not show that the guest is running.
         send(format!("unfinished: {}", take_text(&mut pending)))?;
     }
     ended

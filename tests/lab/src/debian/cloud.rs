@@ -13,7 +13,7 @@ use crate::lab::{Lab, STORAGE};
 
 /// Every byte passes through TLS and NFS on emulated CPUs, so this timeout only catches a hung upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(2400);
-/// The path of the image, as if a user had downloaded it.
+/// The path of the image file, which stands for one that a user has downloaded.
 const DOWNLOAD: &str = "/export/download.raw";
 const LOGIN: &str = "/usr/lib/lab/login";
 
@@ -29,7 +29,7 @@ pub fn import(lab: &mut Lab, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Gives root on every node the same new key, `~/.ssh/id_ed25519`. A host loses it when it reboots.
+/// Gives root on every node the same new key, `~/.ssh/id_ed25519`. The key does not survive a reboot of the host.
 pub fn make_ssh_key(lab: &Lab) -> Result<()> {
     let make = "cd && rm -rf .ssh && mkdir -m 700 .ssh && \
                 ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519 && busybox tar -c .ssh | base64";
@@ -69,7 +69,7 @@ impl Login {
         lab.exec_ok(&self.host, &[LOGIN, "open", &self.vm, address], limit).map(drop)
     }
 
-    /// The number of replies from the session so far. Fails if it has ended.
+    /// The number of replies that the SSH session has sent so far. Fails if the session has ended.
     pub fn answers(&self, lab: &Lab) -> Result<u64> {
         let count = lab.exec_ok(&self.host, &[LOGIN, "answers", &self.vm], COMMAND_TIMEOUT)?;
         count.trim().parse().context("read the number of answers")

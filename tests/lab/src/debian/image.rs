@@ -11,7 +11,7 @@ use crate::machine::ExtraDisk;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Variant {
-    /// Flushes records, and reports them to the peer.
+    /// Writes records to its disk, flushes them, and reports them over TCP to the peer on the storage host.
     Workload,
     /// Like `Workload`, but boots only through UEFI. After its first boot it needs the boot entry that it created.
     Uefi,

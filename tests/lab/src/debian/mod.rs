@@ -39,7 +39,8 @@ pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> 
     for node in lab.nodes() {
         lab.exec_ok(&node, &["sh", "-c", MAKE_BRIDGE], COMMAND_TIMEOUT)?;
     }
-    // Import on the NFS server itself, because through an emulated node and network it takes seven minutes.
+    // Run the import on the NFS server itself. On an emulated node, over the emulated network, it would take seven
+    // minutes.
     let path = format!("/export/{name}.raw");
     let import = ["disk", "import", &device, "--format", "qcow2", "--to", &path];
     let imported = bell_within(lab, STORAGE, &import, IMPORT_TIMEOUT)?;
@@ -67,13 +68,13 @@ pub fn peer_log(lab: &Lab) -> Result<peer::Log> {
 pub struct Disk {
     /// The damage that e2fsck found, if any.
     pub damage: Option<String>,
-    /// The contents of the guest's file.
+    /// The contents of the file to which the guest writes its records.
     pub records: String,
 }
 
 impl Disk {
-    /// Checks the file system and reads the records. This cuts the disk down to its partition, so it no longer boots:
-    /// e2fsck cannot replay the journal of a file system that begins at an offset.
+    /// Checks the file system and reads the records. e2fsck cannot replay the journal of a file system that begins at
+    /// an offset, so this first cuts the disk down to its partition. The disk no longer boots afterwards.
     pub fn inspect(lab: &Lab, name: &str) -> Result<Self> {
         let partition = format!("/export/{name}.raw");
         let cut = ["fallocate", "--collapse-range", "--length", PARTITION_OFFSET, &partition];

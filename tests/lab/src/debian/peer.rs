@@ -1,5 +1,5 @@
-//! The other end of the Debian guest's TCP connection, and its log. It runs on the storage host, so its
-//! acknowledgements are known whatever happens to the guest's host.
+//! The peer: the other end of the Debian guest's TCP connection, and its log. The peer runs on the storage host, so its
+//! log of acknowledged records survives any fault of the guest's host.
 //!
 //! ```text
 //! guest                    peer
@@ -97,7 +97,8 @@ impl Log {
         Ok(only)
     }
 
-    /// Whether the guest has booted again, has reported what it found, and flushes new records.
+    /// Whether the guest has booted again, has reported the records that it found on its disk, and is flushing new
+    /// ones.
     pub fn has_rebooted(&self) -> bool {
         let [.., before, last] = &self.connections[..] else { return false };
         before.boot_id != last.boot_id && last.is_ready && !last.flushed.is_empty()

@@ -78,7 +78,8 @@ impl Runner<'_> {
         })
     }
 
-    /// Removes the logins, images and network. Call it after the VMs are deleted, because a network in use cannot be.
+    /// Removes the logins, images and network. Call this after the VMs are deleted, because a network that is in use
+    /// cannot be removed.
     pub(super) fn clear_cloud(&mut self) -> Result<()> {
         let CloudState { has_network, images, logins } = std::mem::take(&mut self.cloud);
         let from = any_well(self.lab)?;

@@ -9,14 +9,14 @@ use super::Runner;
 
 /// The timeout of a command. It is long because `bell vm create --image` copies a disk, and only catches a hang.
 const TIMEOUT: Duration = Duration::from_secs(900);
-/// The pause between two attempts, which leaves the CPU of an emulated host to its guest.
+/// The pause between two tries. It leaves an emulated host's CPU free for the guest.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShellCommand {
     place: Place,
     words: Vec<String>,
-    /// Words that must appear consecutively in its output.
+    /// Words that must appear consecutively in the command's output.
     prints: Vec<String>,
 }
 

@@ -46,8 +46,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Checks that the file system of a stopped VM has no errors and no journal to replay, and so was frozen or
-    /// unmounted.
+    /// Checks that the file system of a stopped VM has no errors and no journal to replay. That shows that it was
+    /// frozen or unmounted.
     pub(super) fn fsck(&mut self, vm: &str) -> Result<()> {
         let shown = cluster::vm(self.lab, vm)?;
         let path = shown["spec"]["disks"][0]["path"].as_str().context("the VM has no disk")?;

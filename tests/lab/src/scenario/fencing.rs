@@ -12,7 +12,8 @@ use crate::cluster::COMMAND;
 use crate::lab::STORAGE;
 use crate::watch::Vm;
 
-/// A restart that misses its limit is awaited for this much longer, so that the failure says by how much.
+/// How much longer to wait for a restart that has missed its time limit, so that the failure can report how late it
+/// was.
 const OVERTIME: Duration = Duration::from_secs(150);
 
 impl Scenario {
@@ -63,7 +64,7 @@ impl Step {
 }
 
 impl Runner<'_> {
-    /// Sets `owner_fencing` on every node, and restarts the agents for which that is a change.
+    /// Sets `owner_fencing` on every node, and restarts each agent whose setting has changed.
     pub(super) fn set_owner_fencing(&self, is_on: bool) -> Result<()> {
         let argv = ["/usr/lib/lab/owner-fencing", if is_on { "on" } else { "off" }];
         self.lab

@@ -196,8 +196,8 @@ pub enum Expectation {
         proof: String,
         yields: bool,
     },
-    /// The watchdog has fired since the first fault. If `before` names a VM, it fired before that guest ticked
-    /// elsewhere.
+    /// The watchdog has fired since the first fault. If `before` names a VM, the watchdog must have fired before that
+    /// VM's guest printed a tick on another host.
     WatchdogFired {
         host: String,
         before: Option<String>,
@@ -205,7 +205,7 @@ pub enum Expectation {
     WatchdogQuiet {
         host: String,
     },
-    /// The cluster's reason why the VM does not run contains this text.
+    /// The reason that the cluster gives for not running the VM contains this text.
     Waits {
         vm: String,
         text: String,
@@ -222,7 +222,7 @@ pub enum Expectation {
     RecoveredRecords {
         vm: String,
     },
-    /// `bell node show` gives this method for its storage.
+    /// `bell node show` gives this fencing method for the node's storage.
     FencedBy {
         node: String,
         method: String,

@@ -165,8 +165,8 @@ impl<'a> Runner<'a> {
         let cleared = cluster::delete_vms(self.lab).and(self.clear_cloud());
         let cleared = cleared.and(cluster::remove_second_storage(self.lab));
         healed.and(measured).and(judged).and(cleared)?;
-        // Turn the watchdogs off only after deleting the VMs, because a fencer does not disarm one on which a VM
-        // depends.
+        // Turn the watchdogs off only after deleting the VMs, because a fencer keeps its watchdog armed while a VM
+        // depends on it.
         let nodes = self.lab.nodes();
         nodes.iter().try_for_each(|node| cluster::set_watchdog(self.lab, node, WatchdogWay::Off))
     }

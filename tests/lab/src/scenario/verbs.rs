@@ -77,8 +77,8 @@ impl Runner<'_> {
                 self.lab.exec_ok(&host, &["sh", "-c", &jump], COMMAND).map(drop)
             }
             Step::FillStorage => {
-                // Allocate most of the space without writing it, which would take too long on the larger storage for
-                // guest images.
+                // Allocate most of the space without writing to it. Writing would take too long when the storage has
+                // been enlarged for guest images.
                 let fill = format!(
                     "fallocate -l $(($(df -m --output=avail /export | tail -n 1) - 16))M {BALLAST}; \
                      dd if=/dev/zero bs=1M >>{BALLAST}; true"
@@ -161,7 +161,7 @@ impl Runner<'_> {
         self.lab.exec_ok(STORAGE, &[REVOKE, &address], COMMAND).map(drop)
     }
 
-    /// Checks that a drill does not reset the host, and that the command reports that.
+    /// Runs a watchdog drill that must not reset the host, and checks that the command reports the failure.
     fn drill_fails(&mut self, host: &str) -> Result<()> {
         let outcome = self.lab.exec(host, &["bellwether-fencer", "drill", "--yes"], "", COMMAND)?;
         ensure!(
@@ -205,9 +205,9 @@ impl Runner<'_> {
         self.each(hosts, &["systemctl", "kill", "--kill-who=main", "--signal=KILL", &unit])
     }
 
-    /// Kills a program and keeps it down: a masked unit is not restarted, and cannot refuse to be stopped. Masking
-    /// also drops the setting that kills only the main process, so this also shows that no VMM is in an agent's
-    /// cgroup.
+    /// Kills a program and keeps it down by masking its unit. A masked unit is not restarted, and cannot refuse to be
+    /// stopped. Masking also makes systemd kill the unit's whole cgroup instead of only the main process. So this step
+    /// also checks that no VMM is in an agent's cgroup.
     fn stop(&mut self, program: &str, hosts: &str) -> Result<()> {
         let stop = format!(
             "unit=bellwether-{program}; systemctl mask --runtime --quiet $unit; \

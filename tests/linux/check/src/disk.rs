@@ -15,7 +15,8 @@ use crate::memory::mix;
 const O_DIRECT: i32 = 0x4000;
 const BLOCK_BYTES: usize = 16 << 10;
 const THREADS: u64 = 4;
-/// The number of requests between two flushes of one thread, and between two ticks across all threads.
+/// The number of requests after which a thread flushes, and the number of requests by all threads after which a tick is
+/// printed.
 const STEPS_PER_FLUSH: u64 = 16;
 const STEPS_PER_TICK: u64 = 64;
 
@@ -101,7 +102,8 @@ fn tick(steps: &AtomicU64) {
     }
 }
 
-/// One thread's blocks: each whose number is `thread` modulo the number of threads.
+/// The blocks of one thread. A block belongs to it if the block's number, modulo the number of threads, equals
+/// `thread`.
 struct Part {
     file: Arc<File>,
     thread: u64,
@@ -161,7 +163,7 @@ impl Part {
     }
 }
 
-/// Checks that no block of a disk that `load` wrote is torn. It runs on the host, when the guest is off.
+/// Checks that no block is torn on a disk that `load` has written. This runs on the host, after the guest is off.
 pub fn verify(path: &str) -> Result<(), String> {
     let file = File::open(path).map_err(|error| format!("open {path}: {error}"))?;
     let blocks = count_blocks(&file, path)?;

@@ -1,4 +1,5 @@
-//! Checks the vector registers, by running twice a long computation that keeps its state in them.
+//! Checks the vector registers. A long computation that keeps its state in them is run twice, and the results are
+//! compared.
 
 const STEPS: u32 = 20_000;
 

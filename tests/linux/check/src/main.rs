@@ -31,7 +31,7 @@ struct Clock {
 }
 
 impl Clock {
-    /// Reads the clock; no thread ever sees a time before one that another has seen already.
+    /// Reads the clock, and checks that it is not behind any time that another thread has already seen.
     fn read(&self) -> u64 {
         let before = self.latest.load(Ordering::SeqCst);
         let now = self.start.elapsed().as_nanos() as u64;

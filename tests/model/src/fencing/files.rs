@@ -1,4 +1,5 @@
-//! The owners and locks of one claim and one disk, with three runners of rising epochs.
+//! Models the owners (uids) and locks of one claim file and one disk file. Three runners with rising epochs compete for
+//! them.
 //!
 //! Each call to the server is one step, and any runner can freeze or die between two steps. A file can get a new
 //! owner at any time and any number of times, which covers every delayed or repeated attempt to shut a runner out.
@@ -11,7 +12,7 @@ const CLAIM: usize = 0;
 const DISK: usize = 1;
 const RUNNERS: usize = 3;
 const LAST: usize = RUNNERS - 1;
-/// A uid that no file or runner has, because [`State::renumber`] keeps all of them lower.
+/// A uid that no file or runner has, because [`State::renumber`] keeps all uids in use below it.
 const FRESH_UID: u8 = u8::MAX;
 
 /// A bug that is injected into the protocol.
@@ -20,7 +21,7 @@ pub enum Flaw {
     /// A file gets an owner that it had before.
     ReusedOwner,
     NoOwnerCheck,
-    /// A runner that took the claim some time ago starts without writing it again.
+    /// A runner that took the claim some time ago starts its guest without writing the claim again.
     NoWriteAtStart,
     RootLocksOneByte,
     /// The server frees a client's locks, and still accepts its writes.
@@ -58,7 +59,7 @@ struct Runner {
     next: Next,
     /// Whether the runner opens the files as root, and takes whole-file locks.
     is_root: bool,
-    /// The owner under which it opened each file.
+    /// For each file, the owner's uid under which this runner opened it.
     opened_as: [Option<u8>; 2],
     locks: [bool; 2],
 }
@@ -75,10 +76,10 @@ struct State {
     runners: [Runner; RUNNERS],
     /// The runner that the claim names.
     claimed: usize,
-    /// The last runner that has held both locks, which is the fence proof.
+    /// The last runner that has held both locks. Holding both is the fence proof.
     proven: usize,
-    /// Whether the runners have raced, so that one may lose its claim but keep its disk lock. If that runner dies, only
-    /// the server's lease frees the disk, so the model does not require recovery.
+    /// Whether the runners have raced. A runner can then lose its claim but keep its disk lock. If that runner dies,
+    /// the disk stays locked until the server's lease expires, so the model does not require recovery after a race.
     has_raced: bool,
 }
 
@@ -93,7 +94,8 @@ impl State {
         self.runners.iter().any(|it| it.locks[CLAIM] && is_owner(it))
     }
 
-    /// Numbers each file's uids in order of appearance. Only their equality matters, and this keeps them finite.
+    /// Renumbers each file's uids in order of appearance. Only the equality of uids matters, and renumbering keeps the
+    /// state space finite.
     fn renumber(&mut self) {
         for file in [CLAIM, DISK] {
             let mut seen = vec![self.owners[file]];
@@ -232,8 +234,8 @@ impl System for Files {
         (0..state.proven).any(writes).then_some(ONE_WRITER)
     }
 
-    /// Recovery may rely only on the last runner's steps: the first runner stays frozen with its locks, and the second
-    /// may have died while it changed owners.
+    /// Recovery may rely only on the last runner's steps. The first runner stays frozen with its locks, and the second
+    /// may have died while it was changing the files' owners.
     fn helps(&self, action: Action) -> bool {
         matches!(action, Action::Step(LAST))
     }

@@ -1,7 +1,7 @@
 //! Exhaustive models of fencing at the storage.
 //!
-//! [`files`] has no clocks, and shows that disks are safe whenever owners change. [`promise`] has the clocks, and
-//! shows that the old guest has stopped before the new one starts.
+//! [`files`] has no clocks. It shows that disks are safe no matter when their owners change. [`promise`] has clocks,
+//! and shows that the old guest has stopped before the new one starts.
 
 pub mod files;
 pub mod promise;

@@ -1,9 +1,10 @@
-//! A timed model of one runner that is shut out, over the product's rules in [`bellwether_lease::promise`] and
-//! [`bellwether_core::fencing::shut_out`].
+//! A timed model of one runner that is shut out of the storage. It runs the product's own rules from
+//! [`bellwether_lease::promise`] and [`bellwether_core::fencing::shut_out`].
 //!
-//! Time advances in ticks, and the runner's clock is almost a tenth slower than the others. The runner may or may not
-//! renew its lease and write its claim in any tick, which covers the loss of either network, and a freeze. Both take
-//! no time, because a delay only shortens what they allow. Eviction has the same effect as a change of owner.
+//! Time advances in ticks, and the runner's clock is almost a tenth slower than the others. In any tick the runner may
+//! or may not renew its lease, and may or may not write its claim. That covers the loss of either network, and a
+//! freeze. Renewals and writes take no time, because a delay would only shorten the time for which they let the guest
+//! run. Eviction has the same effect as a change of owner.
 
 use bellwether_core::fencing::shut_out::stopped_at;
 use bellwether_lease::promise::{Holder, QuietWatch, promise, run_until_ns};
@@ -16,9 +17,9 @@ const TICK_MS: u64 = 10_000;
 const LEASE_MS: u64 = 30_000;
 const PAUSE_MS: u32 = 20_000;
 const NS_PER_MS: u64 = 1_000_000;
-/// A lease of this age in ticks is treated as absent, which keeps the number of distinct promises finite.
+/// A lease that is this many ticks old is treated as absent. That keeps the number of distinct pause promises finite.
 const LEASE_AGE_MAX: u64 = 6;
-/// The cap on ages in a state's key. No rule looks further back.
+/// The highest age, in ticks, that is distinguished when states are compared. No rule looks further back.
 const AGE_MAX: u64 = 9;
 /// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 20;
@@ -68,8 +69,8 @@ enum Fencer {
         read_tick: u64,
         is_written: bool,
     },
-    /// The fencer has decided to shut the runner out. It changes the owner at any later time, whatever has happened
-    /// since.
+    /// The fencer has decided to shut the runner out. It may change the files' owner at any later time, whatever has
+    /// happened since the decision.
     Decided,
 }
 
@@ -81,10 +82,10 @@ struct State {
     written_tick: u64,
     claim: Option<PausePromise>,
     fencer: Fencer,
-    /// The promise that the successor found in the claim, while it holds the locks.
+    /// The pause promise that the successor found in the claim. It is set only while the successor holds the locks.
     found: Option<Option<PausePromise>>,
     place: Place,
-    /// The last renewal or the leader's election, whichever is later.
+    /// The tick of the last lease renewal or of the leader's election, whichever is later.
     heard_tick: u64,
     commit_tick: Option<u64>,
 }
@@ -143,7 +144,7 @@ impl Promised {
         }
     }
 
-    /// The fencer after it has read the claim in this tick.
+    /// Returns the fencer's state after it has read the claim in this tick.
     fn read(&self, fencer: Fencer, tick: u64) -> Fencer {
         let watching = |watch| Fencer::Watching { watch, read_tick: tick, is_written: false };
         match fencer {
@@ -210,7 +211,8 @@ impl Promised {
         Some(())
     }
 
-    /// The fencer's state, with ages instead of absolute times, which would make the state space infinite.
+    /// The fencer's state as a key for comparing states. It uses ages, because absolute times would make the state
+    /// space infinite.
     fn fencer_key(&self, state: &State) -> [u64; 3] {
         let Fencer::Watching { watch, read_tick, is_written } = state.fencer else {
             return [u64::MAX, u64::from(matches!(state.fencer, Fencer::Decided)), 0];

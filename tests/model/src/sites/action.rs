@@ -66,7 +66,7 @@ pub enum Call {
     Sync,
     Point,
     Offer,
-    /// An offer for which the other site has no capacity.
+    /// An offer of the VM in a switchover, which the other site refuses for lack of capacity.
     RefusedOffer,
     Drop,
 }

@@ -12,7 +12,7 @@ pub enum Fault {
     Stop,
     Disable,
     Failover,
-    /// A failover while the other site is down, which must then never start its copy.
+    /// A failover while the owner site is down. When that site returns, it must not start its copy of the VM.
     FailoverInOutage,
     Confirm,
 }
@@ -36,7 +36,8 @@ pub struct Config {
     pub switchovers: u8,
     pub faults: &'static [Fault],
     pub faults_max: u8,
-    /// How many messages are held back, to be delivered at any time and any number of times; at most 2.
+    /// How many messages can be delayed, at most 2. A delayed message may be delivered at any time, and any number of
+    /// times.
     pub held_max: usize,
     pub flaw: Option<Flaw>,
 }

@@ -16,11 +16,13 @@ use uuid::Uuid;
 
 /// The VM may run at both sites only after an operator has forced that.
 pub const ONE_RUNNER: &str = "one runner";
-/// The newest generation runs on the newest disk, and resumes only memory that matches it.
+/// The VM of the newest generation runs on the newest disk contents, and resumes only from memory that matches that
+/// disk.
 pub const NEWEST_DATA: &str = "newest data";
 /// No two sites own one generation.
 pub const ONE_OWNER: &str = "one owner";
-/// A site that knows of a newer generation owns nothing, and only a confirmed owner starts the VM.
+/// A site that knows of a newer generation does not act as the owner. A site starts the VM only if its ownership is
+/// confirmed.
 pub const NEWER_WINS: &str = "newer generation";
 
 fn cluster_id(site: usize) -> ClusterId {

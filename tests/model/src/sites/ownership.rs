@@ -40,7 +40,7 @@ impl Turn<'_> {
         own.part == Part::Alone || (own.owns && own.view.generation >= other.view.generation)
     }
 
-    /// Commits at a site. `None` if that changes nothing.
+    /// Commits a change at a site. Returns `None` if it has no effect.
     fn commit(&mut self, site: usize, input: Input) -> Option<()> {
         let (from, before) = (self.world.sites[site].number, self.facts(site));
         let (number, keeps_epoch) = self.system.table.apply(from, input);
@@ -107,7 +107,8 @@ impl Turn<'_> {
             (Action::Abort, Stage::None) if self.has(Flaw::NoAbortByNewLeader) => return None,
             (Action::Abort, _) if is_switching => {
                 self.commit(at, Input::Abort)?;
-                // A surrender may already be proposed and not yet committed.
+                // The leader may already have proposed a surrender. Keep that stage, so that the surrender can still be
+                // committed after the abort.
                 let is_late = matches!(stage, Stage::Read { is_acknowledged: true, .. });
                 if is_late { stage } else { Stage::None }
             }
@@ -116,7 +117,8 @@ impl Turn<'_> {
         Some(())
     }
 
-    /// Models a change of leader. The new leader knows of no switchover, and has not requested the other site's view.
+    /// Models a change of leader. The new leader knows of no switchover in progress, and has not yet asked the other
+    /// site for its view of the replication.
     fn elect(&mut self, site: usize) -> Option<()> {
         self.world.sites[site].stage = Stage::None;
         for (to, message) in self.world.held.iter_mut().flatten() {

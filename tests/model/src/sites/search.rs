@@ -1,4 +1,5 @@
-//! A breadth-first search that also checks recovery, which needs the whole graph.
+//! A breadth-first search of the state space. It keeps the whole graph, so that it can also check that the system can
+//! recover from every state.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -6,7 +7,7 @@ use std::fmt::{self, Debug};
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-/// From every state, a state of rest is reachable without further faults.
+/// The property that from every state, the system can reach a settled state without further faults.
 pub const RECOVERS: &str = "recovery";
 
 pub(crate) trait System {
@@ -43,7 +44,7 @@ pub struct Findings {
 struct Node<S: System> {
     state: S::State,
     parent: Option<(usize, S::Action)>,
-    /// The nodes that lead here through an action for which [`System::helps`] is true.
+    /// The graph nodes that lead to this one through an action on which recovery may depend (see [`System::helps`]).
     sources: Vec<usize>,
 }
 
@@ -97,7 +98,7 @@ fn visit<S: System>(system: &mut S, nodes: &mut Vec<Node<S>>) -> Option<(&'stati
     None
 }
 
-/// The first state from which no state of rest can be reached.
+/// The first state from which the system cannot reach a settled state.
 fn first_stuck<S: System>(system: &S, nodes: &[Node<S>]) -> Option<usize> {
     let mut recovers: Vec<bool> = nodes.iter().map(|node| system.is_at_rest(&node.state)).collect();
     let mut open: Vec<usize> = (0..nodes.len()).filter(|index| recovers[*index]).collect();

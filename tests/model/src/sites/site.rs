@@ -1,7 +1,7 @@
 //! One site: the product's replicated state, and a node that does what the tasks ask.
 //!
-//! States that differ only in history, such as events and epochs, get one number. Each input is applied once to each
-//! number, so the search of two sites runs on a table.
+//! States that differ only in their history, such as events and epochs, share one number. The result of each input on
+//! each number is computed only once, so the search over two sites merely looks up a table.
 
 use std::collections::HashMap;
 
@@ -28,7 +28,7 @@ pub struct View {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Input {
-    /// Perform the replication's next duty, if it does not involve the other site.
+    /// Performs the next piece of work that the replication is due for, unless that work involves the other site.
     Duty,
     Plan,
     Step,
@@ -76,7 +76,7 @@ pub enum Part {
     Arriving,
     Disabling,
     Deleting,
-    /// The site has no replication, and keeps whatever it has.
+    /// The site has no replication, and keeps any copy of the VM that it has.
     Alone,
 }
 
@@ -95,7 +95,7 @@ pub struct Facts {
     pub is_sealed: bool,
     /// The VM is not running, and its disks can be read for a recovery point.
     pub is_readable: bool,
-    /// It has no task, and no duty other than to send or wait.
+    /// The VM has no task, and the replication has no work due other than sending or waiting.
     pub is_idle: bool,
 }
 
@@ -322,7 +322,8 @@ impl Site {
         })
     }
 
-    /// The change for the replication's next duty. A point is modelled as one byte: 1 if it includes memory.
+    /// The change that performs the replication's next due work. A recovery point is modelled as one byte, which is 1
+    /// if the point includes memory.
     fn duty(&self) -> Option<Change> {
         let own = self.replication()?;
         let (id, generation) = (own.id.clone(), own.generation);

@@ -1,7 +1,8 @@
-//! A timed model of one automatic failover, over the product's rules in [`bellwether_core::dr::witness`].
+//! A timed model of one automatic failover. It runs the product's own rules from [`bellwether_core::dr::witness`].
 //!
-//! Time advances in ticks, and the owner's clock is a tenth slower than the others. The owner has one call in flight,
-//! because a guest depends only on the lease that allowed its last grant.
+//! Time advances in ticks, and the owner's clock is a tenth slower than the others. The owner site has only one request
+//! for a site lease in flight. That is enough, because a guest depends only on the site lease under which it got its
+//! last VM lease.
 
 use bellwether_core::dr::Vote;
 use bellwether_core::dr::witness::{
@@ -13,8 +14,8 @@ use super::{ONE_RUNNER, cluster_id};
 
 const LEASE_TICKS: u64 = 3;
 const TICK_MS: u64 = EXPIRY_MS / LEASE_TICKS;
-/// The time that fencing takes: one tick on the owner's clock, so that the guest stops at the last moment that the
-/// replica allows for.
+/// The time that the owner's VMs need to stop. It is one tick on the owner's clock, so that the guest stops at the last
+/// moment that the replica allows for.
 const FENCE_MS: u64 = TICK_MS * 8 / 9;
 /// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 10;
@@ -29,7 +30,7 @@ pub enum Flaw {
     WitnessIgnoresElection,
     NoVote,
     NoFenceWait,
-    /// The replica promises again while its failover may still be committed.
+    /// The replica grants the owner another lease while its own failover may still be committed.
     NoBarrier,
 }
 
@@ -60,7 +61,7 @@ enum Call {
 enum Poll {
     None,
     Takeover,
-    /// The poll only asks what the witness has committed.
+    /// The replica does not ask to take over, but only asks what the witness has committed.
     Question,
     Voted,
 }
@@ -197,7 +198,8 @@ impl Witnessed {
         Some(())
     }
 
-    /// The ticks until each timer expires. The rules keep absolute times, which would make the state space infinite.
+    /// The ticks until each timer expires. They stand in for the rules' absolute times, which would make the state
+    /// space infinite.
     fn timers(&self, state: &State) -> [u64; 7] {
         let tick = state.tick;
         let until = |has_run_out: &dyn Fn(u64) -> bool| {
@@ -269,7 +271,7 @@ impl System for Witnessed {
     fn next(&mut self, state: &State, action: Action) -> Option<State> {
         let mut state = *state;
         self.step(&mut state, action)?;
-        // The owner grants until the end of this tick, and the guest runs for one more.
+        // The owner grants VM leases until the end of this tick, and the guest then runs for one more tick.
         if state.lease.lasts(1, self.owner_ms(state.tick)) {
             state.stopped_tick = state.tick + 2;
         }

@@ -1,4 +1,4 @@
-//! Runs the test guest under QEMU with KVM, as the peer of a benchmark.
+//! Runs the test guest under QEMU with KVM, so that benchmarks can compare our VMM with QEMU.
 
 mod qmp;
 
@@ -13,7 +13,7 @@ use crate::wait::retry_every;
 pub use qmp::Qmp;
 
 const PROGRAM: &str = "qemu-system-x86_64";
-/// Where `cargo xtask` unpacks QEMU on a machine on which it cannot be installed.
+/// Where `cargo xtask` unpacks QEMU if QEMU cannot be installed on this machine.
 const UNPACKED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/qemu/launcher");
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 const CONNECT_PAUSE: Duration = Duration::from_millis(2);
@@ -112,7 +112,7 @@ impl Qemu {
 
 impl Drop for Qemu {
     fn drop(&mut self) {
-        // It may have exited already, and then may have removed its socket.
+        // Ignore errors: QEMU may have exited already, and removed its socket.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = fs::remove_file(&self.socket);

@@ -14,8 +14,8 @@ const DISK_NAMES: [&str; 5] = ["archive", "data", "home", "spool", "swap"];
 /// The limit is low, so that each VM combines many features.
 const VMS_MAX: usize = 5;
 
-/// The error that ends an operation that has nothing to work on, or that was refused with good reason. It does not
-/// count as a failure.
+/// The error that ends an operation early, because it has nothing to work on or its command was rightly refused. This
+/// error does not count as a failure.
 #[derive(Debug)]
 pub struct NothingDone;
 

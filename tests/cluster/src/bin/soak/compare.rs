@@ -14,8 +14,8 @@ pub const VM_LISTS: &[&str] = &["vm list", "disk list"];
 pub const REPLICATION_LISTS: &[&str] = &["replication status", "dr plan list"];
 pub const OTHER_LISTS: &[&str] =
     &["task list", "image list", "backup list", "backup status", "backup policy list"];
-/// The replication states that count as healthy. `behind` is included because it occurs on a busy machine; a
-/// replication that never catches up fails the next failover or test failover.
+/// The replication states that count as healthy. `behind` is included because it occurs on a busy machine. If a
+/// replication never catches up, the next failover or test failover reveals that.
 const STEADY_STATES: [&str; 3] = ["replicating", "behind", "receiving"];
 
 /// The output of the list commands at one site, keyed by command.
@@ -41,7 +41,7 @@ pub fn same<T: PartialEq + Debug>(what: &str, expected: T, found: T) -> Result<(
     Ok(())
 }
 
-/// Compares a predicted value, or adopts the found value if there is no prediction.
+/// Checks that `found` equals the prediction. If there is no prediction, stores `found` as the prediction.
 pub fn agree<T: PartialEq + Debug>(what: &str, predicted: &mut Option<T>, found: T) -> Result<()> {
     match predicted {
         Some(expected) => same(what, &*expected, &found)?,
@@ -225,7 +225,8 @@ impl Listing {
         let members = |keys: &BTreeSet<Key>| -> BTreeSet<String> {
             keys.iter().filter_map(|key| Some(model.find(*key)?.name.clone())).collect()
         };
-        // The plan may use the name of a renamed VM's standby, so map that name to the VM's current name.
+        // The plan may still use a renamed VM's old name, which the stopped copy at the other site has kept. Map that
+        // name to the VM's current name.
         let present = |name: String| {
             let vm = model.vms.iter().find(|vm| vm.standby() == Some(name.as_str()));
             vm.map_or(name, |vm| vm.name.clone())

@@ -19,8 +19,8 @@ pub const SITE_NAMES: [&str; 2] = ["east", "west"];
 pub const INVALID_COMMAND_LINE: i32 = 2;
 const EVENTS_SHOWN: usize = 20;
 
-/// The part of the clusters' state that is compared with the model. Scopes save time, because each list needs a run of
-/// `bell`.
+/// The part of the clusters' state that is compared with the model. A narrow scope saves time, because each list to
+/// compare needs its own run of `bell`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
     /// The VMs and disks of one site.
@@ -165,7 +165,7 @@ impl Soak {
         }
     }
 
-    /// Runs the scope's list commands at its sites. Fails if any work is still under way there.
+    /// Runs the list commands of `scope` at each site that it covers. Fails if any work is still under way there.
     async fn observe(&self, site: usize, scope: Scope) -> Result<Vec<Listing>> {
         let sites = if scope.has_both_sites() { vec![EAST, WEST] } else { vec![site] };
         let lines = scope.lists();
@@ -190,7 +190,7 @@ impl Soak {
         Ok(())
     }
 
-    /// Runs an operation, and then checks the guests that it has started, resumed or migrated.
+    /// Runs an operation, and then checks the guests that the operation has started, resumed or migrated.
     pub async fn perform(&mut self, operation: &Operation) -> Result<()> {
         let before = self.model.clone();
         self.scope = operation.scope;

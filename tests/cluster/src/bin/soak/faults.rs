@@ -12,8 +12,8 @@ use crate::compare::{items, text};
 use crate::driver::{SITE_NAMES, Soak, words};
 
 const ONE_COMMAND_IN: u64 = 6;
-/// The range of the delay from a command's start to its fault. Most commands finish before the maximum, and a command
-/// that finishes before its fault is not interrupted.
+/// The range of the delay between starting a command and injecting its fault. If the command finishes first, the fault
+/// does not interrupt it. Most commands take less than the maximum.
 const DELAY_MS_MAX: u64 = 400;
 const DELAY_MS_MIN: u64 = 30;
 
@@ -29,7 +29,7 @@ enum Kind {
 pub struct Fault {
     kind: Kind,
     delay: Duration,
-    /// Whether the fault hits the site that did not receive the command.
+    /// Whether the fault is injected at the other site, rather than at the site that received the command.
     is_remote: bool,
 }
 

@@ -10,10 +10,11 @@ use crate::compare::agree;
 use crate::driver::{Scope, Soak};
 use crate::model::Vm;
 
-/// The test guest's parameters. It writes only on command, so the model knows its disk contents at every moment.
+/// The test guest's parameters. With them the guest writes only on command, so the model always knows the contents of
+/// its disk.
 pub const CMDLINE: &str = "agent=1~tick_ms=20~tick_quiet_ms=60000~mem_mib=1~dirty_mib_s=1~\
                            verify_mib_s=1~journal_ms=0~journal_sectors=8";
-/// The guest command that rewrites one extent of 256 KiB, on any disk of less than 25 MiB.
+/// The guest command that rewrites one extent of 256 KiB, provided that the disk is smaller than 25 MiB.
 const WRITE_ONCE: &str = "change 1";
 
 impl Soak {
@@ -25,8 +26,8 @@ impl Soak {
 
     /// Types a line, and returns the number of the guest's completed writes.
     async fn type_line(&self, vm: &Vm, line: &str) -> Result<u64> {
-        // The console replays earlier output. The guest echoes an unknown command, which marks the end of the new
-        // output.
+        // The console first replays earlier output. To find the end of the new output, also type a unique marker, which
+        // the guest echoes as an unknown command.
         let marker = Uuid::new_v4().to_string();
         let input = self.file(vm.site, "console-input");
         fs::write(&input, format!("{line}\nstats\n{marker}\n"))?;
@@ -56,7 +57,8 @@ impl Soak {
         Ok(())
     }
 
-    /// Makes the guest write random data to its first disk. The model adopts the new contents of that disk only.
+    /// Makes the guest write random data to its first disk. The model records that disk's new contents, and expects the
+    /// other disks to be unchanged.
     pub async fn write(&mut self, vm: &Vm) -> Result<()> {
         self.check_guests(|it| it.key == vm.key).await?;
         self.log(vm.site, &format!("echo {WRITE_ONCE} | bell vm console {}", vm.name));

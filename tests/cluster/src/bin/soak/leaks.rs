@@ -16,8 +16,8 @@ use crate::model::Site;
 use crate::operations::replication;
 use crate::setup::{BASE_IMAGE, CD_IMAGE, STORAGES};
 
-/// How far a daemon's resource usage may exceed the highest usage of the same program at the start. Normal variation
-/// from connections and caches is smaller.
+/// How much more of a resource a daemon may use at the end than any process of the same program used at the start.
+/// Normal variation from connections and caches is smaller.
 const DESCRIPTORS_MORE_MAX: u64 = 32;
 const MEMORY_MORE_KIB_MAX: u64 = 128 << 10;
 /// The directories whose files belong to no VM, and so are not leaks.
@@ -126,7 +126,7 @@ pub async fn delete_everything(soak: &mut Soak) -> Result<()> {
     soak.verify(EAST, Scope::BothSites).await
 }
 
-/// The commands that delete everything at a site. The site must have no replications left.
+/// Returns the commands that delete everything at a site. The site must have no replications left.
 async fn deletions(soak: &Soak, site: usize) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for vm in soak.model.vms_at(site) {

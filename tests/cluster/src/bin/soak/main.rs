@@ -36,9 +36,9 @@ use crate::operations::Operation;
 
 /// A run of this length fails if some kind of operation never succeeded.
 const LONG_RUN_MINUTES: u64 = 10;
-/// Multiplies the weight of an operation until it has succeeded.
+/// The factor by which an operation's weight is multiplied until that operation has succeeded once.
 const UNTRIED_FACTOR: u64 = 3;
-/// After this many operations, a larger factor applies to the kinds that have not succeeded yet.
+/// After this many operations, those kinds that have never succeeded count as overdue, and get a larger factor.
 const OVERDUE_AFTER: u32 = 200;
 const OVERDUE_FACTOR: u64 = 30;
 
@@ -126,7 +126,8 @@ impl Run<'_> {
     async fn rounds(&mut self, soak: &mut Soak, length: u32, end: Instant) -> Result<()> {
         let baseline = Baseline::take(soak);
         for round in 1.. {
-            // A leak of memory or descriptors shows only in a process that lives long enough.
+            // Kill processes only in every second round, because a leak of memory or descriptors shows only in a
+            // process that lives long enough.
             soak.may_kill = round % 2 == 1;
             let mut count = 0;
             while count < length && Instant::now() < end {
@@ -145,7 +146,7 @@ impl Run<'_> {
 
     /// Tries one operation, and returns whether it succeeded.
     async fn operate(&mut self, soak: &mut Soak) -> Result<bool> {
-        // Each operation has its own generator, so that what it draws does not shift the choices of later ones.
+        // Give each operation its own RNG, so that the number of values it draws does not affect later operations.
         soak.rng = Rng::new(self.rng.draw());
         let factor = if soak.performed < OVERDUE_AFTER { UNTRIED_FACTOR } else { OVERDUE_FACTOR };
         let weight =

@@ -1,5 +1,5 @@
-//! The expected state of the clusters. A value that is `None` is chosen by the cluster: the next comparison fills it
-//! in, and it must not change afterwards.
+//! The expected state of the clusters. `None` stands for a value that the cluster chooses. The next comparison fills
+//! that value in, and it must not change afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,8 @@ pub struct Model {
 pub struct Site {
     /// The disks that are not attached to any VM.
     pub detached: Vec<Disk>,
-    /// The names, by path, of the disks that VMs had when they left for the other site. Their contents do not matter.
+    /// The disks that stayed at this site when their VMs moved to the other one, as a map from path to name. Their
+    /// contents do not matter.
     pub left_behind: BTreeMap<String, String>,
     pub images: BTreeMap<String, Contents>,
     /// The site's backups, oldest first.
@@ -100,7 +101,8 @@ pub struct Checkpoint {
     pub name: String,
     /// The VM as it was when the checkpoint was taken. The checkpoint stays at the site where it was taken.
     pub vm: Vm,
-    /// Whether the VM has been at the other site since the checkpoint. It may have got different disk files there.
+    /// Whether the VM has been at the other site since the checkpoint was taken. The VM may have got different disk
+    /// files there.
     pub has_travelled: bool,
 }
 
@@ -154,7 +156,7 @@ impl Model {
         self.deleted.extend(self.vms.extract_if(.., |vm| vm.key == key));
     }
 
-    /// Replaces a VM's disks. The disks that it no longer has become detached disks.
+    /// Replaces a VM's disks. Old disks that are not in `disks` become detached disks.
     pub fn set_disks(&mut self, key: Key, disks: Vec<Disk>) {
         let keys = BTreeSet::from_iter(disks.iter().map(|disk| disk.key));
         let vm = self.vm(key);
@@ -205,7 +207,7 @@ impl Vm {
         Self { site, name: name.into(), settings, next, disks, ..Self::default() }
     }
 
-    /// A new, stopped VM with this one's settings and data, but not its pending changes.
+    /// Returns a new, stopped VM with this VM's settings and data. Pending changes are not copied.
     pub fn copy(&self, name: &str) -> Self {
         Self {
             disks: self.disks.iter().map(Disk::copy).collect(),
@@ -217,7 +219,7 @@ impl Vm {
         }
     }
 
-    /// The hardware settings that wait for the next stop.
+    /// The hardware settings whose change takes effect only at the VM's next stop.
     pub fn pending(&self) -> Vec<&'static str> {
         let differs = |pointer: &&str| self.next.get(pointer) != self.settings.get(pointer);
         self.next.keys().copied().filter(differs).collect()
@@ -258,8 +260,8 @@ impl Vm {
         self.settings.get(QUARANTINED) == Some(&json!(true))
     }
 
-    /// Whether the VM can be started here. Agents that share a kernel cannot each manage networks, so they start no VM
-    /// that needs a packet filter.
+    /// Whether the VM can be started in this test. The agents share one kernel, so they cannot manage networks. They
+    /// therefore refuse any VM that needs a packet filter: one that is quarantined or has firewall rules.
     pub fn can_run(&self) -> bool {
         !self.is_quarantined() && !self.nics.iter().any(Nic::has_rules)
     }
@@ -291,7 +293,7 @@ impl Vm {
         1 - self.site
     }
 
-    /// The checkpoints at its present site.
+    /// The checkpoints that were taken at the VM's current site.
     pub fn local_checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
         self.checkpoints.iter().filter(|it| it.vm.site == self.site)
     }
@@ -302,7 +304,7 @@ impl Disk {
         Self { name: name.map(String::from), contents, ..Self::default() }
     }
 
-    /// A copy that has no key yet.
+    /// Returns a copy of the disk, to which no [`Key`] is assigned yet.
     pub fn copy(&self) -> Self {
         Self { iops: self.iops, ..Self::new(None, self.contents) }
     }

@@ -1,4 +1,4 @@
-//! The settings of a VM that the model follows.
+//! The VM settings that the model tracks.
 
 use std::collections::BTreeMap;
 

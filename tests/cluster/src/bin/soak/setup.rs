@@ -25,10 +25,10 @@ pub const CD_IMAGE: &str = "cd";
 /// The file with a site's recovery key.
 pub const RECOVERY_KEY: &str = "recovery.key";
 
-/// The environment variable that marks the re-executed program. Its value says whether the bridge exists.
+/// The environment variable that is set when this program re-executes itself. Its value says whether the bridge exists.
 const INSIDE: &str = "BELLWETHER_SOAK_HAS_BRIDGE";
-/// The script that sets up the network namespace. Agents look for the bridge in /sys. Only the network part of /sys is
-/// replaced, because the jail needs the cgroups.
+/// The script that sets up the network namespace. Agents look for the bridge in /sys, so /sys must show this namespace.
+/// Only its network part is replaced, because the jail needs the cgroups there.
 const OWN_NETWORK: &str = "PATH=$PATH:/usr/sbin; mount -t sysfs none /mnt; \
     mount --bind /mnt/class/net /sys/class/net; \
     mount --bind /mnt/devices/virtual/net /sys/devices/virtual/net; umount /mnt; \
@@ -36,8 +36,9 @@ const OWN_NETWORK: &str = "PATH=$PATH:/usr/sbin; mount -t sysfs none /mnt; \
 /// The offset of the first volume descriptor in an ISO 9660 file system.
 const ISO_DESCRIPTOR_AT: usize = 32 << 10;
 
-/// Re-executes this program with the programs' directory in its environment, and if permitted in a network namespace
-/// with the bridge `br0`. In the second execution, returns whether the bridge exists.
+/// Re-executes this program, and passes the directory of the programs under test in the environment. If permitted, the
+/// new process runs in a network namespace with the bridge `br0`. In that process, this function returns whether the
+/// bridge exists.
 pub fn enter_own_network(programs: Option<&Path>) -> Result<bool> {
     if let Ok(has_bridge) = std::env::var(INSIDE) {
         return Ok(has_bridge.parse()?);
@@ -51,7 +52,7 @@ pub fn enter_own_network(programs: Option<&Path>) -> Result<bool> {
     let own = std::env::current_exe()?;
     let mut again = if has_bridge { in_namespace(&own) } else { Command::new(&own) };
     again.args(std::env::args_os().skip(1)).env(INSIDE, has_bridge.to_string());
-    // Most errors only mean "not yet", and a backtrace of each is slow.
+    // Most errors only mean that a wait is not over yet, and capturing a backtrace for each would be slow.
     again.env("RUST_LIB_BACKTRACE", "0");
     Err(again.envs(programs.map(|it| (BIN_DIR_ENV, it))).exec()).context("start the soak again")
 }
@@ -99,7 +100,7 @@ impl Soak {
         cluster.add_repository("main", &cluster.repository()).await?;
         let key = self.command(site, "cluster recovery-key").await?;
         self.write_file(site, RECOVERY_KEY, text(&key["recovery_key"]))?;
-        // Disable quarantine, because the hosts are killed too often for it.
+        // Disable the quarantine of nodes, which this test's frequent kills would otherwise trigger.
         self.command(site, "cluster set --quarantine-after 0").await?;
         if self.has_bridge {
             self.command(site, "network create lan --kind bridge --bridge br0").await?;

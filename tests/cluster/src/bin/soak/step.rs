@@ -53,7 +53,8 @@ impl Step<'_> {
         Self { may_be_refused, ..self }
     }
 
-    /// Disables interruption, for a command that makes several requests and cannot be completed by repeating it.
+    /// Injects no fault into this command. Use it if the command makes several requests, and repeating it cannot finish
+    /// a partial run.
     pub fn uninterrupted(self) -> Self {
         Self { is_interruptible: false, ..self }
     }

@@ -81,7 +81,7 @@ async fn create(soak: &mut Soak) -> Result<()> {
     let option = soak.rng.one_of(["", "", "--no-freeze", "--compare"])?;
     let taken = vms.into_iter().map(Backup::of);
     let step = soak.step(site, format!("backup create {names} {option}"));
-    // The backups of a group are committed one by one, so an interruption can leave some of them.
+    // A group's backups are committed one by one. An interruption could leave only some of them, so do not interrupt.
     let step = if is_group { step.uninterrupted() } else { step };
     step.changes(|model| model.sites[site].backups.extend(taken)).await
 }
@@ -180,10 +180,11 @@ async fn delete_policy(soak: &mut Soak) -> Result<()> {
     step.changes(|model| model.sites[site].policy = None).await
 }
 
-/// Makes the backup policy run once, at the next full minute. It skips the VMs that have moved to the other site.
+/// Makes the backup policy run once, at the next full minute. The policy skips VMs that have moved to the other site.
 async fn run_policy(soak: &mut Soak) -> Result<()> {
     const SETUP_S: u64 = 10;
-    // Waiting for the next full minute would take up much of a short run, so this operation comes late.
+    // Waiting for the next full minute would take up much of a short run, so allow this operation only after many
+    // others.
     const OPERATIONS_BEFORE: u32 = 150;
     require(soak.performed >= OPERATIONS_BEFORE)?;
     let site = soak.vm(|_| true)?.site;

@@ -43,7 +43,7 @@ fn check_protection(model: &Model, site: usize, report: &Value) -> Result<()> {
         let row = row.unwrap_or(&Value::Null);
         let is_ready = |protection: &str| row[protection]["state"] == "ready";
         if vm.is_running() && vm.recovers_from_crash() {
-            // West has no second host.
+            // West has only one host, so its VMs cannot fail over.
             ensure!(is_ready("failover") == (site == EAST), "the failover of {}: {row}", vm.name);
         }
         let mut backups = model.sites[site].backups.iter();
@@ -114,7 +114,8 @@ async fn back_up(soak: &mut Soak) -> Result<()> {
 async fn rotate_ca(soak: &mut Soak) -> Result<()> {
     let site = soak.site();
     soak.command(site, "cluster rotate-ca --yes").await?;
-    // Finishing the rotation is refused until the other site has a new certificate, and `command` retries.
+    // The cluster refuses to finish the rotation until the other site has a new certificate. `command` retries until
+    // then.
     soak.command(site, "cluster rotate-ca --finish --yes").await?;
     soak.verify(site, Scope::BothSites).await
 }

@@ -69,8 +69,8 @@ async fn confirm_host_down(soak: &mut Soak) -> Result<()> {
     lose_host(soak, true).await
 }
 
-/// Powers off a host, and powers it on again only when its VMs run elsewhere. With `is_suspended`, automatic failover
-/// is off, so an operator has to confirm that the host is down.
+/// Powers off a host, and powers it on again only when its VMs run elsewhere. If `is_suspended` is set, automatic
+/// failover is off, so an operator has to confirm that the host is down.
 async fn lose_host(soak: &mut Soak, is_suspended: bool) -> Result<()> {
     require(soak.may_kill && soak.model.vms_at(EAST).all(Vm::recovers_from_crash))?;
     let vm = soak.vm(|vm| vm.site == EAST && vm.is_running())?;
@@ -119,7 +119,7 @@ async fn kill_site(soak: &mut Soak) -> Result<()> {
 }
 
 /// Power-cycles a site while the link between the sites is cut. A replicated VM then starts only after an operator
-/// confirms it.
+/// confirms that this site still owns it.
 async fn boot_site_without_link(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.is_replicated() && vm.is_running())?;
     require(soak.may_kill && soak.model.vms_at(vm.site).all(Vm::recovers_from_crash))?;

@@ -38,7 +38,7 @@ fn add_detached(model: &mut Model, site: usize, name: &str, contents: Contents) 
     model.sites[site].detached.push(disk);
 }
 
-/// A site that is below its limit of detached disks, and a name for a new one.
+/// Chooses a site that may get another detached disk, and a name for that disk.
 fn new_detached(soak: &mut Soak) -> Result<(usize, String)> {
     let site = soak.site();
     require(soak.model.sites[site].detached.len() < DETACHED_MAX)?;

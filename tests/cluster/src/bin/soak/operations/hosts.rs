@@ -118,14 +118,16 @@ async fn restore_controller(soak: &mut Soak) -> Result<()> {
     recover(soak, WEST).await
 }
 
-/// Moves West's default storage to another directory, and then back to the one that is checked for leaks.
+/// Moves West's default storage to another directory and back again, because the leak check looks in the original
+/// directory.
 async fn move_storage(soak: &mut Soak) -> Result<()> {
     let is_off = |vm: &Vm| vm.is_stopped() && vm.checkpoints.iter().all(|it| it.vm.is_stopped());
     require(soak.model.vms_at(WEST).all(is_off) && !soak.model.vms.iter().any(Vm::is_replicated))?;
     let (home, away) = (soak.cluster(WEST).storage().to_owned(), soak.file(WEST, "moved"));
     for to in [&away, &home] {
         let line = format!("storage move default --to {}", to.display());
-        // The move fails and leaves its copy behind if an event occurs meanwhile, so empty the target and retry.
+        // If the cluster records an event during the move, the move fails and leaves its copy behind. So empty the
+        // target and retry.
         let deadline = Instant::now() + soak.timeout;
         while !(empty(to).is_ok() && soak.attempt(WEST, &line).await?) {
             ensure!(Instant::now() < deadline, "`bell {line}` keeps failing");

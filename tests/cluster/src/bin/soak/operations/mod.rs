@@ -1,4 +1,5 @@
-//! The table of operations. Each is a function that chooses its subjects, runs commands, and states their effects.
+//! The table of operations. Each is a function that chooses what to work on, runs commands, and tells the model their
+//! expected effects.
 
 /// Builds an entry of a module's table of operations, from its name, weight, function and prerequisites.
 macro_rules! operation {

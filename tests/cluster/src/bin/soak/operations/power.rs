@@ -1,4 +1,4 @@
-//! Starts, stops, saves and migrates VMs, and has their guests write.
+//! Operations that start, stop, save and migrate VMs, or make a guest write to its disk.
 
 use anyhow::Result;
 use bellwether_cluster_tests::dr::EAST;

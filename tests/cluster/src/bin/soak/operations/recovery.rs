@@ -31,7 +31,8 @@ fn group(soak: &mut Soak, fits: impl Fn(&Vm) -> bool) -> Result<Vec<Vm>> {
     Ok(group)
 }
 
-/// Chooses a site's recovery plan, and returns its VMs. They must all be at the other site, and not paused.
+/// Chooses a site's recovery plan, and returns the plan's VMs. They must all be at the other site, and none may be
+/// paused.
 fn planned(soak: &mut Soak) -> Result<Vec<Vm>> {
     let site = soak.rng.one_of((0..2).filter(|site| soak.model.sites[*site].plan.is_some()))?;
     let keys = soak.model.sites[site].plan.iter().flatten();
@@ -44,7 +45,8 @@ fn planned(soak: &mut Soak) -> Result<Vec<Vm>> {
     Ok(vms)
 }
 
-/// Moves VMs to the other site, with every setting. Checkpoints and backups stay where they are.
+/// Moves VMs to the other site in the model. They keep all their settings, but their checkpoints and backups stay
+/// behind.
 fn change_sites(model: &mut Model, vms: &[Vm], arrive: impl Fn(&mut Vm)) {
     for old in vms {
         let backups = model.sites[old.site].backups.iter_mut();
@@ -138,7 +140,8 @@ async fn cut_and_fail_over(
         vm.stop();
         if is_started {
             vm.boot();
-            // The model does not predict whether this boot applies the pending changes, but they must not be lost.
+            // The model does not predict whether this boot applies the pending hardware changes. Those changes must not
+            // be lost, though.
             vm.settings.retain(|pointer, _| !pending.contains(pointer));
         }
     });
@@ -171,7 +174,7 @@ async fn test_plan(soak: &mut Soak) -> Result<()> {
 /// Runs a test failover. The test copies must have the originals' disk contents, and must be removed afterwards,
 /// whatever was done with them.
 async fn run_test(soak: &mut Soak, vms: &[Vm], line: &str) -> Result<()> {
-    // A copy's NIC would need a managed network.
+    // Skip VMs with NICs: a test copy's NIC needs a managed network, which the soak test does not have.
     require(vms.iter().all(|vm| vm.can_run() && vm.nics.is_empty()))?;
     let (site, originals) = (vms[0].other_site(), soak.model.vms.len());
     for vm in vms {

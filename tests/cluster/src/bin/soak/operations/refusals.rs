@@ -59,7 +59,7 @@ fn mistakes(model: &Model, vm: &Vm) -> Vec<String> {
     lines
 }
 
-/// Tries to change the stopped copy that a site keeps of a VM at the other site. It is a replica, so changes must be
+/// Tries to change a VM at the site that has only a stopped copy of it. That copy is a replica, so the changes must be
 /// refused.
 async fn at_other_site(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.standby().is_some())?;

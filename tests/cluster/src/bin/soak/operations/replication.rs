@@ -175,8 +175,8 @@ pub async fn disable_for(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.verify(vm.site, SCOPE).await
 }
 
-/// Deletes the stopped copy of a VM at the other site. Disabling the replication leaves that copy if it has
-/// checkpoints.
+/// Deletes a VM's stopped copy at the other site. If that copy has checkpoints, disabling the replication does not
+/// delete it.
 async fn delete_standby(soak: &mut Soak, vm: &Vm) -> Result<()> {
     let (site, id) = (vm.other_site(), vm.id.as_deref().unwrap_or_default());
     let listed = soak.query(site, "vm list").await?;
@@ -188,7 +188,7 @@ async fn delete_standby(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.command(site, &format!("vm delete {id} --yes")).await.map(drop)
 }
 
-/// Applies a recovery plan with all VMs that are replicated to one site, each in a tier of its own.
+/// Applies a recovery plan that contains all VMs replicated to one site. Each VM gets its own tier.
 pub async fn apply_plan(soak: &mut Soak) -> Result<()> {
     let site = soak.vm(Vm::is_replicated)?.other_site();
     let vms = Vec::from_iter(soak.model.vms_at(1 - site).filter(|it| it.is_replicated()).cloned());

@@ -20,8 +20,8 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("backup restore of a deleted VM", 6, restore_deleted),
 ];
 
-/// Predicts whether a restored VM is quarantined. It is if the original VM is quarantined now or was in the backup, or
-/// if one of the original's disks is marked as quarantined.
+/// Predicts whether a restored VM is quarantined. That is the case if the original VM is quarantined now, was
+/// quarantined when it was backed up, or has a disk that is marked as quarantined.
 fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
     let then = &backup.vm;
     let mut known = model.vms.iter().chain(&model.deleted);
@@ -68,8 +68,8 @@ async fn restore_copy(soak: &mut Soak) -> Result<()> {
     restore(soak, (&backup, &format!("--as {name}")), backup.vm.copy(&name), Model::add).await
 }
 
-/// Restores a deleted VM. It gets back its name, its MAC addresses, its backup policy, and those of its disk names that
-/// no other VM has taken.
+/// Restores a deleted VM. The VM gets back its name, its MAC addresses and its backup policy. Each disk gets back its
+/// name too, unless another VM has taken that name.
 async fn restore_deleted(soak: &mut Soak) -> Result<()> {
     let mut all = soak.model.sites.iter().flat_map(|site| &site.backups);
     if all.all(|it| soak.model.find(it.vm.key).is_some()) {

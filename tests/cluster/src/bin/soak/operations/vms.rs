@@ -112,7 +112,8 @@ async fn set(soak: &mut Soak) -> Result<()> {
             changed.settings.insert(pointer, settings::parse(value));
         }
     }
-    // Two VMs cannot share both an affinity and an anti-affinity group, so a copy of a VM with both would lose one.
+    // Avoid a VM that has both an affinity and an anti-affinity group. No two VMs can share both, so a copy of that VM
+    // would lose one of them.
     let has_both = [AFFINITY, ANTI_AFFINITY].iter().all(|it| changed.settings[it] != json!({}));
     require(line.contains("--") && !has_both)?;
     soak.step(vm.site, line).uninterrupted().changes_vm(&vm, |vm| *vm = changed).await
@@ -134,8 +135,8 @@ async fn rename_vm(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.step(vm.site, format!("vm set {} --name {name}", vm.name)).changes(effect).await
 }
 
-/// Checks that a start dependency follows the renaming of a VM. The dependency is then removed, so that the model need
-/// not know what each start waits for.
+/// Checks that a start dependency still refers to a VM after that VM is renamed. The dependency is then removed, so
+/// that the model need not know what each start waits for.
 async fn set_start_order(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|_| true)?;
     let first = soak.vm(|it| it.site == vm.site && it.key != vm.key)?;
@@ -245,7 +246,8 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     soak.step(site, boot).changes_nothing().await
 }
 
-/// Applies a file that names a VM's disks, and leaves its settings at their defaults.
+/// Runs `bell apply` with a file that lists a VM's disks but omits its optional settings. That resets those settings to
+/// their defaults.
 async fn apply(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.is_stopped() && vm.nics.is_empty() && !vm.is_pc)?;
     let disks = Vec::from_iter(vm.disks.iter().map(|disk| json!({"name": disk.name()})));
