@@ -6,11 +6,12 @@
 //!   usable -----------------------------> condemned -------------------------------------------------------> deleted
 //! ```
 //!
-//! A writer that registers after a pack is marked as condemned does not use that pack. A writer that registered earlier
-//! is waited for, by this collection or, through a record in `pending/`, by a later one. A mark is never revoked, and a
-//! pack is deleted only while each needed blob in it has an intact copy in an unmarked pack. So of two concurrent
-//! collectors, the one that marks later sees the other's mark, and they cannot each rely on the pack that the other
-//! deletes. Every step can be repeated after a crash.
+//! A *condemned* pack is one that is marked for deletion. A writer that registers after the mark does not use that
+//! pack. Writers that registered earlier must end before the pack is deleted. If they are still running, a record in
+//! `pending/` leaves the deletion to a later collection. A mark is never revoked, and a pack is deleted only while each
+//! needed blob in it has an intact copy in an unmarked pack. When two collectors run concurrently, the one that marks
+//! later sees the other's mark. So they cannot each rely on the pack that the other deletes. Every step can be repeated
+//! after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,8 +33,8 @@ use crate::threads::{REQUESTS, for_each};
 use crate::verify::Scrub;
 use crate::{ErrorKind, Progress, Repository, Result};
 
-/// Packs that are more than half unused are always repacked. Others are repacked until the unused share of all packs is
-/// at most this.
+/// Packs that are more than half unused are always repacked. Further packs are repacked until at most this percentage
+/// of the space in all packs is unused.
 const UNUSED_PERCENT_MAX: u64 = 10;
 /// The age at which a temporary file of an unknown writer is removed. Removing it too early would only fail that write.
 const TEMPORARY_AGE_MAX: Duration = Duration::from_secs(3600);
@@ -83,7 +84,7 @@ struct Collector<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
     needs: Needs,
-    /// The packs that this collector wrote, and therefore need not read back.
+    /// The packs that this collector wrote itself. It trusts them without reading them back.
     written: Packs,
     written_bytes: u64,
     deleted_bytes: u64,
@@ -109,8 +110,8 @@ impl<'a> Collector<'a> {
 
     fn run(&mut self) -> Result<()> {
         let store = &*self.repository.store;
-        // Load the index before listing the writers, so that the writer of each indexed pack is either still registered
-        // or has its backup listed.
+        // Load the index before listing the writers. Then every indexed pack belongs either to a writer that is still
+        // registered, or to a backup that is listed below.
         let mut index = Arc::new(Index::load(self.repository)?);
         let writers = WRITERS.list(store)?;
         if !self.find_needs(&index)? {
@@ -118,7 +119,8 @@ impl<'a> Collector<'a> {
         }
         let copies = self.needs.copies(&index);
         let mut wasteful = choose(&index, &copies, &writers);
-        // Copy before condemning, so that new backups find a usable copy of everything that their parents need.
+        // Copy the needed blobs out before marking their packs for deletion. New backups then find a usable copy of
+        // every blob that their parent backups need.
         let stranded = self.evacuate(&index, copies, &wasteful, false)?;
         if self.was_full {
             wasteful = &wasteful - &stranded;
@@ -142,8 +144,8 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Adds the blobs that any backup needs to `self.needs`. Returns false if damage hides some of them, in which case
-    /// nothing may be deleted.
+    /// Adds the blobs that any backup needs to `self.needs`. Returns false if damage makes it impossible to find all
+    /// such blobs. Nothing may be deleted in that case.
     fn find_needs(&mut self, index: &Arc<Index>) -> Result<bool> {
         let listing = self.repository.list()?;
         let fetcher = Fetcher::new(self.repository, Some(index.clone()));
@@ -161,8 +163,8 @@ impl<'a> Collector<'a> {
         Ok(damaged.is_empty())
     }
 
-    /// Returns the condemned packs that no running writer can rely on, and the pending records that are now obsolete.
-    /// For the other condemned packs, it records which writers must end first.
+    /// Returns the packs in `condemned` (marked for deletion) that no running writer can be using, and the IDs of the
+    /// obsolete records in `pending/`. For the remaining packs, it writes a record of the writers that must end first.
     fn release(&self, condemned: &Packs) -> Result<(Packs, Vec<u128>)> {
         let (repository, store) = (self.repository, &*self.repository.store);
         let writers = WRITERS.list(store)?;
@@ -172,7 +174,8 @@ impl<'a> Collector<'a> {
             match repository.get_sealed(&PENDING.object(id))?.and_then(|it| Pending::parse(&it)) {
                 Found::Intact(record) => {
                     unrecorded.retain(|pack| !record.packs.contains(pack));
-                    // List the writers again, because the record may be newer than `writers`.
+                    // List the writers again, because the record may name a writer that registered after `writers` was
+                    // listed.
                     if record.writers.is_disjoint(&writers)
                         && record.writers.is_disjoint(&WRITERS.list(store)?)
                     {
@@ -200,8 +203,8 @@ impl<'a> Collector<'a> {
     fn delete(&mut self, index: &Arc<Index>, released: &Packs) -> Result<Packs> {
         let store = &*self.repository.store;
         if index.packs_from(Source::Nowhere).iter().any(|(pack, _)| released.contains(pack)) {
-            // If a pack's table is lost, only the file maps show which blobs it holds. The first scan may not have
-            // collected those, so scan again from scratch.
+            // If a pack's table is lost, only the file maps show which blobs the pack holds. The first scan may have
+            // missed those blobs, so scan again from scratch.
             self.needs = Needs::default();
         }
         if !self.find_needs(index)? {
@@ -224,7 +227,7 @@ impl<'a> Collector<'a> {
     }
 
     /// Ensures that each needed blob in `packs` has a copy in another, usable pack. With `is_final`, an existing copy
-    /// counts only after it has been read back. Returns the packs that could not be evacuated.
+    /// counts only after it has been read back. Returns the packs that still hold the only copy of a needed blob.
     fn evacuate(
         &mut self,
         index: &Index,
@@ -262,7 +265,8 @@ impl<'a> Collector<'a> {
     }
 
     fn repack(&mut self, blobs: Vec<Blob>) -> Result<Scrub> {
-        // Register only so that other collectors leave the new packs alone. Being fenced is harmless here.
+        // Register as a writer only so that other collectors leave the new packs alone. It does no harm if another
+        // collector fences (cancels) this registration.
         let session = Session::register(self.repository)?;
         let packer = &Packer::new(self.repository, session.id, 0)?;
         let copied = Scrub::run(self.repository, blobs, self.progress, || {
@@ -285,7 +289,7 @@ impl<'a> Collector<'a> {
         for_each(REQUESTS, &index.objects, |id| INDEX.delete(&*self.repository.store, *id))
     }
 
-    /// Removes the objects that killed and fenced writers left behind, other than packs.
+    /// Removes the objects, other than packs, that were left behind by writers that were killed or fenced.
     fn remove_leftovers(&mut self) -> Result<()> {
         let store = &*self.repository.store;
         let (temporaries, heartbeats) = (store.list(TEMPORARY)?, HEARTBEATS.list(store)?);
@@ -316,7 +320,7 @@ fn choose(index: &Index, copies: &[Blob], writers: &BTreeSet<BackupId>) -> Packs
             *used.entry(blob.pack).or_insert(TRAILER_BYTES as u64) += bytes;
         }
     }
-    // Skip the packs of running backups, which only appear unused.
+    // Skip the packs of running backups. Those packs look unused only because no manifest refers to them yet.
     let packs = index.packs.iter().filter(|pack| !writers.contains(&writer_of(pack.id)));
     let mut packs: Vec<(u64, u64, PackId)> =
         packs.map(|pack| (used.get(&pack.id).copied().unwrap_or(0), pack.bytes, pack.id)).collect();
@@ -333,7 +337,8 @@ fn choose(index: &Index, copies: &[Blob], writers: &BTreeSet<BackupId>) -> Packs
     chosen
 }
 
-/// Condemned packs, and the writers that were registered after their marks were written.
+/// A list of packs that are marked for deletion, and of the writers that must end before the packs may be deleted. The
+/// writers were listed after the marks were written.
 struct Pending {
     writers: BTreeSet<BackupId>,
     packs: Packs,

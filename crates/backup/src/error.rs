@@ -44,6 +44,6 @@ pub enum ErrorKind {
     Damaged,
     /// The target is not mounted, does not answer, or keeps failing.
     Unreachable,
-    /// A prune has fenced this writer, or the host lacks threads or memory. A new attempt may succeed.
+    /// Garbage collection has cancelled this stalled backup, or the host lacks threads or memory. A retry may succeed.
     Busy,
 }

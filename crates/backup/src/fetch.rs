@@ -12,7 +12,8 @@ use crate::{Error, Repository, Result};
 /// One request reads at most this many bytes. It may span gaps of unwanted data of up to `GAP_BYTES`.
 const REQUEST_BYTES: u64 = 5 << 20;
 const GAP_BYTES: u64 = 384 << 10;
-/// How many times the index is consulted for a blob that repacks keep moving.
+/// How many times a blob is looked up in the index. Concurrent garbage collection can move it to another pack between
+/// two lookups.
 const LOOKUPS: usize = 4;
 
 /// Splits sorted blobs into runs, each of which can be read with one request.
@@ -30,7 +31,8 @@ pub fn runs<T>(mut items: &[T], blob: impl Fn(&T) -> &Blob) -> impl Iterator<Ite
     })
 }
 
-/// Reads exactly these copies of blobs, and calls `each` with the position in `blobs` and the result of the read.
+/// Reads each of `blobs` from the pack that it names, without trying other copies. Calls `each` with the blob's
+/// position in `blobs` and the result of the read.
 pub fn read_copies<E: From<Error>>(
     repository: &Repository,
     blobs: &[Blob],
@@ -61,12 +63,13 @@ pub fn read_copies<E: From<Error>>(
     Ok(())
 }
 
-/// Reads blobs from any pack that holds them. A file's map records where each blob was stored, so the index is loaded
-/// only once a repack or damage has made such a location wrong.
+/// Reads blobs from any pack that holds them. It first tries the location that the file's map records for a blob. It
+/// loads the index only if that fails, because the blob was repacked or is damaged.
 pub struct Fetcher {
     pub repository: Repository,
     index: Mutex<Option<Arc<Index>>>,
-    /// Held while the index is loaded, so that threads share one load, and those that need none do not wait.
+    /// Held while the index is being loaded, so that threads share one load. Threads that do not need the index do not
+    /// take this lock.
     loading: Mutex<()>,
 }
 
@@ -75,7 +78,8 @@ impl Fetcher {
         Self { repository: repository.clone(), index: Mutex::new(index), loading: Mutex::new(()) }
     }
 
-    /// Calls `each` with the position in `blobs` and the contents. Returns the positions that have no intact copy.
+    /// Calls `each` with each blob's position in `blobs` and its contents. Returns the positions of the blobs that have
+    /// no intact copy.
     pub fn fetch<E: From<Error>>(
         &self,
         blobs: &[Blob],

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use jiff::tz::TimeZone;
 
-/// The list of the host's processes. A prune reads it to see which writers have exited.
+/// The directory that lists the host's processes. Garbage collection reads it to see which writers have exited.
 pub const PROCESSES: &str = "/proc";
 
 static PRELOADED: OnceLock<Preloaded> = OnceLock::new();
@@ -22,7 +22,7 @@ pub fn preload(pid_namespace: Option<String>, zone_name: Option<String>) {
     PRELOADED.get_or_init(|| Preloaded { pid_namespace, time_zone });
 }
 
-/// Identifies the scope in which the IDs in [`PROCESSES`] are valid, across hosts and reboots.
+/// An identifier for the PID namespace that [`PROCESSES`] shows. It is unique across hosts and reboots.
 pub fn pid_namespace() -> Option<String> {
     if let Some(preloaded) = PRELOADED.get() {
         return preloaded.pid_namespace.clone();

@@ -1,7 +1,8 @@
 //! The index, which maps each blob to the packs that hold it.
 //!
-//! The listing of `packs/` is authoritative. Index objects only cache the packs' tables: the table of a pack that they
-//! do not cover is read from the pack, and their entries for deleted packs are ignored. So losing them loses nothing.
+//! The listing of `packs/` is authoritative. Index objects only cache the packs' tables. If no index object covers a
+//! pack, the table is read from the pack itself. Index entries for deleted packs are ignored. So losing an index object
+//! loses no data.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -18,7 +19,7 @@ const OBJECT_BYTES: usize = 1 << 20;
 pub struct Index {
     /// Sorted by ID.
     pub packs: Vec<Pack>,
-    /// The condemned packs, including those that are already deleted.
+    /// The packs that are marked for deletion, including those that are already deleted.
     pub condemned: BTreeSet<PackId>,
     /// The index objects that were listed.
     pub objects: BTreeSet<u128>,
@@ -33,7 +34,7 @@ pub struct Pack {
     pub id: PackId,
     pub bytes: u64,
     pub source: Source,
-    /// Whether a new backup may rely on this pack: it is not condemned, and its size matches its table.
+    /// Whether a new backup may rely on this pack: it is not marked for deletion, and its size matches its table.
     pub is_usable: bool,
 }
 
@@ -55,7 +56,8 @@ struct Entry {
 impl Index {
     pub fn load(repository: &Repository) -> Result<Self> {
         let store = &*repository.store;
-        // List the condemned marks before the packs, because a collector deletes a pack before its mark.
+        // List the deletion marks before the packs, because a collector deletes a pack before it deletes the pack's
+        // mark.
         let condemned = CONDEMNED.list(store)?;
         let mut packs = Vec::new();
         for object in store.list(PACKS.name)? {
@@ -122,7 +124,7 @@ impl Index {
         self.packs.binary_search_by_key(&id, |pack| pack.id).ok().map(|it| &self.packs[it])
     }
 
-    /// All blobs, by ID.
+    /// All blobs, sorted by ID.
     pub fn blobs(&self) -> impl Iterator<Item = Blob> {
         self.entries.iter().map(|entry| self.blob(entry))
     }

@@ -41,7 +41,7 @@ pub fn check_key(key: &[u8]) -> Result<()> {
     }
 }
 
-/// A config record with a valid checksum, so a failure to decrypt it means that the key is wrong.
+/// A config record whose checksum is valid. If decrypting it fails, the key is wrong.
 pub struct Config {
     pub record: Vec<u8>,
     pub id: u128,

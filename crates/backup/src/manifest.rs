@@ -1,6 +1,6 @@
 //! Manifests. A backup exists once its manifest does, unless it is marked as aborted.
 //!
-//! Repositories store these messages, so a tag never changes its meaning.
+//! Repositories store these messages, so the meaning of a Protocol Buffers field number must never change.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -76,7 +76,7 @@ pub struct BackupFile {
     pub method: String,
     #[prost(string, tag = "5")]
     pub method_note: String,
-    /// The changed-block tracking token of the point in time that was backed up.
+    /// The token by which changed-block tracking identifies the point in time that was backed up.
     #[prost(string, tag = "6")]
     pub token: String,
     /// Identifies the version of the source file.
@@ -167,7 +167,8 @@ impl Repository {
 }
 
 pub(crate) fn backup_ids(store: &dyn Store) -> Result<BTreeSet<BackupId>> {
-    // List the manifests before the abort marks, because an aborted manifest may arrive after its mark.
+    // List the manifests before the abort marks, because the manifest of an aborted backup may be written after its
+    // abort mark.
     let published = BACKUPS.list(store)?;
     Ok(&published - &ABORTED.list(store)?)
 }

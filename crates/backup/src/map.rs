@@ -18,7 +18,7 @@ pub const UNKNOWN: BlobId = BlobId::MAX;
 
 const NODES_PER_FETCH: usize = 64;
 
-/// How many chunks one child of a node of this level covers.
+/// How many chunks lie below each child of a node at `level`.
 pub fn child_span(level: u32) -> u64 {
     FANOUT.pow(level)
 }
@@ -41,7 +41,8 @@ fn root_level(bytes: u64) -> u32 {
     bytes.div_ceil(CHUNK).saturating_sub(1).max(1).ilog(FANOUT)
 }
 
-/// Calls `each` with the position in `nodes` and the node's children. Returns the positions of the lost nodes.
+/// Calls `each` with each node's position in `nodes` and its children. Returns the positions of the nodes that cannot
+/// be read.
 pub fn read_nodes(
     fetcher: &Fetcher,
     nodes: &[Blob],
@@ -61,7 +62,7 @@ pub fn read_nodes(
     Ok(into_inner(lost))
 }
 
-/// A map in memory: the ID of each chunk, by leaf. Absent leaves are zero.
+/// A file's map in memory: the blob ID of each chunk, grouped by leaf node. A missing leaf means all-zero chunks.
 #[derive(Default)]
 pub struct FileMap {
     leaves: BTreeMap<u64, Vec<BlobId>>,
@@ -71,7 +72,7 @@ impl FileMap {
     pub fn load(fetcher: &Fetcher, file: &BackupFile) -> Result<Self> {
         let (root, chunks) = (Root::of(file)?, file.bytes.div_ceil(CHUNK));
         let mut map = Self::default();
-        // The nodes of one level, each with its first chunk.
+        // The nodes of one tree level, each with the number of the first chunk below it.
         let mut next = Vec::from_iter((!root.node.is_zero()).then_some((root.node, 0)));
         for level in (0..=root.level).rev() {
             next.sort_unstable();
@@ -115,14 +116,15 @@ impl FileMap {
         chunks.filter(move |(chunk, id)| *chunk >= range.start && *id != 0)
     }
 
-    /// Stores the tree, and returns its root. `locate` finds a chunk, and `store` stores a node unless it exists.
+    /// Stores the tree's nodes, and returns the root. `locate` returns where a chunk is stored. `store` stores a node,
+    /// unless the repository already has that node.
     pub fn save(
         &self,
         bytes: u64,
         locate: impl Fn(u64, BlobId) -> Result<Blob>,
         mut store: impl FnMut(&[u8]) -> Result<Blob>,
     ) -> Result<Blob> {
-        // The nodes of one level that are not zero, each with its position in the level.
+        // The non-zero nodes of one tree level, each with its position in that level.
         let mut nodes = Vec::new();
         for leaf in self.leaves.keys() {
             let chunks = self.stored(leaf * FANOUT..(leaf + 1) * FANOUT);

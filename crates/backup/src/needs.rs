@@ -13,15 +13,15 @@ use crate::{Damage, Manifest, Result};
 pub struct Needs {
     nodes: HashSet<BlobId>,
     chunks: HashSet<BlobId>,
-    /// The blob copies that file maps refer to, in packs whose tables are missing from the index.
+    /// The blob copies that file maps refer to but the index does not list, because their pack's table is missing.
     unindexed: BTreeSet<Blob>,
     /// Map nodes that cannot be read, so the blobs that they refer to are unknown.
     pub lost_nodes: HashSet<BlobId>,
 }
 
 impl Needs {
-    /// Adds the blobs that these backups need. A map node that they share with each other or with earlier calls is read
-    /// only once.
+    /// Adds the blobs that these backups need. Each map node is read only once, even if several backups or several
+    /// calls share it.
     pub fn add(&mut self, fetcher: &Fetcher, index: &Index, backups: &[Manifest]) -> Result<()> {
         let mut levels: BTreeMap<u32, Vec<Blob>> = BTreeMap::new();
         for file in backups.iter().flat_map(|backup| &backup.files) {
@@ -59,7 +59,7 @@ impl Needs {
         self.chunks.iter().copied()
     }
 
-    /// Every stored copy of a needed blob, by ID and then by pack.
+    /// Every stored copy of a needed blob, sorted by blob ID and then by pack.
     pub fn copies(&self, index: &Index) -> Vec<Blob> {
         let is_needed =
             |blob: &Blob| self.chunks.contains(&blob.id) || self.nodes.contains(&blob.id);
@@ -96,7 +96,7 @@ pub fn affected(
             damaged.push(Damage { id, vm, at_ms: backup.at_ms, problem });
         }
     }
-    // Skip backups that were pruned in the meantime, whose data is missing for that reason.
+    // Skip backups that were deleted in the meantime: their data is expected to be missing.
     let existing = fetcher.repository.backup_ids()?;
     damaged.retain(|damage| BACKUPS.parse(&damage.id).is_some_and(|id| existing.contains(&id)));
     Ok(damaged)

@@ -117,7 +117,8 @@ impl Table {
     }
 }
 
-/// A pack that is being filled. Its ID is random, so its key is new, and no offset repeats as a nonce.
+/// A pack that is being filled. Each pack has a random ID and therefore its own key, so a blob's offset in the pack can
+/// serve as a unique nonce.
 pub struct OpenPack {
     pub table: Table,
     pub data: Vec<u8>,

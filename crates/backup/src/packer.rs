@@ -14,12 +14,12 @@ use crate::pack::{Blob, BlobId, Encoded, OpenPack, ROW_BYTES, ROWS_MAX, TRAILER_
 use crate::threads::{Pool, lock, pause_until};
 use crate::{CHUNK_BYTES, Repository, Result};
 
-/// The most concurrent uploads. Together with the pack that is being filled, this bounds the memory used for packs.
+/// The maximum number of concurrent uploads. Memory holds only these packs and the one that is being filled.
 const UPLOADS: usize = 3;
 /// The burst allowance of the bandwidth limit: how much unused time a writer may catch up on.
 const BURST: Duration = Duration::from_millis(100);
-/// Under a bandwidth limit, a pack holds this many seconds' worth of data, because each pack is sent at full link
-/// speed.
+/// Under a bandwidth limit, a pack holds only this many seconds' worth of data. That keeps bursts short, because each
+/// pack is sent at full link speed.
 const PACK_SECONDS: u64 = 2;
 
 pub struct Packer {

@@ -18,7 +18,7 @@ pub struct Tuning {
     pub pack_bytes: usize,
     /// How often a writer shows that it is alive.
     pub heartbeat: Duration,
-    /// How long a collector watches a silent writer before it fences it.
+    /// How long a garbage collector waits for a writer's heartbeat before it cancels that writer's backup.
     pub writer_timeout: Duration,
 }
 
@@ -72,20 +72,21 @@ impl Repository {
         Self::open_in(location.store(STALL_TIMEOUT)?, key, required_id)
     }
 
-    /// Opens a repository, or creates one in an empty directory or prefix, which must exist. True if it was created.
+    /// Opens a repository, or creates one if the directory or prefix exists and is empty. Also returns whether the
+    /// repository was created.
     pub fn open_or_create(location: &Location, key: &[u8]) -> Result<(Self, bool)> {
         Self::open_or_create_in(location.store(STALL_TIMEOUT)?, key)
     }
 
-    /// Checks that the repository with this ID is there, and returns the IDs of its backups. It reads no manifest, and
-    /// skips the slow derivation of the key.
+    /// Checks that `location` holds the repository with this ID, and returns the IDs of its backups. This is fast: it
+    /// reads no manifest and derives no key.
     pub fn probe(location: &Location, id: &str) -> Result<BTreeSet<String>> {
         let store = location.store(STALL_TIMEOUT)?;
         identify(&*store, Some(id))?;
         Ok(backup_ids(&*store)?.iter().map(|id| format!("{id:016x}")).collect())
     }
 
-    /// [`Self::open`] for any store.
+    /// Like [`Self::open`], but takes a [`Store`] instead of a location.
     pub fn open_in(store: Arc<dyn Store>, key: &[u8], required_id: Option<&str>) -> Result<Self> {
         check_key(key)?;
         let (config, id) = identify(&*store, required_id)?;
@@ -100,7 +101,7 @@ impl Repository {
         Ok(Self { store, keys, config, tuning: Tuning::default(), id: id.into() })
     }
 
-    /// [`Self::open_or_create`] for any store.
+    /// Like [`Self::open_or_create`], but takes a [`Store`] instead of a location.
     pub fn open_or_create_in(store: Arc<dyn Store>, key: &[u8]) -> Result<(Self, bool)> {
         check_key(key)?;
         let is_new = read_config(&*store)?.is_none();

@@ -8,8 +8,9 @@ use jiff::{Timestamp, Zoned};
 
 use crate::{Error, Manifest, Result, host};
 
-/// Which backups of a VM are kept: the newest `last`, and the newest of each of the given number of most recent hours,
-/// days, weeks and months that have a backup. If all are zero, every backup is kept.
+/// Which backups of a VM are kept. The newest `last` backups are kept. So is the newest backup in each of the most
+/// recent `hourly` hours that have a backup, and likewise for days, weeks and months. If all counts are zero, every
+/// backup is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Retention {
     pub last: u32,

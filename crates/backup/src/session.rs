@@ -1,4 +1,5 @@
-//! How writers and collectors see each other, without locks, conditional writes or shared clocks.
+//! Coordinates backup writers and garbage collectors, without locks, conditional writes or shared clocks. A collector
+//! *fences* a writer that seems dead: it writes a mark that cancels the writer's backup.
 //!
 //! ```text
 //!             writers/ID         backups/ID, and then no fenced/ID is seen
@@ -31,7 +32,8 @@ pub struct Session {
     pub id: BackupId,
     repository: Repository,
     heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
-    /// Set if the manifest may still arrive at the target, so that a collector must settle the backup's outcome.
+    /// Set if publishing failed, but the manifest may still arrive at the target. The writer then stays registered, so
+    /// that a garbage collector decides whether the backup counts.
     is_in_doubt: bool,
 }
 
@@ -48,8 +50,8 @@ impl Session {
             while stopped.recv_timeout(repository.tuning.heartbeat)
                 == Err(RecvTimeoutError::Timeout)
             {
-                // The random salt makes each heartbeat different. Errors are ignored, because the uploads report a
-                // failing target.
+                // The random salt makes each heartbeat different. Errors are ignored here: if the target is failing,
+                // the uploads report it.
                 let name = HEARTBEATS.object(id);
                 let sealed = repository.keys.seal(&name, &[]);
                 let _ = sealed.and_then(|it| repository.store.overwrite(&name, it.into()));
@@ -90,13 +92,14 @@ impl Drop for Session {
             let _ = thread.join();
         }
         if !self.is_in_doubt {
-            // If unregistering fails, a collector fences the writer later.
+            // If unregistering fails, a garbage collector later finds the writer silent and unregisters it.
             let _ = unregister(&*self.repository.store, self.id);
         }
     }
 }
 
-/// Watches the writers until each has shown a heartbeat, has ended, or is fenced. Returns how many were fenced.
+/// Fences (cancels and unregisters) each writer that has exited or sends no heartbeat within the timeout. Returns how
+/// many writers were fenced.
 pub fn fence_silent_writers(repository: &Repository) -> Result<usize> {
     let (store, tuning) = (&*repository.store, repository.tuning);
     let heartbeat = |id| match Found::of(store.get(&HEARTBEATS.object(id), None))? {

@@ -70,8 +70,8 @@ where
     })
 }
 
-/// Threads that process a bounded queue. After the first error they take no more jobs, and every call returns it.
-/// Dropping the pool discards the queue, and waits for the running jobs.
+/// Threads that process a bounded queue of jobs. After a job fails, the threads take no more jobs, and every call on
+/// the pool returns that error. Dropping the pool discards the queue, and waits for the running jobs.
 pub struct Pool<T> {
     shared: Arc<Shared<T>>,
     capacity: usize,

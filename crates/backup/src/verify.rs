@@ -1,4 +1,4 @@
-//! Reads everything that backups need, and condemns the packs in which it finds damage.
+//! Reads everything that backups need, and condemns (marks for deletion) the packs that are damaged.
 //!
 //! No new backup relies on a condemned pack, and the next collection moves its intact blobs elsewhere.
 
@@ -110,8 +110,8 @@ impl Repository {
         Ok(into_inner(damaged))
     }
 
-    /// Condemns the damaged packs, and returns a note. A failure is not an error, because a read-only target can still
-    /// be verified.
+    /// Marks the damaged packs for deletion, and returns a note for the operator. A failure to mark them is not an
+    /// error, so that a read-only repository can still be verified.
     fn condemn_damaged(&self, packs: &BTreeSet<PackId>) -> Option<String> {
         let mut subject = format!("{}/{}", self.store, PACKS.object(*packs.first()?));
         if packs.len() > 1 {

@@ -29,7 +29,8 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// The chunks that are missing or known to be damaged. A file that uses this parent must write them again.
+    /// The chunks that are missing or known to be damaged. A new file that is based on this parent must write these
+    /// chunks again.
     pub fn missing(&self) -> &[Range<u64>] {
         &self.missing
     }
@@ -85,8 +86,8 @@ impl File {
 impl Repository {
     /// Begins a backup: registers it and loads the index. `bytes_per_s` limits what is written; 0 for no limit.
     pub fn writer(&self, bytes_per_s: u64) -> Result<Writer> {
-        // Register before loading the index: a collector then either sees the registration, or has condemned its packs
-        // before they are listed.
+        // Register before loading the index. A concurrent garbage collector then either sees this writer, or has
+        // already marked its packs for deletion, so that the index shows the marks.
         let session = Session::register(self)?;
         let shared = Arc::new(Shared {
             repository: self.clone(),
@@ -124,7 +125,8 @@ impl Writer {
         Ok(Parent { map, bytes: file.bytes, missing })
     }
 
-    /// Adds a file with the contents of `parent`, cut or extended with zeros to `bytes`; all zero without a parent.
+    /// Adds a file of `bytes` bytes. It starts with the contents of `parent`, truncated or extended with zeros. Without
+    /// a parent it starts as all zeros.
     pub fn start_file(&self, name: &str, bytes: u64, parent: Option<Parent>) -> Result<FileId> {
         self.require_writing()?;
         let map = match parent {
@@ -141,7 +143,7 @@ impl Writer {
     }
 
     /// Replaces one whole chunk. Chunks may come in any order, but each at most once. Worker threads hash, compress and
-    /// upload it, so this blocks only while their queue is full, and an error may be that of an earlier chunk.
+    /// upload the chunk, so this call blocks only while their queue is full. An error may belong to an earlier chunk.
     pub fn put(&self, file: FileId, chunk: u64, data: Vec<u8>) -> Result<()> {
         let bytes = self.with_file(file, |file| file.bytes)?;
         let length = bytes.saturating_sub(chunk.saturating_mul(CHUNK)).min(CHUNK);
@@ -184,7 +186,8 @@ impl Writer {
         changed
     }
 
-    /// After [`Self::finish`]: publishes the backup. `manifest.files` names the started files.
+    /// Publishes the backup. Call it after [`Self::finish`]. `manifest.files` must name the files that were added with
+    /// [`Self::start_file`].
     pub fn commit(mut self, mut manifest: Manifest) -> Result<Manifest> {
         let roots = match &self.stage {
             Stage::Finished(roots) => roots,
@@ -251,8 +254,8 @@ impl Shared {
         }
     }
 
-    /// Truncates a map, including the chunk in which the file now ends. Otherwise that chunk's old tail would reappear
-    /// if the file grew again.
+    /// Truncates a file's map to `bytes`, and also truncates the data of the new last chunk. Otherwise that chunk's old
+    /// tail would reappear if the file grew again.
     fn truncate(&self, mut map: FileMap, bytes: u64) -> Result<FileMap> {
         for (chunk, _) in map.stored(bytes.div_ceil(CHUNK)..u64::MAX).collect::<Vec<_>>() {
             map.set(chunk, 0);

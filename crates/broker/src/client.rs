@@ -12,8 +12,9 @@ use crate::Service;
 use crate::server::CHANNELS_MAX;
 use crate::wire::{self, WireError};
 
-/// The protocol's version. After an upgrade, an agent that is still running starts the new VMM with its old jailer.
-/// Raise it when a VMM may send something new. A jailer must keep serving the children of earlier versions.
+/// The version of the broker protocol. Versions can differ: after an upgrade, an agent that is still running starts the
+/// new VMM under the old jailer. Raise the version when a VMM may send something new. A jailer must keep serving
+/// children that use an earlier version.
 const VERSION: u32 = 1;
 
 static CLIENT: OnceLock<Client> = OnceLock::new();
@@ -24,7 +25,7 @@ pub struct Confinement {
     pub uid: u32,
     /// The child's PID outside its PID namespace.
     pub host_pid: u32,
-    /// Whether the child's grants name a runner, which makes it a VMM.
+    /// Whether the child is a VMM, which is so if its grants have a `runner` entry.
     pub is_runner: bool,
 }
 

@@ -48,7 +48,7 @@ pub struct RunnerGrant {
     /// The longest `pause_ms` that the VMM may record in its pause promise. A successor waits for that long.
     pub pause_ms: u32,
     pub lease_page: PathBuf,
-    /// The roots of the storages that passed the ownership probe.
+    /// The root directories of the storages that were tested and found to support fencing by ownership.
     pub by_owner: Vec<PathBuf>,
 }
 
@@ -121,7 +121,8 @@ impl FileGrant {
         Self { path: path.into(), reach, writable: true }
     }
 
-    /// Splits a covered path into the part that the agent named and the part that the jailed process chose.
+    /// Splits a path that this grant covers in two: the part that the grant names, and the rest, which the jailed
+    /// process chose.
     pub(crate) fn split<'a>(&'a self, path: &'a Path) -> Option<(&'a Path, &'a Path)> {
         let base = match self.reach {
             Reach::File | Reach::Tree => self.path.as_path(),
@@ -148,7 +149,8 @@ impl Grants {
     }
 
     pub fn load(path: &Path) -> io::Result<Self> {
-        // Change the error kind, because a caller would attribute NotFound to the file that it asked for.
+        // Change the error kind. A caller would take NotFound to mean that the file it asked for is missing, not the
+        // grants file.
         let unreadable = |error| io::Error::other(format!("read `{}`: {error}", path.display()));
         Ok(serde_json::from_slice(&std::fs::read(path).map_err(unreadable)?)?)
     }

@@ -18,7 +18,8 @@ use crate::{Grants, Serve, Service, call, is_jailed, refused};
 
 /// The names of the NBD sockets on which a VMM serves point-in-time views of its disks, for backups and replication.
 const POINT_SOCKETS: [&str; 4] = ["api.nbd", "api.nb1", "api.nb2", "api.nb3"];
-/// A port number follows this prefix. Programs listen on these sockets for the guest's vsock connections.
+/// The name prefix of the Unix sockets on which host programs accept the guest's vsock connections. The port number
+/// follows the prefix.
 const VSOCK_PREFIX: &str = "vsock.sock_";
 const EXIT_BYTES_MAX: usize = 8 << 10;
 
@@ -32,8 +33,8 @@ pub enum Request {
     ConnectTcp(SocketAddr),
 }
 
-/// Has the jailer write `exit.json`, of at most 8 KiB. A VMM that got a descriptor instead could fill the runtime
-/// directory.
+/// Has the jailer write the VMM's exit record, `exit.json`, of at most 8 KiB. The VMM gets no descriptor for the file,
+/// because it could then fill the runtime directory.
 pub fn record_exit(record: Vec<u8>) -> io::Result<()> {
     call::<_, Option<u64>>(Service::Host, &Request::RecordExit(record), &[]).map(drop)
 }
@@ -43,15 +44,16 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
     socket(&Request::Listen(path.into())).map(UnixListener::from)
 }
 
-/// Connects to a listener for vsock connections, without waiting for it. The stream does not block.
+/// Connects to the Unix socket of a host program that accepts the guest's vsock connections. Neither this call nor the
+/// returned stream blocks.
 pub fn connect(path: &Path) -> io::Result<UnixStream> {
     let connected =
         if is_jailed() { socket(&Request::Connect(path.into())) } else { connect_here(path) };
     connected.map(UnixStream::from)
 }
 
-/// The sector size of the block device that is, or that holds, this file. Network file systems and
-/// others without a single device have none.
+/// The sector size of `file` if it is a block device, or else of the device that holds it. `None` on network file
+/// systems and others without a single device.
 ///
 /// `STATX_DIOALIGN` would not do: it needs Linux 6.1, and later kernels report a preferred
 /// alignment in it for files that also accept single sectors.

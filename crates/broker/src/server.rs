@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::wire::{self, WireError};
 use crate::{Grants, Service};
 
-/// The most channels of one child, because each costs the jailer a thread.
+/// The most channels that one child may have. Each channel costs the jailer a thread.
 pub(crate) const CHANNELS_MAX: usize = 256;
 
 /// The server half of a service. It is called on several threads.

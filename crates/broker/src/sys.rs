@@ -13,7 +13,8 @@ use rustix::io::{FdFlags, fcntl_setfd};
 /// The environment variable that holds the inherited socket's descriptor number.
 const VARIABLE: &str = "BELLWETHER_BROKER_FD";
 
-/// Lets the process that `command` starts, and no other, inherit a socket. Dropping the command closes this end.
+/// Lets the process that `command` starts, and no other, inherit `socket`. Dropping `command` closes this process's
+/// copy of the socket.
 pub fn pass_socket(command: &mut Command, socket: UnixStream) {
     command.env(VARIABLE, socket.as_raw_fd().to_string());
     // SAFETY: the closure makes one system call, which is async-signal-safe, and does not allocate.
@@ -46,7 +47,8 @@ pub fn with_fsuid<T>(uid: u32, work: impl FnOnce() -> io::Result<T>) -> io::Resu
         }
     }
     let _restore = Restore(swap_fs_ids((uid, uid)));
-    // These calls report no errors, but return the current IDs if they are given invalid ones.
+    // setfsuid and setfsgid report no errors. To check the switch, call them with invalid IDs, which makes them return
+    // the current ones.
     if swap_fs_ids((u32::MAX, u32::MAX)) != (uid, uid) {
         return Err(io::Error::other(format!("cannot access files as uid {uid}: this needs root")));
     }

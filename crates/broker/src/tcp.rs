@@ -26,7 +26,8 @@ pub fn listen(ports: Ports) -> io::Result<TcpListener> {
     bound.map(TcpListener::from)
 }
 
-/// Begins to connect. The first write reports whether that has failed. The stream does not block.
+/// Starts a connection without waiting for it. A failure to connect is reported by the first write. The stream is
+/// non-blocking.
 pub fn connect(peer: SocketAddr) -> io::Result<TcpStream> {
     let begun = if is_jailed() { socket(&Request::ConnectTcp(peer)) } else { connect_here(peer) };
     begun.map(TcpStream::from)

@@ -18,7 +18,8 @@ pub fn vmm_files(
     boot_files: &[PathBuf],
 ) -> Vec<FileGrant> {
     let mut files = vec![
-        // State files, their lists of accepted disk versions, checkpoints, and the scratch files of backup points.
+        // This prefix covers state files, the list of disk versions that each state file may resume on, checkpoints,
+        // and the scratch files of running backups.
         FileGrant::write(storage.join("state").join(format!("{vm}.")), Reach::Prefix),
         // The changed-block tracking files, which are next to the claim.
         FileGrant::write(storage.join("claims").join(format!("{vm}.disk-")), Reach::Prefix),
@@ -28,10 +29,11 @@ pub fn vmm_files(
     files.extend(boot_files.iter().map(|path| FileGrant::read(path, Reach::File)));
     files.extend(firmware::paths().map(|path| FileGrant::read(path, Reach::File)));
     for disk in disks {
-        // A device gets no restore map, because a file next to a device node would be in the host's memory. Detect
-        // devices by their path, because a stat could hang.
+        // A block device gets no restore map (the record of blocks that an instant restore has yet to fill). A file
+        // next to a device node would be in the host's memory. Detect devices by their path, because a stat could hang.
         let is_device = disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm");
-        // The map of a disk that is being restored, and the staged file that replaces that map.
+        // Grant the block map of a disk that is being restored, and the temporary file through which that map is
+        // replaced.
         files.extend(["restoring", "new-map"].map(|extension| FileGrant {
             path: disk.path.with_added_extension(extension),
             reach: Reach::File,

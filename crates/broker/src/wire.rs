@@ -82,7 +82,8 @@ pub(crate) fn receive_bytes(
     Ok((body, fds))
 }
 
-/// An I/O error that can be sent. It keeps its error number, or else its text and the common kinds.
+/// An I/O error that can be sent over the socket. An OS error keeps its error number. Any other error keeps its text,
+/// and its kind if that is a common one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum WireError {
     Os(i32),

@@ -38,8 +38,8 @@ pub struct ClaimView {
 pub enum Purpose {
     /// Only to hold the claim. A recorded handover is preserved.
     Hold,
-    /// A guest is about to run. The handover is erased in the same write, which saves one sync of migration
-    /// downtime.
+    /// A guest is about to run. The write that takes the claim also erases any recorded handover, which saves one sync
+    /// during a migration's downtime.
     Run,
 }
 
@@ -52,8 +52,8 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// The `pause_ms` to promise under this fencing method. Only a runner that the storage can shut out makes a
-    /// promise.
+    /// The `pause_ms` to promise under this fencing method. It is 0 (no promise) unless the storage can shut this
+    /// runner out.
     fn pause_ms_under(self, fencing: FencingMethod) -> u32 {
         if fencing == FencingMethod::Locks { 0 } else { self.pause_ms }
     }
@@ -119,9 +119,9 @@ impl Claim {
         retry::until(deadline, held, || Self::take(Take::For(purpose), path, ours, terms))
     }
 
-    /// Reacquires, without waiting or retrying, a claim that its runner released while the guest was paused. This
-    /// succeeds only if no other runner was granted the claim in between; otherwise it is permanently lost. On
-    /// success the record has been rewritten.
+    /// Reacquires a claim that this runner released while its guest was paused. Tries once, without waiting. If another
+    /// runner was granted the claim in between, this fails and the claim is permanently lost. On success the record has
+    /// been rewritten.
     pub fn retake(path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
         Self::retake_under(Terms::default(), path, ours)
     }
@@ -152,9 +152,9 @@ impl Claim {
         Ok(())
     }
 
-    /// Raises the claim to a higher epoch without releasing the lock, as a source node does when it claims its
-    /// sealed VM back. After an error the claim is still held, with the old record or, if the storage failed,
-    /// possibly the new one: raise it again or give up the VM.
+    /// Raises the claim to a higher epoch without releasing the lock. The source of a failed migration does this to
+    /// resume its sealed VM. After an error the claim is still held. The file then has the old record or, after a
+    /// storage failure, possibly the new one. The caller must retry or give up the VM.
     pub fn raise(&mut self, epoch: Epoch, nonce: u64) -> Result<(), ClaimError> {
         self.change(Change::Raise { epoch, nonce })
     }
@@ -165,20 +165,21 @@ impl Claim {
         self.change(Change::HandOver(handover))
     }
 
-    /// Erases an earlier runner's handover because a guest is about to run: once the disks change, the handed-over
-    /// state is stale. Durable on return. Later writes record only this runner's own promise.
+    /// Erases an earlier runner's handover, because a guest is about to run and its disk writes will make the
+    /// handed-over state stale. The erasure is durable on return. From then on, claim writes record only this runner's
+    /// pause promise, not its predecessor's.
     pub fn consume_handover(&mut self) -> Result<(), ClaimError> {
         self.change(Change::Begin)
     }
 
-    /// Proves that the claim is still held: the file shows our record, and rewriting it through the locked
-    /// descriptor succeeds. If the storage has revoked the lock, the write fails. A removed file does not mean that
-    /// the claim is lost, but a later runner's record under its name does.
+    /// Proves that the claim is still held: checks that the file shows our record, and rewrites the record through the
+    /// locked descriptor. If the storage has revoked the lock, the write fails. If the file was removed, the claim
+    /// still counts as held, unless a later runner has created a new claim file at the same path.
     pub fn renew(&mut self) -> Result<(), ClaimError> {
         self.change(Change::Renew)
     }
 
-    /// Sets the lease deadline from which later writes compute the promise.
+    /// Sets the lease deadline from which later claim writes compute the pause promise.
     pub fn set_lease_deadline(&mut self, deadline_ns: u64) {
         self.terms.lease_deadline_ns = deadline_ns;
     }
@@ -213,14 +214,14 @@ impl Claim {
         self.state.record
     }
 
-    /// When the last successful write of the record began, on CLOCK_BOOTTIME. The storage has had contact with this
-    /// host since then.
+    /// When the last successful write of the record began, on CLOCK_BOOTTIME. The storage was reachable from this host
+    /// at some moment after that time.
     pub fn written_ns(&self) -> u64 {
         self.state.written_ns
     }
 
-    /// The id of the claim's mount if that is NFS, for [`crate::server_lease`]. On local storage the lock cannot
-    /// expire while this host runs.
+    /// The mount ID to pass to [`crate::server_lease`], if the claim is on NFS. On local storage the lock cannot expire
+    /// while this host runs.
     pub fn nfs_mount(&self) -> Option<u64> {
         self.state.nfs_mount
     }
@@ -235,7 +236,7 @@ impl Claim {
         Ok(ClaimView { record: slot.claimed.then_some(slot.record), held })
     }
 
-    /// Returns a claim file's current slot and whether the file is locked, without taking the lock.
+    /// Returns a claim file's newest record (its current slot) and whether the file is locked, without taking the lock.
     pub fn inspect(path: &Path) -> Result<(crate::record::Slot, bool), ClaimError> {
         let file = open_for_reading(path)?;
         let held = ofd::is_locked(&file, Mode::Write).map_err(io_error("lock test", path))?;
@@ -258,8 +259,8 @@ impl Claim {
     }
 }
 
-/// Opens a claim file for reading, and declines an NFS delegation: if this host died holding one, a change of the
-/// file's owner would block until this host's NFS lease expired.
+/// Opens a claim file for reading, and declines an NFS delegation. If this host died while holding a delegation, other
+/// hosts could not change the file's owner until this host's NFS lease expired.
 pub(crate) fn open_for_reading(path: &Path) -> Result<File, ClaimError> {
     ofd::open(path, Open::read()).map_err(io_error("opening", path))
 }

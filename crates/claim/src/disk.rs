@@ -19,7 +19,7 @@ use crate::reservation::{self, HeldLun, LunError, ReservationKey};
 use crate::service::{Request, ask, ask_for_file, lock, wire};
 use crate::{ofd, retry};
 
-/// The IDs of the disk locks with a LUN reservation that the jailer holds for this process.
+/// The IDs of the disk locks that the jailer holds for this process and that have reserved a LUN.
 static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 
 /// A disk could not be locked.
@@ -54,8 +54,8 @@ pub enum DiskLockError {
 ///
 /// The lock belongs to the open file that was passed in, and so to every duplicate of it. On NFS the I/O must go
 /// through that same open file: only its writes fail when the server revokes the lock. On a block device the lock
-/// holds among the processes of one kernel only; a runner with a claim also has a persistent reservation, which all
-/// hosts see.
+/// excludes only processes on the same host. A runner with a claim therefore also takes a SCSI persistent reservation,
+/// which all hosts see.
 ///
 /// Drain the disk's I/O before dropping the lock.
 #[derive(Debug)]
@@ -79,8 +79,8 @@ impl DiskLock {
         }
     }
 
-    /// Whether an error of a disk means that the storage will never accept this runner again: the file has another
-    /// owner, or Ceph has blocklisted this host.
+    /// Whether a disk's I/O error means that the storage will never accept this runner again. That is so if the file
+    /// has a new owner, or if Ceph has blocklisted this host.
     pub fn is_shut_out(disk: &File, error: &io::Error) -> bool {
         match error.raw_os_error() {
             Some(libc::ESHUTDOWN) => {
@@ -101,9 +101,9 @@ impl DiskLock {
         reservation::check_lun(device)
     }
 
-    /// Tries once to lock the disk, without waiting. `path` is used only in messages. With a `key`, which only the
-    /// holder of the VM's claim has, a writable LUN is also reserved, preempting earlier runners. A jailer uses the
-    /// key of the claim that it holds instead.
+    /// Tries once to lock the disk, without waiting. `path` is used only in messages. If `key` is given and the disk is
+    /// a writable LUN, this also reserves the LUN, preempting earlier runners. Only the holder of the VM's claim has a
+    /// key. In a jail, the jailer ignores `key` and derives the key from the claim that it holds.
     pub fn acquire(
         file: &File,
         path: &Path,
@@ -180,8 +180,8 @@ impl ReservedLun {
 
     /// Registers every path that is up; returns false if another runner has reserved the LUN.
     ///
-    /// A registered path can write. So the disk must have no I/O in flight, and must get none until a call has
-    /// returned true.
+    /// A registered path can write even if another runner holds the reservation. So the disk must have no I/O in
+    /// flight, and the caller must submit none until a call has returned true.
     pub fn register_paths(&self) -> io::Result<bool> {
         match &self.0 {
             Holder::Here(lun) => lun.register_paths(),

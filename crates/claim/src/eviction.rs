@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::mount::{find_mount, mount_of};
 
-/// Ceph's default `session_timeout`. After this long, the metadata server may evict a silent client whose locks
-/// another client wants.
+/// Ceph's default `session_timeout`. Once a client has been silent for this long, the metadata server may evict it if
+/// another client wants its locks.
 pub const CEPH_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const CEPH_FUSE: &str = "fuse.ceph-fuse";
 
@@ -16,7 +16,8 @@ pub(crate) fn is_on_cephfs(file: &File) -> io::Result<bool> {
     has_type(file, is_cephfs)
 }
 
-/// Whether ceph-fuse serves a file. Only reads `/proc`; a jailed process has none, and gets false.
+/// Whether a file is on a ceph-fuse mount. This only reads `/proc`. A jailed process has no `/proc`, so it always gets
+/// false.
 pub fn is_on_ceph_fuse(file: &File) -> bool {
     !bellwether_broker::is_jailed() && has_type(file, |it| it == CEPH_FUSE).unwrap_or(false)
 }
@@ -32,9 +33,9 @@ pub fn is_cephfs(fs_type: &str) -> bool {
     matches!(fs_type, "ceph" | CEPH_FUSE)
 }
 
-/// Whether an error from a locked file on CephFS means that the client was evicted. A client that merely cannot reach
-/// Ceph blocks. An evicted one returns ESHUTDOWN, or one of the other errors once it has dropped its session and
-/// locks.
+/// Whether an error from a locked file on CephFS means that the client was evicted. If a client merely cannot reach
+/// Ceph, its calls block instead of failing. An evicted client returns ESHUTDOWN at first. After it has dropped its
+/// session and locks, it returns one of the other errors listed here.
 pub(crate) fn is_evicted(error: &io::Error) -> bool {
     use libc::{EACCES, EBADF, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
     matches!(error.raw_os_error(), Some(ESHUTDOWN | EACCES | EBADF | EIO | ENOTCONN | ESTALE))

@@ -15,11 +15,12 @@ use bellwether_broker::fs::{self, Kind, Open, Stat};
 use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use rustix::io::Errno;
 
-/// The suffix of the file beside a state file that lists the disk versions accepted for it.
+/// The suffix of the file that lists the disk versions on which a state file may resume. That list lies next to the
+/// state file.
 pub const ACCEPTED_SUFFIX: &str = ".accepted";
 
-/// Identifies a file or a block device on this host. Device numbers differ between hosts, so two of
-/// these can be compared only if one host made both.
+/// Identifies a file or a block device on this host. Device numbers differ between hosts, so IDs from different hosts
+/// cannot be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalId {
     pub device: u64,
@@ -71,7 +72,7 @@ impl DiskVersion {
     /// Records durably that the memory in `state_file` may resume on this version of a disk.
     pub fn accept_for(&self, state_file: &Path) -> io::Result<()> {
         let mut list = fs::open(accepted_path(state_file), Open::write().append().create(0o666))?;
-        // The leading line break ends a line that a crash cut short.
+        // Start with a line break, in case a crash cut the previous line short.
         list.write_all(format!("\n{self}\n").as_bytes())?;
         list.sync_all()?;
         fs::sync_parent(state_file)

@@ -33,8 +33,8 @@
 //! anything that breaks this guarantee: NFSv3 (its lock protocol is separate from the data path), `nolock`,
 //! `local_lock`, `soft`, `nocto`, and that parameter.
 //!
-//! **Without waiting for that lease**, a successor can shut a runner out by changing the owner of its files
-//! ([`ownership`]).
+//! **Without waiting for the NFS lease**, a successor can shut the old runner out by changing the owner of the old
+//! runner's files ([`ownership`]).
 //!
 //! **In a jail**, the jailer holds the claim and the locks on behalf of the VMM ([`LockService`]).
 //!
@@ -42,11 +42,11 @@
 //! that contains the epoch. A later runner preempts an earlier one, never the reverse, and the LUN rejects the
 //! earlier runner's writes ([`ReservationKey`]).
 //!
-//! **What the epoch adds.** A lock proves that no other runner has the VM *at this moment*, but not that this
-//! runner should: a start command can be delayed (a frozen agent, a retried message) until the VM has run elsewhere
-//! and stopped again. The record keeps the highest epoch that ever held the claim, on the storage itself, so a
-//! command with an older epoch is refused even if no controller is reachable. A record of the same epoch can be
-//! taken over only by the same start command: same node, same boot, same nonce.
+//! **What the epoch adds.** A lock proves that no other runner has the VM *at this moment*, but not that this runner
+//! should have it. A start command can be delayed (a frozen agent, a retried message) until the VM has run elsewhere
+//! and stopped again. The record keeps the highest epoch that ever held the claim, on the storage itself, so a command
+//! with an older epoch is refused even if no controller is reachable. A record of the same epoch can be taken over only
+//! by the same start command: same node, same boot, same nonce.
 //!
 //! **Limits.** The locks are advisory. If an operator deletes the claim file of a running VM, the next claim
 //! succeeds; the disk locks then still block a second runner.

@@ -1,4 +1,4 @@
-//! Checks whether the file system under a path can act as an arbiter.
+//! Checks whether the file system under a path has locks that can decide which host runs a VM.
 //!
 //! | file system | locks hold among | class |
 //! |---|---|---|
@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 /// The locking guarantees of a storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StorageClass {
-    /// Locks hold among the processes of this host, which alone can reach it.
+    /// A file system that only this host can reach. Its locks apply to all processes of this host.
     Local,
     /// The server enforces locks among all its clients, and revokes those of a lost one.
     NfsV4,
     /// The metadata servers enforce locks among all clients. Evicting a client frees its locks.
     CephFs,
-    /// Locks may be local to this host, so leases must exclude other hosts.
+    /// Locks may not be visible to other hosts, so VMs on this storage must use the arbiter `lease`.
     Unproven { fs_type: String },
 }
 
@@ -112,8 +112,8 @@ fn mount_id(fdinfo: &str) -> Option<u64> {
     line.trim().parse().ok()
 }
 
-/// Classifies a mount by the text of `/proc/self/mountinfo` (proc_pid_mountinfo(5)), its number in
-/// it, and the magic number of its file system.
+/// Classifies the mount with the ID `mount`. `mountinfo` is the text of `/proc/self/mountinfo` (proc_pid_mountinfo(5)),
+/// and `magic` is the file system's magic number.
 pub fn classify(mountinfo: &str, mount: u64, magic: u64) -> Result<StorageClass, MountProblem> {
     let (fs_type, options) = find_mount(mountinfo, mount).ok_or(MountProblem::NotFound)?;
     let nfs = fs_type == "nfs" || fs_type == "nfs4";

@@ -103,8 +103,8 @@ fn fcntl(
         l_pid: 0,
     };
     loop {
-        // SAFETY: the descriptor is open as long as `file` is borrowed, and the kernel reads and
-        // writes one flock, which `lock` is.
+        // SAFETY: the descriptor is open as long as `file` is borrowed. The kernel reads and writes one `flock` struct,
+        // and `lock` is such a struct.
         let outcome = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
         if outcome >= 0 {
             return Ok(lock.l_type);

@@ -1,4 +1,5 @@
-//! Fencing by ownership: a successor shuts a failed runner out of an NFS server without waiting for its lease.
+//! Fencing by ownership: a successor shuts a failed runner out of an NFS server without waiting for the NFS lease to
+//! expire.
 //!
 //! Linux's server checks permissions on every WRITE (`nfs4_check_file`), against the credentials with which the client
 //! opened the file. So, for the claim and for each writable disk:
@@ -15,8 +16,9 @@
 //! successor                                          changes the owner to 42; opens as 42, locks byte 42, writes
 //! ```
 //!
-//! Owners are random, so a change that is delayed never readmits an earlier runner. Not every server behaves like
-//! this, and root squashing, Kerberos and ID mapping prevent it, so a storage must pass the [`probe`] first.
+//! Each new owner is a random uid, so a delayed change of owner never gives the file back to an earlier runner. Not
+//! every server behaves like this, and root squashing, Kerberos and ID mapping prevent it, so a storage must pass the
+//! [`probe`] first.
 
 pub mod probe;
 
@@ -38,7 +40,8 @@ use crate::claim::{ClaimError, io_error, open_for_reading};
 use crate::mount::NFS_MAGIC;
 use crate::ofd::{self, Mode};
 
-/// The uids that own claims and disks. systemd leaves them unassigned, and they lie above those of jailed processes.
+/// The uids that own claims and disks. systemd leaves this range unassigned, and it lies above the uids of jailed
+/// processes.
 pub const OWNERS: Range<u32> = 0x7040_0000..0x7FFE_0000;
 
 pub(crate) const OWNER_CHANGED: &str =
@@ -49,8 +52,8 @@ pub(crate) const OWNER_CHANGED: &str =
 pub struct ObservedClaim {
     pub epoch: Epoch,
     pub serial: u64,
-    /// The pause promise in the claim. None if the holder has not written the claim yet, and its predecessor promised
-    /// nothing.
+    /// The pause promise in the claim. `None` if the holder has not written the claim yet and the previous holder made
+    /// no promise.
     pub promise: Option<PausePromise>,
 }
 
@@ -82,14 +85,15 @@ pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
 
 fn is_locked_by_owner(file: &File) -> io::Result<bool> {
     let owner = owner_of(file)?;
-    // Byte 0 is locked only by a whole-file lock, so testing it rules out a holder that does not use ownership.
+    // Also check that byte 0 is free. Only a whole-file lock covers that byte, and such a lock means that the holder
+    // does not use fencing by ownership.
     Ok(OWNERS.contains(&owner)
         && ofd::is_locked(file, Mode::Byte(owner))?
         && !ofd::is_locked(file, Mode::Byte(0))?)
 }
 
-/// Whether a runner can use fencing by ownership: its claim and all its writable disks on NFS must be on these
-/// storages. None of them may be on CephFS, whose locks a change of owner does not free.
+/// Whether a runner can use fencing by ownership. Its claim, and each of its writable disks that is on NFS, must be on
+/// one of `storages`. No writable disk may be on CephFS, because a change of owner does not free Ceph's locks.
 pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<bool> {
     if !is_on(storages, claim.parent().unwrap_or(claim))? {
         return Ok(false);
@@ -104,7 +108,8 @@ pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::
     Ok(true)
 }
 
-/// Whether a path lies in one of these storages, and not on another mount below it. Touches no other storage.
+/// Whether a path lies in one of these storages, and not on another file system that is mounted inside the storage.
+/// Storages that do not contain the path are not accessed.
 pub(crate) fn is_on(storages: &[PathBuf], path: &Path) -> io::Result<bool> {
     for root in storages.iter().filter(|root| path.starts_with(root)) {
         if fs::metadata(root)?.dev() == fs::metadata(path)?.dev() {
@@ -114,8 +119,9 @@ pub(crate) fn is_on(storages: &[PathBuf], path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Changes the owner of the writable disks on these storages, and then that of the claim. The claim comes last: if this
-/// is interrupted, the next node still finds the claim locked by its owner and starts again.
+/// Changes the owner of the writable disks on these storages, and then the owner of the claim. The claim comes last so
+/// that an interruption is harmless: the next node then still finds the claim locked by the old runner, and repeats the
+/// whole step.
 pub fn shut_out(
     storages: &[PathBuf],
     claim: &Path,
@@ -150,8 +156,8 @@ fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// Opens the same file again, as `owner` if there is one. That uid needs no access to the file's directories: the
-/// client names the file to the server by its handle (`CLAIM_FH`).
+/// Opens the same file again, under the uid `owner` if that is given. That uid needs no access to the file's
+/// directories, because the NFS client identifies the file by its file handle (`CLAIM_FH`).
 pub(crate) fn open_as(owner: Option<u32>, file: &File, how: Open) -> io::Result<File> {
     let open = || ofd::open(&path_of(file), how);
     match owner {
@@ -176,7 +182,8 @@ pub(crate) fn is_shut_out(file: &File, owner: Option<u32>) -> io::Result<bool> {
     owner.map_or(Ok(false), |owner| Ok(owner_of(file)? != owner))
 }
 
-/// Returns the file's owner, after giving it one from [`OWNERS`] if it has none.
+/// Returns the uid that owns the file. If that uid is not in [`OWNERS`], the file first gets a new owner from that
+/// range.
 pub(crate) fn ensure_owner(file: &File) -> io::Result<u32> {
     let found = fresh_stat(file)?;
     if !OWNERS.contains(&found.stx_uid) {

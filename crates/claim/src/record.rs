@@ -75,7 +75,7 @@ pub struct Slot {
     pub claimed: bool,
     pub record: ClaimRecord,
     pub handover: Option<Handover>,
-    /// Bounds how long a guest that may still be running continues before it pauses itself.
+    /// The pause promise: a bound on how long a guest that may still be running continues before its VMM pauses it.
     pub promise: Option<PausePromise>,
 }
 
@@ -94,8 +94,8 @@ impl Slot {
         }
     }
 
-    /// Returns the slot that supersedes this one, which is at `index`, and the index at which to write it. The
-    /// handover and the promise are carried over.
+    /// Returns the next slot to write, which holds `record`, and the index at which to write it. `index` is the index
+    /// of this slot. The handover and the pause promise are carried over.
     pub fn succeed(&self, index: usize, record: ClaimRecord) -> (Self, usize) {
         let serial = self.serial.saturating_add(1);
         (Self { serial, claimed: true, record, ..*self }, 1 - index)

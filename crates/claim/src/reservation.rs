@@ -14,9 +14,10 @@
 //!     +-- a later epoch, or another key: refused without registering
 //! ```
 //!
-//! **The key contains the VM and the epoch**, so the LUN itself orders the runners. A host that was granted the
-//! claim and then stalled, at any of these steps, finds a higher epoch when it resumes: a preemption names the key
-//! to remove, and that key is gone.
+//! **The key contains the VM and the epoch**, so the LUN itself orders the runners. A host may be granted the claim and
+//! then stall at any of these steps. If another runner takes over meanwhile, the stalled host finds a higher epoch when
+//! it resumes. It cannot preempt that runner by accident: a preemption names the key to remove, and the key that it saw
+//! earlier is gone.
 //!
 //! **On a multipath LUN every registered path may write**, and any host may register. Three rules still guarantee a
 //! single writer:
@@ -108,10 +109,11 @@ pub(crate) trait Device {
     fn keys(&self) -> io::Result<Vec<ReservationKey>>;
 }
 
-/// Reserves the LUN. A refused attempt leaves no registration behind; one left by an error is preempted by the next
-/// runner. This host must have no I/O in flight, and may submit none unless the result is [`Taken::Ours`].
+/// Reserves the LUN. A refused attempt leaves no registration behind. An error may leave one, which the next runner
+/// preempts. This host must have no I/O in flight, and may submit none unless the result is [`Taken::Ours`].
 pub(crate) fn take(device: &impl Device, key: ReservationKey) -> io::Result<Taken> {
-    // Check the holder first: registering permits writes, and replaces the key of a reservation that this host holds.
+    // Check who holds the LUN before registering. Registering would let this host write. If this host holds the
+    // reservation, registering would also replace the reservation's key.
     let holder = device.holder()?;
     if let Some(refusal) = holder.and_then(|holder| refusal(holder, key)) {
         return Ok(refusal);
@@ -125,7 +127,7 @@ pub(crate) fn take(device: &impl Device, key: ReservationKey) -> io::Result<Take
     Ok(taken)
 }
 
-/// Returns the reason why the reservation under `holder` must not be preempted, if there is one.
+/// Returns why the reservation with the key `holder` must not be preempted; `None` if it may be.
 fn refusal(holder: ReservationKey, ours: ReservationKey) -> Option<Taken> {
     if !holder.is_of_the_same_vm(ours) {
         return Some(Taken::OtherOwner);
@@ -150,16 +152,17 @@ fn contend(device: &impl Device, mut ours: Reservation) -> io::Result<Taken> {
         if holder != ours.key {
             ours.was_free = false;
         } else if answer == Answer::Done {
-            // Our own key held the LUN with another type, or on a path that is down. Preempting it replaced
-            // the reservation without a gap, and unregistered our other paths.
+            // Our own key already held the LUN, but with another reservation type or on a path that is down. Preempting
+            // that key replaced the reservation without a gap. It also unregistered our other paths, so register them
+            // again.
             device.register(ours.key)?;
         }
     }
     Err(io::Error::other("the LUN keeps refusing the reservation; check the array's log"))
 }
 
-/// Preempts the other registrations, which could also write, and returns true if there were any. A key with a later
-/// epoch is kept: that runner is about to preempt us.
+/// Preempts the other registered keys, because their hosts could also write. Returns true if there were any. A key with
+/// a later epoch is kept: that runner is about to preempt us.
 fn preempt_other_keys(device: &impl Device, ours: ReservationKey) -> io::Result<bool> {
     let mut others = device.keys()?;
     others.retain(|key| *key != ours && !key.is_later_than(ours));
@@ -169,7 +172,7 @@ fn preempt_other_keys(device: &impl Device, ours: ReservationKey) -> io::Result<
     Ok(!others.is_empty())
 }
 
-/// Registers the paths that have come up since the LUN was reserved. Returns false if another runner holds it now.
+/// Registers the paths that have come up since the LUN was reserved. Returns false if another runner holds the LUN now.
 /// This host must have no I/O in flight, and may submit none unless the result is true.
 pub(crate) fn register_again(device: &impl Device, ours: Reservation) -> io::Result<bool> {
     if device.holder()?.is_none() {

@@ -1,8 +1,8 @@
 //! Waits for a lock, with a deadline.
 //!
 //! The kernel's blocking wait (`F_OFD_SETLKW`) has no timeout, cannot be cancelled from another thread without a
-//! signal, and is itself a retry loop on NFS. So this module polls, quickly at first and then with backoff: a
-//! migrating guest is paused until the source node releases the lock, which takes a millisecond or two.
+//! signal, and is itself a retry loop on NFS. So this module polls with backoff. The first polls are quick, because a
+//! migrating guest stays paused until the source node releases the lock, which takes a millisecond or two.
 
 use std::time::{Duration, Instant};
 

@@ -45,8 +45,8 @@ pub enum Request {
     RegisterPaths(u64),
 }
 
-/// The jailer's reply. It is sent without a tag: the caller knows which variant answers its request, and reads only the
-/// content.
+/// The jailer's reply. Only the variant's content is sent, without the enum tag. The caller knows which variant answers
+/// its request.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum Reply {
@@ -79,7 +79,7 @@ pub struct LockService {
     claim: Mutex<Option<HeldClaim>>,
     /// Whether this runner uses fencing by ownership. Decided once, when the first file is opened.
     uses_ownership: OnceLock<bool>,
-    /// The owner uid as which the claim was first held. This runner never uses another one.
+    /// The uid under which this runner first held the claim file. The runner never opens the claim under another uid.
     claim_owner: OnceLock<u32>,
 }
 
@@ -136,7 +136,7 @@ impl Serve for LockService {
 }
 
 impl LockService {
-    /// The uid as which a disk was opened, unless that was the jailer's own. Does not access the storage.
+    /// The uid under which a disk was opened; `None` if that was the jailer's own uid. Does not access the storage.
     pub fn identity_of(&self, disk: &File) -> Option<u32> {
         self.disks.identity_of(disk)
     }
@@ -208,7 +208,7 @@ impl LockService {
     fn is_shut_out(&self, runner: &RunnerGrant) -> io::Result<bool> {
         let Some(owner) = self.claim_owner.get() else { return Ok(false) };
         match ownership::handle(&runner.claim) {
-            // A claim file that was removed does not end the claim.
+            // The claim stays held even if its file was removed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             claim => ownership::is_shut_out(&claim?, Some(*owner)),
         }
@@ -232,7 +232,7 @@ impl LockService {
     }
 }
 
-/// Caps the promise at the granted value. A longer one would let a VMM postpone its own failover.
+/// Caps the VMM's pause promise at the value in the grants. A longer promise would let a VMM postpone its own failover.
 fn granted_terms(runner: &RunnerGrant, terms: Terms) -> Terms {
     Terms { pause_ms: terms.pause_ms.min(runner.pause_ms), ..terms }
 }

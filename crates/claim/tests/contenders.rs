@@ -326,7 +326,7 @@ fn a_claim_for_a_run_erases_a_handover_in_its_one_write_unless_it_is_refused() {
     assert_eq!(Claim::acquire(&path, record(6, 1)).unwrap().handover(), None);
 }
 
-/// Every claim preserves a recorded handover, until one starts a guest.
+/// A recorded handover stays in the claim through every change of holder, until a holder starts a guest.
 #[test]
 fn handover_is_preserved_until_it_is_consumed() {
     let dir = tempfile::tempdir().unwrap();

@@ -38,8 +38,8 @@ pub fn has_private_key(text: &str) -> bool {
     })
 }
 
-/// Returns each key as a line for `authorized_keys`. For a line that is neither one key nor a comment, returns its
-/// number as an error.
+/// Returns each key as a line for `authorized_keys`. An input line that is neither a single key nor a comment yields an
+/// error with its line number.
 pub fn parse(text: &str) -> Vec<Result<String, usize>> {
     let text =
         text.replace(INVISIBLE, "").replace(|it: char| it.is_whitespace() && it != '\n', " ");
@@ -56,7 +56,7 @@ pub fn parse(text: &str) -> Vec<Result<String, usize>> {
     keys
 }
 
-/// Whether the text has only keys that work without being cleaned.
+/// Whether every key in the text works as it is written, without the clean-up that [`parse`] applies.
 pub(crate) fn is_clean(text: &str) -> bool {
     // Compare only the first two words, because the comment after them may hold anything.
     let is_unchanged = |key: &String, line: &str| {
@@ -79,8 +79,8 @@ fn from_line(line: &str) -> Option<String> {
     let words = split_unquoted(line, ' ');
     let has_options = words.first().is_some_and(|first| are_options(first));
     let [kind, blob, ..] = words[usize::from(has_options)..] else { return None };
-    // Refuse two keys on one line, as `cat` produces if the first file lacks its line feed: the second key would be
-    // read as a comment.
+    // Refuse a line with two keys, because the second key would be read as a comment. `cat` produces such a line if the
+    // first file does not end in a line feed.
     let is_alone = line.split(' ').filter(|word| key_type(word).is_some()).count() == 1;
     (key_type(blob)? == kind && is_alone).then(|| words.join(" "))
 }
@@ -117,7 +117,8 @@ fn from_block<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
     Some(format!("{} {body}", key_type(&body)?))
 }
 
-/// The type of a complete key: a series of fields with their lengths, of which the first is the type (RFC 4253, 6.6).
+/// The type of a base64-encoded key; `None` if the key is incomplete. A key is a series of length-prefixed fields, and
+/// the first field is the type (RFC 4253, 6.6).
 fn key_type(base64: &str) -> Option<String> {
     let blob = STANDARD.decode(base64).ok()?;
     let (mut fields, mut rest) = (Vec::new(), blob.as_slice());

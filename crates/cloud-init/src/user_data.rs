@@ -14,7 +14,8 @@ const HEADERS: [&str; 6] =
 /// cloud-init looks for the header of a MIME archive in this many bytes.
 const MIME_SEARCH_BYTES: usize = 4096;
 
-/// A warning about a probable mistake. It is not an error, because only the guest's cloud-init can decide that.
+/// Returns a warning if the user data probably has a mistake. It is only a warning, because only the guest's cloud-init
+/// can tell for certain.
 pub fn warning(data: &[u8]) -> Option<String> {
     let start = String::from_utf8_lossy(&data[..data.len().min(MIME_SEARCH_BYTES)]).to_lowercase();
     if data.is_empty() || data.starts_with(GZIP_MAGIC) || start.contains("mime-version:") {
@@ -43,7 +44,7 @@ pub fn warning(data: &[u8]) -> Option<String> {
     ))
 }
 
-/// The line of the first entry of an `ssh_authorized_keys` list that the guest cannot use as it stands.
+/// Finds the first unusable key in an `ssh_authorized_keys` list, and returns its line number.
 fn first_damaged_key(text: &str) -> Option<usize> {
     let (mut follows_name, mut is_in_list) = (false, false);
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {

@@ -1,5 +1,5 @@
-//! The final pre-copy rounds, between the save command and the pause of the guest. The migration waits for them while
-//! the guest keeps running. The dirty memory that they leave is written during the downtime.
+//! The final pre-copy rounds, between the save command and the pause of the guest. These rounds delay the migration,
+//! but the guest keeps running. The memory that is still dirty after them is written during the downtime.
 //!
 //! ```text
 //! dirty  2.0 -> 0.9 -> 0.4 -> 0.4 -> 0.4 MiB   barely smaller twice, and near its minimum: stop
@@ -8,10 +8,12 @@
 
 use crate::PROGRESS_RATIO;
 
-/// The most final rounds, reached only if the storage is repeatedly busy. Usually they take a few milliseconds in
-/// total for an idle guest, and 100 to 200 ms for a busy one, which keeps running meanwhile.
+/// The maximum number of final rounds. It is reached only if the storage is repeatedly busy. The final rounds usually
+/// take a few milliseconds in total for an idle guest, and 100 to 200 ms for a busy one. The guest keeps running
+/// meanwhile.
 pub(crate) const ROUNDS_MAX: u32 = 24;
-/// How many consecutive rounds may fail to improve noticeably on the smallest dirty size so far.
+/// The limit on consecutive rounds without progress. A round makes progress if it leaves noticeably less dirty memory
+/// than the best round so far.
 const MISSED_MAX: u32 = 2;
 /// Dirty memory of at most this size needs no further round: writing it takes less time than a round's overhead.
 const NEGLIGIBLE_BYTES: u64 = 96 << 10;

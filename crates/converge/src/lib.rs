@@ -31,13 +31,16 @@ pub struct Limits {
     pub downtime: Duration,
     /// The most rounds after round 0.
     pub rounds_max: u32,
-    /// The rounds after round 0 may write this multiple of the memory size in total, but at least `append_bytes_min`.
+    /// The rounds after round 0 may together write `append_factor` times the memory size, or `append_bytes_min` if that
+    /// is more.
     pub append_factor: u64,
     pub append_bytes_min: u64,
-    /// The time limit for all rounds. It is raised to `time_factor` times the duration of round 0 if that is longer.
+    /// The time limit for all rounds together is the longer of `time_max` and `time_factor` times the duration of round
+    /// 0.
     pub time_max: Duration,
     pub time_factor: u32,
-    /// The most that the vCPUs of a guest with a high dirty rate may be throttled, in percent of the time; 0: never.
+    /// The maximum throttling of the vCPUs, as a percentage of time, for a guest with a high dirty rate. 0 disables
+    /// throttling.
     pub brake_max: u8,
 }
 
@@ -45,8 +48,8 @@ impl Limits {
     /// The default downtime budget of a migration.
     pub const DOWNTIME: Duration = Duration::from_millis(50);
 
-    /// The default limits for a downtime budget. Later rounds may append several times the memory size, with an
-    /// allowance for small, busy guests.
+    /// The default limits for a downtime budget. The rounds after round 0 may write several times the memory size. That
+    /// byte limit has a fixed minimum, for small but busy guests.
     pub const fn usual(downtime: Duration) -> Self {
         Self {
             downtime,
@@ -59,7 +62,8 @@ impl Limits {
         }
     }
 
-    /// The same limits, adjusted for a guest that may be throttled, which takes extra rounds without progress.
+    /// The same limits, adjusted for a guest that may be throttled. Such a pre-copy needs extra rounds, because the
+    /// throttle rises only after a round without progress.
     pub const fn slowing(self) -> Self {
         Self {
             brake_max: 90,
@@ -112,7 +116,7 @@ pub struct Convergence {
     before: u64,
     /// Consecutive rounds after which the remaining dirty memory was barely smaller.
     stalled: u32,
-    /// The throttle for the next round and that of the last round, in percent.
+    /// The vCPU throttling in percent: `brake` for the next round, and `braked` during the last round.
     brake: u8,
     braked: u8,
 }
@@ -123,12 +127,13 @@ const STOP_COST: Duration = Duration::from_millis(5);
 const SYNCS: u32 = 2;
 /// A round makes no progress if it leaves at least this fraction of the previous round's dirty memory.
 const PROGRESS_RATIO: f64 = 0.9;
-/// Once the downtime fits the budget, a round that leaves more than this fraction of the previous round's dirty
-/// memory is the last.
+/// Once the predicted downtime fits the budget, the pre-copy stops after a round that leaves more than this fraction of
+/// the previous round's dirty memory.
 const WORTHWHILE_RATIO: f64 = 0.7;
 /// Dirty memory that can be written in this time is small enough; the final rounds shrink it further.
 const SMALL_WRITE_TIME: Duration = Duration::from_millis(16);
-/// The lag of a destination that keeps up: the time that it needs to learn of new data, read it and acknowledge it.
+/// The normal delay of a destination that keeps up with the source: the time to learn of new data, read it and
+/// acknowledge it.
 const WINDOW: Duration = Duration::from_millis(60);
 /// Dirty memory that can be written in this time is negligible.
 const NEGLIGIBLE_WRITE_TIME: Duration = Duration::from_micros(500);
@@ -137,14 +142,14 @@ const THROTTLE_STEP_PERCENT: u8 = 25;
 /// The consecutive rounds without progress after which the pre-copy gives up. A few can be noise, and giving up too
 /// early costs the guest a long downtime.
 const STALLED_MAX: u32 = 4;
-/// Smaller rounds are no sample of the bandwidth, because latency dominates their duration.
+/// A round that writes less than this is not used to measure the bandwidth, because latency dominates its duration.
 const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
 
-/// How many bytes the source may be ahead in round 0, if the destination has `read` this many in `elapsed`. The
-/// window grows with the destination's mean speed, so that a fast one has enough to read.
+/// How many bytes the source may be ahead of the destination in round 0. The destination has read `read` bytes in the
+/// time `elapsed`. The result grows with that mean speed, so that a fast destination always has data to read.
 pub fn window_in_round_zero(read: u64, elapsed: Duration) -> u64 {
-    /// The smallest window. It is enough for two of the leader's prefetch commands: the data of one is read while that
-    /// of the next is written.
+    /// The smallest window. It holds the data of two of the leader's prefetch commands, so the destination can read one
+    /// batch while the source writes the next.
     const BYTES_MIN: u64 = 64 << 20;
     let lead = 3 * WINDOW;
     BYTES_MIN.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
@@ -238,15 +243,16 @@ impl Convergence {
         self.writing(residue) <= SMALL_WRITE_TIME
     }
 
-    /// Whether `residue` is more than negligible, and a round that writes it would leave clearly less at the last
-    /// round's rates.
+    /// Whether another round is worthwhile with `residue` bytes of dirty memory. It is if that amount is not
+    /// negligible, and the round would leave clearly less. The prediction uses the rates of the last round.
     pub fn is_worth_a_round(&self, residue: u64) -> bool {
         let took = self.writing(residue) + self.sync;
         let left = self.dirty_rate * took.as_secs_f64();
         self.writing(residue) > NEGLIGIBLE_WRITE_TIME && left < residue as f64 * WORTHWHILE_RATIO
     }
 
-    /// How many bytes the destination may lag behind at the end of a round. It must still read all of round 0.
+    /// How many bytes the destination may lag behind at the end of a round. This does not apply to round 0, which the
+    /// destination must read completely.
     pub fn window(&self) -> u64 {
         (self.bandwidth * WINDOW.as_secs_f64()) as u64
     }
@@ -261,8 +267,8 @@ impl Convergence {
         self.bytes.saturating_add(bytes) <= self.bytes_max
     }
 
-    /// Like [`Self::has_room`], for the final rounds. Their limit is 50 % higher: they do not wait for the
-    /// destination, and may converge after the other rounds have used up theirs.
+    /// Like [`Self::has_room`], but for the final rounds, whose byte limit is 50 % higher. The final rounds do not wait
+    /// for the destination, so they may converge even after the ordinary rounds have reached their byte limit.
     pub fn has_room_at_last(&self, bytes: u64) -> bool {
         self.bytes.saturating_add(bytes) <= self.bytes_max.saturating_add(self.bytes_max / 2)
     }
@@ -319,7 +325,8 @@ mod tests {
 
     #[test]
     fn the_window_of_round_zero_opens_for_a_fast_destination() {
-        // Each window is acknowledged after the usual delay, or when the destination has read it, if that is later.
+        // The destination acknowledges each batch of data after the usual delay, or once it has read the batch,
+        // whichever is later.
         let speed = |destination: u64| {
             let (mut read, mut elapsed) = (0, Duration::ZERO);
             while elapsed < 3000 * MS {
@@ -333,7 +340,7 @@ mod tests {
         assert_eq!(window_in_round_zero(3000 * MIB, 10_000 * MS), 64 * MIB);
     }
 
-    /// A guest that dirties at `dirty` bytes/s within `set` bytes.
+    /// Measurements of a guest that dirties `dirty` bytes/s within a working set of `set` bytes.
     fn measured(memory: u64, dirty: u64, set: u64, disk: u64) -> Measured {
         Measured {
             memory_bytes: memory,
@@ -345,7 +352,7 @@ mod tests {
         }
     }
 
-    /// The rounds after the first that are needed, and the verdict.
+    /// Simulates a pre-copy. Returns the number of rounds after the first, and the final decision.
     fn simulate(
         limits: Limits,
         memory: u64,
@@ -458,8 +465,8 @@ mod tests {
         assert_eq!(convergence.after_round_zero(&round), RoundDecision::Continue);
         assert_eq!(convergence.outage(30 * MIB), 5 * MS + 8 * MS + 30 * MS);
         assert_eq!((convergence.bandwidth(), convergence.dirty_rate()), (1000 * MIB, 75 * MIB));
-        // The downtime fits the budget. The next round converges if it leaves little, or shows that the dirty memory
-        // no longer shrinks.
+        // The downtime fits the budget. The pre-copy converges after the next round if little dirty memory remains, or
+        // if the amount has stopped shrinking.
         let next = |residue| {
             let mut next = convergence;
             next.after_round(&Round { residue, ..round })

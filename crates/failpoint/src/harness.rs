@@ -22,7 +22,7 @@ impl HoldDir {
         &self.dir
     }
 
-    /// The entry of the environment variable that holds a process at this point.
+    /// The entry for the failpoint environment variable that makes a process wait at the named point.
     pub fn entry(&self, name: &str) -> String {
         format!("{name}=hold:{}", self.dir.display())
     }

@@ -1,7 +1,7 @@
 //! Named points at which a test can hold or kill a process, or make a step fail.
 //!
-//! A point costs nothing in a release build and one load of memory in a debug build whose
-//! environment does not name it. The environment is read once, at the first point:
+//! A point costs nothing in a release build. In a debug build, a point that the environment does not name costs one
+//! memory load. The environment is read once, at the first point:
 //!
 //! ```text
 //! BELLWETHER_FAILPOINTS='name=action;name2=action2'
@@ -73,7 +73,7 @@ pub fn active() -> bool {
     false
 }
 
-/// The directories that the points use, which a jailed process must be granted.
+/// The directories that the failpoints use. A jailed process needs a grant for each of them.
 pub fn directories() -> Vec<std::path::PathBuf> {
     #[cfg(debug_assertions)]
     return point::directories();

@@ -66,7 +66,7 @@ pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), String> {
 
 /// Performs the action of the first entry with this name that fires.
 fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), String> {
-    // All entries count the hit, whichever of them acts.
+    // Every entry with this name counts the hit, although only one of them performs its action.
     let mut due = None;
     for point in points.iter().filter(|point| point.name == name) {
         due = due.or(point.fire());
@@ -120,8 +120,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Holds the process at a point. `end` is the suffix of the file that releases it, and whether that file must appear or
-/// disappear.
+/// Blocks the process at a point until the test releases it. `end` gives the suffix of the file to watch, and whether
+/// to wait for that file to appear or to disappear.
 fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
     let (kind, until) = end;
     let waited = announce(dir, name)

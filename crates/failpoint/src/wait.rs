@@ -12,8 +12,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 use rustix::io::Errno;
 
-/// The interval between checks without an event. Some file systems report no events, and it also bounds how long a
-/// cancelled wait lasts.
+/// How often the file is checked if no inotify event arrives, because some file systems report no events. This interval
+/// also bounds how long it takes to notice a cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between checks in a jailed process, which cannot watch a directory for events.
 const JAILED_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -49,7 +49,8 @@ impl Cancel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
     Exists,
-    /// The file must disappear. Only a held process waits for this, and release builds never hold.
+    /// The file must disappear. Only a process that is held at a failpoint waits for this, so release builds do not use
+    /// it.
     #[cfg_attr(not(debug_assertions), allow(dead_code))]
     Gone,
 }

@@ -29,7 +29,8 @@ fn child() {
             hold("p.async").await;
             println!("async: {:?}", hold_error("p.error").await);
         }),
-        // With one thread, a timer can fire during the hold only if the hold does not block it.
+        // Use a single-threaded runtime. A timer can then fire during the hold only if the hold does not block the
+        // thread.
         "dropped" => tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()

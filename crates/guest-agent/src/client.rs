@@ -1,4 +1,5 @@
-//! Shares the connection to an agent. An operator's request interrupts a background one instead of waiting for it.
+//! Shares the connection to a guest agent. An operator's request interrupts a background request instead of waiting for
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,10 +12,11 @@ use crate::facts::clean;
 use crate::pipe::Pipe;
 use crate::wire::{ANSWER_MAX, AgentError, Wire};
 
-/// The synchronisation timeout of an urgent request. A healthy agent answers within milliseconds.
+/// How long an urgent request waits for the guest agent to answer the synchronisation command that precedes each
+/// request. A healthy agent answers within milliseconds.
 const URGENT_SYNC_MAX: Duration = Duration::from_secs(1);
-/// The synchronisation timeout of a background request. It is long, because nobody waits for the poller, and a slow
-/// guest must not count as unresponsive.
+/// How long a background request waits for the guest agent to answer the synchronisation command. This is long, because
+/// nobody waits for background requests, and a slow guest must not count as unresponsive.
 const BACKGROUND_SYNC_MAX: Duration = Duration::from_secs(10);
 /// How long to wait for a refusal. The agent answers a refused shutdown at once, and an accepted one not at all.
 const REFUSAL_MAX: Duration = Duration::from_millis(300);
@@ -31,7 +33,7 @@ pub struct AgentInfo {
 
 pub struct GuestAgent {
     wire: Mutex<Wire>,
-    /// Makes the background request release the connection.
+    /// Notified to make a running background request release the connection.
     urgent: Notify,
     answers: AtomicU64,
     runs_hooks: AtomicBool,
@@ -56,8 +58,8 @@ impl GuestAgent {
         self.answers.load(Ordering::Relaxed)
     }
 
-    /// Whether a freeze or a thaw is in progress. The agent answers nothing else until the guest's hooks have ended,
-    /// even if the caller has timed out.
+    /// Whether a freeze or a thaw is in progress. The guest agent answers nothing else until the guest's freeze or thaw
+    /// scripts have ended, even if the caller has timed out.
     pub fn runs_hooks(&self) -> bool {
         self.runs_hooks.load(Ordering::Relaxed)
     }
@@ -82,8 +84,8 @@ impl GuestAgent {
         }
     }
 
-    /// Executes a freeze or a thaw. It goes ahead of background requests, but uses their longer synchronisation
-    /// timeout.
+    /// Executes a freeze or a thaw. The command goes ahead of background requests, but waits as long as they do for the
+    /// synchronisation with the agent.
     pub async fn call_with_hooks(
         &self,
         command: &'static str,
@@ -112,8 +114,8 @@ impl GuestAgent {
         Ok(wire.execute(command, arguments, longest).await)
     }
 
-    /// Pings the agent with a synchronisation instead of `guest-ping`, which the agent would write to the guest's log
-    /// each time.
+    /// Pings the guest agent with a synchronisation command. `guest-ping` is not used, because the agent writes each
+    /// one to the guest's log.
     pub async fn ping(&self) -> Result<(), AgentError> {
         self.in_background(async |_| Ok(())).await
     }

@@ -1,4 +1,4 @@
-//! Turns an agent's replies into bounded, printable facts.
+//! Extracts facts about the guest from the guest agent's replies. Each value is limited in size and made printable.
 
 use std::net::IpAddr;
 

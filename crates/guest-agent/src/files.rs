@@ -27,7 +27,8 @@ impl GuestAgent {
     /// Replaces the contents of a file.
     pub async fn write_file(&self, path: &str, contents: &[u8]) -> Result<(), AgentError> {
         let _one_at_a_time = self.files.lock().await;
-        // The agent creates world-writable files, so do not create one just to leave it empty.
+        // The guest agent makes the files that it creates world-writable. So if the file is missing and would be empty,
+        // do not create it.
         let handle = if contents.is_empty() && !self.can_read(path).await? {
             return Ok(());
         } else {

@@ -22,7 +22,8 @@ const FREEZE_MAX: Duration = Duration::from_secs(60);
 const THAW_MAX: Duration = Duration::from_secs(10);
 /// The Volume Shadow Copy Service releases writes by itself after this time.
 const VSS_HOLD_MAX: Duration = Duration::from_secs(10);
-/// The part of `VSS_HOLD_MAX` that is guaranteed, because that time starts before the agent replies.
+/// How long writes are certain to stay frozen after the agent's reply. It is less than `VSS_HOLD_MAX`, because Windows
+/// starts that timer before the agent replies.
 const VSS_HOLD_CERTAIN: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
@@ -63,8 +64,9 @@ pub struct Frozen<'a> {
 }
 
 impl Frozen<'_> {
-    /// Thaws the guest. An error means that the freeze may have ended early. If the agent is merely silent, the guest
-    /// was still frozen, except on Windows, where a freeze ends after some seconds or when the agent exits.
+    /// Thaws the guest. An error means that the freeze may have ended early. If the agent does not answer, the guest is
+    /// taken to have stayed frozen, so that is not an error. Windows is the exception: there a freeze ends by itself
+    /// after some seconds, or when the agent exits.
     pub async fn thaw(self) -> Result<(), AgentError> {
         let since = Instant::now();
         let thawed = self.services.agent.call_with_hooks("guest-fsfreeze-thaw", THAW_MAX).await;
@@ -97,7 +99,7 @@ impl GuestServices {
     pub async fn freeze(&self) -> Result<Frozen<'_>, AgentError> {
         let is_windows = self.is_windows().await?;
         let has_hooks = is_windows || self.has_hook_setting().await?;
-        // A thaw that is still being retried must not end this freeze.
+        // Hold this lock, so that the retry of an earlier thaw cannot end this new freeze.
         let _no_retry = self.thawing.lock().await;
         self.thaw_if_frozen().await?;
         self.state().freeze = Freeze::InUse;

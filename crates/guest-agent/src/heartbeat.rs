@@ -14,7 +14,8 @@ use std::time::Duration;
 
 /// The silence after which the heartbeat counts as lost. It spans more than three pings.
 const LOST_AFTER: Duration = Duration::from_secs(10);
-/// The lower limit of the restart timeout. With a shorter one, one lost ping would terminate a healthy guest.
+/// The minimum time for which a guest must be silent before its VM is terminated. With less, one lost ping would
+/// terminate a healthy guest.
 const RESTART_AFTER_MIN: Duration = Duration::from_secs(15);
 /// A guest that still answers this long after a shutdown request has ignored it.
 const SHUTDOWN_IGNORED_AFTER: Duration = Duration::from_secs(600);
@@ -62,7 +63,7 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Starts monitoring a guest that was restored with an agent on its port.
+    /// Starts monitoring a guest that was resumed from a state file with the guest agent's port open.
     pub fn arm(&mut self, now: Sample) {
         (self.is_armed, self.last) = (true, now);
     }

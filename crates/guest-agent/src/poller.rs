@@ -13,7 +13,8 @@ use crate::wire::AgentError;
 
 const PING_INTERVAL: Duration = Duration::from_secs(3);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// For this long after the agent's start, a guest without an IPv4 address is asked for one at each ping.
+/// For this long after the guest agent starts, each ping also queries the guest's addresses, until the guest has an
+/// IPv4 address.
 const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(120);
 
 type SetFact = fn(&mut Facts, &Value);
@@ -152,7 +153,8 @@ impl<'a, V: Vm> Poller<'a, V> {
     }
 }
 
-/// Turns the error of a blocked, slow or badly answered command into `None`, so that the other commands are still sent.
+/// Turns the error into `None` if the command is disabled in the guest, timed out or got an invalid reply. The poller
+/// then still sends its other commands.
 fn tolerate<T>(outcome: Result<T, AgentError>) -> Result<Option<T>, AgentError> {
     match outcome {
         Ok(value) => Ok(Some(value)),

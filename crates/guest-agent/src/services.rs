@@ -15,9 +15,10 @@ use crate::poller::Poller;
 use crate::values::{self, InvalidValue, Values};
 use crate::wire::AgentError;
 
-/// Time is counted in steps that are capped at this length, so a stall of the host does not count as silence.
+/// The interval of the heartbeat check. Each check counts at most this much silence, so a stall of the host is not
+/// blamed on the guest.
 const STEP: Duration = Duration::from_secs(1);
-/// The guest's clock is set if a restore resumes it after a longer gap than this.
+/// When a guest resumes from a state file that is older than this, its clock is set.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(1);
 /// The guest's clock is also set after a pause longer than this. Its clock keeps running during a pause, but its time
 /// daemon does not.
@@ -54,8 +55,8 @@ pub struct Report {
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// The contents of the host's key-value file. `None` until the settings are known, so that a migration does not
-    /// empty the file.
+    /// The text to write to the guest's file of host values. `None` until the settings are known, so that a migration
+    /// does not empty that file.
     pub host_file: Option<String>,
     /// The remaining attempts to set the guest's clock; 0 if it need not be set.
     pub clock_attempts: u8,
@@ -122,7 +123,7 @@ impl GuestServices {
         }
     }
 
-    /// The guest is being asked to shut down, by whatever means, so its silence is not a failure.
+    /// Notes that the guest is being asked to shut down, by any means. Its silence then does not count as a failure.
     pub fn expect_shutdown(&self) {
         self.state().heartbeat.expect_shutdown();
     }
@@ -137,7 +138,8 @@ impl GuestServices {
         self.agent.info().await
     }
 
-    /// Polls the agent and watches its heartbeat, until that ends the VM. No timer runs while the port is closed.
+    /// Polls the guest agent and watches its heartbeat. Returns only after an expired heartbeat has terminated the VM.
+    /// No timer runs while the port is closed.
     pub async fn run(&self, vm: &impl Vm) {
         tokio::select! {
             () = Poller::new(self, vm).run() => {}
@@ -168,8 +170,8 @@ impl GuestServices {
         }
     }
 
-    /// Adds running time to the heartbeat. Returns the duration of the silence, if it is long enough to terminate the
-    /// VM.
+    /// Tells the heartbeat monitor that the guest has run for another `ran`. Returns how long the guest agent has been
+    /// silent, if that is long enough to terminate the VM.
     fn count(&self, ran: Duration) -> Option<Duration> {
         let mut state = self.state();
         // A guest that we have frozen may be unable to run its agent.

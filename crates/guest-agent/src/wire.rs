@@ -16,12 +16,13 @@ pub const ANSWER_MAX: Duration = Duration::from_secs(3);
 pub const FILE_OPEN: &str = "guest-file-open";
 /// The longest reply. It is enough for the list of an agent's commands, or for about 150 network interfaces.
 const LINE_BYTES_MAX: usize = 64 * 1024;
-/// How much stale output one synchronisation skips. It limits the CPU time that a flood can take.
+/// The most stale output that one synchronisation skips. This limits the CPU time that a guest can waste by flooding
+/// the port.
 const STALE_BYTES_MAX: usize = 256 * 1024;
 /// A shorter line counts as this many bytes against `STALE_BYTES_MAX`.
 const STALE_LINE_BYTES_MIN: usize = 128;
 const REFUSAL_BYTES_MAX: usize = 200;
-/// Resets the agent's parser, and precedes its reply to a synchronisation.
+/// The byte that resets the guest agent's parser. The agent also sends this byte before its reply to a synchronisation.
 const SENTINEL: u8 = 0xff;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +49,8 @@ pub struct Wire {
     pipe: Arc<Pipe>,
     /// The command whose reply has not been read, and when it was sent.
     unanswered: Option<(&'static str, Instant)>,
-    /// The handle of a file that is open in the guest, even if its reply came too late for the caller.
+    /// The handle of the file that is open in the guest. It is recorded even if the reply to the open command arrived
+    /// after the caller had given up.
     pub open_file: Option<i64>,
 }
 
@@ -57,12 +59,13 @@ impl Wire {
         Self { pipe, unanswered: None, open_file: None }
     }
 
-    /// How much longer the agent may need for an abandoned command. It executes one at a time.
+    /// How much longer the guest agent may be busy with a command that its caller has abandoned. The agent executes one
+    /// command at a time.
     pub fn busy_for(&self) -> Duration {
         self.unanswered.map_or(Duration::ZERO, |(_, at)| ANSWER_MAX.saturating_sub(at.elapsed()))
     }
 
-    /// Resynchronises with the agent, by skipping its output until its replies are to new requests.
+    /// Resynchronises with the guest agent: sends a random ID, and skips all output until the agent echoes that ID.
     pub async fn sync(&mut self, longest: Duration) -> Result<(), AgentError> {
         if !self.pipe.is_open() {
             return Err(AgentError::Absent);

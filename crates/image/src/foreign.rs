@@ -50,8 +50,8 @@ const SIGNATURES: [(usize, &[u8], Foreign); 26] = [
     (0, b"vhdxfile", image("VHDX", "vhdx")),
     (0, VHD_COOKIE, image("VHD", "vpc")),
     (0, b"<<< Oracle VM VirtualBox Disk Image", image("VDI", "vdi")),
-    // The text at the start of a VDI image depends on the program that wrote it. This is the
-    // signature that follows the text, and version 1.1.
+    // A VDI image starts with a text that depends on the program that wrote it. So match what follows the text: the
+    // signature and version 1.1.
     (64, b"\x7f\x10\xda\xbe\x01\0\x01\0", image("VDI", "vdi")),
     (0, b"WithoutFreeSpace", image("Parallels", "parallels")),
     (0, b"WithouFreSpacExt", image("Parallels", "parallels")),
@@ -73,7 +73,7 @@ const SIGNATURES: [(usize, &[u8], Foreign); 26] = [
 ];
 
 const VHD_COOKIE: &[u8] = b"conectix";
-/// Where a VHD footer has the size of the disk, and the disk type; type 2 is a fixed disk.
+/// The offsets of the disk size and the disk type in a VHD footer. Type 2 is a fixed disk.
 const VHD_SIZE_OFFSET: usize = 48;
 const VHD_TYPE_OFFSET: usize = 60;
 const VHD_TYPE_FIXED: u32 = 2;
@@ -95,7 +95,8 @@ impl Foreign {
 
     /// Identifies a file of this length by its last sector.
     ///
-    /// A footer for another size is data that a guest has stored, and does not make the disk a VHD.
+    /// A VHD footer counts only if the size in it matches the file. Otherwise the sector is just data that a guest has
+    /// stored.
     pub fn of_end(sector: &[u8], file_bytes: u64) -> Option<Self> {
         let disk_bytes = file_bytes.checked_sub(SECTOR_BYTES)?;
         let is_footer = sector.starts_with(VHD_COOKIE)

@@ -30,7 +30,7 @@ const FEATURE_COMPRESSION: u64 = 1 << 3;
 /// The known feature bits. The dirty bit means that a crash has left stale refcounts, which matter only to writers.
 const FEATURES: u64 = FEATURE_DIRTY | FEATURE_CORRUPT | FEATURE_EXTERNAL_DATA | FEATURE_COMPRESSION;
 
-/// Why an image cannot be read. The text calls the image "it", and the caller adds its name.
+/// Why an image cannot be read. The messages refer to the image as "it"; the caller adds the image's name.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("it cannot be read: {0}")]

@@ -139,8 +139,8 @@ pub fn identify(file: &File, bytes: u64) -> io::Result<Option<Foreign>> {
     Ok(Foreign::of_end(&sector, bytes))
 }
 
-/// Refuses a raw file that ends inside one of its partitions, or inside its file system. A device passes: it
-/// may be one part of an array.
+/// Refuses a raw file that is shorter than its partition table or its file system says. A block device is not checked,
+/// because it may be one member of a RAID array.
 pub fn check_complete(file: &File) -> Result<(), ImageError> {
     let metadata = file.metadata()?;
     let mut start = vec![0; metadata.len().min(LAYOUT_BYTES as u64) as usize];
@@ -277,8 +277,8 @@ impl Partial {
         Ok(written)
     }
 
-    /// Syncs the disk and gives it its final name. It uses a hard link, which fails if the name exists, because not
-    /// every storage supports a rename that refuses to replace a file.
+    /// Syncs the disk and gives it its final name, without replacing an existing file. It uses a hard link, which fails
+    /// if the name exists. Not every storage supports `RENAME_NOREPLACE`.
     fn publish(self, target: &Path) -> Result<(), ImportError> {
         self.file.sync_all().map_err(self.failed("sync"))?;
         let failed = |operation| {

@@ -17,10 +17,10 @@ const ISO_DESCRIPTOR: usize = 32 << 10;
 const EXT_SUPERBLOCK: usize = 1024;
 const EXT_FEATURE_64BIT: u64 = 0x80;
 
-/// Where the last partition or the file system (ISO 9660, ext2 to ext4, XFS) ends, for a disk that begins with these
-/// bytes; none if it has neither.
+/// The offset at which a disk's last partition or its file system (ISO 9660, ext2 to ext4, XFS) ends. `start` is the
+/// beginning of the disk. Returns `None` if the disk has neither a partition table nor such a file system.
 ///
-/// The backup of a GPT does not count, because images are often cut after their last partition.
+/// The backup GPT at the end of a disk does not count, because images are often cut after their last partition.
 pub fn described_bytes(start: &[u8]) -> Option<u64> {
     let sectors = last_sector_of_gpt(start).map(|last| last.saturating_add(1));
     let sectors = sectors.or_else(|| sectors_of_mbr(start));

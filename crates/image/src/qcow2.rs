@@ -83,7 +83,7 @@ impl Qcow2 {
         Ok(Stretch { end: self.end_of(found, from).min(self.bytes()), is_data })
     }
 
-    /// The disk offset up to which `found`, the mapping of `offset`, applies.
+    /// The disk offset up to which the mapping `found` is valid. `found` is the result of looking up `offset`.
     fn end_of(&self, found: Found, offset: u64) -> u64 {
         match found {
             Found::Zeroes { end } => end,
@@ -129,8 +129,8 @@ impl Qcow2 {
         Ok((place != 0).then_some(place))
     }
 
-    /// Locates a compressed cluster, which begins at any byte and ends somewhere in a sector. The file may end within
-    /// that sector too. Missing data is then detected when the cluster is decompressed.
+    /// Locates a compressed cluster. Its entry gives the exact start, but only the sector in which the cluster ends. A
+    /// complete file may end within that sector, so missing data is detected only when the cluster is decompressed.
     fn packed(&self, entry: u64) -> Result<Found, ImageError> {
         let place_bits = 62 - (self.header.cluster_bits - 8);
         let place = entry & ((1 << place_bits) - 1);

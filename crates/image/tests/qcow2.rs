@@ -115,7 +115,8 @@ fn an_invalid_header_is_refused() {
         (4, &4_u32.to_be_bytes()[..], "version 4"),
         (20, &8_u32.to_be_bytes(), "cluster size is invalid"),
         (20, &63_u32.to_be_bytes(), "cluster size is invalid"),
-        // LUKS. It is patched in, because `qemu-img` first benchmarks the CPU to create such an image.
+        // LUKS encryption. The header is patched by hand, because `qemu-img` runs a slow CPU benchmark when it creates
+        // an encrypted image.
         (32, &2_u32.to_be_bytes(), "encrypted"),
         (24, &0_u64.to_be_bytes(), "virtual size is invalid"),
         (24, &(u64::MAX - 511).to_be_bytes(), "virtual size is invalid"),

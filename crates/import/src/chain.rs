@@ -1,8 +1,8 @@
 //! Converts an image to raw, together with the files that it names.
 //!
 //! The chain is walked one link at a time. Each name is read here and looked up among the allowed files. `qemu-img`
-//! then gets a `json:` description with the format and descriptor of every file, and `"backing": null` at the end, so
-//! that it neither probes a format nor uses a name from the image.
+//! then gets a `json:` description with the format and descriptor of every file, and `"backing": null` at the end. So
+//! `qemu-img` neither probes a format nor uses a file name from the image.
 
 mod companions;
 mod complete;
@@ -172,8 +172,8 @@ impl Walk<'_> {
         Ok((node, bytes))
     }
 
-    /// Returns QEMU's block options for a VMDK, and its parent. A VMDK descriptor with extents is replaced by one that
-    /// names the extents by their file descriptors.
+    /// Returns QEMU's block options for a VMDK, and the VMDK's parent. If the VMDK's text descriptor lists extent
+    /// files, QEMU gets a new text that names those files as `/proc/self/fd/N`.
     fn vmdk(&mut self, image: &Image) -> Result<(Value, Option<Backing>), Error> {
         let descriptor = vmdk::Descriptor::read(image)?;
         let backing = descriptor.backing();

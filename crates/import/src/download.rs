@@ -25,19 +25,20 @@ const STEP: &str = "downloading";
 
 /// How many addresses of a server are tried.
 const ADDRESSES_MAX: usize = 8;
-/// The metadata service of EC2, which is not link-local in IPv6.
+/// The IPv6 address of EC2's metadata service. Unlike the IPv4 address, it is not link-local.
 const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
 /// Which servers a download may reach, and through which proxy.
 pub enum Reach {
     /// For an operator's own machine: any server, through the proxy that the environment names.
     Anywhere,
-    /// For a node, whose local services and metadata server must stay out of the callers' reach.
+    /// For downloads on a node. API callers must not be able to reach the node's local services or its cloud metadata
+    /// server through a download.
     Remote { proxy: Box<ProxySettings>, allowed: Vec<Cidr> },
 }
 
-/// Downloads into an empty file, and returns whether the protocol marked the end of the data. If it did not, a broken
-/// connection cannot be told from a complete download.
+/// Downloads into an empty file. Returns whether the protocol marked the end of the data. Without such a mark, a broken
+/// connection looks the same as a complete download.
 pub(crate) fn download(job: &Job, url: &Uri, reach: &Reach, file: &File) -> Result<bool, Error> {
     job.report(STEP, 0, 0)?;
     let mut url = url.clone();
@@ -71,7 +72,8 @@ fn failed(reason: impl ToString) -> Error {
     Error::Download(reason.to_string())
 }
 
-/// Resolves a redirect's target. ureq could follow it, but would allow http, then https, then http again.
+/// Resolves a redirect's target. Redirects are followed here and not by ureq, because ureq would allow a downgrade from
+/// https to http if the first URL was http.
 fn redirect(from: &Uri, location: &str) -> Result<Uri, Error> {
     let scheme = from.scheme_str().unwrap_or_default();
     let origin = format!("{scheme}://{}", from.authority().map_or("", |it| it.as_str()));
@@ -92,11 +94,12 @@ fn redirect(from: &Uri, location: &str) -> Result<Uri, Error> {
 }
 
 impl Reach {
-    /// The client for one request. Each redirect gets a new one, and so is checked like the first URL.
+    /// Creates the HTTP client for one request. Each redirect gets a new client, so that its target is checked like the
+    /// first URL.
     fn agent(&self, url: &Uri) -> Result<Agent, Error> {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let Self::Remote { proxy, allowed } = self else {
-            // Bypass the proxy for local addresses, because it would connect to its own loopback interface.
+            // Bypass the proxy for local addresses, because the proxy would connect to its own loopback interface.
             let is_local =
                 host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
             return Ok(config(Proxy::try_from_env().filter(|_| !is_local)).new_agent());

@@ -48,7 +48,7 @@ impl Error {
         Self::Invalid { file: file.to_owned(), reason: reason.into() }
     }
 
-    /// For `map_err`; the step is worded like "reading the image".
+    /// Returns a function for `map_err` that adds `step` to an I/O error. A step is worded like "reading the image".
     pub(crate) fn during(step: &str) -> impl Fn(io::Error) -> Self {
         move |source| Self::Io { step: step.to_owned(), source }
     }

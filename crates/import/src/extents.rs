@@ -6,13 +6,13 @@ use bellwether_image::{Source, Stretch};
 
 use crate::{Error, Job};
 
-/// How much is read at once, and the largest extent.
+/// The size of one read, which is also the maximum size of an extent.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 /// The smallest run of zeros that is skipped.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Calls `visit` with the offset and data of each extent, in ascending order, until it breaks. An extent has at most
-/// 1 MiB. Everything between the extents is zeros.
+/// Calls `visit` with the offset and data of each extent, in ascending order, until `visit` returns `Break`. An extent
+/// has at most 1 MiB. Everything between the extents is zeros.
 pub fn for_each_extent(
     job: &Job,
     step: &str,

@@ -74,7 +74,8 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
     image.unpacked(job)
 }
 
-/// Downloads into an empty file. It refuses a download whose truncation could not be detected.
+/// Downloads into an empty file. Fails if nothing could reveal a truncated download: no end mark in the protocol, no
+/// checksum, no known file format, and no partition table or file system.
 pub fn fetch_into(
     job: &Job,
     (url, reach): (&Uri, &Reach),

@@ -49,7 +49,8 @@ impl Format {
     /// Detects the format of an image, or checks the given one. A file without a signature is raw by default.
     pub(crate) fn detect(image: &Image, given: Option<Self>) -> Result<Self, Error> {
         let Some(found) = signature(&image.file)? else {
-            // A truncated fixed-size VHD has lost its signature, so go by the file name.
+            // A fixed-size VHD has its signature at the end, so a truncated one has none. Recognise it by its file name
+            // instead.
             let name = Path::new(&image.name);
             let is_vhd =
                 has_extension(name, "vhd") || has_extension(&name.with_extension(""), "vhd");

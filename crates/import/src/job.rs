@@ -41,8 +41,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// Creates a job whose directory only its owner may enter. `report` gets the step, the bytes done and their total
-    /// (0 if unknown), and can cancel the job.
+    /// Creates a job that keeps its files in `directory`, which must be private to its owner. `report` is called with
+    /// the step, the bytes done and the total bytes (0 if unknown). It can cancel the job.
     pub fn new(
         directory: &Path,
         report: impl Fn(&str, u64, u64) -> ControlFlow<()> + Send + 'static,
@@ -59,7 +59,7 @@ impl Job {
         bellwether_broker::fs::temporary(&self.directory).map_err(self.unwritable())
     }
 
-    /// For `map_err` after writing to a temporary file.
+    /// Returns a function for `map_err` that describes a failed write to a temporary file.
     pub fn unwritable(&self) -> impl Fn(io::Error) -> Error {
         unwritable(self.directory.parent().unwrap_or(&self.directory))
     }

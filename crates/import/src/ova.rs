@@ -61,7 +61,8 @@ pub fn pack(job: &Job, image: Image, configuration: Option<&str>) -> Result<Sour
     }
     let (hrefs, name) = (parse(&image, configuration)?.hrefs, image.name.clone());
     let file = image.file.try_clone().map_err(Error::during("reading the appliance"))?;
-    // Open the appliance first, so that a missing or damaged file is reported in terms of the directory.
+    // Open the appliance before packing it. An error about a missing or damaged file then refers to the user's
+    // directory, not to the archive.
     Appliance::open(
         job,
         Image { file, name: name.clone(), directory: image.directory.clone() },
@@ -131,8 +132,8 @@ impl Appliance {
         self.disks.len()
     }
 
-    /// The contents and size of a disk. The disks are in the order of their controllers, and the size may exceed
-    /// that of the contents.
+    /// Returns the contents and the size of the disk at `index`. Disks are ordered by their controllers. The size may
+    /// be larger than the contents.
     pub fn disk(&self, job: &Job, index: usize) -> Result<(Source, u64), Error> {
         let ovf::Disk { file, format, bytes } = &self.disks[index];
         let Some(file) = file else {
@@ -177,7 +178,8 @@ impl Members {
     fn unpacked(&self, job: &Job, file: &FileRef, format: Option<Format>) -> Result<Image, Error> {
         let member = self.require("the descriptor", &file.href)?;
         let failed = Error::during("reading the appliance");
-        // Exporters give wrong sizes for sparse images, whose own tables show whether they are complete.
+        // Check the declared size only for raw files. Exporters declare wrong sizes for sparse images, and such an
+        // image's own tables show whether it is complete.
         let bytes = length(&member.file).map_err(&failed)?;
         if bytes < file.bytes && format.is_none() && signature(&member.file)?.is_none() {
             return Err(Error::Incomplete { file: member.name.clone(), bytes });
@@ -187,7 +189,7 @@ impl Members {
     }
 }
 
-/// The file names that a reference may mean. It should be a URL, but many exporters do not escape it.
+/// The file names that `href` may mean. An `href` should be URL-escaped, but many exporters do not escape it.
 fn spellings(href: &str) -> [String; 2] {
     let href = href.trim_start_matches("./");
     [href.to_owned(), percent_decode_str(href).decode_utf8_lossy().into_owned()]
@@ -203,8 +205,8 @@ fn only_descriptor<'a>(archive: &Image, files: &'a [Image]) -> Result<&'a Image,
     }
 }
 
-/// Opens a descriptor's manifest and those of its files that exist. The descriptor is untrusted, so neither a path nor
-/// a symbolic link may lead out of its directory.
+/// Opens the files next to an OVF descriptor: the manifest, and those of `hrefs` that exist. The descriptor is
+/// untrusted, so neither a path nor a symbolic link may lead out of its directory.
 fn files_beside(descriptor: Image, hrefs: &[String]) -> Result<Vec<Image>, Error> {
     let Some(directory) = descriptor.directory.clone() else {
         let reason = "is only a descriptor; download it and its disks into one directory, and import it there";

@@ -19,7 +19,7 @@ const AS_NOBODY: [&str; 5] =
     ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--no-new-privs"];
 /// The capability to read images that only root may read. It gives no right to write.
 const READ_ANY_FILE: [&str; 2] = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
-/// How often a job is asked whether it is cancelled while `qemu-img` is silent.
+/// How often to check whether the job was cancelled, while `qemu-img` prints nothing.
 const CANCEL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// How much of each output stream is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
@@ -80,8 +80,8 @@ impl<'a> Qemu<'a> {
         Ok(file)
     }
 
-    /// The command prefix that drops as many of root's privileges as possible while the files can still be opened. In
-    /// some containers, and on some NFS mounts, that is not possible at all.
+    /// The command prefix that runs `qemu-img` with the fewest privileges under which it can still open the files. In
+    /// some containers, and on some NFS mounts, no privilege can be dropped.
     fn confinement(&self) -> Vec<&'static str> {
         let can_open = |words: &Vec<&str>| {
             let mut probe = Command::new(words[0]);

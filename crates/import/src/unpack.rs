@@ -12,7 +12,7 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use crate::format::signature;
 use crate::{Error, Job};
 
-/// The most memory that a file may ask for. `xz -9` needs 65 MiB, and `zstd --long=30` this much.
+/// The most memory that decompressing a file may need. `xz -9` needs 65 MiB, and `zstd --long=30` needs this much.
 const WINDOW_BYTES_MAX: u32 = 1 << 30;
 
 /// The contents of a compressed file, or the file itself if it is not compressed.

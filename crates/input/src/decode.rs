@@ -60,8 +60,8 @@ fn detect(bytes: &[u8]) -> Encoding {
 
 /// Recognises UTF-16 by its ASCII characters, which every keyword and line ending consists of.
 ///
-/// Each ASCII character has one zero byte in UTF-16, and UTF-8 text has none. The threshold, a tenth of all characters,
-/// is low enough for a file full of Chinese comments, and too high for a stray NUL in UTF-8.
+/// Each ASCII character has one zero byte in UTF-16, and UTF-8 text has none. At least a tenth of all characters must
+/// be ASCII. A file full of Chinese comments still reaches that share, but UTF-8 text with an accidental NUL does not.
 fn unmarked_utf16(bytes: &[u8]) -> Option<ByteOrder> {
     let ascii_count =
         |order| code_units(bytes, 2, order).filter(|unit| (1..0x80).contains(unit)).count();
@@ -99,7 +99,8 @@ fn valid_prefix(
     (text, has_whole_units)
 }
 
-/// Replaces CRLF and CR with LF. CR CR LF, which a second conversion to CRLF leaves, is one ending too.
+/// Replaces CRLF and CR with LF. CR CR LF, the result of converting a file to CRLF twice, also counts as one line
+/// ending.
 fn with_line_feeds(text: &str) -> String {
     text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n")
 }

@@ -39,8 +39,8 @@ pub fn has_extension(path: &Path, extension: &str) -> bool {
 
 /// Finds a file that a program looks up by name, whatever the letter case of its extension.
 ///
-/// Returns the path itself if it exists, or if no such file does. Without this, an optional file named
-/// `n2.TOML` would be ignored silently.
+/// Returns `path` unchanged if it exists, or if no file matches in any letter case. Without this function, an optional
+/// file named `n2.TOML` would be ignored silently.
 pub fn locate(path: &Path) -> PathBuf {
     let in_other_case = || {
         let extension = path.extension()?.to_str()?;

@@ -18,8 +18,8 @@ const NEEDED: [(CapabilitySet, &str); 6] = [
     (CapabilitySet::DAC_OVERRIDE, "CAP_DAC_OVERRIDE"),
 ];
 
-/// Whether children of this process can enter the jail, or why not. A short-lived thread tries the namespaces
-/// and the filter, so the process itself does not change.
+/// Checks that children of this process can enter the jail; the error says why not. A short-lived thread tests the
+/// namespaces and the seccomp filter, so the process itself does not change.
 pub fn check_host() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("the agent does not run as root".into());

@@ -111,8 +111,8 @@ fn abi() -> Option<u32> {
     u32::try_from(unsafe { libc::syscall(call, nothing, 0usize, CREATE_RULESET_VERSION) }).ok()
 }
 
-/// Creates a rule set that denies everything that this Landlock version can deny. An access right stays unrestricted if
-/// the profile needs it and no rule can express that need.
+/// Creates a rule set that denies everything that this Landlock version can deny. The exception is an access right that
+/// the profile needs, but that no rule can allow selectively. Such a right stays unrestricted.
 fn create_ruleset(abi: u32, profile: Profile) -> io::Result<OwnedFd> {
     let (open_files, open_network) = match profile {
         // The files that `qemu-img` reopens lie outside the root.
@@ -134,7 +134,8 @@ fn create_ruleset(abi: u32, profile: Profile) -> io::Result<OwnedFd> {
         scoped: since(ABI_SCOPES, SCOPE_ABSTRACT_UNIX_SOCKET | SCOPE_SIGNAL),
     };
     let (call, size) = (libc::SYS_landlock_create_ruleset, size_of::<RulesetAttr>());
-    // SAFETY: the kernel reads `size` bytes of `attr`. An older one accepts the fields that it lacks, which are zero.
+    // SAFETY: the kernel reads `size` bytes of `attr`. An older kernel accepts fields that it does not know, because
+    // they are zero.
     let fd = check(unsafe { libc::syscall(call, &raw const attr, size, NO_FLAGS) })?;
     // SAFETY: the call returned a new descriptor, which nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })

@@ -34,7 +34,8 @@ pub use spawn::spawn_in_pid_namespace;
 /// The kind of a jailed process, which decides what it may use besides its descriptors and the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
-    /// KVM, userfaultfd, taps, real-time threads, and the listening sockets and io_urings that it already has.
+    /// A VMM. It may use KVM, userfaultfd, taps and real-time threads, and the listening sockets and io_urings that it
+    /// created before entering the jail.
     Vmm,
     Mover {
         /// The TCP port of the mover's server, if any. With a port, the mover stays in the host's network namespace and

@@ -17,10 +17,11 @@ pub fn forbid_core_dumps() -> Result<()> {
     limit(Resource::Core, 0)
 }
 
-/// Keeps `be_prompt` working without CAP_SYS_NICE, and keeps the process below the fencer's priority.
+/// Sets RLIMIT_RTPRIO, so that threads can still get real-time priority (`be_prompt`) without CAP_SYS_NICE. The limit
+/// is below the fencer's priority.
 ///
-/// RLIMIT_RTTIME is not set. Any short sleep resets its count, so it would not stop a hostile process, and it
-/// would kill a guest whose VMM is merely busy.
+/// RLIMIT_RTTIME is not set. It would not stop a hostile process, because any short sleep resets the counted time. But
+/// it would kill a guest whose VMM is merely busy.
 pub fn allow_real_time() -> Result<()> {
     limit(Resource::Rtprio, u64::from(PROMPT_PRIORITY))
 }

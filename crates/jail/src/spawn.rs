@@ -17,8 +17,9 @@ pub(crate) fn join_cgroups(command: &mut Command, tasks: Vec<File>) {
     unsafe { command.pre_exec(join) };
 }
 
-/// Runs `command` to its end. `on_spawn` gets the child's PID as this process sees it, on the calling thread.
-/// `command` is dropped first, with the descriptors that it holds. The child is killed if this process dies.
+/// Runs `command` and waits for it to exit. Once the child has started, `command` is dropped, which closes the
+/// descriptors that it holds. Then `on_spawn` is called on the calling thread, with the child's PID as this process
+/// sees it. The child is killed if this process dies.
 ///
 /// As PID 1, the child ignores signals for which it has no handler, except SIGKILL and SIGSTOP from outside.
 pub fn spawn_in_pid_namespace(
@@ -28,8 +29,8 @@ pub fn spawn_in_pid_namespace(
     // SAFETY: the closure makes one system call, and neither allocates nor locks.
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
     let (sender, pid) = mpsc::sync_channel(1);
-    // Use a dedicated thread, because a thread cannot start threads after `unshare`. It also waits for the child,
-    // because the parent-death signal is sent when the spawning thread ends.
+    // Use a dedicated thread, because a thread cannot start threads after `unshare`. That thread also waits for the
+    // child, because the child gets its parent-death signal when the spawning thread ends.
     let parent = thread::Builder::new().name("parent".into()).spawn(move || {
         // SAFETY: the flags do not include FILES, so all threads keep seeing the same descriptors.
         unsafe { unshare_unsafe(UnshareFlags::NEWPID) }?;

@@ -31,7 +31,7 @@ pub enum LeaseValidity {
     Superseded,
 }
 
-/// Decides whether the VM may run. A `page` of `None` is corrupt.
+/// Decides whether the VM may run. `page` is `None` if the lease page is corrupt.
 pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64) -> LeaseValidity {
     match (arbiter, page) {
         (Arbiter::None, _) => LeaseValidity::Valid { until_ns: None },
@@ -46,18 +46,18 @@ pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64)
     }
 }
 
-/// The effect of a grant on a page.
+/// The effect of a lease renewal on a lease page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grant {
     /// The page gets these contents.
     Write(LeaseView),
     /// The page is unchanged, because the deadline never moves back within an epoch.
     Keep,
-    /// The page is for a newer epoch, so the grant is refused.
+    /// The page is for a newer epoch, so the lease renewal is refused.
     OlderEpoch,
 }
 
-/// Decides the effect of a grant of `epoch` until `deadline_ns` on a page that contains `current`.
+/// Decides how a lease page that contains `current` changes when `epoch` is given a lease until `deadline_ns`.
 pub fn grant(current: LeaseView, epoch: u64, deadline_ns: u64) -> Grant {
     match epoch.cmp(&current.epoch) {
         std::cmp::Ordering::Less => Grant::OlderEpoch,

@@ -11,14 +11,14 @@
 //! | 128 | 32 | slot 1: the same |
 //! | 192 | 8 | held: not 0 while the VMM keeps its guest stopped, its I/O drained |
 //!
-//! All numbers are little-endian 64-bit words. A grant is written to the slot that is not current, and becomes
-//! current through its higher serial, so a writer that dies or is preempted midway leaves the previous grant
-//! intact. The check word is a hash of the other three. A slot with a wrong check word is invalid, and a page with
-//! no valid slot is corrupt, which a reader must treat as an expired lease.
+//! All numbers are little-endian 64-bit words. A *grant* is an epoch with its lease deadline. It is written to the slot
+//! that is not current, and becomes current through its higher serial, so a writer that dies or is preempted midway
+//! leaves the previous grant intact. The check word is a hash of the other three. A slot with a wrong check word is
+//! invalid, and a page with no valid slot is corrupt, which a reader must treat as an expired lease.
 //!
-//! Only the VMM writes *held*. The fencer reads it, and kills a VMM that keeps running after its deadline. It must
-//! be accurate at all times: set after the guest has stopped, and cleared before it resumes. A jailed VMM cannot
-//! write the page, so its jailer writes *held* for it ([`PageService`]).
+//! Only the VMM writes *held*. The fencer reads it, and kills a VMM that keeps running after its deadline. *Held* must
+//! be accurate at all times: set after the guest has stopped, and cleared before it resumes. A jailed VMM cannot write
+//! the page, so its jailer writes *held* for it ([`PageService`]).
 //!
 //! Epoch 0 with deadline 0 is the page before the first grant. Deadlines are CLOCK_BOOTTIME
 //! nanoseconds, so they mean nothing after a reboot: keep the file where a reboot removes it.
@@ -43,7 +43,7 @@ use bellwether_broker::is_jailed;
 use page::MappedPage;
 pub use page::{PAGE_BYTES, parse};
 
-/// The grant in a lease page.
+/// The contents of a lease page: an epoch and its lease deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeaseView {
     /// The epoch of the VM's runner that the lease is for; 0 before the first grant.
@@ -52,7 +52,7 @@ pub struct LeaseView {
     pub deadline_ns: u64,
 }
 
-/// Why a page cannot be used, or a grant cannot be given.
+/// Why a lease page cannot be used, or a lease cannot be written to it.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaseError {
     #[error("{operation} lease page {path}: {source}")]
@@ -74,7 +74,7 @@ pub struct LeasePage {
 }
 
 impl LeasePage {
-    /// Atomically creates a page without a grant, and maps it for writing. Fails if the file exists.
+    /// Atomically creates a page that holds no lease yet, and maps it for writing. Fails if the file exists.
     pub fn create(path: &Path) -> Result<Self, LeaseError> {
         let failed = |operation| {
             move |source| LeaseError::Io { operation, path: path.to_path_buf(), source }
@@ -120,7 +120,7 @@ impl LeasePage {
         &self.path
     }
 
-    /// Reads the current grant.
+    /// Reads the current epoch and lease deadline.
     pub fn read(&self) -> Result<LeaseView, LeaseError> {
         self.page.read().ok_or_else(|| LeaseError::Corrupt { path: self.path.clone() })
     }
@@ -147,9 +147,9 @@ impl LeasePage {
     }
 
     /// Grants `epoch` a lease until `deadline_ns`, and returns the page's contents afterwards. Within an epoch the
-    /// deadline never moves back, so an earlier one changes nothing.
+    /// deadline never moves back, so an earlier deadline changes nothing.
     ///
-    /// Only one process may grant, but its threads may share the page. The page must have been opened for grants.
+    /// Only one process may call this, but its threads may share the page. The page must have been mapped for writing.
     pub fn grant(&self, epoch: u64, deadline_ns: u64) -> Result<LeaseView, LeaseError> {
         let _one_at_a_time = self.granting.lock().unwrap_or_else(PoisonError::into_inner);
         let current = self.read()?;

@@ -55,19 +55,19 @@ impl MappedPage {
         unsafe { self.words.as_ref() }
     }
 
-    /// The current grant; `None` if the page is corrupt.
+    /// The current epoch and lease deadline; `None` if the page is corrupt.
     pub fn read(&self) -> Option<LeaseView> {
         self.newest().map(|(_, slot)| slot.view)
     }
 
-    /// Writes a grant to the slot that is not current. Returns false if the mapping is read-only or the page is
-    /// corrupt.
+    /// Writes an epoch and lease deadline to the slot that is not current. Returns false if the mapping is read-only or
+    /// the page is corrupt.
     pub fn write(&self, view: LeaseView) -> bool {
         let Some((newest, slot)) = self.newest().filter(|_| self.writable) else { return false };
         let serial = slot.serial + 1;
         let at = SLOTS[1 - newest];
         let words = self.words();
-        // Invalidate the slot first, so that a mixture of two grants is never valid.
+        // Invalidate the slot first, so that a reader never accepts a mixture of old and new words.
         words[at + 3].store(0, Ordering::Relaxed);
         fence(Ordering::Release);
         words[at].store(serial.to_le(), Ordering::Relaxed);
@@ -77,7 +77,7 @@ impl MappedPage {
         true
     }
 
-    /// Records whether the guest is held. Returns false if the mapping is read-only.
+    /// Records whether the VMM keeps its guest paused. Returns false if the mapping is read-only.
     pub fn set_held(&self, held: bool) -> bool {
         if self.writable {
             self.words()[HELD].store(u64::from(held).to_le(), Ordering::SeqCst);
@@ -115,7 +115,7 @@ fn newest(word: impl Fn(usize) -> u64) -> Option<(usize, Slot)> {
     valid.max_by_key(|(_, slot)| slot.serial)
 }
 
-/// Parses a copy of the page. Returns the current grant, and whether the guest is held.
+/// Parses a copy of the page. Returns the current lease, and whether the VMM keeps its guest paused.
 pub fn parse(bytes: &[u8; PAGE_BYTES]) -> Option<(LeaseView, bool)> {
     let word = |index: usize| {
         bytes.as_chunks::<8>().0.get(index).map_or(0, |bytes| u64::from_le_bytes(*bytes))
@@ -134,7 +134,7 @@ fn check(serial: u64, view: LeaseView) -> u64 {
     [serial, view.epoch, view.deadline_ns].into_iter().fold(MAGIC, mix) | 1
 }
 
-/// The bytes of a page before the first grant.
+/// The bytes of a page that holds no lease yet.
 pub fn fresh() -> Vec<u8> {
     let view = LeaseView::default();
     let mut words = [0u64; WORDS];

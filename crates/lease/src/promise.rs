@@ -1,4 +1,5 @@
-//! The rules for a runner that its storage can shut out, and for the node that shuts it out. Pure.
+//! The rules of the pause promise. They apply to a runner that can be shut out of its storage, and to the node that
+//! shuts it out. This module does no I/O.
 //!
 //! The storage does not tell such a runner that it has been replaced, so the runner pauses its guest unless it has
 //! a lease or has recently written its claim. Losing only the network, or only the storage, pauses nothing.
@@ -30,7 +31,7 @@ pub fn run_until_ns(pause_ms: u32, lease_deadline_ns: u64, written_ns: u64) -> u
     lease_deadline_ns.max(written_ns.saturating_add(ns(pause_ms)))
 }
 
-/// The promise that a claim write starting at `begun_ns` records. `None` if `pause_ms` is 0.
+/// The pause promise to record in a claim write that starts at `begun_ns`. `None` if `pause_ms` is 0.
 pub fn promise(pause_ms: u32, lease_deadline_ns: u64, begun_ns: u64) -> Option<PausePromise> {
     let beyond_ns = run_until_ns(pause_ms, lease_deadline_ns, begun_ns) - lease_deadline_ns;
     let beyond_lease_ms = match lease_deadline_ns {
@@ -40,8 +41,8 @@ pub fn promise(pause_ms: u32, lease_deadline_ns: u64, begun_ns: u64) -> Option<P
     (pause_ms != 0).then_some(PausePromise { pause_ms, beyond_lease_ms })
 }
 
-/// How long a runner with a promise waits between two writes of its claim. It writes more often when its lease is
-/// not being renewed, because only the writes keep its guest running then.
+/// How long a runner with a pause promise waits between two writes of its claim. The period is shorter while the lease
+/// is not being renewed, because then only claim writes keep the guest running.
 pub fn renewal_period_ms(pause_ms: u32, lease_deadline_ns: u64, now_ns: u64) -> u32 {
     let is_renewed = lease_deadline_ns.saturating_sub(now_ns) >= ns(pause_ms);
     (pause_ms / if is_renewed { 2 } else { 4 }).clamp(1, RENEWAL_PERIOD_MS_MAX)
@@ -63,7 +64,7 @@ pub enum Holder {
 pub struct QuietWatch {
     pause_ms: u32,
     serial: u64,
-    /// Since when the storage has answered promptly.
+    /// The start of the period in which the storage has answered every read promptly.
     since_ns: u64,
     /// When the last read ended.
     read_ns: u64,
@@ -80,8 +81,8 @@ impl QuietWatch {
         (self.pause_ms / 20).max(1)
     }
 
-    /// Records a read that ended at `now_ns`. A late read restarts the quiet period: whether the storage or this host
-    /// was slow, the holder may have been unable to write meanwhile.
+    /// Records a read of the claim that ended at `now_ns`. A late read restarts the measurement of the holder's
+    /// silence. The delay may mean that the storage stalled, so that the holder was unable to write.
     pub fn see(&mut self, serial: u64, now_ns: u64) -> Holder {
         if serial != self.serial {
             return Holder::Writing;

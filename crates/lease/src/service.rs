@@ -1,4 +1,5 @@
-//! Writes the lease page's *held* word for a jailed VMM, whose own mapping of the page is read-only.
+//! Records in the lease page whether a jailed VMM keeps its guest paused. The jailer does this, because the VMM's own
+//! mapping of the page is read-only.
 
 use std::io;
 use std::os::fd::OwnedFd;

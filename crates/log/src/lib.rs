@@ -41,7 +41,8 @@ impl Visit for EscapingVisitor<'_> {
     }
 }
 
-/// Makes a panic end the process in every build, as it does in a release, so that no test survives one unnoticed.
+/// Makes a panic abort the process in every build, as it does in a release build. A test then cannot pass despite an
+/// unnoticed panic.
 pub fn abort_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -1,4 +1,4 @@
-//! Changes the addresses in `member.toml`. The member tells the cluster when it starts.
+//! Changes the addresses in `member.toml`. The member reports its new address to the cluster when it next starts.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -41,8 +41,8 @@ impl FromStr for ControllerAddress {
 }
 
 impl ControllerAddress {
-    /// Refuses a controller name that none of this host's members knows. Only an agent keeps its list of controllers up
-    /// to date, so on a host without an agent this returns a warning instead.
+    /// Refuses a controller name that none of this host's members knows. On a host without an agent, returns a warning
+    /// instead of an error, because only an agent keeps its list of controllers up to date.
     pub fn check_known(&self, members: &[&MemberConfig]) -> Result<Option<String>, MemberError> {
         let listed = members.iter().flat_map(|it| &it.controllers).filter(|it| it.id != NodeId(0));
         let own = members.iter().filter(|it| it.role == MemberRole::Controller);

@@ -28,7 +28,8 @@ const NOT_STARTED: &str = "not-started";
 /// must be longer, or it never receives that reason.
 pub const LEADER_WAIT_MAX: Duration = Duration::from_millis(2_500);
 
-/// The status of a controller that cannot serve a request now and has not begun it, so another may be asked.
+/// The status that a controller returns if it cannot serve a request now and has not begun to execute it. The client
+/// may then safely ask another controller.
 ///
 /// A bare UNAVAILABLE does not guarantee that. A controller that forwarded a request and lost the reply gets that code
 /// too, and a retry could then execute the request twice.

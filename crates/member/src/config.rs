@@ -99,8 +99,8 @@ impl MemberConfig {
     /// The command that starts this member, to show to the operator who created it.
     pub fn start_command(&self, data_dir: &Path) -> String {
         let role = self.role.as_str();
-        // This is the data directory of the packaged unit. A member that root started by hand there would leave files
-        // that the unit's user cannot write.
+        // For the data directory of the packaged systemd unit, suggest starting that unit. If root started the member
+        // by hand there, it would leave files that the unit's user cannot write.
         if data_dir == Path::new("/var/lib/bellwether").join(role) {
             format!("systemctl start bellwether-{role}")
         } else {
@@ -226,7 +226,7 @@ pub fn check_place(name: &str, address: IpAddr, ports: &Ports) -> Result<(), Mem
     }
 }
 
-/// Checks that this host has the address, which a member must listen on, by binding an ephemeral port.
+/// Checks that this host has `address`, by binding an ephemeral port on it. Returns the problem, if there is one.
 fn missing_here(address: IpAddr) -> Option<String> {
     let error = TcpListener::bind((address, 0)).err()?;
     Some(format!(

@@ -1,4 +1,4 @@
-//! Host tokens: everything that `bell join` needs, in one word.
+//! Host tokens: everything that `bell join` needs, in one string.
 //!
 //! ```text
 //! bwh1:<cluster ID>:<controllers>:<base64url of the storage path>:<agent token>:<controller token>:<checksum>
@@ -37,7 +37,7 @@ pub struct HostToken {
 }
 
 impl HostToken {
-    /// Whether a text is meant as a host token, not as a join token for one role.
+    /// Whether a text has the prefix of a host token, as opposed to a join token for a single role.
     pub fn is_meant(text: &str) -> bool {
         text.trim_start().starts_with(PREFIX)
     }

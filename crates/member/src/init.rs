@@ -15,8 +15,8 @@ use crate::files::{StagedDir, check_data_dir_free};
 use crate::storage::{Mark, STORAGE_DIRS, check_unowned};
 use crate::{KnownController, MemberConfig, MemberError, MemberRole, Ports, check_name};
 
-/// How long certificates last. Members of the first release are not renewed automatically, and a host may be off
-/// for long.
+/// The lifetime of certificates. It is long, because members that run the first release do not renew theirs
+/// automatically, and a host may be off for a long time.
 pub const CERTIFICATE_DAYS: u64 = 5 * 365;
 
 /// The operator's settings for a new cluster.
@@ -31,8 +31,8 @@ pub struct InitOptions {
     pub ports: Ports,
     /// The cluster's shared storage: absolute, there already, the same path on every host.
     pub storage: PathBuf,
-    /// The administrator's identity is stored below this, in a directory named by the cluster's ID, so that it never
-    /// collides with that of another cluster.
+    /// The parent directory for the administrator's identity. The identity is stored in a subdirectory named after the
+    /// cluster's ID, so it never collides with another cluster's.
     pub context_dir: PathBuf,
     /// The administrator's name, as it will appear in the audit log.
     pub admin_name: String,
@@ -85,8 +85,8 @@ pub fn init_cluster(options: InitOptions) -> Result<InitReport, MemberError> {
     let admin_dir = context_dir.join(cluster_id.to_string());
     let admin = StagedDir::new(&admin_dir)?;
     save_identity(admin.path(), &ca, Role::Admin, 0, &options.admin_name)?;
-    // The cluster exists as soon as its data directory does, so that directory is published last. A crash before that
-    // leaves an administrator's identity that belongs to no cluster and collides with no other.
+    // The cluster exists as soon as its data directory does, so that directory is renamed into place last. A crash
+    // before that leaves an unused administrator identity, which does not collide with any other identity.
     let mark = Mark::set(&options.storage, cluster_id)?;
     admin.publish()?;
     member.publish().inspect_err(|_| {
@@ -173,7 +173,8 @@ fn check_storage(path: &Path) -> Result<(), MemberError> {
     }
 }
 
-/// Creates the directories that agents expect on the storage. They treat a storage without them as not mounted.
+/// Creates the directories that agents expect on the storage. If these directories are missing, agents treat the
+/// storage as not mounted.
 fn make_storage_dirs(storage: &Path) -> Result<(), MemberError> {
     for name in STORAGE_DIRS {
         let path = storage.join(name);

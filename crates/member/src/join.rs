@@ -54,9 +54,10 @@ pub struct JoinOptions {
 #[non_exhaustive]
 pub enum OtherRole {
     None,
-    /// The token is to stay valid for this host's controller.
+    /// This join is the agent's. The host token must stay valid, because this host's controller joins next.
     ControllerFollows,
-    /// The data directory of the agent that has joined. Its key proves that this is the same host.
+    /// This join is the controller's. The path is the data directory of the agent that has already joined. The agent's
+    /// key proves that both are on the same host.
     Agent(PathBuf),
 }
 

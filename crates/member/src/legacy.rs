@@ -4,15 +4,15 @@ use tonic::{Code, Status};
 
 pub(crate) const LOST: &str = "the connection was closed unexpectedly";
 
-/// Whether an error says that a storage is full, although its code is not `RESOURCE_EXHAUSTED`. Linux's numbers are
-/// those of `ENOSPC` and `EDQUOT`.
+/// Whether an error message says that a storage is full, for errors that lack the code `RESOURCE_EXHAUSTED`. The OS
+/// errors 28 and 122 are Linux's `ENOSPC` and `EDQUOT`.
 pub fn reports_full_storage(message: &str) -> bool {
     let phrases = ["(os error 28)", "(os error 122)", "No space left: the last "];
     phrases.iter().any(|it| message.contains(it))
 }
 
-/// The message of a peer's reply, with tonic's transport errors put into plain words. A peer that relays a call can
-/// pass on such an error for its own connection.
+/// The message of a peer's reply, with tonic's transport errors reworded. A reply can contain such an error if the peer
+/// forwarded the call and its own connection failed.
 pub(crate) fn without_transport_terms(status: &Status) -> String {
     const TERMS: [&str; 3] =
         ["h2 protocol error", "error reading a body from connection", "transport error"];
@@ -26,8 +26,8 @@ pub(crate) fn without_transport_terms(status: &Status) -> String {
     start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
 }
 
-/// Rewords the error that rustls reports when a peer's process ends: a missing `close_notify`, with a reference to its
-/// manual. HTTP/2 keeps only the text of that error.
+/// Rewords the error that rustls reports when a peer's process ends. That error mentions a missing `close_notify` and
+/// links to the rustls manual. It is matched by text, because HTTP/2 keeps only the text.
 pub(crate) fn without_tls_terms(text: String) -> String {
     if text.contains("close_notify") { LOST.into() } else { text }
 }

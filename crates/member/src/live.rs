@@ -77,7 +77,7 @@ impl LiveIdentity {
         Ok(())
     }
 
-    /// The gRPC service that controllers call. `hear` is called with the addresses that they announce.
+    /// The gRPC service that controllers call. The callback `hear` receives the addresses that they announce.
     pub fn server(
         self: &Arc<Self>,
         hear: impl Fn(AddressUpdate) + Send + Sync + 'static,

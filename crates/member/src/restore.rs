@@ -11,8 +11,9 @@ use crate::files::{StagedDir, check_data_dir_free, create_private_dir, write_ato
 use crate::init::absolute;
 use crate::{CERTIFICATE_DAYS, MemberConfig, MemberError, open_member};
 
-/// Writes `files` at their relative paths, and a new identity issued by the CA that is among those files. `fill` adds
-/// the database. The directory appears complete or not at all; if it exists, it must be empty, and keeps its owner.
+/// Creates a controller's data directory from a backup. Writes `files` at their relative paths, and issues a new
+/// identity with the CA found among them. `fill` adds the database. The directory appears complete or not at all. If it
+/// already exists, it must be empty, and it keeps its owner.
 pub fn restore_controller<'a, E: From<MemberError>>(
     data_dir: &Path,
     config: &MemberConfig,

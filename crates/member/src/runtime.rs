@@ -9,8 +9,8 @@ use std::thread::available_parallelism;
 use bellwether_schedule::be_prompt;
 use tokio::runtime::{Builder, Runtime};
 
-/// An async runtime with low scheduling latency on a host with busy guests, because leases, elections and
-/// migrations wait for it. The calling thread gets the same priority.
+/// Starts an async runtime whose threads get a CPU promptly, even on a host with busy guests. Leases, elections and
+/// migrations depend on that. The calling thread gets the same priority.
 ///
 /// Threads for blocking work keep normal priority, because they may read, encode or compress for a long time.
 pub fn start_runtime() -> io::Result<Runtime> {
@@ -28,7 +28,8 @@ pub fn start_runtime() -> io::Result<Runtime> {
     builder.thread_stack_size(8 << 20);
     let runtime =
         builder.worker_threads(workers).enable_all().on_thread_start(make_prompt).build()?;
-    // The first threads are the workers, because no blocking work can be spawned before they run.
+    // The first threads to start are the runtime's workers, because no blocking task can be spawned before the workers
+    // run.
     ready_rx.iter().take(workers).for_each(drop);
     Ok(runtime)
 }

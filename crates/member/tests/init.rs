@@ -97,7 +97,8 @@ fn an_empty_data_directory_is_taken_and_a_used_one_is_not() {
 fn a_storage_belongs_to_one_cluster() {
     let base = base();
     let storage = base.path().join("storage");
-    // A context directory that cannot be created makes it fail late, and must leave the storage unowned.
+    // If the context directory cannot be created, `init_cluster` fails at a late step. The storage must still be left
+    // without an owner.
     let late = InitOptions { context_dir: "/dev/null/context".into(), ..options(base.path()) };
     init_cluster(late).unwrap_err();
     assert_eq!(storage_owner(&storage).unwrap(), None);

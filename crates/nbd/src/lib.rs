@@ -11,5 +11,5 @@ mod wire;
 pub use client::Client;
 pub use server::{Exports, serve};
 
-/// The longest read of one request. Clients that ask for no limit assume this one.
+/// The maximum length of one read request. It is also the limit that clients assume if they do not ask for one.
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;

@@ -61,7 +61,7 @@ fn negotiate(
         let data = read_counted(stream)?;
         match option {
             OPT_EXPORT_NAME => {
-                // This option has no way to report an error.
+                // The protocol has no error reply for this option, so an unknown export ends the connection.
                 let export = find(exports, &data).ok_or_else(|| violation("no such export"))?;
                 let is_padded = flags & u32::from(FLAG_NO_ZEROES) == 0;
                 let padding: &[u8] = if is_padded { &[0; 124] } else { &[] };

@@ -25,8 +25,8 @@ struct VlanRange {
     last: Option<u32>,
 }
 
-/// Reports the bridges whose frames are dropped by the policy of one of the host's forward chains, as with Docker. Each
-/// problem is a sentence with a remedy. Bridges that this host lacks are skipped.
+/// Reports each bridge whose frames are dropped by the default policy of a forward chain in the host's firewall. Docker
+/// sets such a policy. Each problem is a sentence with a remedy. Bridges that this host lacks are skipped.
 pub fn firewall_problems<'a>(
     bridges: impl IntoIterator<Item = &'a str>,
 ) -> Result<Vec<String>, Error> {
@@ -86,8 +86,8 @@ fn accepts(rule: &Value, bridge: &str) -> bool {
         && items(&rule["expr"]).any(selects_bridge)
 }
 
-/// Reports the VLANs, by bridge, that no uplink of this host carries. Each problem is a sentence with a remedy. Bridges
-/// that this host lacks are skipped.
+/// For each bridge, reports the wanted VLANs that none of the bridge's uplinks carries. Each problem is a sentence with
+/// a remedy. Bridges that this host lacks are skipped.
 pub fn vlan_problems(wanted: &BTreeMap<String, BTreeSet<u32>>) -> Result<Vec<String>, Error> {
     if wanted.values().all(BTreeSet::is_empty) {
         return Ok(Vec::new());

@@ -61,8 +61,8 @@ impl Overlay {
         overlay_bridge(self.id)
     }
 
-    /// The addresses of the bridge. The first is the source address of the host's own connections, which therefore
-    /// survive when another node becomes the gateway.
+    /// The addresses of the bridge. The node's own address comes first, so that the host's connections use it as their
+    /// source. Those connections then survive when another node becomes the gateway.
     pub(crate) fn addresses(&self) -> Vec<Ipv4Addr> {
         self.node_address
             .into_iter()
@@ -124,7 +124,7 @@ pub enum Policy {
 }
 
 impl Policy {
-    /// Whether a rule could drop a UDP or ICMP reply, which only connection tracking recognises.
+    /// Whether a rule could drop a UDP or ICMP reply. Such replies can be recognised only with connection tracking.
     pub(crate) fn needs_conntrack(&self) -> bool {
         let may_drop_reply = |rule: &FirewallRule| {
             rule.verdict == Verdict::Drop && rule.protocol != Some(Protocol::Tcp)

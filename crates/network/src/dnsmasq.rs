@@ -1,4 +1,4 @@
-//! The DHCP and DNS server of an overlay, on its gateway.
+//! The DHCP and DNS server of a `nat` or `isolated` network. It runs on the network's gateway node.
 //!
 //! dnsmasq runs as a daemon, so it survives a restart of the agent. It keeps no state: every lease is fixed, and
 //! any node can serve it.
@@ -18,7 +18,7 @@ use crate::{Error, Lease, Overlay};
 const CONFIG_FILE: &str = "dnsmasq.conf";
 const PID_FILE: &str = "dnsmasq.pid";
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A host name and a domain of this length together stay within the limit of DNS.
+/// The length limit of a host name, and of a domain. Joined together, the two stay within the length limit of DNS.
 const NAME_BYTES_MAX: usize = 126;
 const LABEL_BYTES_MAX: usize = 63;
 
@@ -86,7 +86,8 @@ fn configuration(overlay: &Overlay, bridge_index: u32) -> String {
         Ipv4Addr::from(u32::MAX.checked_shl(32 - u32::from(subnet.prefix().min(32))).unwrap_or(0));
     let domain = Some(overlay.name.as_str()).filter(|name| is_dns_name(name));
     let mut lines = vec![
-        // dnsmasq binds its sockets to this interface and these addresses. Listing them here makes a change restart it.
+        // Record the interface and addresses to which dnsmasq binds in a comment line. A change to them then changes
+        // the configuration file, which restarts dnsmasq.
         format!("# interface {bridge_index}, addresses {:?}", overlay.addresses()),
         COMMON.to_owned(),
         format!("interface={}", overlay.bridge()),

@@ -1,8 +1,8 @@
 //! The table `bridge bellwether`: the firewall rules and quarantines of NICs, on any bridge.
 //!
-//! A VM's outgoing traffic is filtered before the bridge forwards it, and its incoming traffic after, so traffic with
-//! the host is covered too. Of TCP only the first SYN is filtered: a connection then needs no state, and survives a
-//! migration.
+//! A VM's outgoing traffic is filtered before the bridge forwards it, and its incoming traffic afterwards. So the rules
+//! also cover traffic between the VM and the host. For TCP, only the first SYN is filtered. A connection therefore
+//! needs no tracking state, and survives a migration.
 
 use std::collections::BTreeMap;
 
@@ -72,8 +72,8 @@ fn overlay_chains(config: &Config) -> Vec<String> {
     });
     // Avoid priority 0, because br_netfilter may skip a chain with the same priority as its own hook.
     let forward = ["type filter hook forward priority -100;".to_owned()].into_iter().chain(clamps);
-    // A bridge passes frames for these link-local addresses to the host as if they came from the port, not from the
-    // bridge, so the routing rules would miss them.
+    // A bridge delivers frames for these link-local addresses to the host with the port, not the bridge, as their input
+    // interface. The routing rules match on the bridge, so they would miss these frames.
     let link_local = "ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00";
     let drop = format!("{link_local} meta protocol {{ ip, ip6 }} drop");
     vec![

@@ -29,7 +29,7 @@ pub fn link_mtu(address: IpAddr) -> Option<u32> {
     fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse().ok()
 }
 
-/// The IPv4 subnets in the main routing table, except default routes and those of overlays.
+/// The IPv4 subnets in the main routing table, except default routes and the routes of `nat` and `isolated` networks.
 pub fn routes() -> Vec<Cidr> {
     let table = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
     table.lines().filter_map(route).collect()
@@ -44,7 +44,7 @@ fn route(line: &str) -> Option<Cidr> {
     format!("{base}/{prefix}").parse().ok().filter(|_| prefix >= ROUTE_PREFIX_MIN && !is_overlay)
 }
 
-/// Whether a switch below `/proc/sys/net` exists and is on.
+/// Whether a sysctl below `/proc/sys/net` exists and is on.
 pub(crate) fn is_sysctl_on(name: &str) -> bool {
     fs::read_to_string(Path::new("/proc/sys/net").join(name)).is_ok_and(|value| value.trim() != "0")
 }

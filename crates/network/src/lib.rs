@@ -7,9 +7,9 @@
 //!   gateway address, dnsmasq, masquerading
 //! ```
 //!
-//! [`Networks::apply`] compares a [`Config`] with what the kernel has, and changes only what differs. It drives
-//! `ip`, `bridge`, `nft` and `dnsmasq`, and gives them only typed values and checked names. What it sets up outlives
-//! the agent, so it keeps a record of what is its own:
+//! An *overlay* is a `nat` or `isolated` network. [`Networks::apply`] compares a [`Config`] with what the kernel has,
+//! and changes only what differs. It drives `ip`, `bridge`, `nft` and `dnsmasq`, and gives them only typed values and
+//! checked names. What it sets up outlives the agent, so it keeps a record of what is its own:
 //!
 //! ```text
 //! <record>/                     exists while our nftables tables may exist
@@ -52,8 +52,8 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// `record` is the directory that records what has been set up. It must be a dedicated one that a reboot removes,
-    /// and is created when it is needed.
+    /// `record` is the directory in which this records what it has set up. The directory must serve no other purpose,
+    /// and a reboot must remove it. It is created when needed.
     pub fn new(record: PathBuf) -> Self {
         // Make the path absolute, because dnsmasq changes its working directory before it writes its pid file.
         let record = std::path::absolute(&record).unwrap_or(record);
@@ -81,7 +81,8 @@ impl Networks {
     fn apply_all(&mut self, config: &Config, problems: &mut Vec<Error>) -> Result<(), Error> {
         fs::create_dir_all(&self.record).map_err(Error::file("create", &self.record))?;
         problems.extend(self.apply_filters(config).err());
-        // A bridge never exists without the rules that confine its guests: they are added first and removed last.
+        // Add the rules that confine guests before creating a bridge, and remove them after deleting it. A bridge then
+        // never exists without its rules.
         let links = Links::read()?;
         self.remove_stale(config, &links)?;
         let is_router = config.overlays.iter().any(Overlay::is_routed_here);
@@ -100,8 +101,9 @@ impl Networks {
         Ok(())
     }
 
-    /// Returns whether IP forwarding is, or is about to be, enabled only because we enabled it. Disables it again when
-    /// this node stops routing, before the rule that limits forwarding is removed.
+    /// Tracks whether IP forwarding is on only because of us, and returns that. The result is already true when we are
+    /// about to enable forwarding. If this node has stopped routing, this disables forwarding again. That must happen
+    /// before the rule that limits forwarding is removed.
     fn note_forwarding(&self, is_router: bool) -> Result<bool, Error> {
         let mark = self.record.join("forwarding");
         if is_router && !host::is_sysctl_on(IP_FORWARD) {

@@ -1,4 +1,5 @@
-//! The interfaces of an overlay: its bridge, the bridge's addresses, and its VXLAN port.
+//! The interfaces of an overlay (a `nat` or `isolated` network): its bridge, the bridge's addresses, and its VXLAN
+//! port.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,7 +53,8 @@ fn tunnel_name(id: u32) -> String {
     format!("vxbw{id}")
 }
 
-/// A locally administered address that differs between nodes, and from the default addresses of NICs.
+/// The MAC address of this node's bridges. It is locally administered, differs between nodes, and never equals the
+/// default address of a NIC.
 fn bridge_mac(node: IpAddr) -> Mac {
     let [a, b, c, d] = match node {
         IpAddr::V4(address) => address.octets(),
@@ -123,9 +125,9 @@ impl Links {
         Ok(bridge.ifindex)
     }
 
-    /// Creates an overlay's bridge. If the bridge was deleted under running VMs, this reattaches their taps that have
-    /// no alias, which earlier releases created. The agent reattaches the others, whose alias also records their
-    /// isolation.
+    /// Creates an overlay's bridge. If the bridge was deleted while VMs ran, their taps must be attached again. This
+    /// function reattaches only the taps of earlier releases, which have no interface alias. The agent reattaches the
+    /// other taps, because their alias also records their port isolation.
     fn create_bridge(&self, overlay: &Overlay) -> Result<Link, Error> {
         let name = overlay.bridge();
         let prefixes: Vec<String> = overlay.leases.iter().map(|it| tap_prefix(it.mac)).collect();
@@ -135,7 +137,8 @@ impl Links {
                 && link.ifalias.is_empty()
                 && prefixes.iter().any(|ours| Some(ours.as_str()) == prefix)
         };
-        // Without a querier, snooping would make multicast between nodes unreliable.
+        // Disable multicast snooping. The network has no IGMP querier, so snooping would make multicast between nodes
+        // unreliable.
         let mut commands =
             vec![format!("link add {name} type bridge stp_state 0 mcast_snooping 0")];
         let orphans = self.0.iter().filter(is_orphan);
@@ -179,7 +182,7 @@ impl Link {
 }
 
 /// The commands that give the bridge the wanted addresses. Order matters, because the first address of a subnet is the
-/// primary one, so all addresses from the first difference on are removed and added again.
+/// primary one. So the first address that differs, and all after it, are removed and added again.
 fn address_changes(bridge: &Link, overlay: &Overlay) -> Vec<String> {
     let prefix = overlay.subnet.prefix();
     let wanted: Vec<_> =

@@ -1,4 +1,5 @@
-//! The table `inet bellwether`: what passes between overlays, the host and the outside, and how it is translated.
+//! The table `inet bellwether`: filtering and address translation between the host, the outside and the overlays (`nat`
+//! and `isolated` networks).
 //!
 //! Traffic that does not touch an overlay is left to the host's own rules, unless the host routes it only because we
 //! turned forwarding on.
@@ -8,17 +9,18 @@ use crate::nft::{chain, header_of, set};
 use crate::{Config, Forward, Overlay};
 
 /// The destination ports that guests cannot reach through a gateway. rpcbind, NFS, iSCSI, VXLAN and NFS's mountd trust
-/// the host's address, which masquerading gives to guests. DHCP passes every NIC filter, so it must not leave the
-/// network either.
+/// the host's address, and masquerading makes guest traffic come from that address. DHCP is blocked because the NIC
+/// filters always let it pass, so it must not leave the network.
 const BLOCKED_PORTS: [u16; 6] = [67, 111, 2049, 3260, VXLAN_PORT, 20048];
-/// The link-local subnet, which is blocked: a router never forwards to it, and cloud providers serve the host's
+/// The link-local subnet, which guests cannot reach. Routers never forward to it, and cloud providers serve the host's
 /// credentials there.
 const LINK_LOCAL: &str = "169.254.0.0/16";
 /// The source ports for masquerading. NFS servers take a lower source port as proof that root sent the request.
 const UNPRIVILEGED_PORTS: &str = "1024-65535";
 
-/// With br_netfilter loaded, frames that are only bridged pass the forward chain too. They enter and leave by the same
-/// bridge. nft cannot compare two values of a packet, so this notes the pair (input, input) and looks up (input, output).
+/// The rule that accepts frames that are only bridged. With br_netfilter loaded, they pass the forward chain too. Such
+/// a frame enters and leaves by the same bridge, but nft cannot compare two fields of a packet. So the rule adds the
+/// pair (input, input) to a set, and then looks up the pair (input, output).
 const ACCEPT_BRIDGED: &str =
     "meta iifkind \"bridge\" update @bridged { iif . iif } iif . oif @bridged accept";
 const BRIDGED_SET: &str = "  set bridged { type iface_index . iface_index; flags dynamic, timeout; timeout 1m; size 4096; }\n";
@@ -42,15 +44,17 @@ pub fn chains(config: &Config, owns_forwarding: bool) -> String {
     chains.concat()
 }
 
-/// The rule that jumps to the chain `PREFIX_ID` of the overlay whose bridge matches the interface `key`.
+/// The rule that finds a packet's overlay by its bridge, and jumps to that overlay's chain `PREFIX_ID`. `key` is the
+/// nft expression for the interface to match.
 fn dispatch(overlays: &[Overlay], key: &str, prefix: &str) -> String {
     let targets =
         overlays.iter().map(|it| format!("\"{}\" : goto {prefix}_{}", it.bridge(), it.id));
     set(targets).map(|targets| format!("{key} vmap {targets}")).unwrap_or_default()
 }
 
-/// The rule that drops packets with an overlay's source address that did not come from its bridge. An overlay on which
-/// this node has no address is left out: the host may reach a real network with the same subnet through its router.
+/// The rule that drops packets whose source address is in an overlay's subnet but that did not arrive on that overlay's
+/// bridge. Overlays on which this node has no address are skipped, because the host may reach a real network with the
+/// same subnet through its router.
 fn drop_spoofed(overlays: &[Overlay]) -> String {
     let attached = overlays.iter().filter(|overlay| !overlay.addresses().is_empty());
     let subnets = set(attached.map(|overlay| overlay.subnet));

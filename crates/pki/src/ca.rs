@@ -28,10 +28,12 @@ use crate::trust::TrustedCas;
 
 /// The lifetime of a CA: ten years, because a rotation needs an operator, and every browser must then trust the new CA.
 const CA_DAYS: u64 = 3650;
-/// Operators are warned this long before a certificate expires, because its automatic renewal has failed.
+/// Operators are warned this many days before a certificate expires. A certificate gets that close to expiry only if
+/// its automatic renewal has failed.
 const RENEWAL_DAYS: u64 = 90;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The start of the PEM block that follows a successor CA's private key. It holds the state-file key, in base64.
+/// The first line of the PEM block that holds the key for state files, in base64. In a CA that has replaced an earlier
+/// one, this block follows the private key.
 const BEGIN_STATE_KEY: &str = "-----BEGIN BELLWETHER STATE KEY-----";
 const END_STATE_KEY: &str = "-----END BELLWETHER STATE KEY-----";
 
@@ -153,7 +155,7 @@ pub struct Ca {
     name: String,
     pin: CaPin,
     not_after: SystemTime,
-    /// The state-file key inherited from the cluster's first CA, if this CA is a successor.
+    /// The key for state files, inherited from the cluster's first CA. `None` in the first CA itself.
     inherited_state_key: Option<Zeroizing<[u8; 32]>>,
 }
 
@@ -180,7 +182,7 @@ impl Ca {
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// Creates the CA that replaces this one. It has a new private key, and the same key of state files.
+    /// Creates the CA that replaces this one. It has a new private key, and inherits the key for state files.
     pub fn successor(&self, now: SystemTime) -> Result<Self, CaError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
             .map_err(make("generate the CA's key"))?;
@@ -191,8 +193,9 @@ impl Ca {
         Ok(Self { inherited_state_key: Some(self.state_key()), ..successor })
     }
 
-    /// Cross-signs a successor CA's key. With this certificate in the chain, a client that trusts only this CA accepts
-    /// the successor's servers. rustls does not apply the path length of a trust anchor; other libraries do.
+    /// Cross-signs the key of the CA that replaces this one. With the resulting certificate in a server's chain, a
+    /// client that trusts only this CA accepts server certificates from the new CA. This works because rustls ignores
+    /// the path length limit of a trust anchor. Other libraries enforce that limit.
     pub(crate) fn cross_sign(&self, successor: &Self) -> Result<CertificateDer<'static>, CaError> {
         let params = ca_params(self.cluster, &self.name, Some(successor.pin), SystemTime::now())?;
         let signed = params.signed_by(successor.issuer.key(), &self.issuer);
@@ -269,8 +272,9 @@ impl Ca {
 
     /// Signs a new certificate for the identity and the key of one that this CA issued before.
     ///
-    /// The start of the validity is kept. An administrator's revocation is based on that time, so a renewal does not
-    /// undo it. It also keeps a leader whose clock is ahead from issuing certificates that are not valid yet.
+    /// The new certificate keeps the old start of validity, for two reasons. Administrator certificates are revoked by
+    /// that time, so a renewal does not undo a revocation. And a leader whose clock is ahead does not issue
+    /// certificates that are not valid yet.
     pub fn renew(
         &self,
         certificate_pem: &str,
@@ -351,7 +355,7 @@ impl Ca {
         &self.name
     }
 
-    /// The pin that join tokens carry.
+    /// The hash of this CA's public key, which join tokens carry to identify the CA.
     pub fn pin(&self) -> CaPin {
         self.pin
     }
@@ -364,8 +368,8 @@ impl Ca {
         &self.certificate_pem
     }
 
-    /// The private key. It goes to controllers that join, over TLS, and to `ca-key.pem`. An inherited state-file key is
-    /// part of the text, so that the two keys cannot be separated.
+    /// The private key in PEM. It is written to `ca-key.pem`, and sent over TLS to controllers that join. An inherited
+    /// key for state files is part of the same text, so that the two keys cannot be separated.
     pub fn key_pem(&self) -> Zeroizing<String> {
         let private = Zeroizing::new(self.issuer.key().serialize_pem());
         let Some(inherited) = &self.inherited_state_key else { return private };
@@ -391,7 +395,7 @@ impl Ca {
 
 type StateKey = Zeroizing<[u8; 32]>;
 
-/// Separates the private key from an inherited key of state files.
+/// Splits the text of `ca-key.pem` into the private key and, if present, the inherited key for state files.
 fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
     let Some((private, block)) = text.split_once(BEGIN_STATE_KEY) else { return Ok((text, None)) };
     let encoded = block.split_once(END_STATE_KEY).map_or("", |(encoded, _)| encoded.trim());
@@ -402,7 +406,8 @@ fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
     }
 }
 
-/// The certificate parameters of a CA. `successor` is the CA's own pin if it is not the cluster's first CA.
+/// The certificate parameters of a CA. `successor` is the hash of the CA's own public key, or `None` for the cluster's
+/// first CA.
 fn ca_params(
     cluster: ClusterId,
     name: &str,
@@ -410,8 +415,8 @@ fn ca_params(
     now: SystemTime,
 ) -> Result<CertificateParams, CaError> {
     let mut params = named_params(name, &[])?;
-    // Each CA needs a distinct subject. Otherwise a certificate of the other CA would be refused for a bad signature
-    // rather than for an unknown issuer.
+    // Give each CA of a cluster a distinct subject. Otherwise, during a rotation, a certificate from the other CA would
+    // be refused with "bad signature" instead of "unknown issuer".
     let unit = match successor {
         Some(pin) => format!("{cluster} {:.16}", pin.to_string()),
         None => cluster.to_string(),
@@ -460,8 +465,9 @@ fn system_time(seconds: i64) -> SystemTime {
     UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)
 }
 
-/// `mark` is placed after the first byte of the serial number. It holds the start of the issuer's pin, so that the
-/// cluster, which records only serial numbers, can tell which certificates are still from the old CA.
+/// Certificate parameters with a common name and a random serial number. `mark` is embedded in the serial number, after
+/// the first byte. It is the start of the hash of the issuer's key. The cluster records only serial numbers, and uses
+/// the mark to tell which certificates are still from the old CA.
 fn named_params(common_name: &str, mark: &[u8]) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -26,13 +26,13 @@ use crate::tls::Reloadable;
 
 /// The HTTP/2 flow-control window of a whole connection between members, for both of its ends.
 ///
-/// A stream whose receiver has stopped reading, such as the console of a hung guest, uses up 1 or 2 MiB (its own
-/// window) of the connection's window. With the default sizes one to three such streams stall every other call on the
-/// connection; with this size it takes hundreds. It is a limit, not an allocation.
+/// A receiver may stop reading a stream, such as the console of a hung guest. Each such stream uses up 1 or 2 MiB of
+/// the connection's window. With the default window, one to three such streams stall every other call on the
+/// connection. With this window it takes hundreds. The window is only a limit; no memory is allocated for it.
 pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
-/// The window of one stream between sites. A link of 1 Gbit/s with a round trip of 50 ms holds 6 MiB, and HTTP/2
-/// reopens a window only when half of it is used.
+/// The HTTP/2 flow-control window of one stream between sites. A link of 1 Gbit/s with a round trip of 50 ms has 6 MiB
+/// in flight. The window is over twice that, because HTTP/2 reopens it only when half of it is used.
 pub const SITE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 
 /// The timeouts that decide how soon a channel notices that its peer is gone.
@@ -47,8 +47,8 @@ pub struct ChannelTimes {
 }
 
 impl ChannelTimes {
-    /// The timeouts for a connection that carries bulk data. Its pings queue behind that data, which takes long on a
-    /// slow link.
+    /// The timeouts for a connection that carries bulk data. The ping timeout is longer, because pings queue behind the
+    /// data, and can be delayed for long on a slow link.
     pub fn bulk() -> Self {
         Self { keep_alive_timeout: Duration::from_secs(60), ..Self::default() }
     }
@@ -108,8 +108,8 @@ pub fn connect_site(
 }
 
 fn endpoint(times: ChannelTimes) -> Endpoint {
-    // tonic would do TLS itself for `https`; here the connector has done it already, and the URI
-    // serves as the HTTP/2 authority only.
+    // Use `http`, because the connector has already set up TLS, and tonic would add its own for `https`. The URI serves
+    // only as the HTTP/2 authority.
     Endpoint::from_static("http://bellwether.internal")
         .http2_keep_alive_interval(times.keep_alive_interval)
         .keep_alive_timeout(times.keep_alive_timeout)

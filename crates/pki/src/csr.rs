@@ -83,7 +83,8 @@ impl KeyAndCsr {
         Zeroizing::new(self.key.serialize_pem())
     }
 
-    /// The secret with which a host's controller proves that it is on the same host as the agent with this key.
+    /// A secret derived from this key, which is an agent's. A joining controller presents the secret to prove that it
+    /// is on the same host as that agent.
     pub fn host_secret(&self) -> crate::JoinSecret {
         crate::JoinSecret::of_key(&self.key_pem())
     }

@@ -24,8 +24,8 @@ pub(crate) const ROTATION: &str = "rotation.pem";
 /// memory.
 const FILE_LEN_MAX: u64 = 64 * 1024;
 
-/// Creates the directory with mode 0700. An existing one keeps its mode: it may be an administrator's, and the keys
-/// are protected by their own modes.
+/// Creates the directory with mode 0700. An existing directory keeps its mode, which an administrator may have chosen.
+/// The key files are protected by their own modes.
 pub(crate) fn ensure_dir(dir: &Path) -> Result<(), FilesError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|source| FilesError::io("create the directory", dir, source))
@@ -110,7 +110,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, FilesError> {
 
 fn write_atomic(dir: &Path, name: &str, contents: &[u8], mode: u32) -> Result<(), FilesError> {
     let target = dir.join(name);
-    // One fixed name, so that crashes leave at most one such file, which the next attempt removes.
+    // Use a fixed temporary name. Crashes then leave at most one such file, which the next attempt removes.
     let tmp = dir.join(format!(".{name}.tmp"));
     if let Err(source) = std::fs::remove_file(&tmp)
         && source.kind() != ErrorKind::NotFound

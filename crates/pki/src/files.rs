@@ -232,7 +232,7 @@ impl IdentityFiles {
         disk::exists(dir, CERT)
     }
 
-    /// Refuses an identity that does not trust the CA that the join token pins.
+    /// Fails unless this identity trusts the CA whose key hash is `expected`, which comes from a join token.
     pub fn require_pin(&self, expected: CaPin) -> Result<(), FilesError> {
         if self.trusted.pins().contains(&expected) {
             return Ok(());
@@ -260,7 +260,7 @@ impl IdentityFiles {
         &self.cluster_name
     }
 
-    /// The pin of the CA, for join tokens.
+    /// The hash of the CA's public key, for join tokens.
     pub fn ca_pin(&self) -> CaPin {
         self.pin
     }

@@ -149,7 +149,8 @@ impl Identity {
     }
 }
 
-/// The server that a client expects. It excludes the address, because hosts may be renumbered.
+/// Which server a client expects to reach. The address is not part of this identity, because a host's address may
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ServerIdentity {
     /// Any controller of the cluster.

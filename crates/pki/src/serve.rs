@@ -7,10 +7,10 @@
 //!                     TlsConnection ──> tonic        logged at debug, dropped
 //! ```
 //!
-//! At the handshake limit, the oldest handshake is dropped for the newest: a legitimate peer needs only
-//! milliseconds, so the oldest one is idle. No number of idle connections can therefore lock members out. On the
-//! join port, where the handshake authenticates nobody, established connections are limited in the same way
-//! ([`StayLimits`]).
+//! At the handshake limit, the oldest handshake is dropped to make room for the newest. A legitimate peer needs only
+//! milliseconds, so the oldest handshake is an idle one. Idle connections therefore cannot lock members out, however
+//! many there are. On the join port, where the handshake authenticates nobody, established connections are limited in
+//! the same way ([`StayLimits`]).
 
 use std::collections::VecDeque;
 use std::io;
@@ -45,7 +45,8 @@ pub struct ServeLimits {
     pub stay: Option<StayLimits>,
 }
 
-/// Limits on the connections of unauthenticated peers, which share file descriptors with the ports of members.
+/// Limits on the connections of unauthenticated peers. Without limits, such peers could use up the file descriptors
+/// that the ports for members need.
 #[derive(Clone, Copy, Debug)]
 pub struct StayLimits {
     /// A connection is closed after this time, even if it is active.
@@ -90,7 +91,7 @@ pub struct TlsIncoming {
     handshakes: JoinSet<Option<TlsConnection>>,
     /// The handshakes in progress, oldest first.
     oldest: VecDeque<(Id, AbortHandle)>,
-    /// Handles that close the latest connections, oldest first, if their number is limited.
+    /// If the number of connections is limited: a handle for closing each recent connection, oldest first.
     staying: VecDeque<future::AbortHandle>,
     exemption: Option<Exemption>,
 }
@@ -105,7 +106,8 @@ impl TlsIncoming {
         Self { listener, tls: tls.into(), limits, handshakes, oldest, staying, exemption: None }
     }
 
-    /// Exempts known peers from the [`StayLimits`]. For such a peer, `until` returns a future that ends the connection.
+    /// Exempts known peers from the [`StayLimits`]. For a known peer, `until` returns a future, and the connection is
+    /// closed when that future completes.
     pub fn exempting(
         self,
         until: impl Fn(&ConnectInfo) -> Option<BoxFuture<'static, ()>> + Send + Sync + 'static,
@@ -204,7 +206,7 @@ async fn handshake(
     match tokio::time::timeout(limit, accepted).await {
         Ok(Ok(stream)) => {
             let mut connection = TlsConnection::new(stream, remote_addr, &tls)?;
-            // An open connection must not outlive the retirement of its client's CA.
+            // Close the connection once the CA that issued the client's certificate is no longer trusted.
             if let Some(client) = tls.proven_cluster().and(connection.info.peer_certs.first()) {
                 connection.cutoff = Cutoff::after(reloadable.distrusted(tls, client.clone()));
             }

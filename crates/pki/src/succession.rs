@@ -19,7 +19,8 @@ use crate::tls::{TlsError, client_config, provider, roots_of};
 /// A certificate is renewed this long before it expires, so that a host can be off for months and still return.
 const RENEW_BEFORE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Whether a certificate expires soon, and its CA is valid long enough to extend it.
+/// Whether a certificate should be renewed: it expires soon, and its CA stays valid long enough for a renewal to extend
+/// the certificate.
 pub fn is_renewal_due(certificate_pem: &str, ca_pem: &str, now: SystemTime) -> bool {
     let end = |pem| disk::one_certificate(pem).and_then(|it| not_after(&it)).ok();
     let ends = end(certificate_pem).zip(end(ca_pem));
@@ -38,8 +39,8 @@ pub fn serial_of(certificate_pem: &str) -> Result<String, PeerError> {
     Ok(hex::encode(&bytes))
 }
 
-/// Like [`client_config`], but sets `has_successor` when a server's certificate comes from a successor of the
-/// client's CA.
+/// Like [`client_config`], but sets `has_successor` when a server presents a certificate from a newer CA that replaces
+/// the one the client trusts.
 pub fn observing_client_config(
     files: &IdentityFiles,
     has_successor: Arc<AtomicBool>,

@@ -47,8 +47,8 @@ pub fn install_crypto_provider() {
 
 /// A server's configuration, and whether it verifies the identities that its clients claim.
 ///
-/// The two belong together: on the join port any client can put any identity into a self-signed certificate, so a
-/// connection there must never report one.
+/// The two are kept together because of the join port. There, any client can put any identity into a self-signed
+/// certificate, so a connection must never report an identity.
 #[derive(Clone)]
 pub struct ServerTls {
     config: Arc<ServerConfig>,
@@ -98,7 +98,8 @@ impl<T: Clone> Reloadable<T> {
 }
 
 impl Reloadable<ServerTls> {
-    /// Waits until the CA of a client is no longer trusted. The client's handshake used `verified_by`.
+    /// Waits until the CA that issued the certificate `client` is no longer trusted. `verified_by` is the configuration
+    /// that was current at the client's handshake.
     pub(crate) async fn distrusted(self, verified_by: ServerTls, client: CertificateDer<'static>) {
         let is_distrusted = |tls: &ServerTls| {
             !Arc::ptr_eq(&tls.cas, &verified_by.cas)
@@ -134,8 +135,8 @@ pub fn server_config(files: &IdentityFiles, allowed: &[Role]) -> Result<ServerTl
     Ok(ServerTls { config: Arc::new(config), proven: Some(files.cluster()), cas })
 }
 
-/// The configuration of the join port. It accepts any client certificate, and includes the CA in its own chain so
-/// that the joining host can check the pin.
+/// The configuration of the join port. It accepts any client certificate. The server's chain includes the CA's
+/// certificate, so that the joining host can compare it with the key hash in its token.
 pub fn join_server_config(files: &IdentityFiles) -> Result<ServerTls, TlsError> {
     if files.role() != Role::Controller {
         return Err(TlsError::JoinRole(files.role()));
@@ -146,8 +147,8 @@ pub fn join_server_config(files: &IdentityFiles) -> Result<ServerTls, TlsError> 
     Ok(ServerTls { config: Arc::new(config), proven: None, cas: Arc::new([]) })
 }
 
-/// The chain that a server presents. A controller with a certificate of the new CA adds a cross-signature by the old
-/// one, for clients that trust only the old CA.
+/// The certificate chain that a server presents. During a CA rotation, a controller with a certificate from the new CA
+/// adds a cross-certificate signed by the old CA. Clients that trust only the old CA need it.
 fn own_chain(files: &IdentityFiles) -> Vec<CertificateDer<'static>> {
     let cas = files.trusted().oldest_signer().zip(files.ca());
     let link = cas.filter(|(old, own)| old.pin() != own.pin());
@@ -186,7 +187,8 @@ fn build_server(
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, files.key_der())?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    // A resumed session skips the verifier, so its tickets would keep an expired certificate usable.
+    // Disable session resumption. A resumed session skips the certificate check, so session tickets would keep an
+    // expired certificate usable.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(config)

@@ -25,7 +25,7 @@ use crate::identity::Role;
 const PREFIX: &str = "bw1";
 /// The length of the checksum: eight base64 characters, or 48 bits.
 const CHECKSUM_LEN: usize = 8;
-/// The most endpoints in a token. It is more than the largest cluster has controllers.
+/// The most endpoints in a token. No cluster has this many controllers.
 const ENDPOINTS_MAX: usize = 32;
 /// The limit on a token's text. The longest valid token has about 900 characters.
 const TEXT_LEN_MAX: usize = 4096;

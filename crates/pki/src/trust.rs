@@ -1,7 +1,8 @@
 //! The CAs that a member trusts: one, or two while the cluster's CA is rotated.
 //!
-//! During a rotation they are in `rotation.pem`, which takes precedence over `ca.pem` and `ca-key.pem`. It is written
-//! before `cert.pem` changes and removed last, so the directory loads after a crash between any two writes:
+//! During a rotation the CAs are in `rotation.pem`, which takes precedence over `ca.pem` and `ca-key.pem`.
+//! `rotation.pem` is written before `cert.pem` changes and removed last, so the directory loads after a crash between
+//! any two writes:
 //!
 //! ```text
 //! rotation.pem = issuer of the old certificate + new CAs --> cert.pem --> ca-key.pem --> ca.pem
@@ -112,7 +113,7 @@ impl TrustedCas {
         self.0.iter().map(|ca| ca.pin).collect()
     }
 
-    /// The CA with this pin, if its key is available.
+    /// The CA whose public key has the hash `pin`, if its private key is available.
     pub fn signer(&self, pin: CaPin) -> Option<Ca> {
         self.0.iter().find(|ca| ca.pin == pin)?.signer()
     }
@@ -165,7 +166,8 @@ impl Write {
 }
 
 impl IdentityFiles {
-    /// Replaces the certificate and the trusted CAs in `dir`, from which this identity was loaded. The key is kept.
+    /// Replaces the certificate and the trusted CAs in `dir`, and keeps the private key. `dir` must be the directory
+    /// from which this identity was loaded.
     pub fn install(
         &self,
         dir: &Path,

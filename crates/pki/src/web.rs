@@ -12,7 +12,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Server
 use crate::ca::{Ca, CaError, Validity, not_after};
 use crate::tls::provider;
 
-/// The lifetime of the web certificate. With the day of backdating, it is within the 398 days that all browsers accept.
+/// The lifetime of the web certificate. Including the one day by which it is backdated, it stays within the 398 days
+/// that all browsers accept.
 pub const WEB_CERTIFICATE_DAYS: u64 = 365;
 /// The suffix of the DNS names by which members verify each other.
 const MEMBER_DOMAIN: &str = ".bellwether.internal";
@@ -39,7 +40,8 @@ pub struct WebCertificate {
 }
 
 impl WebCertificate {
-    /// A new certificate from the cluster's CA. No other port accepts it, from a client or from a server.
+    /// Issues a certificate from the cluster's CA. It is valid only for the web port: members accept it neither as a
+    /// client nor as a server certificate.
     pub fn issue(ca: &Ca, names: &[String], now: SystemTime) -> Result<Self, WebCertificateError> {
         let names = names.iter().map(|name| alternative_name(name)).collect::<Result<_, _>>()?;
         let (certificate, key) = ca.issue_web(names, Validity::days(now, WEB_CERTIFICATE_DAYS))?;

@@ -210,7 +210,7 @@ proptest! {
         let mut bytes = certificate.to_vec();
         let at = at % bytes.len();
         bytes[at] ^= 1 << bit;
-        // Parsing may succeed, because the signature is not checked here, but only with a valid identity.
+        // Parsing may succeed, because the signature is not checked here. If it does, the identity must be valid.
         if let Ok(identity) = peer_identity(&[CertificateDer::from(bytes)], ca.cluster()) {
             prop_assert!(identity.validate().is_ok());
         }

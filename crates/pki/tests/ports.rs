@@ -70,7 +70,8 @@ fn strangers(ca: &Ca) -> Vec<(&'static str, Arc<ClientConfig>, &'static str)> {
     ]
 }
 
-/// A controller whose certificate is valid `days` days from now, loaded with a correspondingly wrong clock.
+/// The identity of a controller whose certificate is valid only around `days` days from now. It is loaded with the
+/// clock set to that time, so that loading succeeds.
 fn shown_outside_its_time(ca: &Ca, days: i64) -> IdentityFiles {
     let dir = tempfile::tempdir().unwrap();
     let key = KeyAndCsr::generate("node2").unwrap();

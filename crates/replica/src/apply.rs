@@ -55,7 +55,8 @@ impl Receiver {
         let mut changed = Outputs::new();
         for (_, file) in files_of(&vms).filter(|(_, file)| !is_original(file)) {
             let (path, disk) = (path_of(file), self.store.disk(file.file.as_ref())?);
-            // Use the recorded size, because an earlier attempt may have resized the file.
+            // Take the file's old size from the record, because an interrupted attempt may already have resized the
+            // file.
             let recorded = self.store.record.files.get(path).and_then(|it| it.version);
             let is_resized = !disk.is_device && recorded.is_none_or(|it| it.bytes != file.bytes);
             if is_resized || self.staging.runs(path, 0..file.bytes).next().is_some() {
@@ -69,7 +70,8 @@ impl Receiver {
         let Some(previous) = self.store.record.previous() else { return Ok(()) };
         let (directory, number) = (&self.store.directory, previous.number);
         if self.journal.contains_key(&number) {
-            // The previous job already wrote the undo file, and may have changed the files since.
+            // The previous job already wrote the undo file. Do not write it again, because that job may have changed
+            // the replica's files since.
             return Ok(sync_parent(&point_path(directory, number))?);
         }
         let mut undo = Undo::create(directory, previous, self.pinned_bytes_max())?;
@@ -112,12 +114,14 @@ impl Receiver {
         self.journal_bytes += bytes;
     }
 
-    /// The journal's size limit while a copy of a point keeps it from being trimmed.
+    /// The journal's raised size limit while a recovery point is being copied. Below this limit, trimming waits for the
+    /// copy to finish.
     fn pinned_bytes_max(&self) -> u64 {
         self.journal_bytes_max.saturating_mul(2)
     }
 
-    /// Advances the record's oldest point. The caller saves the record, and then removes the files.
+    /// Drops the points that are too old or exceed the journal's size limit, by advancing `oldest` in the record. The
+    /// caller saves the record, and then removes the journal files.
     pub(crate) fn trim(&mut self) {
         let (directory, record) = (&self.store.directory, &self.store.record);
         let now_ms = record.newest.as_ref().map_or(0, |it| it.until_ms);
@@ -175,7 +179,8 @@ impl Receiver {
         }
     }
 
-    /// Checks that the staged pages fit into their files. The undo data is not counted, because it can be discarded.
+    /// Checks that the storage has enough free space to apply the staged pages. The undo data is not counted, because
+    /// it can be discarded.
     pub(crate) fn require_space_to_apply(&self) -> Result<()> {
         let directory = &self.store.directory.path;
         let mut storages = BTreeMap::<u64, (PathBuf, Vec<(&String, &Arc<Disk>)>)>::new();
@@ -190,8 +195,8 @@ impl Receiver {
         for (storage, disks) in storages.values() {
             let staged_bytes: u64 =
                 disks.iter().map(|(path, _)| self.staging.data_bytes(path)).sum();
-            // Count the holes that the pages would fill only if the storage is nearly full, because finding them is
-            // slow.
+            // Pages need new space only where they fill holes. Finding the holes is slow, so do it only if the storage
+            // is nearly full.
             if require_space(storage, SPARE_BYTES + staged_bytes).is_err() {
                 let holes = disks.iter().map(|(path, disk)| self.staged_over_holes(path, disk));
                 require_space(storage, SPARE_BYTES + holes.sum::<Result<u64>>()?)?;

@@ -21,7 +21,7 @@ const VMS_MAX: usize = 32;
 const FILES_MAX: usize = DISKS_MAX + 2;
 /// The limit on distinct files across all points of the journal.
 const RECORDED_FILES_MAX: usize = 4096;
-/// The size limit of a point. At this size, the bitmaps of its candidate blocks take 512 MiB of memory.
+/// The size limit of a point. At this size, the bitmaps of the blocks that may have changed take 512 MiB of memory.
 const POINT_BYTES_MAX: u64 = 256 << 40;
 const TEXT_BYTES_MAX: usize = 256;
 const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
@@ -35,7 +35,8 @@ pub struct Expected {
     pub candidates: Bitmap,
     /// The open file; `None` for a read-only file that the replica already has.
     pub disk: Option<Arc<Disk>>,
-    /// Whether an existing point contains the file, so that its changes are staged instead of written in place.
+    /// Whether the file's changes go to the staging log instead of being written in place. They do if an existing
+    /// recovery point contains the file.
     pub is_staged: bool,
 }
 
@@ -65,7 +66,7 @@ pub fn validate(vms: &[v1::ReplicaVm]) -> Result<()> {
     require(total_bytes <= POINT_BYTES_MAX, "a point is larger than 256 TiB")
 }
 
-/// Strips a VM of the fields that a stored point does not keep.
+/// Returns a copy of `vm` without the fields that a stored point does not keep.
 pub fn stored(vm: &v1::ReplicaVm) -> v1::ReplicaVm {
     let consistency = CONSISTENCIES[rank(&vm.consistency)].into();
     let mut vm = v1::ReplicaVm {
@@ -104,8 +105,8 @@ impl Store {
             }
         }
         self.forget_files(|record, path| {
-            // Keep the record of an original (this site's own copy of a read-only file) even if its hash differs, so
-            // that the hash is not computed again for every point.
+            // Keep the record of each `original`, which is this site's own copy of a read-only file. Keep it even if
+            // its hash differs from the sender's, so that the hash is not computed again for every point.
             originals.contains(path)
                 || expected.iter().any(|it| it.path == path)
                 || record.files.get(path).is_some_and(|it| record.protects(it))
@@ -119,14 +120,14 @@ impl Store {
         Ok(expected)
     }
 
-    /// Uses the original, this site's own copy of a read-only file, instead of a transfer, if it has the right
-    /// contents.
+    /// Uses this site's own copy of a read-only file (the `original`) if that copy has the right contents. Returns true
+    /// in that case, and the file need not be transferred.
     fn use_original(&mut self, file: &mut v1::ReplicaFile) -> bool {
         if file.slot.is_some() || file.original.is_empty() || file.content_hash.is_empty() {
             return false;
         }
         let path = file.original.clone();
-        // An unreadable original is not an error: the file is just transferred instead.
+        // If this site's own copy cannot be read, that is not an error: the file is transferred instead.
         let version = Version::at(&path).ok().flatten();
         if version.is_none_or(|it| it.bytes != file.bytes) {
             return false;
@@ -155,8 +156,8 @@ impl Store {
         }
         let disk = self.disk(file.file.as_ref())?;
         disk.require_capacity(file.bytes)?;
-        // A tracking token is valid for one file at one path. Invalidate it if the file has moved, or its path is
-        // reused.
+        // A changed-block tracking token is valid only for one file at one path. Invalidate the token if the file has
+        // moved, or if another file now uses its path.
         let others =
             self.record.files.iter_mut().filter(|(at, it)| (*at == path) != (it.key == key));
         others.filter(|(_, it)| !it.is_original).for_each(|(_, it)| it.doubt());
@@ -191,14 +192,15 @@ impl Store {
         let is_staged = state.is_some_and(|it| record.protects(it));
         let has_base = file.slot.is_some() && state.is_some_and(|it| it.has_base);
         if disk.is_some() && !has_base && !candidates.all(&(0..file.bytes)) {
-            // Save first, so that the next stream learns that the file has no token.
+            // Save the record before failing, so that the next attempt sees that the file has no tracking token and
+            // compares all of it.
             self.save()?;
             return Err(Error::Refused(format!(
                 "`{path}` has to be compared completely; the next attempt does that"
             )));
         }
-        // A full comparison may overwrite the file with a different disk. Invalidate the tracking token first, because
-        // it would not describe a half-overwritten file.
+        // When every block is compared, the file may be overwritten in place with a different disk. Invalidate the
+        // tracking token first, because the token would be wrong for a half-overwritten file.
         if !is_staged
             && disk.is_some()
             && candidates.all(&(0..file.bytes))
@@ -212,8 +214,8 @@ impl Store {
     }
 }
 
-/// Gives a file another path if its path is that of an original, which must never be written. That happens to a file
-/// that this site received earlier.
+/// Changes the path of an incoming file if it collides with one of `originals`, this site's own read-only files, which
+/// must never be written. Such a collision happens when this site received the file earlier.
 fn avoid(originals: &BTreeSet<String>, file: &mut v1::ReplicaFile) {
     let Some(file) = &mut file.file else { return };
     while originals.contains(&file.path) {

@@ -1,7 +1,8 @@
 //! Copies a point while a receiver is running.
 //!
-//! The receiver changes the files while they are copied. But it saves the undo data of a page before it changes the
-//! page, so undoing all points that exist once the copy is complete gives exactly the wanted one.
+//! The receiver changes the files while they are copied. But the receiver saves a page's undo data before it changes
+//! the page. So after the files are copied, applying the undo data of all newer points to the copies gives exactly the
+//! wanted point.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::points::{Points, restored};
 use crate::record::{Point, Record, files_of, is_original, key_of, path_of};
 use crate::store::{Directory, LOCK_WAIT, READERS, STAGING};
 
-/// How many times, and how long each time, a copy waits for a receiver to apply its point. Waiting avoids a second
-/// attempt.
+/// Before a copy starts, it waits for the receiver to apply the wanted point: up to `APPLY_CHECKS_MAX` times, for
+/// `APPLY_WAIT` each. Otherwise the copy might have to be repeated.
 const APPLY_CHECKS_MAX: usize = 100;
 const APPLY_WAIT: Duration = Duration::from_millis(20);
 
@@ -68,7 +69,8 @@ fn copy_from_journal(
             break;
         }
     }
-    // A point stops being pending only once, so there are at most two attempts.
+    // The copy is repeated only if the point is applied meanwhile. That happens once, so there are at most two
+    // attempts.
     loop {
         let before = require_intact(directory, number)?;
         let (drafts, outputs) = copy_files(point, targets, report)?;
@@ -120,8 +122,8 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
     Ok((drafts, outputs))
 }
 
-/// Verifies the copy of an original (this site's own read-only file), because the journal does not protect it against
-/// changes.
+/// Checks the hash of a copy that was made from this site's own read-only file (an `original`). The journal does not
+/// protect such a file against changes.
 fn require_original(file: &v1::ReplicaFile, copy: &Disk) -> Result<()> {
     let is_same = copy.bytes()? == file.bytes
         && (file.content_hash.is_empty() || content_hash(copy, file.bytes)? == file.content_hash);

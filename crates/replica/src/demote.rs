@@ -18,12 +18,12 @@ use crate::record::{
 use crate::store::{Directory, LOCK_WAIT, STAGING, Store, parse_vm};
 use crate::wire::pack_blocks;
 
-/// The size limit for the changed-block sets of a `ReplicaBase`, which must fit into one message. A disk whose set
-/// exceeds it is compared by hash.
+/// The limit on the total size of the changed-block bitmaps in a `ReplicaBase`, which must fit into one message. A disk
+/// whose bitmap does not fit is compared by hash instead.
 const ALSO_BYTES_MAX: usize = 2 << 20;
 
-/// Turns the disks into a replica. Returns the paths of the disks that were missing, which the next point copies
-/// completely.
+/// Turns the disks into a replica. Returns the paths of the disks that were missing. The next recovery point transfers
+/// those disks in full.
 pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
     let (directory, generation) = Directory::of(job.replica.as_ref())?;
     let vms = job.point.as_ref().map_or(&[][..], |it| it.vms.as_slice());
@@ -38,7 +38,8 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
     if recorded < generation {
         store.finish_promotion()?;
         let record = &store.record;
-        // A failover may be superseded before its promotion, in which case the files are still a replica.
+        // The files may still be a replica: a newer generation can supersede a failover before that failover has turned
+        // the replica into VM disks.
         let was_replica = recorded > 0 && !record.is_owner && (!record.is_final || vms.is_empty());
         if !was_replica || store.lock_disks()? {
             missing = store.convert(job, vms, generation, report)?;
@@ -46,8 +47,8 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
         store.record.generation = generation;
         store.save()?;
     }
-    // Remove the tracking files, unless a switchover's final point has arrived: they then belong to the next
-    // generation.
+    // Remove the changed-block tracking files. Keep them if a switchover's final point has arrived, because the
+    // tracking files then belong to the next generation.
     if !store.record.is_final {
         let storage = &store.directory.storage;
         for vm in vms {
@@ -68,7 +69,8 @@ impl Store {
         report: Report,
     ) -> Result<Vec<String>> {
         let (mut vms, missing) = self.survey(vms)?;
-        // The files of a switchover's accepted final point belong to the VMs, even those that were detached since.
+        // If a switchover's final point arrived here, all its files count as disks of this site's VMs. That includes
+        // disks that were detached since.
         let arrived = self.record.newest.as_ref().filter(|_| self.record.is_final);
         let arrived = arrived.map_or(&[][..], |it| it.vms.as_slice());
         let own = [arrived, vms.as_slice()].concat();
@@ -119,7 +121,8 @@ impl Store {
         Ok(missing)
     }
 
-    /// Locks the disks and finds the sizes. Missing disks are left out, and returned separately.
+    /// Locks the disks and records the size of each file. Missing disks are left out, and their paths are returned
+    /// separately.
     fn survey(&mut self, vms: &[v1::ReplicaVm]) -> Result<(Vec<v1::ReplicaVm>, Vec<String>)> {
         let (mut vms, mut missing): (Vec<_>, _) = (vms.iter().map(stored).collect(), Vec::new());
         for vm in &mut vms {
@@ -161,7 +164,7 @@ impl Store {
     }
 }
 
-/// Marks a read-only file as an original, so that it stays where the VM had it.
+/// Marks a read-only file as this site's own copy (an `original`), so that it stays at the path where the VM had it.
 fn make_original(file: &mut v1::ReplicaFile) {
     if file.original.is_empty() {
         file.original = path_of(file).to_owned();

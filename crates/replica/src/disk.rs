@@ -32,7 +32,8 @@ pub struct Disk {
     _lock: Option<DiskLock>,
 }
 
-/// Checks a path, and that its storage is mounted. The agent has checked the default storage, which has no marker.
+/// Checks a file's path, and that its storage is mounted. The default storage has no marker file to check here; the
+/// agent has already checked that storage.
 pub fn target(file: Option<&v1::FileRef>) -> Result<Target> {
     let file = file.ok_or_else(|| Error::Invalid("a file of the replica has no path".into()))?;
     let storage = file.storage.as_ref();
@@ -111,8 +112,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Sets the file's size. A device is left alone, and so is a file of the right size, which keeps its modification
-    /// time.
+    /// Sets the file's size. Does nothing for a block device. Also does nothing if the size is already right, so that
+    /// the modification time is kept.
     pub fn resize(&self, bytes: u64) -> Result<()> {
         if self.is_device || self.bytes()? == bytes {
             return self.require_capacity(bytes);
@@ -179,7 +180,7 @@ impl Disk {
         changes.zeros.iter().try_for_each(|range| self.zero(range.start..range.end.min(end)))
     }
 
-    /// Flushes the file including its modification time, which the record relies on.
+    /// Flushes the file's data and metadata. The replica's record relies on the modification time being durable.
     pub fn sync(&self) -> Result<()> {
         self.flushed(self.file.sync_all())
     }
@@ -190,7 +191,8 @@ impl Disk {
 
     fn flushed(&self, result: std::io::Result<()>) -> Result<()> {
         self.unflushed_bytes.store(0, Ordering::Relaxed);
-        // After a failed flush, drop the cache: it holds data that the storage lacks, which the next job would trust.
+        // If the flush failed, drop the file's page cache. The cache holds data that the storage lacks, and the next
+        // job would trust that data.
         Ok(result.inspect_err(|_| self.drop_cache()).context("flush", &self.path)?)
     }
 

@@ -1,4 +1,4 @@
-//! The frame format of all of a replica's own files. The crate's documentation has the layout.
+//! The frame format of a replica's record, staging log and journal. The crate's documentation has the layout.
 
 use std::ops::Range;
 use std::path::Path;
@@ -25,7 +25,7 @@ const BODY_BYTES_MAX: u64 = 256 << 20;
 pub struct Chunk {
     #[prost(string, tag = "1")]
     pub path: String,
-    /// The file ranges whose contents the frame's data holds.
+    /// The ranges of the file whose new contents are in this frame's data.
     #[prost(uint64, repeated, tag = "2")]
     pub ranges: Vec<u64>,
     #[prost(uint64, repeated, tag = "3")]

@@ -1,4 +1,5 @@
-//! Hashes the candidate blocks of a point, as they are in the replica with the staged pages applied.
+//! Hashes the blocks that an incoming point may change. Each block is hashed as it is in the replica, with any staged
+//! pages applied.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,13 +12,13 @@ use crate::error::Result;
 use crate::staging::Staging;
 use crate::wire::{HASHED_BLOCKS_MAX, hash_block, is_zero};
 
-/// The limits of one message. They are below the protocol's limits, so that the sender starts soon and a stop is
-/// noticed.
+/// The limits of one message of hashes. They are below the protocol's limits, so that the sender gets its first hashes
+/// soon, and a cancellation is noticed quickly.
 const BLOCKS_READ_MAX: usize = HASHED_BLOCKS_MAX / 4;
 const ZERO_BLOCKS_MAX: u64 = 1 << 20;
 
-/// Hashes a point's blocks on its own thread, while the receiver accepts the pages of the blocks that are already
-/// hashed. It keeps the files locked.
+/// Hashes a point's blocks on its own thread. Meanwhile the receiver accepts pages for the blocks that are already
+/// hashed. The replica's files stay locked while the hasher exists.
 pub struct Hasher {
     pub(crate) files: Arc<[Expected]>,
     pub(crate) staging: Arc<Staging>,
@@ -73,7 +74,8 @@ impl Hasher {
         Ok(message == empty(file) || send(message))
     }
 
-    /// A range that may hold data, with only zeros between `offset` and its start.
+    /// The next range at or after `offset` that may hold data, in the disk or in the staging log. Only zeros lie
+    /// between `offset` and that range.
     fn next_data(&self, file: &Expected, disk: &Disk, offset: u64) -> Result<Range<u64>> {
         let stored = disk.next_data(offset..file.bytes)?.unwrap_or(file.bytes..file.bytes);
         let staged = self.staging.runs(&file.path, offset..stored.start).next();

@@ -17,7 +17,7 @@ use crate::wire::{Changes, PAGE_BYTES};
 pub const JOURNAL: &str = "journal";
 const ZERO_RANGES_PER_FRAME_MAX: usize = 1 << 16;
 
-/// For each path of a replica's file, the disk that receives its contents, and their size.
+/// Where a point is reconstructed. Maps the path of each replica file to its output disk and the size of the contents.
 pub type Outputs = BTreeMap<String, (Arc<Disk>, u64)>;
 
 pub fn point_path(directory: &Directory, number: u64) -> PathBuf {
@@ -50,8 +50,8 @@ impl Undo {
         Ok(Self { writer, bytes_max })
     }
 
-    /// Saves the present contents of ascending ranges. Zeros are saved too, also beyond the end of the file, because
-    /// the file may have been longer at an older point.
+    /// Saves the current contents of the given ranges, which must be in ascending order. Ranges of zeros are saved too.
+    /// So are ranges beyond the end of the file, because the file may have been longer at an older point.
     pub fn save(
         &mut self,
         path: &str,
@@ -106,9 +106,9 @@ impl Undo {
     }
 }
 
-/// Rewinds `outputs` to the point `number`. The outputs must already have their sizes, and each of their pages must be
-/// as the replica's file had it at some time between that point and the reading of `record`. This can be repeated after
-/// a crash. Without outputs it only verifies the checksums.
+/// Rewinds `outputs` to the point `number`, by applying the journal's undo data. The outputs must already have their
+/// final sizes. Each of their pages must be a version that the replica's file had between that point and the time when
+/// `record` was read. This can be repeated after a crash. With no outputs, it only verifies the journal's checksums.
 pub fn rewind(
     directory: &Directory,
     record: &Record,
@@ -126,8 +126,8 @@ pub fn rewind(
     let newest = record.newest.as_ref().map_or(0, |it| it.number);
     for number in (number..newest).rev() {
         let path = point_path(directory, number);
-        // No page of a pending point is applied before its undo file exists, so without that file there is nothing to
-        // undo.
+        // A committed point is applied only after its undo file exists. So if that file is missing, no page has changed
+        // and there is nothing to undo.
         if record.is_pending(number + 1) && Disk::peek(&path)?.is_none() {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Kept points, of the kind `unreplicated`: standalone copies of disks with writes that never reached the other site.
-//! They are outside the record, so that one can be deleted while a receiver is running.
+//! Kept points, of the kind `unreplicated`: standalone copies of disks that hold writes which never reached the other
+//! site. The replica's record does not list them, so a kept point can be deleted while a receiver is running.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,8 @@ fn point_path(directory: &Directory, number: u64) -> PathBuf {
     directory.path.join(KEPT).join(format!("{number}.point"))
 }
 
-/// Copies the disks of a point, each on its own storage, where a reflink may be possible.
+/// Creates a kept point by copying its disks. Each copy is on the same storage as its disk, so that a reflink may be
+/// possible.
 pub fn create(directory: &Directory, mut point: Point, report: Report) -> Result<()> {
     let default =
         v1::StorageRef { path: directory.storage.display().to_string(), marker: String::new() };

@@ -12,9 +12,10 @@ use crate::{frame, kept};
 /// The points of a replica at one moment.
 pub struct Points {
     pub(crate) directory: Directory,
-    /// The replica's record. Its points are dropped if the journal does not belong to the replication's generation.
+    /// The replica's record. Its points are removed if they are not valid for the generation that the caller asked
+    /// about.
     pub(crate) record: Record,
-    /// Whether this site has become the owner in a later generation than its cluster knows of.
+    /// Whether the record shows this site as the owner in a later generation than the one that the caller asked about.
     pub(crate) is_taken_over: bool,
 }
 
@@ -22,8 +23,8 @@ impl Points {
     pub fn read(replica: Option<&v1::ReplicaRef>) -> Result<Self> {
         let (directory, generation) = Directory::of(replica)?;
         let mut record = directory.read()?;
-        // Ownership alternates between the two sites, so the generations in which one site is the replica are all odd
-        // or all even.
+        // Ownership alternates between the two sites with each generation. So a record is from a generation in which
+        // this site was the replica only if that generation has the same parity as the current one.
         let is_replica =
             |record: &Record| !record.is_owner && record.generation % 2 == generation % 2;
         if is_replica(&record) {

@@ -16,7 +16,8 @@ use crate::wire::is_zero;
 /// How long a failover may spend deleting journal files. [`crate::drop_stale_journal`] deletes the rest.
 const SWEEP_MAX: Duration = Duration::from_millis(100);
 
-/// Promotes the replica. Returns the point that was used, and whether one of its files was modified externally.
+/// Turns the replica into the VMs' disks. Returns the recovery point that was used, and whether one of its files was
+/// modified by another program.
 pub fn promote(job: &v1::PromoteJob) -> Result<(v1::ReplicaPoint, bool)> {
     let (directory, generation) = Directory::of(job.replica.as_ref())?;
     let mut store = Store::lock(directory, LOCK_WAIT)?;
@@ -37,7 +38,8 @@ pub fn promote(job: &v1::PromoteJob) -> Result<(v1::ReplicaPoint, bool)> {
     };
     store.finish_promotion()?;
     let mut answer = restored(&store.directory, &point);
-    // Clear the size, which depends on what has been deleted, so that a repeated call gives the same answer.
+    // Clear the point's size, so that a repeated call gives the same answer. The size depends on which journal files
+    // have been deleted so far.
     answer.summary.iter_mut().for_each(|it| it.bytes = 0);
     Ok((answer, store.record.is_in_doubt))
 }
@@ -52,14 +54,16 @@ impl Store {
         let (directory, record) = (self.directory.clone(), self.record.clone());
         let points = Points { directory, record, is_taken_over: false };
         let mut point = points.find(&v1::PointChoice { number, ..<_>::default() })?;
-        // Leave out VMs that are not members yet: the first point of a VM that is being added is durable before the
-        // cluster counts that VM as a member.
+        // Leave out VMs that are not members of the consistency group yet. When a VM is added, its first point becomes
+        // durable before the cluster counts the VM as a member.
         point.vms.retain(|vm| members.is_empty() || members.contains(&vm.vm_id));
         if point.copies.is_empty() {
-            // Verify the journal first, because damage found halfway through would destroy the newer points too.
+            // Verify the whole journal before changing any file. If damage were found halfway through the revert, the
+            // newer points would be destroyed too.
             rewind(&self.directory, &self.record, point.number, &Outputs::new())?;
         }
-        // The replica keeps no copy of a read-only file that this site has itself, so check that the file is unchanged.
+        // If this site has its own copy of a read-only file, the replica uses that copy and stores no other. Check that
+        // such files are unchanged.
         for (_, file) in files_of(&point.vms).filter(|(_, file)| is_original(file)) {
             let known = self.record.files.get(path_of(file)).and_then(|state| state.version);
             self.record.is_in_doubt |=
@@ -72,7 +76,8 @@ impl Store {
         Ok(point)
     }
 
-    /// Completes a promotion that was decided, if there is one.
+    /// Finishes turning the replica into the VMs' disks, if the record shows that a failover has chosen its point but
+    /// not yet reverted the files to it.
     pub(crate) fn finish_promotion(&mut self) -> Result<()> {
         let Some(point) = self.record.promoted.clone().filter(|_| self.record.is_reverting) else {
             return Ok(());

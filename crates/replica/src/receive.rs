@@ -15,8 +15,9 @@ use crate::staging::Staging;
 use crate::store::{Directory, LOCK_WAIT, STAGING, Store};
 use crate::wire::Changes;
 
-/// For each point, call [`Self::begin`], [`Self::pages`], [`Self::commit`] and [`Self::apply`]. Drop it after an error.
-/// That releases its locks, once its [`Hasher`] is gone too.
+/// Receives recovery points into a replica. For each point, call [`Self::begin`], [`Self::pages`], [`Self::commit`] and
+/// [`Self::apply`]. Drop the receiver after an error. Its locks are released once both the receiver and its [`Hasher`]
+/// are dropped.
 pub struct Receiver {
     incoming: Option<Incoming>,
     pub(crate) staging: Arc<Staging>,
@@ -31,7 +32,8 @@ pub struct Receiver {
 struct Incoming {
     point: v1::ReplicaPoint,
     files: Arc<[Expected]>,
-    /// How many more bytes the pages may change. No page is sent twice, so this bounds the staging log.
+    /// How many more bytes of pages this point may send. The limit bounds the staging log, and a correct sender stays
+    /// within it because it sends no page twice.
     allowed_bytes: u64,
 }
 
@@ -74,7 +76,8 @@ impl Receiver {
         Ok(receiver)
     }
 
-    /// The replica's current state, on which the sender bases the next point, at the leader's time `now_ms`.
+    /// Describes what the replica holds, so that the sender can work out what the next point must contain. `now_ms` is
+    /// the leader's current time, from which the age of the newest point is computed.
     pub fn base(&self, now_ms: u64) -> v1::ReplicaBase {
         let record = &self.store.record;
         let states = record.files.values().filter(|it| !it.is_original);
@@ -100,7 +103,8 @@ impl Receiver {
         }
         validate(&point.vms)?;
         let files: Arc<[Expected]> = self.store.expect(&mut point.vms)?.into();
-        // Keep an earlier attempt's staged pages only where they will be compared again.
+        // An interrupted attempt may have left staged pages. Keep only those in blocks that this point compares by hash
+        // again, because the others could be stale.
         self.with_space(|receiver| {
             receiver.staging.retain(|path, range| {
                 let file =
@@ -236,8 +240,8 @@ fn is_same(before: &[v1::ReplicaVm], now: &[v1::ReplicaVm]) -> bool {
     before.iter().map(bare).eq(now.iter().map(bare))
 }
 
-/// Checks the reserve of free space on the default storage. A backlog must not fill it: the site's own VMs need space
-/// there, and so does a failover.
+/// Checks that the default storage still has its minimum of free space. Incoming replication data must not fill that
+/// storage: this site's own VMs need space there, and so does a failover.
 fn require_reserve(directory: &std::path::Path) -> Result<()> {
     let reserve = (bellwether_volume::space(directory)?.total_bytes / 20).min(1 << 30);
     Ok(bellwether_volume::require_space(directory, reserve)?)

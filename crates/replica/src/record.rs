@@ -44,11 +44,11 @@ pub struct Record {
     /// The state of each file, by path.
     #[prost(btree_map = "string, message", tag = "10")]
     pub files: BTreeMap<String, FileState>,
-    /// The paths that VMs have used at this site, each with whether it was read-only. These files are never deleted
-    /// unless a job lists them.
+    /// The paths that VMs have used while running at this site. The value is true for a read-only file. These files are
+    /// never deleted unless a job lists them.
     #[prost(btree_map = "string, bool", tag = "11")]
     pub own: BTreeMap<String, bool>,
-    /// The point from which a failover began `generation`.
+    /// The recovery point from which the VMs were started, if `generation` began with a failover to this site.
     #[prost(message, optional, tag = "12")]
     pub promoted: Option<Point>,
     /// Set until the files have been reverted to the point `promoted`.
@@ -88,7 +88,7 @@ pub struct FileState {
     /// The VM and file that this path holds, as `VM_ID/FILE`.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The tracking token, as in `FileBase`.
+    /// The changed-block tracking token of the point that the file holds; see `FileBase` in `replica.proto`.
     #[prost(string, tag = "3")]
     pub token: String,
     #[prost(bytes = "vec", tag = "4")]
@@ -158,7 +158,7 @@ pub fn files_of(vms: &[v1::ReplicaVm]) -> impl Iterator<Item = (&v1::ReplicaVm, 
     vms.iter().flat_map(|vm| vm.files.iter().map(move |file| (vm, file)))
 }
 
-/// The token of each disk at the beginning of a generation.
+/// The changed-block tracking token that every disk has at the beginning of a generation.
 pub fn base_token(generation: u64) -> String {
     format!("base-{generation}")
 }
@@ -193,19 +193,19 @@ impl Record {
         self.pending.is_some() && self.is_newest(number)
     }
 
-    /// The point before a pending one, unless it was trimmed.
+    /// If the newest point is committed but not applied: the point before it, unless that was trimmed from the journal.
     pub fn previous(&self) -> Option<&Point> {
         self.pending.as_ref()?.previous.as_ref().filter(|it| it.number >= self.oldest)
     }
 
-    /// Whether the points are out of date in `generation`: this site has run the VMs since `newest`, and has given them
-    /// up again.
+    /// Whether the points are out of date in `generation`. They are if this site ran the VMs after `newest`, and
+    /// ownership has since moved back to the other site.
     pub fn is_stale(&self, generation: u64) -> bool {
         self.is_final && self.is_in_doubt && generation.saturating_sub(self.generation) > 1
     }
 
-    /// Whether this site took over the files as its VMs' disks in a later generation than `generation`. A cluster that
-    /// was recovered from an old state does not know that.
+    /// Whether this site became the owner in a later generation than `generation`, so that the files are now its VMs'
+    /// disks. A cluster that was recovered from an old backup of its state does not know about that later generation.
     pub fn is_taken_over(&self, generation: u64) -> bool {
         self.is_owner && self.generation > generation
     }
@@ -221,7 +221,8 @@ impl Record {
         (self.newest, self.oldest, self.is_in_doubt) = (None, self.last_number + 1, false);
     }
 
-    /// Invalidates everything that relied on an externally modified file, and returns whether there was one.
+    /// Looks for files that another program has modified, and invalidates the points and tracking tokens that depend on
+    /// them. Returns whether it found such a file.
     pub fn note_foreign_changes(&mut self) -> Result<bool> {
         let mut found = false;
         let paths: Vec<String> = self.files.keys().cloned().collect();
@@ -229,8 +230,8 @@ impl Record {
             let Some(state) = self.files.get(&path).filter(|it| !it.is_original) else { continue };
             let is_needed = self.is_newest(state.last_point) && !self.is_final;
             let (then, now) = match Version::at(&path) {
-                // The leader no longer grants access to this file as part of the replica, for example after its points
-                // expired.
+                // The job's grants no longer include this file, for example because the points that contained it have
+                // expired. Forget the file.
                 Err(error) if error.is_not_granted() && !is_needed => {
                     self.distrust(&path, None, true);
                     self.files.remove(&path);
@@ -259,8 +260,8 @@ impl Record {
         Ok(found)
     }
 
-    /// Invalidates the points that contain an externally modified file. The newest point stays unless the file
-    /// `is_lost`: after a disaster, a modified disk is better than none.
+    /// Invalidates the points that contain a file which another program has modified. The newest point is kept, because
+    /// after a disaster a modified disk is better than none. If `is_lost` is true, the newest point is dropped too.
     fn distrust(&mut self, path: &str, now: Option<Version>, is_lost: bool) {
         let Some(state) = self.files.get_mut(path) else { return };
         state.doubt();

@@ -1,4 +1,4 @@
-//! Deletes a replica, a kept point, or a journal that is out of date.
+//! Deletes a replica, an `unreplicated` point, or a journal that is out of date.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,8 +14,8 @@ use crate::kept::{self, KEPT};
 use crate::record::{files_of, path_of};
 use crate::store::{Directory, LOCK_WAIT, READERS, RECORDS, STAGING, Store};
 
-/// Deletes the journal that was left when this site became the owner of `generation`. It does not wait for a lock, and
-/// creates nothing. `storage` is the default storage.
+/// Deletes the journal that remains after this site became the owner in `generation`. This does not wait for a lock,
+/// and creates no files. `storage` is the default storage.
 pub fn drop_stale_journal(storage: &Path, id: &str, generation: u64) -> Result<()> {
     let directory = Directory::new(storage, id)?;
     if directory.read()?.serial == 0 {
@@ -85,7 +85,8 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
     Ok(())
 }
 
-/// Drops all points, and deletes the files that only older points use, because the leader may not know their paths.
+/// Drops all points, and deletes the files that only older points use. The job may not list those files, because the
+/// leader may not know their paths.
 fn remove_unlisted(mut store: Store) -> Result<Store> {
     let record = &mut store.record;
     let may_run = record.is_final || record.is_owner;

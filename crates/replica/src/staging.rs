@@ -14,13 +14,14 @@ use crate::wire::Changes;
 
 const RUNS_MAX: usize = 1 << 24;
 const DROPPED_PER_FRAME_MAX: usize = 1 << 16;
-/// A log is reset once its superseded data exceeds both this size and its current data.
+/// The log is reset once its overwritten data is larger than both this limit and its live data.
 const GARBAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// A staged range, and the offset of its data in the log; `None` for zeros.
 pub type Run = (Range<u64>, Option<u64>);
 
-/// The runs of one file, by their start, each with its end. They do not overlap.
+/// The staged ranges of one file, which do not overlap. Maps each range's start to its end and the offset of its data
+/// in the log.
 #[derive(Default)]
 struct Runs(BTreeMap<u64, (u64, Option<u64>)>);
 
@@ -172,7 +173,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Writes what is staged for a file to `disk`, which has been given the size `bytes`.
+    /// Writes the staged pages of the file `path` to `disk`. The caller has already resized `disk` to `bytes`.
     pub fn apply(&self, path: &str, disk: &Disk, bytes: u64) -> Result<()> {
         self.runs(path, 0..bytes).try_for_each(|(range, at)| match at {
             Some(at) => {

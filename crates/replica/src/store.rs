@@ -20,7 +20,7 @@ use crate::record::{Record, files_of, path_of};
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 pub const RECORDS: [&str; 2] = ["record.0", "record.1"];
 pub const STAGING: &str = "staging";
-/// The file that a copy of a point locks, to keep the journal from being trimmed.
+/// The lock file that is held while a recovery point is being copied. The lock postpones trimming of the journal.
 pub const READERS: &str = "readers";
 const READ_ATTEMPTS_MAX: usize = 100;
 
@@ -92,12 +92,12 @@ impl Directory {
             _ => Ok(None),
         };
         let mut before = None;
-        // The slots are not read atomically, so only two identical readings in a row are consistent.
+        // The two record files cannot be read atomically, so read them until two readings in a row are identical.
         for _ in 0..READ_ATTEMPTS_MAX {
             let slots = [slot(RECORDS[0])?, slot(RECORDS[1])?];
             if before.as_ref() == Some(&slots) {
-                // The record's first write goes to the second slot and may have been torn, so an empty first slot means
-                // a new replica.
+                // The first record is written to `record.1`, and a crash may have torn that write. So while `record.0`
+                // is empty, the lack of a valid record means a new replica, not damage.
                 let is_new = slots[0].is_none();
                 let newest = slots.into_iter().flatten().flatten().max_by_key(|it| it.serial);
                 let record = newest.or_else(|| is_new.then(Record::default));
@@ -112,8 +112,9 @@ impl Directory {
     pub fn read_checked(&self) -> Result<Record> {
         let mut record = self.read()?;
         if !record.is_owner && record.note_foreign_changes()? {
-            // A receiver writes the record before it changes a file, and checks the files itself. So if the record has
-            // changed meanwhile, the new one is trusted.
+            // A modified file may be the work of a running receiver, which saves the record before it changes a file.
+            // So if the record has changed meanwhile, return the new record unchecked. The receiver checks the files
+            // itself.
             let now = self.read()?;
             if now.serial != record.serial {
                 return Ok(now);
@@ -191,7 +192,8 @@ impl Store {
         Ok(())
     }
 
-    /// Forgets the files that are not `wanted`, and deletes those that no VM at this site has ever used.
+    /// Removes the files that `wanted` rejects from the record. Also deletes them, unless a VM at this site has ever
+    /// used them.
     pub fn forget_files(&mut self, wanted: impl Fn(&Record, &str) -> bool) -> Result<()> {
         let unwanted = self.record.files.iter().filter(|(path, _)| !wanted(&self.record, path));
         let unwanted: Vec<_> = unwanted.map(|(path, it)| (path.clone(), it.is_original)).collect();
@@ -206,8 +208,8 @@ impl Store {
         Ok(())
     }
 
-    /// Drops the journal and all files except those of `vms`, which belong to this site's VMs from now on. The caller
-    /// saves the record.
+    /// Drops the journal, and all files except those of `vms`. The files of `vms` belong to this site's VMs from now
+    /// on. The caller saves the record.
     pub fn hand_over(&mut self, vms: &[v1::ReplicaVm]) -> Result<()> {
         let paths = files_of(vms).map(|(_, file)| (path_of(file).to_owned(), file.slot.is_none()));
         self.record.own.extend(paths);

@@ -10,7 +10,8 @@ use bellwether_tracking::Bitmap;
 
 pub const PAGE_BYTES: u64 = 4096;
 pub const HASH_BYTES: usize = 16;
-/// The size of the page hashes of one block. A short last block is padded with zeros, and so has as many hashes.
+/// The total size of the page hashes of one block. A short last block is padded with zeros, so it has as many hashes as
+/// a full block.
 pub const BLOCK_HASH_BYTES: usize = HASH_BYTES * (BLOCK_BYTES / PAGE_BYTES) as usize;
 /// The most blocks in one `PageHashes`.
 pub const HASHED_BLOCKS_MAX: usize = 1024;
@@ -35,7 +36,8 @@ pub fn page_hash(page: &[u8]) -> PageHash {
     if is_zero(page) { *ZERO_HASH } else { hash(page, &ZERO_PAGE[page.len()..]) }
 }
 
-/// Appends the [`BLOCK_HASH_BYTES`] of a block's page hashes. A short block is hashed as if it were padded with zeros.
+/// Appends the hash of each page of a block, [`BLOCK_HASH_BYTES`] in total. A short block is hashed as if it were
+/// padded with zeros.
 pub fn hash_block(block: &[u8], into: &mut Vec<u8>) {
     let hashes = block.chunks(PAGE_BYTES as usize).map(page_hash);
     let padded = hashes.chain(std::iter::repeat(*ZERO_HASH)).take(BLOCK_HASH_BYTES / HASH_BYTES);
@@ -75,7 +77,7 @@ fn within(mut set: Bitmap, file_bytes: u64) -> Bitmap {
 /// The decoded contents of a `Pages` message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// The ranges whose contents follow each other in `data`.
+    /// The changed ranges. Their contents are concatenated in `data`.
     pub ranges: Vec<Range<u64>>,
     pub data: Vec<u8>,
     pub zeros: Vec<Range<u64>>,

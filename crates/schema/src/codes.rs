@@ -59,8 +59,8 @@ impl ErrorCode {
     }
 }
 
-/// Splits an error without a [`crate::REMEDY_HEADER`], which has the form `CAUSE` or `CAUSE; REMEDY`. A semicolon
-/// between backticks belongs to a quoted value.
+/// Splits an error message of the form `CAUSE` or `CAUSE; REMEDY` into those parts. Use it for errors that have no
+/// [`crate::REMEDY_HEADER`]. A semicolon between backticks belongs to a quoted value.
 ///
 /// This only lays out text for people. Error codes, HTTP statuses and exit codes never depend on it.
 pub fn split_remedy(text: &str) -> (&str, Option<&str>) {

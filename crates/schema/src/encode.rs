@@ -80,7 +80,8 @@ impl Serialize for FieldJson<'_> {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Form {
     Whole,
-    /// Only the fields that are set and not volatile, so that releases that know more fields produce the same output.
+    /// Only the fields that are set and not marked as volatile. Omitting unset fields gives the same output in a later
+    /// release that has more fields.
     Stable,
     Redacted,
 }

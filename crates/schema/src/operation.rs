@@ -11,7 +11,7 @@ use prost_reflect::{
 use crate::constraints::is_required;
 use crate::{FieldJson, JsonError, from_json, pool, set_from_text};
 
-/// The largest and the default page of a list that the gateway pages.
+/// The maximum page size of a list that the gateway splits into pages. It is also the default page size.
 pub const PAGE_SIZE_MAX: usize = 10_000;
 
 /// One RPC of the public API. `api.proto` explains the fields.
@@ -64,7 +64,8 @@ impl Operation {
         let (http_method, path) = api.route.split_once(' ')?;
         Some(Self {
             grpc_path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
-            // An upload is a GET only because every WebSocket begins as one.
+            // An upload changes state although it uses GET. It uses GET only because every WebSocket starts with a GET
+            // request.
             read_only: api.read_only || (http_method == "GET" && method.name() != "Upload"),
             http_method: http_method.into(),
             path: path.into(),
@@ -101,7 +102,7 @@ impl Operation {
         self.path_fields().map(|path| text_at(request, path)).collect()
     }
 
-    /// The GET operation and request that return the resource which `request` changes.
+    /// The GET operation, and a request for it, that would read the resource which `request` changes.
     pub fn resource_request(
         &self,
         request: &DynamicMessage,
@@ -115,7 +116,7 @@ impl Operation {
         Some((get, message))
     }
 
-    /// Whether some operation compares `If-Match` with this one's ETag.
+    /// Whether this is a GET whose ETag another operation checks against its `If-Match` header.
     pub fn is_resource(&self) -> bool {
         self.http_method == "GET" && operations().iter().any(|op| op.resource == self.path)
     }
@@ -132,7 +133,7 @@ impl Operation {
             || (is_marked && path.rsplit_once('.').is_none_or(|(parent, _)| self.needs(parent)))
     }
 
-    /// The read-only fields of the resource, which a JSON body may have.
+    /// The read-only fields of the resource. A JSON request body may contain them, and they are ignored.
     pub(crate) fn ignored_fields(&self) -> Vec<String> {
         let Some(read) = pool().get_message_by_name(&format!("bellwether.v1.{}", self.ignores))
         else {
@@ -155,7 +156,7 @@ impl Operation {
         from_json(self.method.input(), &json)
     }
 
-    /// The field of the reply that is the HTTP body, unless the whole reply is.
+    /// The reply's field that is sent as the HTTP body; `None` if the whole reply is sent.
     pub fn body_field(&self) -> Option<FieldDescriptor> {
         self.method.output().get_field_by_name(&self.body)
     }
@@ -185,8 +186,8 @@ impl Operation {
         }
     }
 
-    /// The reply's field that names the tasks that the request started. A streaming operation has none, because its
-    /// reply lasts until the work is done.
+    /// The reply's field that lists the tasks started by the request. A streaming operation has no such field, because
+    /// its stream stays open until the work is done.
     pub fn task_field(&self) -> Option<FieldDescriptor> {
         self.method.output().fields().find(|field| {
             !self.read_only

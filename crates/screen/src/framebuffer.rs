@@ -1,4 +1,4 @@
-//! The pixels of a screen. A VMM splits them into the parts of frames, and a viewer assembles them again.
+//! The pixels of a screen. A VMM sends them as frames, each split into parts, and a viewer reassembles them.
 
 use std::ops::Range;
 
@@ -104,8 +104,8 @@ impl Framebuffer {
         Ok(part.last)
     }
 
-    /// The parts of a frame that turns `before` into this screen; none if nothing has changed. The frame is whole
-    /// if `before` is missing or has another size.
+    /// The parts of a frame that turns `before` into this screen; empty if nothing has changed. The frame covers the
+    /// whole screen if `before` is `None` or has another size.
     pub fn changes_since(&self, before: Option<&Self>) -> Vec<ScreenFrame> {
         let before = before.filter(|it| (it.width, it.height) == (self.width, self.height));
         let mut parts: Vec<ScreenFrame> = Vec::new();

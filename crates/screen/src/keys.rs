@@ -1,4 +1,4 @@
-//! Key names, text and X11 keysyms as make codes of scan code set 1, for a US keyboard layout.
+//! Translates key names, text and X11 keysyms into make (key-down) codes of scan code set 1, for a US keyboard layout.
 //!
 //! A *chord* is a list of keys that are pressed in order and released in reverse order.
 
@@ -19,7 +19,7 @@ const ROWS: [(u32, &str, &str); 5] = [
     (0x39, " ", ""),
 ];
 
-/// Each key's code, its names, and the keysyms that are not those of its characters.
+/// For each key: its scan code, its names, and its X11 keysyms. Keysyms of printable characters are not listed.
 const KEYS: &[(u32, &[&str], &[u32])] = &[
     (0x01, &["esc", "escape"], &[0xff1b]),
     (0x0c, &["minus"], &[]),
@@ -104,7 +104,8 @@ pub enum KeyError {
     Unknown { key: String, chord: String },
     #[error("{0:?} has too many keys; at most {CHORD_KEYS_MAX} can be pressed together")]
     TooMany(String),
-    /// The text may be a password, so this gives only a position, from 1.
+    /// A character cannot be typed. The error gives only its position, counted from 1, because the text may be a
+    /// password.
     #[error(
         "character {0} of the text is not on a US keyboard; only printable ASCII, tabs and newlines can be \
          typed"
@@ -123,7 +124,7 @@ pub fn parse_chord(chord: &str) -> Result<Vec<u32>, KeyError> {
     let mut codes = Vec::new();
     let mut rest = Some(chord);
     while let Some(text) = rest {
-        // A separator where a key is expected names that key, as in `ctrl--`.
+        // A `-` or `+` in the position of a key is a key itself, as in `ctrl--`.
         let end = text.char_indices().skip(1).find(|(_, it)| matches!(it, '-' | '+'));
         let key = end.map_or(text, |(end, _)| &text[..end]);
         rest = end.map(|(end, _)| &text[end + 1..]);

@@ -68,8 +68,8 @@ impl<'a> Attachment<'a> {
         port::set_alias(index, &self.to_string()).map_err(TapError::call(tap, "set its alias"))
     }
 
-    /// Attaches a tap that has lost its bridge. After a failure the tap stays dormant, so it passes no frames and is
-    /// retried.
+    /// Attaches a tap that has lost its bridge. If this fails, the tap stays dormant: it passes no frames, and the next
+    /// call tries again.
     fn reattach(self, tap: &str) -> Result<(), TapError> {
         self.check_bridge()?;
         let (index, failed) = (index(tap)?, TapError::call(tap, "set its operational state"));
@@ -79,7 +79,7 @@ impl<'a> Attachment<'a> {
     }
 }
 
-/// Attaches each tap of a VM that is up but has lost its bridge. Returns the names of those taps, with the outcomes.
+/// Reattaches each VM tap that is up but has lost its bridge. Returns the name of each such tap with the result.
 pub fn reattach() -> Vec<(String, Result<(), TapError>)> {
     let entries = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());

@@ -9,11 +9,12 @@ use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 /// Makes an interface a port of a bridge (linux/sockios.h).
 const SIOCBRADDIF: c_ulong = 0x89a2;
 
-/// The MAC address of a tap: the highest unicast address. A bridge without an address of its own takes the lowest one
-/// of its ports, so a tap never replaces the address of the host's NIC.
+/// The MAC address of every tap: the highest unicast address. A bridge without an address of its own adopts the lowest
+/// address among its ports. With this address, a tap never displaces that of the host's NIC.
 const PORT_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
-/// The range of a tap's MTU. Guests assume Ethernet's MTU even on a bridge with a smaller one, unless DHCP tells them
-/// otherwise, and a larger tap does not raise its bridge's MTU. The maximum is the tun driver's.
+/// The range of a tap's MTU. The minimum is Ethernet's MTU, which guests assume unless DHCP tells them otherwise. It is
+/// harmless on a bridge with a smaller MTU, because a tap never raises its bridge's MTU. The maximum is the tun
+/// driver's limit.
 const MTU_MIN: c_int = 1_500;
 const MTU_MAX: c_int = 65_521;
 /// The kernel's values of `BR_STATE_FORWARDING` and `BR_KERNEL_STP`.
@@ -34,8 +35,8 @@ pub fn set_port_mac(name: &str) -> io::Result<()> {
     ask(libc::SIOCSIFHWADDR as _, request).map(drop)
 }
 
-/// Gives a tap the MTU of its bridge, because a bridge takes the smallest MTU of its ports, and drops frames that
-/// exceed a port's.
+/// Gives a tap the MTU of its bridge. A smaller MTU on the tap would lower the whole bridge's MTU, and the bridge would
+/// drop larger frames for this port.
 pub fn copy_mtu(bridge: &str, name: &str) -> io::Result<()> {
     let answer = ask(libc::SIOCGIFMTU as _, named(bridge))?;
     // SAFETY: the call has set this member of the union.

@@ -1,9 +1,9 @@
 //! The tap device: the host side of a NIC, attached to a Linux bridge.
 //!
-//! Its name holds the NIC's MAC address, by which the node's firewall rules find it, and one more digit, so that the
-//! source and destination VMMs of one VM can coexist. The interface is removed when the process exits. It stays down
-//! until the guest runs, because a bridge floods every port that is up and the guest should not receive traffic from
-//! before its start.
+//! A tap's name contains the NIC's MAC address, by which the node's firewall rules find the tap. One more digit
+//! follows, so that the source and destination VMMs of one VM can be on the same host. The interface is removed when
+//! the process exits. It stays down until the guest runs, because a bridge floods every port that is up and the guest
+//! should not receive traffic from before its start.
 //!
 //! A jailed VMM sees none of the host's interfaces. Its jailer creates the tap and sets the link ([`TapService`]).
 //! Packets, queues and offloads need only the tap's descriptor.

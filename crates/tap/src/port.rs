@@ -23,7 +23,8 @@ const NLA_F_NESTED: u16 = 1 << 15;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 const BRIDGE_VLAN_INFO_PVID: u16 = 1 << 1;
 const BRIDGE_VLAN_INFO_UNTAGGED: u16 = 1 << 2;
-/// Untagged ingress frames belong to the VLAN, and its frames leave untagged.
+/// The flags of an access port: untagged incoming frames are put into the VLAN, and the VLAN's frames leave the port
+/// untagged.
 const ACCESS_PORT: u16 = BRIDGE_VLAN_INFO_PVID | BRIDGE_VLAN_INFO_UNTAGGED;
 
 /// Adds a port to a VLAN, and removes it from its bridge's default VLAN.

@@ -137,8 +137,8 @@ impl Tap {
         Ok(Self { file, name: name_of(&request) })
     }
 
-    /// The tap behind a descriptor that another process has sent. The kernel supplies the name, so that process
-    /// can name only a tap that it holds.
+    /// Identifies the tap behind a descriptor that another process has sent. The name comes from the kernel, so the
+    /// sender can refer only to a tap that it has open.
     pub(crate) fn identify(file: File) -> io::Result<Self> {
         let found = file.metadata()?;
         if !found.file_type().is_char_device() || found.rdev() != std::fs::metadata(DEVICE)?.rdev()
@@ -159,7 +159,8 @@ impl Tap {
         TapError::call(&self.name, what)
     }
 
-    /// False while its bridge drops its frames, as STP does at first. True without a bridge.
+    /// Whether the bridge forwards this tap's frames. With STP, it does not at first. Always true for a tap without a
+    /// bridge.
     pub fn is_forwarding(&self) -> bool {
         if is_jailed() {
             service::link(self, None).unwrap_or(true)
@@ -173,8 +174,8 @@ impl Tap {
         self.set_link(up).map(drop)
     }
 
-    /// Like [`Self::set_up`], and also returns [`Self::is_forwarding`], so that a resuming guest waits for only one
-    /// call to the jailer.
+    /// Sets the link up or down, and returns whether the bridge forwards the tap's frames. Doing both at once means
+    /// that a resuming guest waits for only one call to the jailer.
     pub fn set_link(&self, up: bool) -> Result<bool, TapError> {
         let outcome = if is_jailed() {
             service::link(self, Some(up))

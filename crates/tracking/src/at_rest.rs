@@ -15,7 +15,7 @@ use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
 /// The blocks of a disk that may have changed since the point `token`. `storage` is the default storage.
 ///
-/// This changes nothing, so a backup that is made from the result keeps the same token.
+/// This creates no new point, so a backup that is made from the result records `token` again.
 pub fn changes_at_rest(
     storage: &Path,
     (vm, slot): (VmId, usize),
@@ -32,8 +32,8 @@ pub fn changes_at_rest(
     point.ok_or(Doubt::UnknownPoint)?.changes(metadata.len())
 }
 
-/// Begins to track a disk as it is now, as the point `token`, and forgets its other points. The caller holds the disk's
-/// write lock, and has flushed it. A block device is left untracked.
+/// Starts tracking a disk, with its current contents as the point `token`. Any other points of the disk are forgotten.
+/// The caller holds the disk's write lock, and has flushed the disk. A block device is left untracked.
 pub fn begin_at_rest(
     storage: &Path,
     (vm, slot): (VmId, usize),
@@ -60,8 +60,8 @@ fn last_epoch(claim: &Path) -> Option<u64> {
     Some(Claim::peek(claim).ok()?.record?.epoch.0)
 }
 
-/// Runs `grow`, which may only lengthen the file, and keeps the disk's tracking valid if it can. The caller holds the
-/// disk's write lock.
+/// Runs `grow`, and keeps the disk's changed-block tracking valid if possible. `grow` may only lengthen the file. The
+/// caller holds the disk's write lock.
 pub fn grow_at_rest<T, E>(
     storage: &Path,
     (path, file): (&Path, &File),

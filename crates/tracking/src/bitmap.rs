@@ -74,7 +74,7 @@ impl Bitmap {
         self.masks(range).all(|(index, mask)| self.word(index) & mask == mask)
     }
 
-    /// Adds the blocks of a set whose blocks may have another size.
+    /// Adds all blocks that are set in `other`. The two bitmaps may have different block sizes.
     pub fn add(&mut self, other: &Self) {
         other.blocks_from(0).for_each(|block| _ = self.set(&block));
     }
@@ -103,7 +103,7 @@ impl Bitmap {
         self.words.get(index).copied().unwrap_or(0)
     }
 
-    /// The words that a range touches, each with its bits.
+    /// For each word of the bitmap that `range` touches: the word's index, and the mask of the touched bits.
     fn masks(&self, range: &Range<u64>) -> impl Iterator<Item = (usize, u64)> + use<> {
         let (first, end) = if range.is_empty() {
             (0, 0)

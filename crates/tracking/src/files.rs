@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::record::{Bits, Doubt, Marks};
 
-/// The magic of a tracking file. Its last byte is the format's version. Any other version makes the tracking untrusted,
-/// which is always safe.
+/// The magic of a tracking file. Its last byte is the format's version. A file of any other version is not trusted,
+/// which is always safe: the next backup then compares the whole disk.
 const MAGIC: &[u8; 8] = b"BWTRACK1";
 
 /// The tracking files of one disk.

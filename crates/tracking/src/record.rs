@@ -55,7 +55,7 @@ impl Since {
     }
 }
 
-/// Orders the versions of a bits file: the writer's epoch, and a count.
+/// The version of a `.bits` file: the writer's epoch, and a counter. Later versions compare greater.
 pub type Serial = (u64, u64);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -75,7 +75,8 @@ pub struct Marks {
     pub disk: PathBuf,
     /// The version of the disk's file; `None` for a block device. It is exact only if no region is marked.
     pub version: Option<Version>,
-    /// The writer saves again before this time, in Unix seconds, so a later modification must come from another writer.
+    /// The time, in Unix seconds, by which the VMM will have saved the tracking files again. If the disk was modified
+    /// later than this, another program wrote it.
     pub written_until_s: i64,
     pub regions: Bitmap,
 }
@@ -95,8 +96,8 @@ impl Version {
     }
 }
 
-/// Reads a disk's tracking, with the marked regions counted as changed. `last_epoch` is that of the last runner that
-/// held the VM's claim, apart from the caller.
+/// Reads a disk's tracking files. Every region that the `.marks` file lists counts as changed. `last_epoch` is the
+/// epoch of the last runner, other than the caller, that held the VM's claim.
 pub fn load(
     files: &Files,
     (path, file): (&Path, &File),
@@ -122,8 +123,8 @@ impl Marks {
         if self.disk != path || inode(self.version) != inode(now) {
             return Err(Doubt::Replaced);
         }
-        // Distrust the files of an older runner: if it was fenced during a save, it may have recorded the disk version
-        // that its successor left.
+        // Do not trust files that an older runner than the last one wrote. If that runner was fenced while saving them,
+        // it may have recorded a disk version that includes its successor's writes.
         if last_epoch.is_some_and(|last| self.epoch < last) {
             return Err(Doubt::OtherRunner);
         }

@@ -38,8 +38,8 @@ pub fn is_restoring(disk: &Path) -> io::Result<bool> {
     }
 }
 
-/// Writes the map durably. Do this before the disk is renamed into place. A block that is not in `missing` must be
-/// durable, or be a hole that stands for zeros.
+/// Writes the restore map durably. Call this before the disk is renamed into place. Every block that is not in
+/// `missing` must already be durable, or be a hole if its data is all zeros.
 pub fn create(
     disk: &Path,
     disk_bytes: u64,
@@ -56,8 +56,8 @@ pub fn create(
     fs::sync_parent(disk)
 }
 
-/// Moves the map, if there is one, to a new file, and returns that for [`record_filled`]. The disk's lock does not
-/// cover the map, so an earlier runner's late write could otherwise set bits again.
+/// Replaces the map, if there is one, with a new copy, and returns the open copy for [`record_filled`]. The disk's lock
+/// does not cover the map. Without the copy, a delayed write by an earlier runner could set bits again.
 ///
 /// The caller holds the disk's lock, and `confirm` fails if another runner has taken over. A runner that takes over
 /// after that check removes the staged file, so that the rename fails.
@@ -84,7 +84,8 @@ pub fn take_over(
     Ok(Some(file))
 }
 
-/// The path at which a new map is staged. Its name is no longer than the map's, which is known to fit.
+/// The temporary path at which a new map is written. The name is no longer than the map's own name, so it cannot exceed
+/// the file system's limit.
 pub fn staged_path(disk: &Path) -> PathBuf {
     disk.with_added_extension("new-map")
 }
@@ -129,8 +130,9 @@ impl Map {
     }
 }
 
-/// Records durably that the blocks at these offsets have been restored. The caller holds the disk's write lock. With
-/// `own`, the file from [`take_over`], the write cannot reach a successor's map.
+/// Records durably that the blocks at these offsets have been restored. The caller holds the disk's write lock. `own`
+/// is the file that [`take_over`] returned. If it is given, the write goes to that file, and so cannot change a later
+/// runner's map.
 pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Result<()> {
     let recorded = match own {
         Some(file) => clear_bits(file, offsets),

@@ -5,8 +5,9 @@
 //!    \----- first use, doubt ----------> Off -- a point is cut --> On
 //! ```
 //!
-//! A failure ends the tracking, and delays the guest only until the files are removed. For each consumer, the tracker
-//! keeps the point that it last asked about and the one after it, so a point needs neither a commit nor a rollback.
+//! A failure ends the tracking, and delays the guest only until the files are removed. For each consumer, such as a
+//! backup or a replication, the tracker keeps two points: the one that the consumer last asked about, and the new one.
+//! So a point needs neither a commit nor a rollback.
 
 use std::fs::File;
 use std::io;
@@ -28,10 +29,11 @@ pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
 /// storage.
 const WRITTEN_WITHIN_S: i64 = 15;
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
-/// Marks are widened to cover larger ranges while writing them takes more than 1/N of the time, where N is this value.
+/// Limits the time spent on writing the `.marks` file. While those writes take more than 1/N of the time, where N is
+/// this value, each write marks a larger range of the disk.
 const MARK_TIME_SHARE: u32 = 50;
-/// Up to this many marks between two saves are never widened, however slow the storage is. After a crash, a few
-/// scattered writes then make only a few regions count as changed, not the whole disk.
+/// This many writes of the `.marks` file between two saves mark only small ranges, however slow the storage is. So if a
+/// guest makes a few scattered writes before a crash, only a few regions count as changed, not the whole disk.
 const MARKS_BEFORE_WIDENING: u32 = 4;
 /// The most points that are tracked: two each for four consumers. The oldest is evicted first.
 const POINTS_MAX: usize = 8;
@@ -49,7 +51,7 @@ pub struct Owner {
 #[derive(Debug)]
 pub struct Cut {
     pub token: String,
-    /// The blocks that have changed since the point that was asked about.
+    /// The blocks that have changed since the earlier point that the caller named in `since`.
     pub changed: Result<Bitmap, Doubt>,
 }
 
@@ -58,14 +60,15 @@ pub struct Tracker {
     path: PathBuf,
     slot: usize,
     inner: Mutex<Inner>,
-    /// Held during a save. The save releases `inner` while it writes the bits, so that the disk's worker can continue.
+    /// Held during a save. A save releases `inner` while it writes the `.bits` file, so that the disk's I/O thread can
+    /// continue.
     saving: Mutex<()>,
 }
 
 struct Inner {
     owner: Option<(Owner, Files)>,
     state: State,
-    /// Stale files that could wrongly be trusted still have to be removed.
+    /// Whether outdated tracking files still have to be removed. A later runner could wrongly trust them.
     has_stale_files: bool,
 }
 
@@ -82,7 +85,8 @@ struct Tracking {
     has_unsaved_bits: bool,
     /// The regions that were written since the last save began.
     touched: Bitmap,
-    /// The size of the range that one mark covers. It shrinks if the next mark comes after `cheap_at`.
+    /// The size of the range that the next write of the `.marks` file marks. It is halved if that write comes after
+    /// `cheap_at`, which shows that such writes are infrequent.
     mark_bytes: u64,
     cheap_at: Instant,
     marks_since_save: u32,
@@ -94,14 +98,16 @@ impl Tracker {
         Self { path, slot, inner: Mutex::new(inner), saving: Mutex::default() }
     }
 
-    /// Call this once the claim is held, and when its epoch rises. A disk without an owner is not tracked.
+    /// Sets the runner that holds the VM's claim. Call this once the claim is held, and again when its epoch rises.
+    /// Until the first call, the disk is not tracked.
     pub fn set_owner(&self, owner: Owner) {
         let files = Files::new(&owner.claim, self.slot);
         self.lock().owner = Some((owner, files));
     }
 
-    /// Records a change; call it before every change of the disk. If it returns false, the change must wait and the
-    /// call be repeated: the tracking files can be neither updated nor removed, so a later runner would trust them.
+    /// Records that `range` is about to change; call it before every change of the disk. Returns false if the tracking
+    /// files can be neither updated nor removed. A later runner would trust those outdated files, so the caller must
+    /// delay the change and call this again.
     #[must_use]
     pub fn note(&self, disk: &File, disk_bytes: u64, range: &Range<u64>) -> bool {
         let mut inner = self.loaded(disk);
@@ -124,8 +130,8 @@ impl Tracker {
         drop(self.loaded(disk));
     }
 
-    /// Creates a point while no write is under way. The disk must be flushed before the point's token is stored
-    /// anywhere. Otherwise a power loss could undo a write that the point includes, which would be an unrecorded
+    /// Creates a point. No write may be in flight. The caller must flush the disk before it stores the point's token
+    /// anywhere. Otherwise a power loss could undo a write that the point includes, and the tracking would miss that
     /// change.
     pub fn cut(&self, disk: &File, disk_bytes: u64, consumer: &str, since: Option<&str>) -> Cut {
         let mut inner = self.loaded(disk);
@@ -153,13 +159,13 @@ impl Tracker {
         Cut { token, changed }
     }
 
-    /// Saves the bits, and unmarks the regions that were not written since the last save. `is_owner` tells whether
-    /// the claim is still held.
+    /// Saves the changed-block bitmaps to the `.bits` file. Then removes from the `.marks` file the regions that were
+    /// not written since the last save. `is_owner` tells whether the claim is still held.
     pub fn save(&self, disk: &File, is_owner: impl Fn() -> bool) {
         self.save_keeping(disk, true, is_owner);
     }
 
-    /// Saves the bits and unmarks all regions. Call it while no write is under way.
+    /// Saves the changed-block bitmaps, and removes all regions from the `.marks` file. No write may be in flight.
     pub fn settle(&self, disk: &File) {
         self.save_keeping(disk, false, || true);
     }
@@ -202,7 +208,8 @@ impl Tracker {
 
         let mut inner = self.lock();
         let State::On(tracking) = &mut inner.state else { return Ok(()) };
-        // Check the ownership after reading the version, so that the version cannot include a successor's writes.
+        // Check that the claim is still held only after reading the disk's version. The version then cannot include a
+        // later runner's writes.
         if tracking.bits.lineage != lineage || !is_owner() {
             return Ok(());
         }
@@ -248,7 +255,8 @@ impl Inner {
         self.remove_stale_files();
     }
 
-    /// Removes stale files while tracking is off. New tracking overwrites them anyway.
+    /// Removes outdated tracking files, but only while tracking is off. If tracking is on again, it overwrites them
+    /// anyway.
     fn remove_stale_files(&mut self) {
         if let (true, State::Off(_), Some((_, files))) =
             (self.has_stale_files, &self.state, &self.owner)
@@ -286,7 +294,8 @@ impl Tracking {
         })
     }
 
-    /// Ensures that the marks file covers this range. The guest waits for that write, so frequent marks are widened.
+    /// Ensures that the `.marks` file lists the regions of `range` as possibly changed. The guest waits while that file
+    /// is written. So if such writes are frequent, each one marks a larger range.
     fn mark(
         &mut self,
         files: &Files,

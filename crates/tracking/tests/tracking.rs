@@ -1,4 +1,4 @@
-//! The tracker against a full comparison, and each reason for doubt.
+//! Checks the tracker against a full comparison of the disk, and tests each reason for distrusting the tracking.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::{self, File};

@@ -24,7 +24,8 @@ pub const REFUSED: &str = "refused";
 pub const UNKNOWN: &str = "unknown";
 pub const OUTCOMES: [&str; 5] = [STARTED, DONE, FAILED, REFUSED, UNKNOWN];
 
-/// `AuditEntry` in `audit.proto` describes the fields. Its JSON is one line of an export.
+/// An entry of the audit log. `AuditEntry` in `audit.proto` describes the fields. An export has one entry per line, as
+/// JSON.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Entry {

@@ -16,13 +16,14 @@ pub const CAPTURE: &str = "capture";
 /// The VMM enters the jail when a jailer starts it.
 pub const JAIL: &str = "jail";
 
-/// The VMM can take over a guest without running it. An agent that reports this also passes the request on.
+/// The VMM can take over a guest and leave it paused. An agent reports this capability only if it also forwards such a
+/// request to the VMM.
 pub const PAUSED_START: &str = "paused-start";
 
 /// The VMM serves `MirrorDisk`.
 pub const DISK_MOVE: &str = "disk-move";
 
-/// The VMM resumes a checkpoint whose disk was moved since.
+/// The VMM can resume a checkpoint even if one of the VM's disks was moved after the checkpoint was taken.
 pub const MOVED_CHECKPOINT: &str = "moved-checkpoint";
 
 /// The VMM has the machine type `pc-1`, with all its devices.

@@ -65,8 +65,8 @@ impl CpuModel {
         }
     }
 
-    /// The CPU of a guest that boots on `host` and must be able to migrate to `others`. Hosts of another vendor,
-    /// and hosts that lack the model's required features, are ignored: they could never run it.
+    /// The CPU to show to a guest that boots on `host` and must be able to migrate to `others`. Hosts of another
+    /// vendor, and hosts that lack the model's required features, are ignored, because they could never run the guest.
     pub fn shown<'a>(
         self,
         host: &Processor,
@@ -92,8 +92,8 @@ impl CpuModel {
     }
 }
 
-/// CPU feature bits, as words in the order of [`WORDS`]. Later releases may append words; those that only one side
-/// has are not compared.
+/// CPU feature bits, as 32-bit words in the order of [`WORDS`]. Later releases may append words. When two sets are
+/// compared, a word that only one of them has is ignored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Features(pub Vec<u32>);
 
@@ -137,7 +137,8 @@ impl Features {
         let has_promises = self.word(Word::Leaf7Edx) & feature::ARCH_CAPABILITIES != 0;
         let compared = |index: &usize| has_promises || !feature::is_promise(*index);
         let missing = self.0.iter().zip(&host.0).map(|(wanted, have)| wanted & !have).enumerate();
-        // Skip empty words early: they nearly all are, and this runs for every node at each start of a VM.
+        // Skip words without missing bits early. Nearly all words have none, and this runs for every node at each start
+        // of a VM.
         let missing = missing.filter(|(index, bits)| *bits != 0 && compared(index));
         missing.flat_map(|(index, bits)| feature::names(index, bits)).collect()
     }
@@ -162,7 +163,8 @@ pub struct Processor {
 const TSC_PERMILLE_MAX: u32 = 50;
 
 impl Processor {
-    /// Why this host cannot run a guest whose CPU is `guest`; `None` if it can. The text follows the host's name.
+    /// Why this host cannot run a guest whose CPU is `guest`; `None` if it can. The text continues a sentence that
+    /// starts with the host's name.
     pub fn refusal(&self, guest: &Self) -> Option<String> {
         if self.vendor != guest.vendor {
             let (ours, theirs) = (&self.vendor, &guest.vendor);
@@ -195,7 +197,8 @@ impl Processor {
         host_khz > 0 && guest_khz > 0 && off > u64::from(guest_khz) * u64::from(TSC_PERMILLE_MAX)
     }
 
-    /// Why this host cannot boot a guest with this CPU model; `None` if it can. The text follows the host's name.
+    /// Why this host cannot boot a guest with this CPU model; `None` if it can. The text continues a sentence that
+    /// starts with the host's name.
     pub fn lacks(&self, model: CpuModel) -> Option<String> {
         let missing = model.required().missing_in(&self.features);
         (!missing.is_empty()).then(|| format!("lacks {} required by {model}", listed(&missing)))
@@ -255,7 +258,7 @@ mod tests {
         let guest = CpuModel::Common.shown(&new, [&new, &old].into_iter());
         assert_eq!(guest.features, old.features);
         assert_eq!((old.refusal(&guest), new.refusal(&guest)), (None, None));
-        // A host that could not run the guest anyway does not reduce its features.
+        // A host that could not run the guest anyway does not reduce the guest's features.
         let guest = CpuModel::V3.shown(&new, [&new, &old].into_iter());
         assert_eq!((guest.level(), new.refusal(&guest)), ("x86-64-v3", None));
         assert!(Features::named(|name| name == "pcid").missing_in(&guest.features).is_empty());

@@ -4,14 +4,14 @@ use serde::{Deserialize, Serialize};
 
 /// A runner's promise to pause its guest when it has neither a lease nor a recent write to its claim.
 ///
-/// A successor that shuts the runner out of the storage reads it from the claim, and can then tell when the old
-/// guest has stopped. Both times are by the runner's clock.
+/// A successor that shuts the runner out of the storage reads this promise from the claim. It can then tell when the
+/// old guest has stopped. Both durations are measured on the old runner's clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct PausePromise {
     /// How long the guest may run after the start of a successful write to the claim. Never 0.
     pub pause_ms: u32,
-    /// How far `pause_ms` extended beyond the runner's lease deadline, at the write that recorded this promise.
-    /// `u32::MAX` if the runner had no lease.
+    /// By how much the guest may outlast the runner's lease deadline, as of the claim write that recorded this promise.
+    /// It is 0 if the write's start plus `pause_ms` is before that deadline, and `u32::MAX` if the runner had no lease.
     pub beyond_lease_ms: u32,
 }
 

@@ -21,7 +21,7 @@ impl Rate {
         Self { refill, tokens: 1, burst: refill.saturating_mul(burst.saturating_sub(1)) }
     }
 
-    /// How long the next piece of work has to wait.
+    /// How long the next request has to wait, for a bucket that will be full at `full_at`.
     pub fn wait(self, full_at: Duration, now: Duration) -> Duration {
         full_at.saturating_sub(now.saturating_add(self.burst))
     }
@@ -43,8 +43,8 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// A full bucket that gains `per_s` tokens a second, and holds the tokens of at most the time `burst`. A rate of 0
-    /// means no limit.
+    /// A full bucket that gains `per_s` tokens a second. Its capacity is the number of tokens that it gains in the time
+    /// `burst`. A rate of 0 means no limit.
     pub fn full(per_s: u64, burst: Duration) -> Self {
         let rate = Rate { refill: Duration::from_secs(1), tokens: per_s, burst };
         Self { rate, full_at: Duration::ZERO }
@@ -55,7 +55,7 @@ impl Bucket {
         Self { full_at: now.saturating_add(burst), ..Self::full(per_s, burst) }
     }
 
-    /// How long the next piece of work has to wait.
+    /// How long the next request has to wait.
     pub fn wait(&self, now: Duration) -> Duration {
         self.rate.wait(self.full_at, now)
     }
@@ -64,7 +64,7 @@ impl Bucket {
         self.rate.charge(&mut self.full_at, now, tokens);
     }
 
-    /// Charges a piece of work, and returns how long it has to wait for the earlier ones.
+    /// Takes `tokens` from the bucket for a request, and returns how long that request has to wait for earlier ones.
     pub fn reserve(&mut self, now: Duration, tokens: u64) -> Duration {
         let wait = self.wait(now);
         self.charge(now, tokens);

@@ -20,7 +20,7 @@ pub const PERIOD_S_MAX: u64 = 7 * 24 * 3_600;
 /// The longest target downtime of a VM: a minute.
 pub const DOWNTIME_MS_MAX: u32 = 60_000;
 
-/// When a VM that the cluster had to place elsewhere migrates back to a preferred node.
+/// When a VM migrates back to a preferred node, after the cluster had to place it on another node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Failback {
     #[default]
@@ -94,7 +94,7 @@ impl Strength {
     }
 }
 
-/// The policy of a migration or a save for a guest that dirties memory faster than it can be written.
+/// What a migration or a save does if the guest dirties memory faster than the memory can be copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PreCopy {
@@ -174,8 +174,8 @@ pub struct ClusterSettings {
     pub quarantine_window_s: u64,
     /// How long a quarantine lasts.
     pub quarantine_s: u64,
-    /// The bandwidth limit for pre-copy, in MiB/s. Each copy that runs while its guest runs gets this value divided
-    /// by `drain_parallel`. 0 means no limit.
+    /// The bandwidth limit for pre-copy, in MiB/s. Each single pre-copy is limited to this value divided by
+    /// `drain_parallel`. 0 means no limit.
     pub pre_copy_mib_s: u32,
 }
 

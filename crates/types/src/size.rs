@@ -36,7 +36,7 @@ pub fn parse_mib(text: &str) -> Result<u64, String> {
     let mib = u64::try_from(kib / 1024).ok().filter(|mib| *mib <= SIZE_MIB_MAX);
     let mib = mib.ok_or_else(|| refuse("is too large"))?;
     if !fraction.is_multiple_of(divisor) || !kib.is_multiple_of(1024) {
-        // Guest memory comes in steps of 2 MiB, so only an even number is valid everywhere.
+        // Suggest an even number of MiB, because guest memory comes in steps of 2 MiB.
         let larger = (mib + 1).next_multiple_of(2);
         return Err(refuse(&format!("does not come to whole MiB; write {larger}M, for example")));
     }

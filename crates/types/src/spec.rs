@@ -92,7 +92,8 @@ mod tests {
     use super::*;
     use crate::{DiskOptions, NicOptions};
 
-    /// Every literal names all fields, as a program that was written against the first release may.
+    /// These struct literals name every field, as a program written against the first release may do. Adding a field
+    /// would break such a program.
     #[test]
     fn the_structs_of_the_first_release_keep_their_fields() {
         let options = DiskOptions {

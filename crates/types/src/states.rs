@@ -67,7 +67,7 @@ pub enum NodePhase {
 pub enum Arbiter {
     /// An exclusive lock on the shared storage, held for the VMM's whole life. The VM keeps running.
     Storage,
-    /// The lease. The VM pauses at the deadline, and resumes if the same epoch is granted again.
+    /// The node's lease. The VM pauses at the lease deadline, and resumes if the lease is renewed for the same epoch.
     Lease,
 }
 
@@ -75,7 +75,8 @@ pub enum Arbiter {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FenceProof {
-    /// The agent of the old runner reports its VMM reaped and its I/O drained, in the same boot.
+    /// The old runner's agent reports that the VMM has exited and its I/O has finished. The host has not rebooted in
+    /// between.
     Released { node: NodeId, boot_id: BootId },
     /// The old runner sealed the VM's state on the shared storage and released the VM.
     HandedOver { node: NodeId },
@@ -138,11 +139,12 @@ pub struct StateFileRef {
 }
 
 impl StateFileRef {
-    /// The extension of a path that names no file; see [`Self::is_direct`].
+    /// The file extension that marks a state which was sent over the network, so that no file exists at the path. See
+    /// [`Self::is_direct`].
     pub const DIRECT_EXTENSION: &str = "direct";
 
-    /// Whether the state was sent over the network instead of being stored. Only the VMM that sealed it and the VMM
-    /// that received it have it, and `hash` is a random token that both know.
+    /// Whether the state was sent over the network instead of being stored in a file. Only the sending and the
+    /// receiving VMM have such a state. Its `hash` is a random token that both VMMs know.
     pub fn is_direct(&self) -> bool {
         self.path.extension().is_some_and(|it| it == Self::DIRECT_EXTENSION)
     }
@@ -151,14 +153,14 @@ impl StateFileRef {
 /// Records that a runner which was cut off from the controllers has sealed its VM and released it. It is stored in
 /// the VM's claim, under the claim's lock.
 ///
-/// The record is authoritative, not the file: a failed seal may leave a file that looks sealed although its guest
-/// resumed. Every later holder of the claim preserves the record, until one is about to run a guest. That holder first
-/// erases it durably (docs/dev/model.md, `NoHandoverRecord`, `RecordKept`).
+/// This record is authoritative, not the state file: a failed seal may leave a file that looks sealed although its
+/// guest resumed. Every later holder of the claim preserves the record, until a holder is about to run a guest. That
+/// holder first erases the record durably (docs/dev/model.md, `NoHandoverRecord`, `RecordKept`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// The epoch under which the VM was sealed.
     pub epoch: Epoch,
-    /// The generation in the name of the state file.
+    /// The counter in the state file's name. It is unrelated to the generation of a replication.
     pub generation: u64,
     pub bytes: u64,
     /// As in [`StateFileRef`].

@@ -76,7 +76,7 @@ pub fn shell_word(word: impl AsRef<OsStr>) -> String {
         Some(text) if !text.is_empty() && text.bytes().all(is_plain) => text.to_owned(),
         Some(text) => format!("'{}'", text.replace('\'', r"'\''")),
         None => {
-            // Three octal digits cannot run into a digit that follows, as `\x` can in some shells.
+            // Use three octal digits. With `\x`, some shells would read a following digit as part of the escape.
             let spell = |byte: &u8| {
                 if is_plain(*byte) {
                     char::from(*byte).to_string()

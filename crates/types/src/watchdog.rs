@@ -1,4 +1,5 @@
-//! The timing of watchdog fencing: the inequality on which the fence proof `watchdog` depends.
+//! The timing of watchdog fencing: the inequality on which the fence proof `watchdog` depends. A *grant* is the
+//! leader's renewal of a node's lease.
 //!
 //! ```text
 //! node:        last grant's stamp t_s
@@ -18,9 +19,9 @@ use serde::{Deserialize, Serialize};
 pub struct WatchdogBound {
     /// The watchdog's timeout (Twd), as read back from the device.
     pub watchdog_ms: u64,
-    /// The oldest grant for which the fencer still pets the watchdog (P).
+    /// P: the fencer pets the watchdog only while the node's last lease renewal is at most this old.
     pub pet_ms: u64,
-    /// How long after its deadline a VMM that is still running is killed.
+    /// How long after the lease deadline the fencer kills a VMM whose guest is still running.
     pub stop_ms: u64,
 }
 
@@ -28,9 +29,10 @@ pub struct WatchdogBound {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WatchdogTiming {
-    /// W: how long the controller waits after the later of the last grant and its own election.
+    /// W: how long the leader waits for the fence proof. The wait starts at the node's last lease renewal or at the
+    /// leader's election, whichever is later.
     pub wait_ms: u64,
-    /// P: a fencer pets its watchdog only while the last grant is at most this old.
+    /// P: a fencer pets its watchdog only while the node's last lease renewal is at most this old.
     pub pet_ms: u64,
     /// Twd: the longest watchdog timeout, as the fencer reads it back.
     pub watchdog_ms: u64,
@@ -116,12 +118,13 @@ impl std::fmt::Display for Numbers {
 const TIME_MS_MAX: u64 = 3_600_000;
 
 impl WatchdogTiming {
-    /// The longest real time from a grant's timestamp until the host is reset.
+    /// The longest real time from the timestamp of a node's last lease renewal until the host is reset.
     pub fn reset_after_ms(&self) -> u64 {
         self.slow(self.pet_ms) + self.late(self.watchdog_ms) + self.reset_ms + self.net_ms
     }
 
-    /// The longest real time from a grant's timestamp until the host's VMs have paused or been killed.
+    /// The longest real time from the timestamp of a node's last lease renewal until the host's VMs have paused or been
+    /// killed.
     pub fn stopped_after_ms(&self, lease_ms: u64) -> u64 {
         self.slow(lease_ms) + self.stop_ms + self.drain_ms + self.net_ms
     }
@@ -280,8 +283,8 @@ mod tests {
     }
 
     proptest! {
-        /// The reason for the formula: whatever two clocks do within the drift, the wait ends after
-        /// the reset. Real time is in thousandths of a millisecond.
+        /// Checks the purpose of the formula: for any two clock rates within the allowed drift, the wait ends after the
+        /// host's reset. Real time is in microseconds.
         #[test]
         fn no_pair_of_clocks_ends_the_wait_before_the_reset(
             pet_ms in 500u64..3_000, watchdog_ms in 4_000u64..60_000, drift in 0u64..=500,

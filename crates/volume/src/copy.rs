@@ -25,8 +25,8 @@ pub struct CreateOptions {
     pub bytes: u64,
     /// The most that is copied per second; 0 for no limit.
     pub bytes_per_s: u64,
-    /// Whether an interrupted copy is resumed. The path must only ever be used for these contents, because an existing
-    /// file then counts as complete.
+    /// Whether an interrupted copy is resumed. If set, an existing file at the path counts as the finished copy. So the
+    /// path must never be used for any other contents.
     pub resumable: bool,
 }
 
@@ -37,7 +37,7 @@ pub fn create(target: &Target, source: Option<&Path>, bytes: u64, report: Report
     create_with(target, source, CreateOptions { bytes, ..CreateOptions::default() }, report)
 }
 
-/// [`create`] with more options.
+/// Like [`create`], with more options.
 pub fn create_with(
     target: &Target,
     source: Option<&Path>,
@@ -56,7 +56,7 @@ pub fn create_with(
     }
     let reached = |bytes| report(Progress { bytes, total_bytes });
     writing_to(target.storage(), || {
-        // If more is stored than the source has, it came from another source, so start again.
+        // If the partial copy is longer than the source, it came from another source, so start again.
         let choose = |stored| Ok(if stored <= total_bytes { stored } else { 0 });
         let mut part = if resumable {
             match Part::resume(target, choose, &reached)? {
@@ -134,7 +134,8 @@ pub(crate) fn copy(
     if source.start == 0 && writer.reflink(source)? {
         return Ok(());
     }
-    // If the source hides its holes, only the allocated blocks show how much is left.
+    // Estimate the remaining data from the allocated blocks. That also works for a source that does not report its
+    // holes.
     let left_bytes = source.allocated_bytes().saturating_sub(writer.allocated_bytes()?);
     require_space(storage, source.needed_bytes()?.min(left_bytes))?;
     writer.set_len(source.bytes)?;

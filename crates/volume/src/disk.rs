@@ -24,7 +24,8 @@ pub(crate) fn lock(file: &File, path: &Path, read_only: bool) -> Result<DiskLock
     lock_until(file, path, read_only, Instant::now() + LOCK_WAIT)
 }
 
-/// Locks an open file, and checks that `path` still names it. It waits for another holder until `until`.
+/// Locks an open file, and checks that `path` still names it. If another process holds the lock, this waits until the
+/// deadline `until`.
 pub fn lock_until(file: &File, path: &Path, read_only: bool, until: Instant) -> Result<DiskLock> {
     let in_use = || VolumeError::InUse { path: path.into() };
     let lock = DiskLock::acquire_within(file, path, read_only, None, until);
@@ -80,7 +81,8 @@ pub(crate) fn remove_map(path: &Path) -> Result<()> {
     }
 }
 
-/// Grows a disk file with a hole. The present size is accepted, so that a call can be repeated.
+/// Grows a disk file to `bytes` by appending a hole. A file that already has this size is not an error, so that a call
+/// can be repeated.
 ///
 /// The disk's changed-block tracking is on `default_storage`. If that is `None`, the next backup compares the whole
 /// disk.
@@ -114,22 +116,22 @@ pub(crate) fn require_not_smaller(path: &Path, present: u64, bytes: u64) -> Resu
     )))
 }
 
-/// Removes a file, its `.part` with the sidecar, and its `.restoring`. A missing file is not an error.
+/// Removes a file and its helper files: `.part`, `.part.pos` and `.restoring`. A missing file is not an error.
 pub fn remove(target: &Target) -> Result<()> {
     let path = target.path();
     let unlink = |path: &Path| if_found(fs::remove_file(path).context("remove", path));
     let _locked = if_found(open_locked(path))?;
-    // Remove the `.part` first, so that a copy that is still running cannot recreate the file or the sidecar.
+    // Remove the `.part` first, so that a copy that is still running cannot recreate the file or its `.part.pos`.
     let removed_part = unlink(&part_path(path))?.or(remove_sidecar(path)?);
     if unlink(path)?.or(removed_part).is_some() {
         sync_parent(path)?;
     }
-    // Remove the map last, because without it the disk would appear complete.
+    // Remove the `.restoring` map last, because without it a partly restored disk would appear complete.
     remove_map(path)
 }
 
-/// Renames `from` over the disk file `to`, keeping the disk's owner and mode. If `to` is a symbolic link, the
-/// file behind it is replaced, or overwritten if it is on another file system. A missing disk is created.
+/// Renames `from` over the disk file `to`, keeping the disk's owner and mode. If `to` is a symbolic link, the link's
+/// target is replaced. A target on another file system is overwritten in place instead. A missing disk is created.
 pub fn replace(from: &Path, to: &Path) -> Result<()> {
     if parent(from) != parent(to) || from == to {
         return Err(VolumeError::Invalid(format!(

@@ -1,8 +1,8 @@
 //! Files on storages: sparse copies, uploads and cloud-init seeds.
 //!
-//! A new file is written as `PATH.part`, flushed, and then renamed, so its name never shows an incomplete file.
-//! An error or a cancellation removes the `.part`. After a crash, the next attempt reuses it and [`remove`]
-//! deletes it. A resumable copy or upload keeps it if it is interrupted, and the next attempt continues it.
+//! A new file is written as `PATH.part`, flushed, and then renamed, so its name never shows an incomplete file. An
+//! error or a cancellation removes the `.part`. A `.part` that a crash leaves is reused by the next attempt, or deleted
+//! by [`remove`]. An interrupted resumable copy or upload keeps its `.part`, and the next attempt continues from there.
 //!
 //! An existing disk is changed only under the lock that VMMs take. One that an instant restore has
 //! not filled yet can only be removed, overwritten as a whole, or copied with its storage.

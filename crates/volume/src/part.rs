@@ -1,13 +1,13 @@
 //! A new file under its temporary name.
 //!
-//! A resumable file has a sidecar, `PATH.part.pos`, with the offset up to which the part is flushed and correct. These
-//! rules keep that true, whenever a writer crashes:
+//! A resumable file has a sidecar, `PATH.part.pos`, with the offset up to which the `.part` file (the *part*) is
+//! flushed and correct. These rules keep that true, whenever a writer crashes:
 //!
 //! - Only the holder of the part's lock writes the sidecar, and it flushes the part before it raises the offset.
-//! - A writer first replaces the sidecar durably, and then cuts the part at its offset. What lay behind may be
-//!   damaged, and would show where zeros are skipped.
-//! - It creates that name once, and from then on writes to the open file. So it cannot bring back a sidecar that was
-//!   removed, or change that of a successor to which an NFS server has given its lock.
+//! - A writer first replaces the sidecar durably, and then truncates the part at that offset. Data beyond the
+//!   offset may be damaged, and would survive wherever the writer skips zeros.
+//! - A writer creates the sidecar once, and from then on writes to the open file. So it cannot recreate a sidecar that
+//!   was removed. Nor can it change a successor's sidecar after an NFS server has given the lock to that successor.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read};
@@ -30,8 +30,8 @@ use crate::writer::Writer;
 pub(crate) const FILE_MODE: u32 = 0o600;
 /// Roughly the most work that a crash can lose.
 const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
-/// How long to wait for the previous writer. A call from a former leader holds the lock until its agent notices that
-/// the leader is gone.
+/// How long to wait for the previous writer's lock. If a former leader started that write, the lock is held until the
+/// agent notices that the leader is gone.
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
 const SIDECAR_BYTES_MAX: u64 = 64;
 
@@ -55,8 +55,8 @@ pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     if !found.is_file() {
         return Err(VolumeError::Refused(format!("`{}` is not a regular file", path.display())));
     }
-    // If the sidecar still exists, the file is incomplete: a writer that had lost its NFS lock has renamed the part
-    // that its successor was writing.
+    // If `PATH.part.pos` still exists, the file is incomplete. This happens when a writer that has lost its NFS lock
+    // renames the `.part` file while its successor is still writing it.
     if if_found(fs::fresh_stat(sidecar_path(path)).context("look up", path))?.is_some() {
         return Ok(None);
     }
@@ -65,7 +65,7 @@ pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     Ok(Some(found.bytes))
 }
 
-/// The offset in the sidecar, or 0 if there is any doubt.
+/// The offset that `PATH.part.pos` records, or 0 if that file is missing or cannot be trusted.
 fn stored_bytes(destination: &Path) -> u64 {
     let read = || {
         let path = sidecar_path(destination);
@@ -83,15 +83,15 @@ fn sidecar_path(destination: &Path) -> PathBuf {
     part_path(destination).with_added_extension("pos")
 }
 
-/// The sidecar's contents. The length is fixed, so that it can be overwritten in place. The offset is repeated to
-/// detect a torn write.
+/// The contents of `PATH.part.pos`. The length is fixed, so that the file can be overwritten in place. The offset is
+/// repeated to detect a torn write.
 fn sidecar_text(offset: u64) -> String {
     format!("{offset:020} {offset:020}\n")
 }
 
-/// Removes the sidecar. Returns `None` if there was none.
+/// Removes `PATH.part.pos`. Returns `None` if it did not exist.
 pub(crate) fn remove_sidecar(destination: &Path) -> Result<Option<()>> {
-    // A jailed process gets no resumable files, and no grant for this name.
+    // A jailed process never writes resumable files, and has no grant for `PATH.part.pos`.
     if bellwether_broker::is_jailed() {
         return Ok(None);
     }
@@ -122,19 +122,19 @@ pub(crate) enum Resumed {
     Complete(u64),
 }
 
-/// The file `PATH.part`. It becomes `PATH` with [`Part::commit`], and is removed if it is dropped before, unless it is
-/// resumable and was interrupted.
+/// The file `PATH.part`. It becomes `PATH` with [`Part::commit`]. Dropping it before the commit removes the file,
+/// unless the write is resumable and was interrupted.
 ///
 /// Its lock keeps a second writer out, and distinguishes a live `.part` from one that a crash has left.
 pub(crate) struct Part {
     file: File,
     path: PathBuf,
     destination: PathBuf,
-    /// The open sidecar, if the part is resumable.
+    /// The open `PATH.part.pos`, which records the offset to resume from. `None` if the write is not resumable.
     sidecar: Option<File>,
     /// The offset up to which the part is written.
     reached: AtomicU64,
-    /// The offset in the sidecar.
+    /// The offset that `PATH.part.pos` records.
     saved: AtomicU64,
     is_kept: bool,
     _lock: DiskLock,
@@ -155,9 +155,9 @@ impl Part {
         Ok(part)
     }
 
-    /// Resumes the work of earlier writers, and waits for one that still holds the lock. `choose` gets the stored
-    /// offset, and returns that or a lower one. `report` gets the stored offset too. If either fails, the stored data
-    /// is kept.
+    /// Resumes an interrupted write, after waiting for any writer that still holds the lock. `choose` is called with
+    /// the stored offset, and returns the offset to resume from, which must not be higher. `report` is called with the
+    /// stored offset too. If either callback fails, the stored data is kept.
     pub(crate) fn resume(
         target: &Target,
         choose: impl FnOnce(u64) -> Result<u64>,
@@ -212,7 +212,7 @@ impl Part {
         let path = sidecar_path(&self.destination);
         self.sidecar = Some(open(&path, Open::write().create(FILE_MODE)).context("create", &path)?);
         self.reached.store(offset, Relaxed);
-        // Saving also detects that the part was removed before the new sidecar existed.
+        // Saving the offset also detects whether the `.part` file was removed before the new `PATH.part.pos` existed.
         self.save()?;
         sync_parent(&path)?;
         self.cut()
@@ -259,7 +259,7 @@ impl Part {
         Ok(())
     }
 
-    /// Keeps a resumable part for the next writer, unless it is empty or cannot be flushed.
+    /// Keeps the `.part` file of a resumable write for the next writer, unless the file is empty or cannot be flushed.
     pub(crate) fn interrupt(&mut self) {
         self.is_kept = self.sidecar.is_some() && self.offset() > 0 && self.save().is_ok();
     }
@@ -280,13 +280,13 @@ impl Part {
         remove_map(&destination)
     }
 
-    /// Like `commit`, but keeps the map of an instant restore.
+    /// Like `commit`, but keeps the `.restoring` file, which lists the blocks that an instant restore has yet to fill.
     pub(crate) fn rename(mut self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
         self.file.sync_all().context("flush", &self.path)?;
         let _replaced = if_found(open_locked(&self.destination))?;
         self.interrupt_if_cancelled(proceed())?;
         self.require_names()?;
-        // Remove the sidecar first, so that no crash leaves it next to a complete file.
+        // Remove `PATH.part.pos` before the rename, so that a crash cannot leave it next to a complete file.
         if self.sidecar.take().is_some() {
             remove_sidecar(&self.destination)?;
         }
@@ -306,7 +306,8 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // After a commit, a removal or the loss of the lock, the names may belong to another writer.
+        // Check that the paths still name our files. After a commit, a removal or the loss of the lock, they may name
+        // another writer's files.
         let path = sidecar_path(&self.destination);
         let sidecar = self.sidecar.take().and_then(|file| Naming::of(&path, &file).ok());
         let has_its_name = names(&self.path, &self.file);

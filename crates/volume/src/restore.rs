@@ -44,7 +44,8 @@ impl Restored {
         })
     }
 
-    /// Flushes the file and renames it into place. If ranges are `missing`, their restore map is made durable first.
+    /// Flushes the file and renames it into place. If `missing` is not empty, first writes the `.restoring` map, which
+    /// lists those ranges as not yet restored.
     pub fn commit(self, missing: &[Range<u64>]) -> Result<()> {
         let Self { target, part, .. } = self;
         let path = target.path();

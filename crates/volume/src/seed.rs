@@ -34,7 +34,8 @@ const OVERHEAD_BYTES: usize = 256 << 10;
 /// `BS_VolID` in the boot sector.
 const SERIAL: Range<usize> = 39..43;
 
-/// Creates or replaces a seed, and returns its size. The files that `files` lacks are taken from `copy_from`.
+/// Creates or replaces a cloud-init seed, and returns its size. Any file of the existing seed `copy_from` that is not
+/// in `files` is carried over.
 pub fn create_seed(
     target: &Target,
     files: SeedFiles,

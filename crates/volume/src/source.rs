@@ -15,7 +15,7 @@ use crate::error::{Context, Result, VolumeError};
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// An open file or block device. What is appended after the opening is not read.
+/// An open file or block device. Data that is appended after it was opened is not read.
 pub struct Source {
     pub file: File,
     pub path: PathBuf,
@@ -47,7 +47,7 @@ impl Source {
         next_extent(&self.file, &self.path, offset..self.bytes)
     }
 
-    /// Calls `visit` with each range of data in ascending order, in pieces of at most `bytes_max`.
+    /// Calls `visit` with each range of data in ascending order, in chunks of at most `bytes_max`.
     pub fn for_each_chunk(
         &self,
         bytes_max: u64,

@@ -18,7 +18,8 @@ pub fn space(path: &Path) -> Result<Space> {
     Ok(Space { total_bytes: found.total_bytes, free_bytes: found.available_bytes })
 }
 
-/// Refuses work that does not fit. It would fail anyway, but only after filling the storage and stalling the VMs on it.
+/// Fails if the storage has less than `needed_bytes` free. The work would fail anyway, but only after filling the
+/// storage and stalling the VMs on it.
 pub fn require_space(storage: &Path, needed_bytes: u64) -> Result<()> {
     let Space { total_bytes, free_bytes } = space(storage)?;
     // A file system without a size limit reports zeros.

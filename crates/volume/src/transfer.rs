@@ -34,8 +34,9 @@ pub fn upload(
     upload_from(target, total_bytes, None, frames, report)
 }
 
-/// Like [`upload`], but resumable if it has an `offset`: that many bytes of earlier attempts are kept, at most what
-/// [`crate::resume_offset`] returned. If the file exists, it is complete, and the frames are only checked.
+/// Like [`upload`], but resumable if `offset` is given. The first `offset` bytes from earlier attempts are kept.
+/// `offset` must not exceed what [`crate::resume_offset`] returned. If the final file already exists, the upload is
+/// complete, and the frames are only validated.
 pub fn upload_from(
     target: &Target,
     total_bytes: u64,

@@ -43,7 +43,8 @@ pub fn copy_storage(from: &Path, to: &Path, mark: &str, report: Report) -> Resul
         let mut tree = NewTree { from, to, created: Vec::new() };
         tree.fill(&plan.entries, &reached)?;
         sync_parent(&to.join(mark))?;
-        // List the marker file for cleanup first, because the commit can fail after its rename.
+        // Add the marker file to the clean-up list before committing it, because the commit can still fail after it has
+        // renamed the file.
         tree.created.push(to.join(mark));
         new_mark.commit(|| reached(total_bytes))?;
         tree.created.clear();

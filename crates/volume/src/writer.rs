@@ -62,7 +62,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Shares all blocks with the source. If the storage cannot, the result is false and the file is empty.
+    /// Makes the file a reflink of the whole source. If the storage does not support that, returns false and leaves the
+    /// file empty.
     pub(crate) fn reflink(&self, source: &Source) -> Result<bool> {
         match fs::clone_file(&source.file, self.file) {
             Ok(()) => Ok(true),

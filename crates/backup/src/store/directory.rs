@@ -44,7 +44,7 @@ impl Directory {
         CONFIGS.iter().any(|name| fs::stat(self.root.join(name)).is_ok())
     }
 
-    /// Fails if the repository is not mounted, to distinguish that from a missing object.
+    /// Fails if the repository is not mounted, so that an unmounted repository is not mistaken for a missing object.
     fn require_mounted(&self) -> Result<()> {
         if self.is_mounted() {
             return Ok(());

@@ -22,8 +22,8 @@ pub const READ_BYTES_MAX: u64 = 64 << 20;
 
 const FULL_REMEDY: &str = "Free space on the target, or delete old backups";
 
-/// Named objects. A name is `NAME` or `FOLDER/NAME`. Each call sees the effects of all calls that have returned, also
-/// of those on other hosts. `Display` says where the store is.
+/// A store of named objects. A name is `NAME` or `FOLDER/NAME`. Each call sees the effects of all calls that have
+/// already returned, on any host. `Display` shows the store's location.
 pub trait Store: fmt::Display + Send + Sync {
     /// Writes an object durably and atomically. After an error it may or may not exist.
     fn put(&self, name: &str, data: Bytes) -> Result<()>;

@@ -23,10 +23,11 @@ use crate::{Error, ErrorKind, Result};
 
 /// With the pauses between them, this many attempts outlast 35 s of errors, such as a server restart.
 const ATTEMPTS: u32 = 12;
-/// The lower limit on attempts until the server has answered once: a wrong address is then more likely than an outage.
+/// The number of attempts while the server has never answered. It is smaller, because a wrong address is then more
+/// likely than an outage.
 const FIRST_ATTEMPTS: u32 = 5;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// No attempt begins later than this many stall timeouts after the first failure.
+/// Retrying stops once this many stall timeouts have passed since the first failure.
 const STALLS: u32 = 3;
 
 pub struct S3 {
@@ -279,7 +280,7 @@ fn parse<'a>(url: &'a str, region: &str) -> Option<(String, &'a str, Path)> {
     is_name(bucket).then_some((endpoint, bucket, Path::parse(prefix).ok()?))
 }
 
-/// The server in an [`S3Location::url`], for choosing a proxy; `None` if that is invalid.
+/// The server that an [`S3Location::url`] names, for choosing a proxy; `None` if the URL is invalid.
 pub fn endpoint(url: &str, region: &str) -> Option<http::Uri> {
     parse(url, region_or_default(region))?.0.parse().ok()
 }
@@ -288,7 +289,7 @@ fn region_or_default(region: &str) -> &str {
     if region.is_empty() { "us-east-1" } else { region }
 }
 
-/// The TCP port of the server in an [`S3Location::url`]; `None` if that is invalid.
+/// The TCP port of the server that an [`S3Location::url`] names; `None` if the URL is invalid.
 pub fn port(url: &str) -> Option<u16> {
     let endpoint = endpoint(url, "")?;
     endpoint.port_u16().or(Some(if endpoint.scheme_str() == Some("http") { 80 } else { 443 }))

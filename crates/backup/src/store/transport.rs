@@ -96,7 +96,8 @@ impl Transport {
         Ok(Self { client, stall_timeout, access_key_id, has_seen_versions: Arc::default() })
     }
 
-    /// Whether a reply has shown that the bucket is versioned. Every reply to a PUT or DELETE on such a bucket does.
+    /// Whether any reply so far has shown that the bucket is versioned. A versioned bucket shows this in every reply to
+    /// a PUT or DELETE.
     pub fn has_seen_versions(&self) -> bool {
         self.has_seen_versions.load(Relaxed)
     }
@@ -156,7 +157,7 @@ fn extra_roots(pem: &str) -> Result<RootCertStore> {
     if roots.is_empty() && !pem.is_empty() { Err(bad()) } else { Ok(roots) }
 }
 
-/// A request body in small frames, each of which shows that the connection is alive.
+/// A request body that is sent in small frames. Each frame that is sent shows that the connection has not stalled.
 struct Upload {
     body: HttpRequestBody,
     rest: Bytes,

@@ -1,4 +1,4 @@
-//! Garbage collection, and crashes and concurrent work at each request.
+//! Tests garbage collection, with a crash or concurrent work injected at each storage request in turn.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -51,8 +51,8 @@ fn assert_recovers(target: &Target, repository: &Repository) -> usize {
 
 type Fault = Arc<dyn Fn(bool) -> Result<()> + Send + Sync>;
 
-/// Runs `work` from the same state again and again, with `fault(true)` at its first request, then at its second, and
-/// so on, and `fault(false)` at all requests that follow. Heartbeats are lost unless `has_heartbeat` is set.
+/// Runs `work` repeatedly from the same state. Run N calls `fault(true)` at the Nth storage request, and `fault(false)`
+/// at every later request. Heartbeats are dropped unless `has_heartbeat` is set.
 fn at_each_request(
     target: &Target,
     client: &Client,

@@ -8,8 +8,8 @@ use tempfile::TempDir;
 
 use crate::support::*;
 
-/// Creates three backups. The returned pack holds chunk 1 and the map of `web`. `clone` shares that chunk, and `db`
-/// does not.
+/// Creates the backups `web`, `clone` and `db`. The returned pack holds the file map of `web` and its chunk 1. `clone`
+/// shares that chunk, and `db` does not.
 fn three_backups() -> (TempDir, Repository, Manifest, PathBuf) {
     let (directory, repository) = in_directory();
     let web = back_up(&repository, "web", &disk([1, 0])).unwrap();

@@ -241,7 +241,7 @@ fn a_repository_on_s3_outlasts_errors_short_replies_and_stalls() {
         Fault::ShortReply,
         Fault::StallInRequest,
     ];
-    // Each kind of request meets each fault once, and no request meets two in a row.
+    // Inject each fault once into each kind of request, and never two faults in a row into one request.
     let seen = Arc::new(Mutex::new(Vec::<(&str, String)>::new()));
     let log = seen.clone();
     let location = proxy(Some(server.address), move |head| {

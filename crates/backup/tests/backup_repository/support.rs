@@ -15,13 +15,13 @@ pub const KEY: &[u8] = b"correct horse battery staple";
 pub const DISK: &str = "disk-0";
 pub const CHUNK: u64 = CHUNK_BYTES as u64;
 
-/// Packs of four chunks, and a short timeout after which a prune fences a writer.
+/// Packs of four chunks, and a short timeout after which garbage collection cancels a silent writer.
 pub const TUNING: Tuning = Tuning {
     pack_bytes: 1 << 20,
     heartbeat: Duration::from_millis(20),
     writer_timeout: Duration::from_millis(100),
 };
-/// For tests in which no writer may be fenced.
+/// For tests in which garbage collection must not cancel any writer.
 pub const PATIENT: Tuning = Tuning { writer_timeout: Duration::from_secs(60), ..TUNING };
 
 /// Incompressible bytes that do not end in a zero.
@@ -34,7 +34,7 @@ pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     data
 }
 
-/// A chunk of noise for each seed, and of zeros for 0.
+/// Disk contents with one pseudo-random chunk for each seed. The seed 0 gives a chunk of zeros.
 pub fn disk(seeds: impl IntoIterator<Item = u64>) -> Vec<u8> {
     let chunk = |seed| if seed == 0 { vec![0; CHUNK_BYTES] } else { noise(seed, CHUNK_BYTES) };
     seeds.into_iter().map(chunk).collect::<Vec<_>>().concat()

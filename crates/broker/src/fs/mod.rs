@@ -39,8 +39,8 @@ pub fn open(path: impl AsRef<Path>, how: Open) -> io::Result<File> {
     descriptor(on_path(path, OnPath::Open(how))?).map(File::from)
 }
 
-/// An empty file without a name, whose space is freed when it is closed. A jailed data mover gets one in a directory
-/// where it may write a file.
+/// Creates an empty file without a name, whose space is freed when it is closed. A jailed data mover may do this in any
+/// directory in which it may write a file.
 pub fn temporary(directory: impl AsRef<Path>) -> io::Result<File> {
     descriptor(on_path(directory, OnPath::Temporary)?).map(File::from)
 }
@@ -98,7 +98,8 @@ pub fn create_dir_all(path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
     }
 }
 
-/// Lists a directory. If it is only a parent of granted paths, a jailed process sees just the granted entries.
+/// Lists a directory. If a jailed process is granted only some paths below the directory, it sees only the granted
+/// entries.
 pub fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<Entry>> {
     match on_path(path, OnPath::ReadDir)?.0 {
         Outcome::Entries(entries) => Ok(entries),
@@ -116,7 +117,7 @@ pub fn stat(path: impl AsRef<Path>) -> io::Result<Stat> {
     stat_with(path, OnPath::Stat)
 }
 
-/// Like [`stat`], but asks the server, also about the path's directory.
+/// Like [`stat`], but bypasses the NFS client's cache, for both the file and its directory.
 pub fn fresh_stat(path: impl AsRef<Path>) -> io::Result<Stat> {
     stat_with(path, OnPath::FreshStat)
 }
@@ -184,8 +185,9 @@ fn on_path(path: impl AsRef<Path>, operation: OnPath) -> io::Result<(Outcome, Ve
     }
 }
 
-/// Runs an operation on open files. NFS and FUSE send these operations with the credentials of their caller, not of the
-/// file's opener. The server refuses a jailed process's credentials, so the jailer then repeats the operation.
+/// Runs an operation on open files. NFS and FUSE send these operations with the credentials of the calling process, not
+/// those of the process that opened the file. If the server refuses a jailed process for that reason, the jailer
+/// repeats the operation.
 fn on_files(operation: OnFile, files: &[BorrowedFd]) -> io::Result<u64> {
     match operation.run(files) {
         Err(error) if is_jailed() && error.kind() == ErrorKind::PermissionDenied => {

@@ -132,8 +132,8 @@ pub(super) fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result
     Ok(fs::read_dir(path)?.map(entry))
 }
 
-/// Creates an unnamed file. Its mode lets a program with another uid reopen it through its descriptor; that is safe,
-/// because the file has no name when the mode is set.
+/// Creates an unnamed file. Its mode lets a program with another uid reopen it through its descriptor. That mode is
+/// safe, because the file has no name by which others could open it.
 fn temporary(directory: &Path) -> io::Result<File> {
     let file = tempfile::tempfile_in(directory)?;
     file.set_permissions(Permissions::from_mode(0o666)).map(|()| file)

@@ -21,7 +21,7 @@ pub fn replace<T>(
     renamed.inspect_err(|_| drop(remove_file(staged)))
 }
 
-/// [`replace`] with these bytes, for a file that need not outlast a power failure.
+/// Like [`replace`], with `bytes` as the new contents. Use it for a file that need not survive a power failure.
 pub fn replace_with(path: &Path, staged: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     replace(path, staged, Open::write().create(mode).truncate(), |mut file| file.write_all(bytes))
 }

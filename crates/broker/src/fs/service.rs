@@ -18,8 +18,8 @@ const OPEN_FLAGS: i32 = libc::O_DIRECT
     | libc::O_NOFOLLOW
     | libc::O_CLOEXEC;
 
-/// The most directory entries that a VMM may list, because a listing uses the jailer's memory, which has no limit. A
-/// VMM's directories have far fewer entries.
+/// The most directory entries that a VMM may list. A listing is built in the jailer's memory, which no cgroup limits. A
+/// VMM's directories normally have far fewer entries.
 pub(super) const RUNNER_ENTRIES_MAX: usize = 4096;
 
 type Answer = io::Result<(Outcome, Vec<OwnedFd>)>;
@@ -31,19 +31,22 @@ pub struct FileService {
 }
 
 impl FileService {
-    /// `identity_of` gives the uid under which a file was opened, if that was not the jailer's.
+    /// Creates the service. `identity_of` returns the uid under which a file was opened, or `None` if that was the
+    /// jailer's own uid.
     pub fn new(identity_of: impl Fn(&File) -> Option<u32> + Send + Sync + 'static) -> Self {
         Self { identity_of: Box::new(identity_of) }
     }
 
     /// Runs an operation on descriptors from the child. The kernel checks that they were opened with the necessary
-    /// access. Running it under the opener's uid keeps a fenced disk fenced.
+    /// access. The operation runs under the uid that opened the file, so a runner that was shut out of a disk stays
+    /// shut out.
     fn on_files(&self, operation: OnFile, fds: Vec<OwnedFd>) -> Answer {
         let files: Vec<File> = fds.into_iter().map(File::from).collect();
         if !files.iter().all(|file| file.metadata().is_ok_and(|it| it.is_file())) {
             return Err(refused("this operation on anything but a regular file"));
         }
-        // Only files in memory have seals. Their pages would be charged to the jailer, outside its child's cgroup.
+        // Refuse files in memory, which are the only ones that support F_GET_SEALS. Their pages would be charged to the
+        // jailer, outside its child's cgroup.
         if files.iter().any(|file| fcntl_get_seals(file).is_ok()) {
             return Err(refused("this operation on a file in memory"));
         }
@@ -175,8 +178,8 @@ fn resolve(grants: &Grants, path: &Path, writes: bool) -> io::Result<Resolved> {
     Ok(Resolved { directory: Some(directory), path })
 }
 
-/// Resolves a name that is to be removed, replaced or linked. Those operations are refused for a device such as
-/// /dev/kvm, even if it is granted as writable.
+/// Resolves a name that is to be removed, replaced or linked. Refuses a device such as /dev/kvm, even if the device is
+/// granted as writable.
 fn movable(grants: &Grants, path: &Path) -> io::Result<Resolved> {
     let resolved = resolve(grants, path, true)?;
     match std::fs::symlink_metadata(&resolved.path) {

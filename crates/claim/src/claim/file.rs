@@ -13,7 +13,8 @@ use crate::ofd::{self, Mode};
 use crate::ownership::{self, OWNER_CHANGED, OWNERS};
 use crate::record::{self, ClaimRecord, FILE_LENGTH, Slot};
 
-/// The most attempts to lock a claim file that is concurrently removed or given a new owner.
+/// The most attempts to lock a claim file. An attempt is repeated if another process removes the file or changes its
+/// owner meanwhile.
 const VANISHED_MAX: u32 = 16;
 
 /// The user as which a claim file is opened.
@@ -68,7 +69,8 @@ pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked
             given.map_err(io_error("changing the owner", path))?;
             continue;
         }
-        // The lock excludes the next contender only if that contender opens the same file and locks the same byte.
+        // Check that the file was not replaced or given a new owner meanwhile. The lock excludes the next contender
+        // only if that contender opens the same file and locks the same byte.
         let is_shut_out = ownership::is_shut_out(&file, owner).map_err(io_error("stat", path))?;
         if !is_shut_out && still_named(path, &file).map_err(io_error("stat", path))? {
             return Ok(Some((file, owner)));
@@ -77,7 +79,8 @@ pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked
     Err(vanishing(path))
 }
 
-/// A file that has no owner from [`OWNERS`] yet is opened as this process.
+/// Opens a claim file as the user that `access` selects. If the file has no owner from [`OWNERS`] yet, it is opened
+/// with this process's own uid.
 fn open(path: &Path, access: Access) -> io::Result<Locked> {
     if access != Access::Plain {
         let handle = ownership::handle(path)?;
@@ -112,10 +115,11 @@ pub(super) fn still_named(path: &Path, file: &File) -> io::Result<bool> {
 }
 
 /// Creates a claim file, which is complete and durable before it is linked under its name. If another process creates
-/// it first, that file is used.
+/// the file first, the other process's file is kept.
 fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
     let scratch = path.with_extension(format!("new-{}", Uuid::new_v4()));
-    // Not `create_new`: an open that is refused for O_DIRECT has already created the file.
+    // Do not use `create_new`. If the file system refuses O_DIRECT, the open is retried, and the refused open has
+    // already created the file.
     let opened = ofd::open(&scratch, Open::write().create(0o666));
     let written = opened.and_then(|mut file| {
         file.write_all(&record::unclaimed_file(ours))?;

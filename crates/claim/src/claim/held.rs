@@ -47,7 +47,7 @@ pub struct State {
     pub fencing: FencingMethod,
 }
 
-/// The lock belongs to the open file, which is opened close-on-exec.
+/// A claim that this process has locked. The lock belongs to the open file, which is opened close-on-exec.
 #[derive(Debug)]
 pub(crate) struct HeldClaim {
     path: PathBuf,
@@ -56,8 +56,8 @@ pub(crate) struct HeldClaim {
     slot: Slot,
     slot_index: usize,
     state: State,
-    /// The predecessor's promise, kept until this runner's guest starts. If this runner fails before that, its own
-    /// successor must still wait for the older guest.
+    /// The previous runner's pause promise, which stays in the claim until this runner's guest starts. If this runner
+    /// fails before that, the next runner must still wait until the previous runner's guest has paused.
     carried: Option<PausePromise>,
 }
 
@@ -156,8 +156,9 @@ impl HeldClaim {
         }
     }
 
-    /// Distinguishes being shut out from a storage failure. After a restart of the NFS server, a runner that was shut
-    /// out gets EIO instead of EACCES, so this checks the file's owner.
+    /// Turns an I/O error into a shut-out error if the storage has shut this runner out. The error code alone is not
+    /// enough: after a restart of the NFS server, such a runner gets EIO instead of EACCES. So this checks the file's
+    /// owner.
     fn explain(&self, error: ClaimError) -> ClaimError {
         let ClaimError::Io { source, .. } = &error else { return error };
         if self.state.fencing == FencingMethod::Eviction && is_evicted(source) {
@@ -221,7 +222,8 @@ impl HeldClaim {
         self.slot.succeed(self.slot_index, record).0
     }
 
-    /// Writes `slot`, with an up-to-date promise, over the slot that is not current, and syncs it.
+    /// Writes `slot` with an up-to-date pause promise, and syncs it. The file has two slots; this overwrites the one
+    /// that does not hold the current record.
     fn put(&mut self, slot: Slot, terms: Terms) -> Result<(), ClaimError> {
         let written_ns = boottime_ns();
         let own =
@@ -244,11 +246,12 @@ impl HeldClaim {
         Ok(())
     }
 
-    /// Renews this host's NFS lease with a statfs. With pNFS, writes go to a data server and do not renew the lease at
-    /// the metadata server, which keeps the locks; a statfs always goes to the metadata server. Call it before the
-    /// write, so that the write fails if this call made the client discover that its locks are lost.
+    /// Renews this host's NFS lease with a statfs. With pNFS, writes go to a data server, so they do not renew the
+    /// lease at the metadata server, which keeps the locks. A statfs always goes to the metadata server. Call this
+    /// before writing the claim: if the statfs reveals that the locks are lost, the write then fails.
     fn renew_server_lease(&mut self) -> io::Result<()> {
-        // On CephFS a statfs goes to a monitor, whose failure must not hold up a renewal.
+        // Skip the statfs on CephFS. There it goes to a Ceph monitor, and a failed monitor must not delay the claim's
+        // renewal.
         if self.state.fencing == FencingMethod::Eviction {
             return Ok(());
         }

@@ -70,8 +70,8 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if let Some(lun) = self.reserved.take() {
-            // If the release fails, the next runner preempts the reservation. Release before unlocking, because the LUN
-            // cannot tell this runner from the next one on the same host.
+            // Release the LUN before unlocking the file, because the LUN cannot tell this runner from the next one on
+            // the same host. If the release fails, the next runner preempts the reservation.
             let _given_back = lun.release_if_taken();
         }
         // If this fails, the lock ends with the last descriptor of the file: late, but safe.

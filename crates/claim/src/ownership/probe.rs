@@ -46,7 +46,7 @@ fn path_of(storage: &Path, probe: Uuid) -> PathBuf {
     storage.join(format!("{PREFIX}{probe}"))
 }
 
-/// The holder's side. Dropping it removes the file.
+/// The probe on the host that writes the test file first and is then shut out. Dropping it removes the file.
 #[derive(Debug)]
 pub struct Probe {
     file: File,
@@ -87,7 +87,7 @@ impl Probe {
     }
 }
 
-/// The other host's side: takes over the probe file as a successor takes over a disk.
+/// Runs on the second host: takes over the probe file in the same way as a new runner takes over a disk.
 pub fn take_over(storage: &Path, probe: Uuid) -> Result<(), ProbeError> {
     let path = path_of(storage, probe);
     let file = ofd::open(&path, Open::read().flags(libc::O_NOFOLLOW));

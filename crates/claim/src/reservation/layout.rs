@@ -1,7 +1,8 @@
 //! Determines from sysfs how a block device maps to LUNs.
 //!
-//! A reservation always covers a whole LUN, but the kernel does not reliably refuse one for a part of it:
-//! Linux 5.10 and 6.1 pass it on from a partition, and device-mapper passes it on from any single target.
+//! A reservation always covers a whole LUN, but the kernel does not reliably refuse to reserve a device that is only
+//! part of a LUN. Linux 5.10 and 6.1 forward the command from a partition to the LUN, and device-mapper forwards it
+//! from any map with a single target.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +17,7 @@ const DEPTH_MAX: usize = 8;
 pub enum Layout {
     /// A whole device with one path.
     Whole,
-    /// A whole LUN under this map of multipath-tools.
+    /// A whole LUN behind a multipath device of multipath-tools. The path is that device's directory.
     Multipath(PathBuf),
     /// Not exactly one whole device. The text describes it for an error message.
     Part(&'static str),
@@ -45,7 +46,8 @@ impl Layout {
     }
 }
 
-/// The paths of a multipath map that are up. A command to a blocked path would wait for the transport's timeout.
+/// The SAN paths of a multipath device that are up. Blocked paths are left out, because a command to one would wait for
+/// the transport's timeout.
 pub fn running_paths(map: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let is_running =
         |path: &PathBuf| attribute(path, "device/state").is_ok_and(|state| state == "running");

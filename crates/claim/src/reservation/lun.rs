@@ -49,7 +49,7 @@ pub fn knows_reservations(device: &File) -> bool {
 struct Lun {
     file: File,
     layout: Layout,
-    /// The sysfs directories of the paths of a multipath LUN that the last commands were sent to.
+    /// For a multipath LUN: the sysfs directory of each SAN path to which the last commands were sent.
     paths: BTreeSet<PathBuf>,
 }
 
@@ -80,7 +80,8 @@ fn device_number(file: &File) -> io::Result<String> {
     Ok(format!("{}:{}", major(metadata.rdev()), minor(metadata.rdev())))
 }
 
-/// Opens the device node of a path, unless the path has failed or its name belongs to another device by now.
+/// Opens the device node of a SAN path. Returns `None` if the path has failed, or if the node's name now belongs to
+/// another device.
 fn open_path(sysfs: &Path) -> Option<File> {
     let node = Path::new("/dev").join(sysfs.file_name()?);
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(node).ok()?;
@@ -102,8 +103,8 @@ impl HeldLun {
     /// Reserves a block device, or returns why it cannot be taken.
     pub(crate) fn take(file: &File, key: ReservationKey) -> io::Result<Result<Self, Taken>> {
         let mut lun = Lun::of(file)?;
-        // Flush first, so that dirty pages that an earlier runner left on this host are checked against the existing
-        // reservation, not ours.
+        // Flush before reserving. An earlier runner may have left dirty pages on this host, and the LUN must accept or
+        // reject them under the existing reservation, not under ours.
         scsi::drop_cache(file)?;
         let reservation = match super::take(&lun.open_paths()?, key)? {
             Taken::Ours(reservation) => reservation,
@@ -131,7 +132,7 @@ impl HeldLun {
         super::raise(&paths?, reservation, key)
     }
 
-    /// Releases the LUN if it was free before, and invalidates all handles.
+    /// Releases the LUN if it had no reservation before we took it. Invalidates all handles in any case.
     pub(crate) fn release_if_taken(&self) -> io::Result<()> {
         reserved().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
         let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };

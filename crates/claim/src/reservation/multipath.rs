@@ -1,8 +1,8 @@
 //! Sends one host's reservation commands over all its paths to a LUN.
 //!
-//! They are sent to the paths directly, not through the multipath device. Device-mapper fails a registration
-//! if any path is down, and then unregisters all of them, which drops the reservation. Linux 5.10 also sends the
-//! other commands down an arbitrary path (`dm_pr_register` and `dm_pr_release` in drivers/md/dm.c).
+//! The commands are sent to the paths directly, not through the multipath device. Device-mapper fails a registration if
+//! any path is down, and then unregisters all of them, which drops the reservation. Linux 5.10 also sends the other
+//! commands down an arbitrary path (`dm_pr_register` and `dm_pr_release` in drivers/md/dm.c).
 
 use std::io;
 
@@ -66,8 +66,8 @@ impl<P: Device> Device for Paths<P> {
         self.any(|path| path.reserve(key))
     }
 
-    /// Sends the release on every path, because a registered path that does not hold the reservation also reports
-    /// success.
+    /// Sends the release on every path. Stopping at the first success would not do, because a registered path also
+    /// reports success when it does not hold the reservation.
     fn release(&self, key: ReservationKey) -> io::Result<Answer> {
         self.all(|path| path.release(key))
     }

@@ -71,8 +71,8 @@ const PR_FL_IGNORE_KEY: u32 = 1;
 
 /// SCSI's RESERVATION CONFLICT.
 const CONFLICT: i32 = 0x18;
-/// CHECK CONDITION. A device returns it once to report an event since the last command (a unit attention). If it
-/// persists, it is a refusal: Linux's target returns it to a host that is not, or no longer, registered.
+/// SCSI's CHECK CONDITION. A device returns this status once to report an event since the last command (a unit
+/// attention). If the status repeats, it is a refusal: Linux's SCSI target returns it to a host that is not registered.
 const SAM_STAT_CHECK_CONDITION: i32 = 2;
 const CHECK_CONDITION_TRIES_MAX: usize = 4;
 
@@ -220,8 +220,8 @@ fn question(device: &File, action: u8, data: &mut [u8]) -> i32 {
         duration_ms: 0,
         info: 0,
     };
-    // SAFETY: the descriptor is open as long as `device` is borrowed. The kernel reads the ten bytes of the
-    // command, writes at most `bytes` to `data`, which is borrowed for that, and no sense data.
+    // SAFETY: the descriptor is open as long as `device` is borrowed. The kernel reads the ten bytes of the command. It
+    // writes at most `bytes` bytes to `data`, which is borrowed for the call, and writes no sense data.
     match unsafe { libc::ioctl(device.as_raw_fd(), SG_IO, &raw mut transfer) } {
         0 if transfer.host_status != 0 => SAM_STAT_CHECK_CONDITION,
         0 => i32::from(transfer.status),

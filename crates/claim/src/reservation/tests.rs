@@ -171,8 +171,8 @@ fn released_lun_can_be_reserved_by_another_vm() {
     assert_eq!(lun.borrow().keys.len(), 0);
 }
 
-/// The host of epoch 4 is isolated with writes in its queue. The LUN must still reject them after the VM has stopped,
-/// wherever it has run since.
+/// The host of epoch 4 is isolated with writes in its queue. The LUN must still reject those writes after later runners
+/// have run the VM and stopped it, on whichever hosts.
 #[test]
 fn preempted_runner_cannot_write_after_its_successors_exit() {
     let lun = RefCell::default();

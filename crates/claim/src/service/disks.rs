@@ -1,4 +1,5 @@
-//! The disks that a jailer has opened for its VMM, and their locks. No table is locked during I/O.
+//! The disks that a jailer has opened for its VMM, and their locks. The mutexes of these tables are never held during
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::fs::File;

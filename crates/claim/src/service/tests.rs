@@ -1,4 +1,5 @@
-//! Each `Runner` is a jailer of its own. A local file system refuses no writes, but has the same locks as NFS.
+//! Tests the lock service. Each `Runner` stands for a separate jailer. The tests use a local file system, which has the
+//! same locks as NFS but does not refuse writes after a change of owner.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -8,7 +8,8 @@ use serde::{Deserialize, Deserializer};
 /// The name of a step that failed. An alias, so that serde does not try to borrow it from the message.
 pub type Operation = &'static str;
 
-/// Interns the name. Names are constants in the jailer, so only a few are leaked.
+/// Deserializes an operation's name into a `&'static str` by interning it. The jailer sends only a few constant names,
+/// so little memory is leaked.
 pub fn operation<'de, D: Deserializer<'de>>(from: D) -> Result<Operation, D::Error> {
     static KNOWN: Mutex<BTreeSet<Operation>> = Mutex::new(BTreeSet::new());
     let name = String::deserialize(from)?;

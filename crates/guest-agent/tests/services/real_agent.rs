@@ -50,7 +50,7 @@ impl RealAgent {
         Self { process: unshare.arg(run.path()).arg(blocked.join(",")).spawn().unwrap(), run }
     }
 
-    /// Where the test finds a file of the agent's `/run`.
+    /// Translates a path under the agent's private `/run` into the path at which the test sees that file.
     fn path(&self, path: &str) -> PathBuf {
         self.run.path().join(path.strip_prefix("/run/").unwrap())
     }
@@ -128,7 +128,8 @@ async fn qemu_ga_with_blocked_commands_still_reports_the_rest() {
     let (rig, agent) = (Rig::start(), RealAgent::start(&BASIC));
     agent.connect(&rig).await;
     let info = rig.services.agent_info().await.unwrap();
-    // The clock and shutdown commands are sent only once the agent has confirmed that they are blocked.
+    // The real agent must not set this host's clock or shut it down. So check that those commands are disabled before
+    // sending them.
     assert!(info.commands.iter().all(|it| BASIC.contains(&it.as_str())), "{info:?}");
     rig.set_values(&[("a", "1")]);
     rig.services.restored(Duration::from_secs(60));

@@ -1,4 +1,4 @@
-//! Test images, created with `qemu-img`, or byte by byte where it cannot create them.
+//! Test images. They are created with `qemu-img`, or byte by byte if `qemu-img` cannot create them.
 #![allow(dead_code)]
 
 use std::fs::File;
@@ -47,8 +47,8 @@ pub fn open(path: &Path) -> Result<Qcow2, ImageError> {
     Qcow2::open(File::open(path).unwrap())
 }
 
-/// Writes a small image with clusters of 2 MiB whose disk has `times` × 512 GiB of data: all entries of its tables
-/// point to the same cluster.
+/// Writes a small image that describes a disk with `times` × 512 GiB of data. All entries of its tables point to the
+/// same cluster of 2 MiB.
 pub fn bomb(path: &Path, times: u32) {
     const CLUSTER: usize = 2 << 20;
     let mut bytes = vec![0; 4 * CLUSTER];

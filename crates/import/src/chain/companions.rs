@@ -13,7 +13,7 @@ use crate::{Error, Image};
 #[derive(Debug, Default)]
 pub struct Companions {
     files: Vec<Image>,
-    /// Set if the files are those of an appliance, and are found only by their names in it.
+    /// Set if the files belong to an appliance. They are then looked up only by their names within the appliance.
     package: Option<Package>,
 }
 
@@ -26,7 +26,7 @@ pub(crate) enum Package {
 }
 
 impl Package {
-    /// Completes a sentence about a file that the appliance lacks.
+    /// The end of the error message for a file that is missing from the appliance.
     pub const fn lacks(self) -> &'static str {
         match self {
             Self::Archive => "which is not in the OVA",

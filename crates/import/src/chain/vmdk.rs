@@ -72,7 +72,8 @@ impl Descriptor {
                 "CID" => found.cid = cid,
                 "parentCID" => found.parent_cid = cid,
                 "parentFileNameHint" => found.parent = quoted(line).unwrap_or_default().to_vec(),
-                // `qemu-img` skips the lines that it does not know, which would shift the data after them.
+                // Refuse an extent line that cannot be parsed. `qemu-img` would skip it, which would shift the data of
+                // all later extents.
                 "RW" | "RDONLY" | "NOACCESS" if !holds_data => {
                     found.extents.push(Extent::parse(line).ok_or_else(|| {
                         image.invalid(format!("has an unsupported extent: {}", excerpt(&words)))
@@ -126,8 +127,8 @@ impl Extent {
         })
     }
 
-    /// Refuses a sparse file that leads to further files, and a file that is too short, which `qemu-img` would
-    /// fill up with zeros.
+    /// Checks the file of this extent. Refuses a sparse file that refers to further files. Also refuses a file that is
+    /// too short, because `qemu-img` would pad it with zeros.
     pub fn check(&self, job: &Job, file: &Image) -> Result<(), Error> {
         if FLAT_KINDS.contains(&self.kind) {
             let end = self.offset_sectors.saturating_add(self.sectors).saturating_mul(SECTOR_BYTES);

@@ -8,7 +8,8 @@ use super::{Appliance, Configurations, Devices, Machine, only_descriptor, parse,
 use crate::chain::Package;
 use crate::{Error, Image, Job};
 
-/// Describes an appliance from its descriptor alone, so the ISO that it reports may turn out to be missing.
+/// Describes an appliance by reading only its OVF descriptor. An ISO that the description lists may therefore be
+/// missing from the appliance.
 pub fn describe(
     job: &Job,
     image: &Image,

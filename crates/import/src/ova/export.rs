@@ -38,7 +38,8 @@ impl Export {
         Ok(Self { machine, disks: Vec::new() })
     }
 
-    /// Converts the next disk. A raw disk is never probed, since its guest controls what it begins with.
+    /// Converts the next disk. The format is never probed, because a guest could make its raw disk look like another
+    /// format.
     pub fn add_disk(&mut self, job: &Job, disk: Image, format: Format) -> Result<(), Error> {
         let converted = match format {
             Format::Raw => None,

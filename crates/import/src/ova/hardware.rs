@@ -1,4 +1,4 @@
-//! Infers the virtual hardware that an appliance's guest needs here from the hardware that it was exported with.
+//! Chooses the virtual hardware for an imported appliance, based on the hardware that its OVF descriptor lists.
 
 use bellwether_types::vm::{
     BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel,
@@ -13,8 +13,9 @@ const SCSI_CONTROLLER: u64 = 6;
 const GRAPHICS_CONTROLLER: u64 = 24;
 /// The namespace of the element in which an export records these settings.
 pub(super) const NAMESPACE: &str = "urn:bellwether:ovf:1";
-/// Parts of the names that VMware and VirtualBox give to Linux systems whose initramfs has only the drivers of the
-/// machine that it was built on. That is the default of dracut and mkinitcpio on these distributions.
+/// Substrings of the guest OS names, in VMware and VirtualBox, of Linux distributions with a host-only initramfs. Such
+/// an initramfs has only the drivers for the machine on which it was built. It is the default of dracut and mkinitcpio
+/// on these distributions.
 const HOST_ONLY_LINUX_NAMES: [&str; 16] = [
     "centos",
     "rhel",
@@ -53,7 +54,7 @@ impl Devices {
         self
     }
 
-    /// Chooses the devices for a guest. It keeps emulated devices unless it is known to have virtio drivers.
+    /// Chooses the devices for a guest. The guest gets emulated devices unless it is known to have virtio drivers.
     pub(super) fn needed_by(system: Node<'_, '_>, items: &[Item<'_>]) -> Self {
         if let Some(recorded) = Self::recorded(system) {
             return recorded;
@@ -109,7 +110,8 @@ impl Devices {
         Some(Self { hardware, disk_bus, nic_model: NicModel::from_word(word("nicModel"))? })
     }
 
-    /// The end of an export's hardware section: the firmware as VMware writes it, and all settings for an import here.
+    /// The XML elements that end the hardware section of an export. They give the firmware in VMware's notation, and
+    /// all of these settings for a later import into Bellwether.
     pub(super) fn elements(&self) -> String {
         let Self { hardware, disk_bus, nic_model } = self;
         let Hardware { machine, firmware, display, tpm, hyperv, boot_order } = hardware;

@@ -43,7 +43,7 @@ impl Configurations {
         attribute(node, "configuration").is_none_or(|ids| ids.split_whitespace().any(is_chosen))
     }
 
-    /// The hardware items, without those that only give a range.
+    /// The hardware items, except those that only give the minimum or maximum of a resource.
     pub(super) fn items<'a>(&self, system: Node<'a, 'a>) -> Vec<Item<'a>> {
         let section = all(system, "VirtualHardwareSection").take(1);
         let nodes = section.flat_map(|it| it.children()).filter(|node| {
@@ -61,7 +61,8 @@ impl Configurations {
         items
     }
 
-    /// The value of a property, which has a key like `size` or, with its product's class and instance, `a.size.1`.
+    /// The value of a property. `key` is either plain, such as `size`, or qualified with the product's class and
+    /// instance, such as `a.size.1`.
     pub(super) fn property<'a>(&self, root: Node<'a, 'a>, key: &str) -> Option<&'a str> {
         let property = all(root, "Property").find(|property| {
             let of_product = |name| attribute(property.parent()?, name).filter(|it| !it.is_empty());
@@ -81,7 +82,8 @@ fn list(ids: &[impl AsRef<str>]) -> String {
 pub(super) struct Item<'a>(Vec<Node<'a, 'a>>);
 
 impl<'a> Item<'a> {
-    /// The value of a field. A configuration's element overrides a general one, and a later element an earlier one.
+    /// The value of a field. An element for the chosen configuration overrides a general element, and a later element
+    /// overrides an earlier one.
     pub fn field(&self, name: &str) -> Option<&'a str> {
         let values = self.0.iter().filter_map(|node| Some((*node, field(*node, name)?)));
         values.max_by_key(|(node, _)| is_specific(*node)).map(|(_, value)| value)
@@ -101,9 +103,9 @@ impl<'a> Item<'a> {
         items.iter().position(|it| it.field("InstanceID") == Some(parent))
     }
 
-    /// Whether `node` describes the same device as this item. Hand-written descriptors can repeat an `InstanceID` by
-    /// mistake, and merging two disks would lose one, so devices are merged only if one of the elements belongs to a
-    /// configuration.
+    /// Whether `node` describes the same device as this item. An equal `InstanceID` is not enough: hand-written
+    /// descriptors can repeat one by mistake, and merging two disks would lose one. So one of the elements must also be
+    /// specific to a configuration.
     fn is_continued_by(&self, node: Node<'_, '_>) -> bool {
         let kind = field(node, "ResourceType").and_then(|it| it.parse().ok());
         let has_same_id =

@@ -37,7 +37,8 @@ pub struct Machine {
 pub(super) struct Disk {
     /// The file with the disk's contents; `None` for an empty disk.
     pub file: Option<FileRef>,
-    /// The format according to the descriptor. oVirt has labelled qcow2 images as VMDK, so a signature overrides it.
+    /// The format according to the descriptor. A signature in the file overrides it, because oVirt has labelled qcow2
+    /// images as VMDK.
     pub format: Option<Format>,
     /// The disk's capacity; 0 if only the image gives it.
     pub bytes: u64,
@@ -139,7 +140,8 @@ pub(super) fn of_types<'a, 'b>(
     items.iter().filter(|it| it.resource_type().is_some_and(|kind| kinds.contains(&kind)))
 }
 
-/// Orders controllers by where their type first appears, then by bus number: VMware lists IDE 1 before IDE 0.
+/// The sort key of a drive's controller. Controllers are ordered by where their type first appears, and then by bus
+/// number. Document order would not do, because VMware lists IDE 1 before IDE 0.
 fn controller_rank<'a>(items: &[Item<'a>], drive: &Item<'a>) -> Option<(usize, u64, usize)> {
     let place = drive.parent(items)?;
     let first = items.iter().position(|it| it.resource_type() == items[place].resource_type())?;

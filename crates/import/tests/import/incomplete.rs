@@ -64,7 +64,8 @@ fn put(file: &mut [u8], at: usize, numbers: &[u64], width: usize) {
     file[at..].iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
 }
 
-/// The extents are built here, because `qemu-img` reads them but cannot write them. Each has one grain, at its end.
+/// The test builds the extent files by hand, because `qemu-img` can read this format but not write it. Each file has
+/// one grain (data block), at its end.
 #[test]
 fn an_esxi_snapshot_needs_its_descriptor_and_its_end() {
     let bench = Bench::new();

@@ -26,10 +26,10 @@ impl Default for Cpu {
 
 /// Applies the CPU weight and limit. Returns the lock on the `cpu` cgroup, if that is a separate directory.
 ///
-/// On a kernel with CONFIG_RT_GROUP_SCHED, a v1 group admits no real-time threads unless it is given a fixed part of
-/// the host's real-time budget, and stalls them when that is used up. On such a kernel, only a process with non-default
-/// settings gets a cpu group. Its existing real-time threads stay outside the group, and its other threads fall back to
-/// short time slices (`be_prompt`).
+/// On a kernel with CONFIG_RT_GROUP_SCHED, a v1 group admits real-time threads only if it is given a fixed part of the
+/// host's real-time budget. The threads stall when that part is used up. On such a kernel, only a process with
+/// non-default settings gets a cpu group. Its existing real-time threads stay outside the group, and its other threads
+/// fall back to short time slices (`be_prompt`).
 pub fn set(group: &Directories, cpu: Cpu) -> io::Result<Option<File>> {
     if !(1..=10_000).contains(&cpu.weight) || cpu.limit_percent == Some(0) {
         let text = "the CPU weight must be from 1 to 10000, and the limit at least 1 percent";
@@ -65,8 +65,8 @@ pub fn set(group: &Directories, cpu: Cpu) -> io::Result<Option<File>> {
     Ok(Some(lock))
 }
 
-/// Writes the CPU quota. A kernel without CONFIG_CFS_BANDWIDTH lacks the file, which is an error only if there is a
-/// limit.
+/// Writes the CPU quota. A kernel without CONFIG_CFS_BANDWIDTH lacks the file. That is an error only if a limit was
+/// requested.
 fn write_quota(directory: &Path, file: &str, quota_us: Option<u64>, none: &str) -> io::Result<()> {
     match quota_us {
         Some(quota_us) => write(directory, file, quota_us),

@@ -5,11 +5,13 @@ use std::{fs, io};
 
 use super::{Directories, PROCS, create_directory, write};
 
-/// Under v2, a cgroup cannot have both processes and children with limits. Its processes go to this child.
+/// The name of the child cgroup that takes its parent's processes. Under v2, a cgroup cannot have both processes and
+/// children with limits.
 const LEAF: &str = "main";
 const MOVE_ATTEMPTS: usize = 8;
 
-/// Moves a process that has no group of its own, such as a jailer, into the guests' cgroup or its leaf.
+/// Moves a process that has no cgroup of its own, such as a jailer, into `guests_group`, or into that cgroup's child
+/// `main`.
 pub fn join_guests_group(guests_group: &Path, pid: u32) -> io::Result<()> {
     let leaf = guests_group.join(LEAF);
     write(if leaf.exists() { &leaf } else { guests_group }, PROCS, pid)
@@ -47,8 +49,8 @@ fn has_controllers(directory: &Path) -> bool {
     ["memory", "pids"].iter().all(|name| offered.split_whitespace().any(|it| it == *name))
 }
 
-/// Prepares a delegated cgroup by moving its processes into the leaf. They are the systemd unit's sleeping process, and
-/// VMMs that an earlier release started.
+/// Prepares a cgroup that systemd has delegated, by moving its processes into the child `main`. Those processes are the
+/// unit's own sleeping process, and any VMMs that an earlier release started.
 fn delegated(directory: &Path) -> io::Result<Directories> {
     let leaf = directory.join(LEAF);
     create_directory(&leaf)?;
@@ -71,7 +73,8 @@ fn enable_controllers(directory: &Path) -> io::Result<Directories> {
     Ok(Directories { is_v2: true, memory: path(), pids: path(), cpu: has_cpu.then(path) })
 }
 
-/// This process's cgroup in the v1 hierarchy of `controller`, or in the v2 hierarchy if that is empty.
+/// The directory of this process's cgroup in the v1 hierarchy of `controller`. An empty `controller` selects the v2
+/// hierarchy.
 fn own_directory(cgroups: &str, mounts: &str, controller: &str) -> Option<PathBuf> {
     let names = |list: &str| list.split(',').any(|name| name == controller);
     let own = cgroups.lines().find_map(|line| {

@@ -1,7 +1,7 @@
 //! A cgroup for each jailed process, under cgroup v2 or v1 (`cgroups(7)`).
 //!
-//! Groups are named `bellwether-NAME`, and are created in a cgroup that already belongs to the agent, so its
-//! limits keep applying. Several agents may share that parent. A sweep removes only groups that are empty and
+//! Groups are named `bellwether-NAME`, and are created in a cgroup that already belongs to the agent, so the limits of
+//! that parent keep applying. Several agents may share that parent. A sweep removes only groups that are empty and
 //! unlocked, and the creator holds a `flock` on a group's directories until it drops the [`Group`].
 
 mod cpu;
@@ -55,7 +55,8 @@ impl Directories {
 pub struct Groups(Directories);
 
 impl Groups {
-    /// Finds and prepares the parent cgroup, and removes abandoned groups from it. The error says why there is none.
+    /// Finds and prepares the parent cgroup, and removes abandoned groups from it. The error says why no usable parent
+    /// exists.
     ///
     /// Under v2 the parent is `guests_group`, whose own processes move to a leaf: see [`join_guests_group`].
     pub fn find(guests_group: Option<&Path>) -> Result<Self, String> {
@@ -77,7 +78,8 @@ impl Groups {
         let memory_file = if *is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
         write(memory, memory_file, limits.memory_bytes)?;
         write(pids, "pids.max", limits.tasks.min(TASKS_MAX))?;
-        // A weight that the host cannot apply must not prevent the start.
+        // If the host has no cpu controller, skip the CPU weight, so that the process can still start. A CPU limit is
+        // never skipped.
         if cpu.is_some() || limits.cpu.limit_percent.is_some() {
             locks.extend(cpu::set(&group.directories, limits.cpu)?);
         }
@@ -135,8 +137,8 @@ impl Group {
     /// Makes the process of `command` move itself into this group before it executes its program. Returns false under
     /// v2, where the caller must use [`Self::add`] instead.
     ///
-    /// Moving another process takes a global lock, which waits for an RCU grace period. Since Linux 6.0, a thread
-    /// that moves only itself does not.
+    /// Moving another process takes a global lock, which waits for an RCU grace period. Since Linux 6.0, a thread that
+    /// moves only itself avoids that wait.
     pub fn join_at_spawn(&self, command: &mut std::process::Command) -> io::Result<bool> {
         if self.directories.is_v2 {
             return Ok(false);
@@ -170,13 +172,14 @@ impl Group {
     }
 }
 
-/// Creates a group's directory, and keeps sweeps away from it until the result is dropped.
+/// Creates and locks a group's directory. Until the returned lock is dropped, the clean-up of abandoned groups does not
+/// remove the directory.
 fn create_locked(path: &Path) -> io::Result<File> {
     for _ in 0..CREATE_ATTEMPTS {
         create_directory(path)?;
         let Ok(directory) = File::open(path) else { continue };
         directory.lock_shared()?;
-        // A sweep may have removed the directory before it was locked.
+        // The clean-up of abandoned groups may have removed the directory before it was locked.
         if path.exists() {
             return Ok(directory);
         }

@@ -1,7 +1,7 @@
 //! The system calls of the VMM and the data mover, with those of the C library, `std`, rustix and tokio.
 //!
-//! `io_uring_setup` and `io_uring_register` must stay out: a ring's operations bypass this filter, so a VMM may
-//! use only the restricted rings that it had before.
+//! `io_uring_setup` and `io_uring_register` must stay out: a ring's operations bypass this filter, so a VMM may use
+//! only the restricted rings that it created before entering the jail.
 
 use std::ffi::c_int;
 
@@ -51,8 +51,8 @@ const WAITING: &[i64] = &[
     libc::SYS_time,
 ];
 
-/// The calls on open descriptors. `statx` and `newfstatat` take paths too, but libraries use them for `fstat`, and the
-/// jail's root is empty.
+/// The calls on open descriptors. `statx` and `newfstatat` also accept paths, but are allowed because libraries use
+/// them for `fstat`. Paths reveal nothing, because the jail's root is empty.
 const DESCRIPTORS: &[i64] = &[
     libc::SYS_close,
     libc::SYS_copy_file_range,
@@ -270,7 +270,8 @@ fn add_network(list: &mut AllowList) {
     }
 }
 
-/// The condition that refuses TCP Fast Open. It connects without `connect`, and so would bypass Landlock's port check.
+/// The condition on a send call's flags that refuses TCP Fast Open. Fast Open connects without calling `connect`, and
+/// so would bypass Landlock's port check.
 fn no_fast_open(flags_index: u8) -> Argument {
     masked(flags_index, libc::MSG_FASTOPEN, 0)
 }

@@ -13,7 +13,8 @@ use seccompiler::{
 
 use crate::{JailError, Profile, during};
 
-/// A condition on the low 32 bits of a system call's argument. The kernel reads no more of the arguments that we check.
+/// A condition on the low 32 bits of a system call's argument. For every argument that we check, the kernel ignores the
+/// higher bits.
 #[derive(Clone, Copy)]
 struct Argument {
     index: u8,
@@ -21,8 +22,8 @@ struct Argument {
     value: u32,
 }
 
-/// The allowed calls. A call has alternatives, each with conditions that must all hold; without any it is
-/// always allowed.
+/// The allowed system calls. Each call has a list of alternatives, and is allowed if all conditions of one alternative
+/// hold. A call with an empty list is always allowed.
 #[derive(Default)]
 struct AllowList(BTreeMap<i64, Vec<Vec<Argument>>>);
 
@@ -68,7 +69,8 @@ impl Filter {
             && std::env::var_os("BELLWETHER_SECCOMP").is_some_and(|value| value == "log");
         let refusal = if only_logs { SeccompAction::Log } else { fail_with(libc::EPERM) };
 
-        // A filter cannot read the flags of `clone3`. ENOSYS makes the C library use `clone`.
+        // Make `clone3` fail with ENOSYS, so that the C library falls back to `clone`. A filter can check the flags of
+        // `clone`, but not those of `clone3`.
         let mut clone3 = AllowList::default();
         clone3.always(&[libc::SYS_clone3]);
         let clone3 = clone3.compile(fail_with(libc::ENOSYS), SeccompAction::Allow);

@@ -13,7 +13,7 @@ fn quarantine(allow: &[&str]) -> Policy {
     Policy::Quarantine(allow.iter().map(|text| text.parse().unwrap()).collect())
 }
 
-/// Sets the policy of `vm2`. The NICs with the neighbouring addresses get one that accepts everything.
+/// Sets the firewall policy of `vm2`. The NICs with the neighbouring addresses get a policy that accepts everything.
 fn filter(world: &mut World, policy: &Policy) -> Vec<String> {
     let policies = [(1, rules(&[])), (2, policy.clone()), (3, rules(&[]))];
     let filters = policies.map(|(last, policy)| NicFilter { mac: mac(1, last), policy });

@@ -6,7 +6,8 @@ use crate::world::{Host, World, isolated};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Gives n1 the bridge br0, 198.51.100.1/24, with two hosts on it. They and the outside host route through n1.
+/// Gives n1 the bridge br0, 198.51.100.1/24, with two hosts on it. Those two hosts and the outside host use n1 as their
+/// router.
 fn add_bridge(world: &World) -> [Host; 2] {
     let node = &world.nodes[0].host;
     node.sh("ip link add br0 up type bridge; ip address add 198.51.100.1/24 dev br0");

@@ -32,7 +32,7 @@ fn guests_get_their_leases_and_reach_each_other_across_nodes() {
         }
         near.connect("10.88.1.3:22", &listener).assert_works();
 
-        // A deleted VM's address goes to the next one at once.
+        // A deleted VM's address can be leased to a new VM at once.
         world.change(|config| config.overlays[0].leases[1].mac = crate::world::mac(1, 8));
         far.sh("ip link set eth0 down");
         assert_eq!(world.plug(1, 1, 8).dhcp().unwrap(), lease);

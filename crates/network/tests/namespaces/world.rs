@@ -37,7 +37,8 @@ ip link set eth0 mtu "$mtu"
 echo "$ip/$mask router=$router dns=$dns mtu=$mtu domain=$domain"
 "#;
 
-/// Runs the calling test again in new namespaces. When they end, so does every dnsmasq that the test has started.
+/// Runs the calling test again in new namespaces. When the namespaces are destroyed, every dnsmasq that the test has
+/// started is killed.
 pub fn isolated(body: impl FnOnce(World)) {
     if std::env::var_os(INSIDE).is_some() {
         return body(World::new());
@@ -122,7 +123,8 @@ impl Host {
         Connection { client, server, source }
     }
 
-    /// Whether a connection times out. One that is refused has reached its destination.
+    /// Whether a connection attempt times out. A refused connection does not count as blocked, because it has reached
+    /// its destination.
     pub fn is_blocked(&self, to: &str) -> bool {
         let result = self.enter(|| TcpStream::connect_timeout(&to.parse().unwrap(), SHORT));
         result.is_err_and(|error| error.kind() == std::io::ErrorKind::TimedOut)

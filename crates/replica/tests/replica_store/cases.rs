@@ -13,7 +13,7 @@ use bellwether_tracking::{Bitmap, changes_at_rest};
 
 use crate::site::{BLOCK, ID, PAGE, Site, VM, read};
 
-/// A replica with the points 1 to `points`. Point N has set the first page of block N to N.
+/// A replica with the points 1 to `points`. Point N fills the first page of block N with the byte N.
 fn with_points(points: u8) -> (Site, Receiver) {
     let mut site = Site::new(8 * BLOCK);
     let mut receiver = site.open().unwrap();
@@ -88,7 +88,8 @@ fn a_copy_is_exact_while_points_arrive_and_postpones_their_trimming() {
         site.write("disk-0", 0, 8 * BLOCK, value);
         site.send(receiver);
     };
-    // The copy reports its progress between two pieces. With a reflink there is only one piece, and so no report.
+    // The progress callback runs between two chunks of the copy. A reflink copies everything at once, so then the
+    // callback does not run.
     let copied = copy_point(&job, &|_| {
         overwrite(7);
         Ok(())
@@ -285,7 +286,7 @@ fn frames_that_do_not_fit_are_refused() {
     receiver.pages(&pages("disk-0", 0, BLOCK)).unwrap();
     assert!(receiver.pages(&pages("disk-0", 0, PAGE)).is_err());
 
-    // If the file moves to another path, the changes since the token are not enough to update it.
+    // If the file moves to another path, the blocks that changed since the last point are not enough to build it there.
     let mut moved = point;
     moved.vms[0].files[0].file = Some(site.file("elsewhere"));
     moved.vms[0].files[0].candidates = pack_blocks(&Bitmap::new(BLOCK as u64), 0).unwrap();

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::schemas::{Schemas, Use, reference};
 use crate::{ErrorCode, Operation};
 
-/// One response for each error status, with the codes that have it.
+/// One response for each HTTP error status, listing the error codes that map to that status.
 pub fn errors() -> Value {
     let mut responses = json!({});
     for status in ErrorCode::ALL.iter().map(|code| code.status()) {
@@ -21,7 +21,7 @@ pub fn errors() -> Value {
     responses
 }
 
-/// References to all of [`errors`].
+/// A `$ref` to each response that [`errors`] defines.
 pub fn failures() -> Value {
     let statuses = ErrorCode::ALL.iter().map(|code| code.status());
     statuses

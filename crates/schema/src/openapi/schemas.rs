@@ -9,8 +9,8 @@ use super::{comment, described};
 use crate::constraints::is_required;
 use crate::{ErrorCode, field_at, operations, values};
 
-/// Whether a schema describes a reply or a request. A reply has all its fields; a request may leave out most, so it has
-/// a separate schema.
+/// Whether a schema describes a reply or a request. The two need separate schemas, because a reply has all its fields,
+/// while a request may omit most.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Use {
     Reply,
@@ -35,7 +35,7 @@ impl Schemas {
         reference(&name)
     }
 
-    /// A reference to the schema of a reply, to which the gateway adds `next_page_token`.
+    /// A reference to the schema of a paged reply: the message's fields plus the gateway's `next_page_token`.
     pub fn paged(&mut self, message: &MessageDescriptor) -> Value {
         let name = message.name();
         let schema = with_page_token(self.object(message, Use::Reply));
@@ -165,7 +165,8 @@ fn constrain_request(schema: &mut Value, message: &MessageDescriptor) {
     }
 }
 
-/// The required fields of a message, without those that the path of any operation with a body fills.
+/// The fields that a request body must contain. These are the message's required fields, except those that some
+/// operation with a body takes from its URL path.
 pub fn required_in_body(message: &MessageDescriptor) -> Vec<String> {
     let is_from_path = |field: &FieldDescriptor| {
         operations().iter().filter(|op| op.has_request_body()).any(|op| {

@@ -7,7 +7,7 @@ use super::RfbError;
 /// The pixel format that ServerInit announces: the layout of [`crate::Framebuffer`].
 pub const NATIVE: [u8; 16] = [32, 24, 0, 1, 0, 255, 0, 255, 0, 255, 16, 8, 0, 0, 0, 0];
 
-/// A viewer with a colour map gets a fixed one, whose indexes have these bits for red, green and blue.
+/// The fixed colour map for viewers that use one: the bits of a colour index that stand for red, green and blue.
 const MAPPED: [Channel; 3] =
     [Channel { max: 7, shift: 0 }, Channel { max: 7, shift: 3 }, Channel { max: 3, shift: 6 }];
 const SET_COLOR_MAP_ENTRIES: u8 = 1;

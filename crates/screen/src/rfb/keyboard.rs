@@ -49,7 +49,7 @@ impl Keyboard {
         set(shift).chain([key]).chain(set(!shift)).collect()
     }
 
-    /// Converts an extended event's keycode, which is a make code with the high bit in place of the prefix 0xe0.
+    /// Converts an extended key event's keycode to a make code. In a keycode, the high bit stands for the prefix 0xe0.
     fn code_of_keycode(&self, keycode: u32, down: bool) -> Option<u32> {
         // Viewers send one code for Print Screen and SysRq. The key is SysRq only with Alt.
         let is_sysrq = self.held.contains(&SYSRQ) || (down && self.holds(&ALTS));

@@ -65,7 +65,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// `name` is the title of the viewer's window, and `screen` a whole frame.
+    /// Starts a session. `name` is the title of the viewer's window, and `screen` is the complete first picture.
     pub fn new(name: &str, screen: Framebuffer) -> Self {
         Self {
             name: name.to_owned(),
@@ -149,7 +149,8 @@ impl Server {
         }
     }
 
-    /// The request to send to the VMM now, if the viewer waits and none is outstanding.
+    /// The frame request to send to the VMM now. `None` unless the viewer is waiting for an update and no request is
+    /// outstanding.
     pub fn frame_request(&mut self) -> Option<ScreenInput> {
         let full = self.updates.ask()?;
         Some(ScreenInput { input: Some(Input::Frame(FrameRequest { full })) })

@@ -12,7 +12,7 @@ use super::zrle::{self, TILE_SIDE};
 use crate::{FrameError, Framebuffer};
 
 const FRAMEBUFFER_UPDATE: u8 = 0;
-/// Areas are sent in pieces of at most this size, so that no single call takes long.
+/// The maximum size of one rectangle in an update. Larger areas are split, so that no single call takes long.
 const PIECE_WIDTH: u32 = 1024;
 const PIECE_HEIGHT: u32 = TILE_SIDE;
 
@@ -118,7 +118,7 @@ impl Updates {
     pub fn restart_frames(&mut self) {
         self.asked = None;
         if !self.screen.is_whole() {
-            // End the interrupted frame with an empty part, and request a full frame next.
+            // End the interrupted frame by applying an empty last part, and request a full frame next.
             let (width, height) = (self.screen.width(), self.screen.height());
             let _has_a_size =
                 self.screen.apply(&ScreenFrame { width, height, rects: Vec::new(), last: true });
@@ -212,7 +212,7 @@ fn write_header(rect: Rect, encoding: i32, output: &mut Vec<u8>) {
     output.extend(encoding.to_be_bytes());
 }
 
-/// Writes 16-bit numbers. Screen sizes and counts of pieces all fit into 16 bits.
+/// Writes 16-bit numbers. Screen sizes and counts of rectangles all fit into 16 bits.
 fn write_shorts(numbers: &[u32], output: &mut Vec<u8>) {
     output.extend(numbers.iter().flat_map(|number| (*number as u16).to_be_bytes()));
 }

@@ -25,7 +25,7 @@ impl Default for Stream {
 }
 
 impl Stream {
-    /// Writes the tiles of one rectangle, compressed and after their length.
+    /// Writes the tiles of one rectangle: the length of the compressed data, and then that data.
     pub fn write(&mut self, tiles: &[u8], output: &mut Vec<u8>) {
         let mut compressed = Vec::new();
         // This consumes all input, because the callback never refuses output.

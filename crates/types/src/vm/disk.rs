@@ -11,7 +11,7 @@ use crate::text::excerpt;
 
 /// The longest serial number of a disk (virtio 1.2, 5.2.6.1).
 pub const SERIAL_LEN_MAX: usize = 20;
-/// The default burst size of a rate limit, as milliseconds of unused allowance that can accumulate.
+/// The default burst size of a rate limit: an idle disk saves up at most this many milliseconds' worth of its rate.
 pub const BURST_MS: u32 = 1000;
 
 /// The format of a disk image. It must be specified, and is never probed.
@@ -64,14 +64,14 @@ lowercase_names!(Discard { Unmap => "unmap", Ignore => "ignore" });
 pub struct DiskLimits {
     pub mib_s: u32,
     pub iops: u32,
-    /// The burst size, as milliseconds of unused allowance that can accumulate; 0 means [`BURST_MS`].
+    /// The burst size: an idle disk saves up at most this many milliseconds' worth of its rate. 0 means [`BURST_MS`].
     pub burst_ms: u32,
 }
 
 /// The optional settings of a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DiskOptions {
-    /// The serial number that the guest sees. Empty derives it from the disk's position.
+    /// The serial number that the guest sees. If empty, it is derived from the disk's position.
     pub serial: String,
     pub on_error: DiskErrorPolicy,
     pub discard: Discard,
@@ -127,12 +127,13 @@ impl DiskSpec {
         }
     }
 
-    /// Its slot, if the disk is at position `index`.
+    /// The disk's slot, given that the disk is at position `index` in the specification.
     pub fn slot_at(&self, index: usize) -> usize {
         self.options.slot.map_or(index, usize::from)
     }
 
-    /// Makes the serial number and slot for position `index` explicit, so that they survive changes to other disks.
+    /// Stores the serial number and slot that the disk has at position `index`, so that they stay the same when other
+    /// disks are added or removed.
     pub fn named_at(mut self, index: usize) -> Self {
         self.options.serial = self.serial_at(index);
         self.options.slot = u8::try_from(self.slot_at(index)).ok();
@@ -148,8 +149,8 @@ struct DiskRecord {
     access: Access,
 }
 
-/// Replaces the original field `read_only: bool` compatibly: `false` and `true` are encoded like the first two
-/// variants. Options that are added later need a new variant.
+/// Takes the place of the original field `read_only: bool` without breaking old data: the first two variants have the
+/// same encoding as `false` and `true`. Options that are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Access {
     ReadWrite,

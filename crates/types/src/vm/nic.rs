@@ -121,7 +121,7 @@ pub struct NicSpec {
     /// The Linux bridge that it is attached to, which must exist on every node that may run the VM. Empty if it
     /// uses a tap device.
     pub bridge: String,
-    /// Its MAC address. `None` derives it from the VM's ID.
+    /// The NIC's MAC address. If `None`, it is derived from the VM's ID.
     pub mac: Option<Mac>,
     pub options: NicOptions,
 }
@@ -132,12 +132,13 @@ impl NicSpec {
         Self { bridge: bridge.into(), mac: None, options: NicOptions::default() }
     }
 
-    /// Its slot, if the NIC is at position `index`.
+    /// The NIC's slot, given that the NIC is at position `index` in the specification.
     pub fn slot_at(&self, index: usize) -> usize {
         self.options.slot.map_or(index, usize::from)
     }
 
-    /// Makes the MAC address and slot for position `index` explicit, so that they survive changes to other NICs.
+    /// Stores the MAC address and slot that the NIC has at position `index`, so that they stay the same when other NICs
+    /// are added or removed.
     pub fn named_at(mut self, vm: VmId, index: u8) -> Self {
         self.mac.get_or_insert_with(|| Mac::of(vm, index));
         self.options.slot.get_or_insert(index);
@@ -152,8 +153,8 @@ struct NicRecord {
     rest: Rest,
 }
 
-/// Replaces the original field `mac: Option<Mac>` compatibly: `None` and `Some` are encoded like the first two
-/// variants. Options that are added later need a new variant.
+/// Takes the place of the original field `mac: Option<Mac>` without breaking old data: the first two variants have the
+/// same encoding as `None` and `Some`. Options that are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Rest {
     None,

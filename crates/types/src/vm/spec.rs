@@ -95,8 +95,8 @@ struct VmRecord {
     rest: Rest,
 }
 
-/// Replaces the original field `restart: RestartPolicy` compatibly: its variants are the first two here. Options that
-/// are added later need a new variant.
+/// Takes the place of the original field `restart: RestartPolicy` without breaking old data: the first two variants
+/// have the same encoding as those of `RestartPolicy`. Options that are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Rest {
     Restart,

@@ -1,5 +1,5 @@
-//! Tests of resumed copies and uploads. Each test alters the finished range, in the part or in the source, so that the
-//! result shows whether that range was copied again.
+//! Tests of resumed copies and uploads. Each test alters the range that was already copied, in the `.part` file or in
+//! the source. The result then shows whether that range was copied again.
 
 use std::cell::{Cell, RefCell};
 
@@ -179,8 +179,8 @@ fn a_file_that_exists_is_complete() {
     assert_holds(&disk, [0; 4]);
 }
 
-/// Resumes an upload while another writer has the lock. `end` is called for that writer after the first attempt to
-/// lock.
+/// Resumes an upload while another writer has the lock. After the first attempt to lock, `end` is called to finish the
+/// other writer.
 fn send_after(disk: &Target, end: impl Fn() -> Result<()>) -> Result<()> {
     let lock = RefCell::new(Some(vm_lock(&part_path(disk.path()), false)));
     let reports = Cell::new(0);

@@ -67,8 +67,8 @@ fn a_stale_runner_does_not_register_again() {
     assert_eq!(writable(&old), [false; 2]);
 }
 
-/// The runner of epoch 5 stalls before each command in turn, while it takes the LUN or registers again, and the runner
-/// of epoch 6 takes over.
+/// The runner of epoch 5 stalls while it takes the LUN or registers its paths again. Meanwhile the runner of epoch 6
+/// takes over. The test puts the stall before each command in turn.
 #[test]
 fn a_runner_that_stalls_while_it_registers_ends_up_unable_to_write() {
     let mut takeovers = 0;
