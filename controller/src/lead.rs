@@ -151,7 +151,7 @@ impl Leader {
         }
     }
 
-    /// Dropping this future aborts every executor. The next leader repeats their work.
+    /// Runs the leader's main loop. Dropping this future aborts every executor. The next leader repeats their work.
     async fn lead(mut self) {
         let mut states = self.controller.raft.watch_state();
         let mut reports = self.controller.watch_reports();
@@ -168,8 +168,8 @@ impl Leader {
             let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
             states.mark_unchanged();
             reports.mark_unchanged();
-            // The other site may have failed over while this one was down, so do not plan before that doubt is
-            // recorded.
+            // The other site may have failed over while this site was down. So do not plan until this site's ownership
+            // of replicated VMs has been marked as unconfirmed.
             if crate::dr::link::doubt_if_down(&self.controller).await && self.rounds.run().await {
                 self.carry_on();
                 self.clear_strays();
@@ -193,7 +193,7 @@ impl Leader {
         }
     }
 
-    /// Dropping the result aborts the loops.
+    /// Starts the given loops. Dropping the result aborts them.
     fn start_loops(&self, loops: &[Loop]) -> JoinSet<()> {
         let supervised = |&(name, run): &Loop| {
             let leadership = self.leadership.clone();

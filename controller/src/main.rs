@@ -15,7 +15,8 @@ use bellwether_types::hex;
 use bellwether_types::text::Escaped;
 use clap::{Args, Parser, Subcommand};
 
-/// openraft logs an unreachable controller ten times a second. The Raft status reports that too.
+/// openraft logs an unreachable controller ten times a second. The default filter hides those lines, because the Raft
+/// status gives the same information.
 const DEFAULT_LOG: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 
 /// The controller was removed from the cluster. The systemd unit does not restart it after this exit code.
@@ -243,7 +244,8 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
 async fn join(args: Join) -> anyhow::Result<()> {
     let name = match args.name {
         Some(name) => name,
-        // Use the first label, as the agent does, because both must arrive at the same name.
+        // Use the host name up to its first dot, as the agent does, because the controller and the agent must get the
+        // same name.
         None => std::fs::read_to_string("/proc/sys/kernel/hostname")?
             .trim()
             .split('.')

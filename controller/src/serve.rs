@@ -1,4 +1,4 @@
-//! Starts the controller: Raft, then the three ports of members, then the leader loop and the web port.
+//! Starts the controller: Raft, then the API, Raft and join ports, then the leader loop and the web port.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -114,7 +114,8 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// The services of the API port behind forwarding and the guard. The web port calls the same stack.
+/// The services of the API port, wrapped in the layers for forwarding and authorisation. The web port calls the same
+/// stack.
 fn api_stack(controller: &Arc<Controller>) -> web::Api {
     let routes = api::admin_routes(controller).add_service(api::nodes_server(controller));
     let guarded = GuardLayer::new(Arc::clone(controller)).layer(routes.prepare());
@@ -155,7 +156,7 @@ async fn start_raft(
     RaftHandle::start(raft_config, connect).await.context("start raft")
 }
 
-/// The first controller of a new cluster makes itself the only voter, once.
+/// On the first start of a new cluster's first controller, makes that controller the only Raft voter.
 async fn bootstrap(controller: &Controller) -> anyhow::Result<()> {
     let member = &controller.member;
     if !member.bootstrap {
@@ -235,7 +236,8 @@ impl Listeners {
     }
 }
 
-/// HTTP/2 fixes its limits when a connection begins, so unknown clients and paired sites each have their own server.
+/// Serves the join port. HTTP/2 sets a connection's limits when the connection begins, so unknown clients and paired
+/// sites are served by separate servers.
 fn serve_join_port(
     controller: &Arc<Controller>,
     tasks: &mut JoinSet<anyhow::Result<()>>,
@@ -245,7 +247,8 @@ fn serve_join_port(
         .max_concurrent_streams(JOIN_REQUESTS_MAX)
         .add_service(api::join_server(controller))
         .add_service(api::site_link_server(controller, false));
-    // On a slow link, pings wait behind the data. `link::admit` ends the connections of a silent site sooner.
+    // Use a long keep-alive timeout, because on a slow link pings wait behind the data. `link::admit` closes the
+    // connections of a silent site sooner.
     let for_sites = server()
         .http2_keepalive_timeout(Some(ChannelTimes::bulk().keep_alive_timeout))
         .max_concurrent_streams(SITE_REQUESTS_MAX)

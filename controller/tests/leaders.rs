@@ -80,7 +80,8 @@ async fn a_fence_agent_that_hangs_does_not_keep_a_controller_from_ending() {
     assert!(ended.success(), "{ended}");
 }
 
-/// Logs the start and the end of each `status`, which takes as long as a slow login.
+/// A fence agent that logs the start and the end of each `status` action. Each action takes as long as a slow login to
+/// a device.
 const SLOW_FENCE_AGENT: &str = r#"#!/bin/sh
 if grep -q metadata; then
     echo '<resource-agent name="fence_slow"><parameters/><actions><action name="off"/><action name="status"/></actions></resource-agent>'

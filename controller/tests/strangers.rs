@@ -50,7 +50,8 @@ async fn last_entry(cluster: &Cluster) -> u64 {
     cluster.status().await.unwrap().controllers[0].matched
 }
 
-/// Admits a host, and has two others refused. Returns how many entries the log gained during the refusals.
+/// Joins one host, and then makes two more join requests that are refused. Returns how many entries the log gained
+/// during the refused requests.
 async fn entries_during_refusals(cluster: &Cluster, round: u8) -> u64 {
     let (member, newcomer) = (format!("member{round}"), format!("newcomer{round}"));
     let number = 2 + 2 * round;
@@ -73,8 +74,9 @@ async fn entries_during_refusals(cluster: &Cluster, round: u8) -> u64 {
     after - before
 }
 
-/// A new leader commits a few entries of its own, such as its console's URL, and each of them falls into at most one
-/// round. A refusal that wrote to the log would do so in every round, because no round repeats a name or a token.
+/// The test runs several rounds, because a new leader commits a few entries of its own, such as its console's URL. Each
+/// of those entries affects at most one round. If a refusal wrote to the log, it would affect every round, because no
+/// round repeats a name or a token.
 #[tokio::test]
 async fn a_newcomer_that_is_refused_leaves_nothing_in_the_log() {
     const ROUNDS_MAX: u8 = 10;

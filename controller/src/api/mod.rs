@@ -34,8 +34,8 @@ use crate::dr::service::site_link;
 use crate::members::{join, leases};
 use crate::scope::handler;
 
-/// The size limit of a join request: a certificate request, a secret and a few short strings. It is read before the
-/// caller is authenticated.
+/// The size limit of a join request: a certificate request, a secret and a few short strings. The limit is needed
+/// because the request is read before the caller is authenticated.
 const JOIN_LEN_MAX: usize = 64 * 1024;
 
 type Guarded<S> = InterceptedService<S, RequireRole>;

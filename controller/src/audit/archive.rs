@@ -1,7 +1,7 @@
 //! This controller's copy of the audit log: files of JSON lines in `audit/`, each named after its first entry.
 //!
-//! The state holds the newest entries too, so a file is synced only when it is complete, and whatever a crash has
-//! cut off is written again.
+//! The replicated state also holds the newest entries, so entries that a crash cuts off a file can be written again. A
+//! file is therefore synced only when it is complete.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -28,7 +28,7 @@ pub struct Archive {
     file_bytes_max: u64,
 }
 
-/// The end of the newest file.
+/// The newest file, to which entries are appended, with its length and the sequence number of its last entry.
 #[derive(Default)]
 struct Tail {
     file: Option<File>,

@@ -1,4 +1,5 @@
-//! Makes one page of `ListAudit` from entries that arrive newest first, and gives each request its outcome.
+//! Builds one page of a `ListAudit` reply from entries that arrive newest first. A request and its outcome are separate
+//! entries in the log, and the page joins them.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -20,8 +21,8 @@ pub struct Page {
     size: usize,
     /// The number of the next entry to list.
     next: u64,
-    /// The sequence number at which reading begins: `next`, or a newer entry that holds the outcome of an older
-    /// request.
+    /// The sequence number from which the log is read backwards. It is newer than `next` if a request that is still to
+    /// be listed has its outcome in a newer entry.
     pub from: u64,
     /// Outcomes whose requests have not been read yet, by the request's sequence number.
     outcomes: BTreeMap<u64, Entry>,
@@ -56,7 +57,7 @@ impl Page {
         Ok(Self { filter, size, next, from, outcomes, entries, bytes: 0, examined: 0 })
     }
 
-    /// Takes the next older entry. Breaks when the page is complete.
+    /// Processes the next older entry. Returns `Break` when the page is complete.
     pub fn take(&mut self, entry: &Entry) -> ControlFlow<()> {
         if entry.seq <= self.next {
             self.note_gap(entry.seq);
@@ -100,8 +101,8 @@ impl Page {
             && (filter.until_ms == 0 || entry.at_ms <= filter.until_ms)
     }
 
-    /// Lists the gap between `found` and the expected entry regardless of the filter, because the missing entries might
-    /// have matched.
+    /// Reports missing entries between the sequence number `found` and the expected one. The gap is listed regardless
+    /// of the filter, because the missing entries might have matched.
     pub fn note_gap(&mut self, found: u64) {
         if found < self.next {
             let error =

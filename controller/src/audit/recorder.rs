@@ -20,13 +20,13 @@ use crate::base::controller::Controller;
 
 /// How long an entry that nobody waits for may stay in the queue.
 const LINGER: Duration = Duration::from_millis(250);
-/// How often the window of refusals is checked for expiry.
+/// How often to check whether the time window in which refusals are coalesced has ended.
 const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUEUE_MAX: usize = 16_384;
-/// This many entries and replies of the maximum size fit into one Raft message.
+/// The most items in one batch. This many entries and replies fit into one Raft message, even at their maximum size.
 const BATCH_MAX: usize = 128;
-/// The most attempts to commit one batch. An attempt is refused if an earlier batch that had timed out was committed
-/// after all.
+/// The most attempts to commit one batch. A retry is needed when an earlier batch timed out but was still committed,
+/// which makes the state refuse this batch.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The entries that wait for their commit.
@@ -89,7 +89,8 @@ impl Queue {
 }
 
 impl Item {
-    /// Writes the entry to the controller's own log as a last resort.
+    /// Handles an entry that could not be committed. As a last resort, the entry is written to this process's log
+    /// output.
     fn fail(self, reason: &str) {
         if let Some(Entry { user, action, target, outcome, .. }) = self.entry {
             tracing::warn!(
@@ -145,7 +146,8 @@ pub fn refusal(controller: &Controller, entry: Entry) -> bool {
     is_queued
 }
 
-/// Commits what is queued. `with_counts` includes the refusals that have only been counted so far.
+/// Commits the queued entries. With `with_counts`, it also commits entries for the refusals that have only been counted
+/// so far.
 pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Status> {
     if with_counts {
         let mut queue = controller.part::<Recorder>().queue();
@@ -179,7 +181,7 @@ pub(super) async fn run(controller: &Controller) -> Infallible {
     }
 }
 
-/// Commits a batch, and returns the sequence number of the entry that precedes it.
+/// Commits a batch, and returns the sequence number of the last entry before the batch.
 async fn propose(controller: &Controller, batch: &[Item]) -> Result<u64, String> {
     let mut reason = String::new();
     for _ in 0..ATTEMPTS_MAX {

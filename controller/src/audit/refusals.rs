@@ -1,7 +1,7 @@
-//! Limits the entries that refusals can add, so that nobody can flood the log with them.
+//! Limits the audit entries that refused requests can add, so that nobody can flood the log with them.
 //!
-//! Within one window, the first of identical refusals is recorded at once, and its repeats become one entry with their
-//! count. Further refusals of a source that has used up its share are counted in one summary.
+//! Within one time window, a refusal is recorded at once the first time that it occurs. Its repeats become one entry
+//! with their count. Once a caller has reached its limit, its further refusals are only counted, in one summary entry.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use bellwether_types::audit::{Entry, REFUSED};
 use crate::base::caller::CallerKind;
 
 const WINDOW_MS: u64 = 60_000;
-/// Limits on distinct refusals per window: per caller or anonymous address, for all anonymous callers, and in total.
+/// How many distinct refusals are recorded per window: for one caller (or one anonymous address), for all anonymous
+/// callers together, and in total.
 const PER_SOURCE_MAX: usize = 30;
 const ANONYMOUS_MAX: usize = 60;
 const ALL_MAX: usize = 600;
@@ -18,7 +19,7 @@ const ALL_MAX: usize = 600;
 #[derive(Default)]
 pub struct Refusals {
     window_began_ms: u64,
-    /// The refusals recorded in this window. `count` is the number of repeats since then.
+    /// The refusals recorded in this window. An entry's `count` is the number of repeats since the entry was recorded.
     seen: Vec<Entry>,
     /// The summary entries that count refusals over the limit, by caller kind and caller name.
     surplus: BTreeMap<(String, String), Entry>,
@@ -28,7 +29,8 @@ fn is_anonymous(entry: &Entry) -> bool {
     entry.kind == CallerKind::Anonymous.as_str()
 }
 
-/// Identifies an anonymous caller by address, because it can put any name into a login.
+/// The key under which a caller's refusals are limited. An anonymous caller is identified by its address, because it
+/// can put any name into a login request.
 fn source(entry: &Entry) -> (&str, &str) {
     (&entry.kind, if is_anonymous(entry) { &entry.address } else { &entry.user })
 }
@@ -78,7 +80,8 @@ impl Refusals {
         repeats.chain(std::mem::take(&mut self.surplus).into_values()).collect()
     }
 
-    /// Begins a new window if it is time, and returns the counts of the old one.
+    /// Begins a new time window if the current one has ended. Returns entries for the refusals that the old window only
+    /// counted.
     pub fn end_window(&mut self, now_ms: u64) -> Vec<Entry> {
         if now_ms < self.window_began_ms + WINDOW_MS {
             return Vec::new();

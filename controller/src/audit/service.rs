@@ -35,7 +35,8 @@ serve! {
 }
 
 impl AuditApi {
-    /// Flushes the queued entries, and returns the log and the archive, which then include everything before this call.
+    /// Commits the queued entries, and returns the replicated log and the archive. Together they hold every entry from
+    /// before this call.
     async fn log(&self) -> Result<(Log, Archive), Status> {
         require_access(&self.controller)?;
         super::flush(&self.controller, true).await?;
@@ -96,7 +97,8 @@ fn fill(mut page: Page, log: &Log, archive: &Archive) -> io::Result<Page> {
     Ok(page)
 }
 
-/// The next entries that this controller has: those of one file, or some from the state. Empty at the end of the log.
+/// The next entries after the sequence number `after`, read from one archive file or from the replicated state. Empty
+/// at the end of the log.
 fn part_after(after: u64, log: &Log, archive: &Archive) -> io::Result<Vec<Entry>> {
     const PART_LEN: usize = 1024;
     let older = after.saturating_add(1)..log.first_seq();

@@ -1,5 +1,5 @@
-//! The feeds, reads and deletions that this leader is working on. None of it is replicated. Each entry lasts
-//! as long as the handle that was returned for it.
+//! Tracks the instant restores, backup reads and deletions that this leader is working on. None of this is replicated.
+//! Each entry lasts as long as the handle that was returned for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -33,7 +33,8 @@ impl Activity {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the progress handle to which the feed of an instant restore reports.
+    /// Registers the job that supplies the disk blocks of an instant restore, and returns the handle for its progress
+    /// reports.
     pub fn begin_feed(&self, vm: VmId) -> Arc<Progress> {
         let (mut entries, progress) = (self.lock(), Arc::<Progress>::default());
         entries.feeds.retain(|_, feed| feed.strong_count() > 0);
@@ -53,7 +54,7 @@ impl Activity {
         pin
     }
 
-    /// The IDs of a repository's pinned backups.
+    /// The IDs of a repository's backups that are being read, and so must not be deleted.
     pub fn pinned(&self, repository: &str) -> Vec<String> {
         let entries = self.lock();
         let pins = entries.pins.iter().filter_map(Weak::upgrade);

@@ -1,8 +1,7 @@
 //! Resolves a VM name to backups.
 //!
-//! A backup belongs to a VM by its ID, and records the name that the VM had then. Since then the VM may have been
-//! renamed or deleted, and another may have taken the name. So the leader resolves a name, and a data mover gets only
-//! the ID.
+//! A backup records the ID of its VM, and the name that the VM had at the time. The VM may since have been renamed or
+//! deleted, and another VM may have taken the name. So the leader resolves a name, and a data mover gets only the ID.
 
 use bellwether_core::State;
 use bellwether_proto::v1;
@@ -38,7 +37,8 @@ pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     }
 }
 
-/// Adds the cluster's information about the backup and its VM.
+/// Fills in what only the cluster knows about a backup: its VM's latest name, whether that VM exists, and whether the
+/// backup is damaged.
 pub fn describe(state: &State, backup: &mut v1::Backup) {
     let id = backup.vm_id.parse::<VmId>().ok();
     backup.vm_name = id.and_then(|id| state.last_name(id)).unwrap_or(&backup.vm).to_owned();
@@ -47,8 +47,8 @@ pub fn describe(state: &State, backup: &mut v1::Backup) {
     backup.is_damaged = repository.is_some_and(|it| it.damaged.contains(&backup.id));
 }
 
-/// Resolves a name to the ID of a VM with a backup up to `at_ms` (0 for any time), with a note if the name is
-/// ambiguous. An ID, or the empty string for all VMs, is returned unchanged.
+/// Resolves a VM name to a VM ID, considering only backups taken up to `at_ms` (0 for any time). Also returns a note if
+/// several VMs have had the name. An ID, or the empty string for all VMs, is returned unchanged.
 pub async fn resolve(
     controller: &Controller,
     access: &Access,
@@ -84,7 +84,7 @@ pub async fn resolve(
     Ok((id, note))
 }
 
-/// Checks that a backup that was chosen by its ID belongs to the VM that the request names, if it names one.
+/// For a request that gives both a backup ID and a VM, checks that the backup belongs to that VM.
 pub fn check_named(
     state: &State,
     access: &Access,

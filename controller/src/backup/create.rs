@@ -6,7 +6,8 @@
 //!        \-----------------+-- a VM has migrated, stopped or started, or a node is lost ----/
 //! ```
 //!
-//! Nothing exists before its manifest does, so a lost leader leaves only unused data, which the next prune frees.
+//! A backup exists only once its manifest is written. So if the leader is lost before that, only unused data is left,
+//! which the next prune frees.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -60,7 +61,8 @@ pub struct Plan {
 struct Part {
     name: String,
     mover: Mover,
-    /// Set if the VM is not running. For a running VM, the VMM itself guarantees a consistent point in time.
+    /// The VM's epoch, if the VM is not running. It is checked later, to show that the VM did not start during the
+    /// copy. For a running VM, the VMM itself guarantees a consistent point in time.
     copied: Option<CopiedAt>,
     is_saved: bool,
 }
@@ -154,7 +156,7 @@ async fn with_retries(
     }
 }
 
-/// Brings the movers of all VMs to `UPLOADED`.
+/// Runs the movers of all VMs until they have reached the stage `UPLOADED`.
 async fn upload(
     controller: &Controller,
     plan: &Plan,
@@ -228,7 +230,7 @@ async fn commit(
 /// Deletes the backups of a group whose commit has failed for this `cause`, and returns the error to report.
 async fn discard(controller: &Controller, access: &Access, group: &str, cause: Status) -> Status {
     let deleted = async {
-        // A mover that was lost may have written its manifest, so only the repository knows which exist.
+        // A mover that was lost may have written its manifest, so only the repository knows which backups exist.
         let mut ids = Vec::new();
         let note = |backup: v1::Backup| ids.extend((backup.group == group).then_some(backup.id));
         repository::list(controller, access, note).await?;
@@ -285,7 +287,7 @@ pub fn check_whole(vm: &Vm) -> Result<(), Status> {
     vm.check_not_restoring("back up").and_then(|()| vm.check_not_reverting()).map_err(refusal)
 }
 
-/// How long a backup waits for a task.
+/// How long a backup waits for this task of its VM to end.
 fn wait_max(state: &State, task: TaskId) -> Duration {
     use TaskKind::{Checkpoint, Migrate, MoveDisk, Save, SavePacked};
     let copies = |task: &bellwether_core::Task| {
@@ -294,7 +296,8 @@ fn wait_max(state: &State, task: TaskId) -> Duration {
     if state.tasks.get(&task).is_none_or(copies) { COPY_WAIT_MAX } else { WAIT_MAX }
 }
 
-/// Returns what else a backup of this VM must wait for, and the timeout for that wait.
+/// Returns why the VM cannot be backed up now (a revert, or an unreachable node), and how long to wait for that to
+/// change.
 fn obstacle(state: &State, vm: &Vm) -> Option<(String, Duration)> {
     let name = &vm.spec.name;
     let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });

@@ -1,7 +1,7 @@
 //! Whether each repository can be read, and whether each VM could be restored.
 //!
-//! The leader probes the repositories, and keeps the results in its memory. A probe checks that the repository is there,
-//! and that it still has each VM's last good backup. Only a verification reads the data.
+//! The leader probes the repositories, and keeps the results in its memory. A probe checks that the repository is
+//! there, and still has each VM's last good backup. Only a verification reads the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const RESULT_AGE_MAX: Duration = Duration::from_secs(120);
 const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
 const PROBES_AT_ONCE: usize = 8;
-/// Keeps a probe's job within the size of a gRPC message.
+/// The most backups that one probe looks for. The limit keeps the job within the size of a gRPC message.
 const EXPECTED_MAX: usize = 200_000;
 /// Cluster version 2 cannot record a failed verification, so this marker goes into the list of damaged backups instead.
 const ANY_BACKUP: &str = "possibly all";
@@ -43,7 +43,8 @@ struct Findings {
     error: Option<String>,
     /// The IDs of the VMs' last good backups that are missing from the repository.
     missing: BTreeSet<String>,
-    /// Errors in opening the repository, for each node that would restore a VM with possible owners.
+    /// The errors that specific nodes got when they opened the repository. Only nodes that would restore a VM with a
+    /// list of possible owners are probed this way.
     errors_on: BTreeMap<NodeId, String>,
     /// Serialises the probes of this repository, so that concurrent requests do not use up the nodes' data movers.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -127,7 +128,8 @@ pub fn of_repository(controller: &Controller, repository: &Repository) -> Health
     controller.part::<Activity>().probes.health(repository)
 }
 
-/// Whether a VM could be restored from its newest backup, and from that of each of its policies. It does no I/O.
+/// Whether a VM could be restored from its newest backup overall, and from the newest backup of each of its policies.
+/// This function does no I/O.
 pub fn of_vm(controller: &Controller, state: &State, vm: &Vm) -> readiness::Status {
     let restorable = controller.part::<Activity>().probes.restorable(state, vm);
     restorable.map_or_else(Into::into, |()| readiness::Status::Ready(String::new()))
@@ -142,7 +144,7 @@ impl Probes {
         edit(self.lock().entry(repository.id.clone()).or_default())
     }
 
-    /// Records that other work has just opened the repository.
+    /// Marks the repository as reachable without a probe, because another job has just opened it.
     pub fn note_reachable(&self, repository: &Repository) {
         self.edit(repository, |it| (it.probed_at, it.error) = (Some(Instant::now()), None));
     }
@@ -239,8 +241,8 @@ pub fn is_overdue(policy: &Policy) -> bool {
     policy.backups.is_owed || due_at(policy, PolicyJob::Backup).is_some_and(is_late)
 }
 
-/// Whether the policy's last run has left the VM without a new backup. A run in progress counts only once the policy is
-/// overdue, or while the VM's last attempt has failed.
+/// Whether the policy's last run has left the VM without a new backup. While that run is still in progress, the answer
+/// is true only if the policy is overdue or the VM's last backup attempt has failed.
 fn has_left_out(policy: &Policy, vm: &Vm) -> bool {
     let Policy { settings, backups: runs, .. } = policy;
     let last_at = vm.profile.last_backups.get(&settings.repository).map_or(0, |backup| backup.at);
@@ -283,13 +285,14 @@ async fn probe_all(controller: &Controller) {
     stream::iter(all).for_each_concurrent(PROBES_AT_ONCE, probe_one).await;
 }
 
-/// The node that would restore a VM which has possible owners; see [`mover::node_for`].
+/// For a VM that is limited to a list of possible owners, the node that would restore it; see [`mover::node_for`].
 fn restorer<'a>(state: &'a State, vm: &Vm) -> Option<&'a Node> {
     let owners = vm.spec.possible_owners.iter().filter_map(|id| state.nodes.get(id));
     owners.filter(|node| mover::can_run(node)).min_by_key(|node| node.cordoned)
 }
 
-/// Probes from the nodes that would restore VMs with possible owners, since they may lack a mount that others have.
+/// Probes the repository from each node that would restore a VM with a list of possible owners. Such a node may lack a
+/// mount that other nodes have.
 async fn probe_on_owners(controller: &Controller, access: &Access) {
     let nodes = {
         let state = controller.state();
@@ -362,7 +365,8 @@ pub fn damaged_backups(repository: &Repository) -> usize {
     repository.damaged.iter().filter(|id| *id != ANY_BACKUP).count()
 }
 
-/// Probes the repository after a verification, so that the status agrees with it at once, and records a failure.
+/// Probes the repository after a verification, so that its health status is up to date at once. Also records the
+/// `failure` of the verification, if there is one.
 pub async fn note_verification(controller: &Controller, access: &Access, failure: Option<&Status>) {
     probe(controller, access).await;
     // Do not record a failed verification for an unreachable repository. It is reported as unreachable instead, and

@@ -22,7 +22,7 @@ use tonic::Status;
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
 
-/// Commits a change of the backups' state.
+/// Commits a change to the backup part of the replicated state.
 pub async fn change(controller: &Controller, change: BackupChange) -> Result<Outcome, Status> {
     commit(controller, Change::Backup(change)).await
 }

@@ -31,7 +31,7 @@ pub use bellwether_proto::v1::mover_output::Kind as Output;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How many inputs may be queued for a mover before the sender blocks.
 pub const INPUTS_MAX: usize = 8;
-/// The last report of a job can describe 1,000 backups and as many damaged ones.
+/// The size limit of a mover's message. A job's last report can describe 1,000 backups and 1,000 damaged ones.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
 /// A snapshot of a repository's record, taken when an operation began.
@@ -42,7 +42,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// An empty name selects the only repository.
+    /// Looks up a repository by name. An empty name is accepted if there is only one repository.
     pub fn to(controller: &Controller, name: &str) -> Result<Self, Status> {
         let state = controller.state();
         let (name, repository) = state.repository(name).map_err(refusal)?;
@@ -58,7 +58,7 @@ impl Access {
         Begin { subject, pool: String::new(), targets, request }
     }
 
-    /// Looks up a task's repository. Fails if the name has passed to another repository since the task began.
+    /// Looks up a task's repository. Fails if the name now refers to a different repository than when the task began.
     pub fn of_task(task: &Task, name: &str) -> Result<Self, Status> {
         let access = Self::to(&task.controller, name)?;
         let target = Target::Repository(access.repository.id.clone());
@@ -142,8 +142,8 @@ impl Mover {
         Err(failure)
     }
 
-    /// Returns a sender for use while another future waits for output. The job also stays alive until all senders are
-    /// dropped.
+    /// Returns a sender for use while another future waits for output. Each sender keeps the job alive until that
+    /// sender is dropped.
     pub fn sender(&self) -> mpsc::Sender<v1::MoverInput> {
         self.input.clone()
     }
@@ -156,7 +156,7 @@ impl Mover {
     pub async fn next(&mut self) -> Result<Output, Status> {
         let output = timeout(SILENCE_MAX, self.output.message()).await;
         match output.map_err(|_| silent(&self.node))? {
-            // A later release may send other kinds.
+            // Ignore an unknown kind of message, which a later release may send.
             Ok(Some(output)) => Ok(output.kind.unwrap_or(Output::Progress(Default::default()))),
             Ok(None) => Err(Status::aborted(format!("{}: the data mover ended early", self.node))),
             Err(status) => Err(failed(&self.node, &status)),
@@ -192,7 +192,8 @@ fn silent(node: &str) -> Status {
     Status::aborted(format!("{node}: the data mover has sent nothing for {seconds} s"))
 }
 
-/// Converts a mover's error. As in [`Worker::failed`], the result must not look like a failure of this controller.
+/// Converts a mover's error. The result must not look like a failure of this controller, or the client would try
+/// another controller; see [`Worker::failed`].
 fn failed(node: &str, status: &Status) -> Status {
     use Code::{Aborted, Cancelled, InvalidArgument, NotFound, ResourceExhausted};
     if CallFailure::of(status) != CallFailure::Answered {

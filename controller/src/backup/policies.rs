@@ -32,7 +32,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const JOBS_MAX: usize = 4;
 /// How long a policy waits for another backup of the same VM.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// The delay after a correction has failed, for example because the repository is unreachable.
+/// The retry delay after correcting the VMs' last good backups has failed, for example because the repository is
+/// unreachable.
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type Key = (String, PolicyJob);
@@ -61,7 +62,7 @@ fn next_steps(
     controller: &Controller,
     under_way: &BTreeMap<Key, AbortHandle>,
 ) -> Vec<(Key, RunStep)> {
-    // Runs that fall due during a cluster shutdown are caught up after the restart, as after any outage.
+    // Runs that fall due during a cluster shutdown are caught up after the restart, as after any other outage.
     if controller.state().shutdown.cluster.is_some() {
         return Vec::new();
     }
@@ -103,7 +104,7 @@ impl Run {
         advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
     }
 
-    /// Creates a task that ends with this leadership. The next leader repeats the run.
+    /// Creates a task that ends when this controller stops leading. The next leader repeats the run.
     fn task(&self, operation: Operation) -> Arc<Task> {
         let permission = if operation == Operation::Prune {
             Permission::BackupManage
@@ -209,8 +210,8 @@ impl Run {
     }
 }
 
-/// Returns the VMs to back up, in groups that share a point in time, and the policy's current problems on this
-/// controller.
+/// Returns the VMs to back up, in groups that share a point in time. Also returns the policy's problems, such as a
+/// missing VM, or a time zone that this controller does not know.
 fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<String>) {
     let covered = Vec::from_iter(state.vms_after("").filter(|vm| settings.covers(vm)));
     let deleted = settings.vm_ids.iter().filter(|id| !state.vms.contains_key(id));
@@ -222,8 +223,8 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
     }
     let zone = schedule::time_zone(&settings.time_zone);
     problems.extend(zone.err().map(|it| format!("it ran in UTC: {}", it.message())));
-    // The disks of a VM that the other site owns are a replica. A VM whose disks are incomplete gets its own group, so
-    // that only its backup fails.
+    // Skip a VM that the other site owns, because its disks here are only a replica. A VM whose disks are incomplete
+    // gets its own group, so that only its backup fails.
     let here = covered.into_iter().filter(|vm| state.is_owned(vm.id));
     let (together, alone): (Vec<&Vm>, Vec<&Vm>) =
         here.partition(|vm| settings.together && create::check_whole(vm).is_ok());

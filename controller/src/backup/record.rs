@@ -1,4 +1,5 @@
-//! A VM's [`Definition`] as backups and replicas store it, and the files that go with it.
+//! A VM's [`Definition`] in the form that backups and replicas store (the VM's *record*), and the list of the VM's
+//! files.
 
 mod pending;
 mod read;
@@ -144,8 +145,8 @@ pub fn volume_kind(disk: &DiskSpec, was: &v1::BackedUpDisk) -> VolumeKind {
     if is_seed { VolumeKind::Seed } else { VolumeKind::for_copy_of(disk) }
 }
 
-/// Inserts the recorded CD if this cluster has an image of its name and size, or if it is a file that `may_use`
-/// accepts. Otherwise the drive stays empty, and this returns a note that says so.
+/// Inserts the recorded CD into the VM's drive. That needs an image of the same name and size in this cluster, or a
+/// file that `may_use` accepts. Otherwise the drive stays empty, and this returns a note that says so.
 pub fn insert_cd(
     state: &State,
     spec: &mut VmSpec,

@@ -143,7 +143,7 @@ pub async fn prune(
         let text = format!("cannot delete backup {id}: it is being restored or read{by}");
         return Err(Status::failed_precondition(with_remedy(&text, task)));
     }
-    // Read the damaged backups again, because they may have changed while waiting for the lock.
+    // Read the list of damaged backups again, because it may have changed while this prune waited for the lock.
     let damaged = Access::to(controller, name)?.repository.damaged.into_iter().collect();
     let cluster_id = record::cluster_id(&controller.state());
     let job = Job::Prune(v1::PruneJob { pinned, damaged, cluster_id, ..job });
@@ -181,7 +181,8 @@ async fn follow_prune(
 }
 
 fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
-    // Read the pins before the state: a restore releases its pin only after the commit that marks the VM.
+    // Read the pinned backups before the state. A restore unpins its backup only after the commit that marks the VM as
+    // restoring, so one of the two reads sees that the backup is in use.
     let mut pinned = controller.part::<Activity>().pinned(repository);
     let state = controller.state();
     let marks = state.restoring().filter(|(_, mark)| mark.repository == repository);
@@ -193,11 +194,12 @@ fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     pinned
 }
 
-/// Finds each VM's last good backup in the repository again, if it may have changed.
+/// Recomputes each VM's last good backup in this repository, if a deletion may have changed it.
 pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Status> {
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
-    // Check the lock after reading the revision: the deletion that raised the revision must have finished.
+    // Each deletion raises the repository's revision. Check the lock after reading the revision, to be sure that the
+    // deletion which raised it has finished.
     let is_deleting = controller.part::<Activity>().turn(name).try_lock().is_err();
     if is_deleting || revision == access.repository.checked_revision {
         return Ok(());

@@ -11,7 +11,7 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp, Zoned};
 use tonic::Status;
 
-/// An empty name means UTC.
+/// Looks up a time zone by name. An empty name means UTC.
 pub fn time_zone(name: &str) -> Result<TimeZone, Status> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
@@ -38,7 +38,7 @@ pub fn check(schedule: &str, zone: &TimeZone, now_ms: u64) -> Result<(), Status>
     )))
 }
 
-/// The first scheduled time of a job that has not been handled, in Unix milliseconds.
+/// When a policy's job is due, in Unix milliseconds: the first scheduled time that no run has handled yet.
 pub fn due_at(policy: &Policy, job: PolicyJob) -> Option<u64> {
     let settings = &policy.settings;
     next(settings.schedule_of(job), &settings.time_zone, policy.runs(job).handled_until)

@@ -1,4 +1,4 @@
-//! Calls to agents that are not a step of a VM's task.
+//! The calls to agents that are made outside the steps of a VM's task.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ use super::links::Use;
 const REPLY_BYTES_MAX: usize = 256 << 20;
 /// How long a command may take before its outcome counts as unknown.
 pub const SHORT: Duration = Duration::from_secs(15);
-/// The timeout of a self-test. It is longer than the agent's own timeout, which gives a more specific error.
+/// The timeout of a self-test. It is longer than the agent's own timeout, so that the agent's more specific error
+/// arrives first.
 const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Asks a node whether a VM's files exist and are usable.
@@ -36,7 +37,7 @@ pub async fn inspect(
     Ok(ask_inspect(controller, node, spec, false).await?.problems)
 }
 
-/// Like `inspect`, but also returns the subject of each problem.
+/// Like `inspect`, but also returns what each problem is about, such as the path of a file.
 pub async fn inspect_in_detail(
     controller: &Controller,
     node: &Node,
@@ -80,7 +81,8 @@ pub async fn identify_disks(
     Ok(agent.identify_disks(within(SHORT, request)).await?.into_inner().identities)
 }
 
-/// Has a node record that saved memory may resume on the file at `path`.
+/// Tells a node to accept the disk file that is now at `path`, so that the VM saved in `file` may resume with that
+/// disk.
 pub async fn accept_saved_disk(
     controller: &Controller,
     node: &Node,
@@ -132,7 +134,8 @@ pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Resul
     }
 }
 
-/// Updates a running VM: sets its NICs' links from the spec, and optionally a disk's size.
+/// Updates a running VM: sets each NIC's link up or down as the specification says, and optionally changes a disk's
+/// size.
 pub async fn adjust(
     controller: &Controller,
     vm: &Vm,
@@ -205,7 +208,7 @@ pub fn why(status: &Status) -> &str {
     }
 }
 
-/// Builds the header of a command from the current leader, addressed to the node's last known boot.
+/// Builds the header of a command from the current leader, with the node's last known boot id.
 pub fn order(
     term: u64,
     task: TaskId,

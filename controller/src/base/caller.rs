@@ -80,7 +80,8 @@ impl Caller {
         caller.ok_or_else(|| Status::internal("the request has not been authorised"))
     }
 
-    /// The value of a handler's `by` argument; see `serve!`. It always parses as [`Actor::User`].
+    /// The caller's name, which `serve!` passes to a handler as its `by` argument. The text always parses as
+    /// [`Actor::User`].
     pub fn by(&self) -> String {
         Actor::user(self.kind.as_str(), &self.name).into()
     }
@@ -90,7 +91,7 @@ impl Caller {
         self.name.strip_prefix("token:").filter(|_| self.kind == CallerKind::Token)
     }
 
-    /// The value of a handler's `caller` argument; see `serve!`.
+    /// A copy of this caller, which `serve!` passes to a handler as its `caller` argument.
     pub fn caller(&self) -> Self {
         self.clone()
     }

@@ -35,7 +35,7 @@ pub async fn commit(controller: &Controller, change: Change) -> Result<Outcome, 
     }
 }
 
-/// [`rejected`], for `map_err`.
+/// Converts a rejection into a status. Unlike [`rejected`], it takes the rejection by value, which suits `map_err`.
 pub fn refusal(rejection: Rejection) -> Status {
     rejected(&rejection)
 }

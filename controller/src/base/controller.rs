@@ -48,13 +48,15 @@ pub struct Controller {
     pub links: Links,
     pub clock: Clock,
     pub inventory: Inventory,
-    /// Serialises joins and raises of the cluster version. Each holds the lock from its check until its commit.
+    /// A lock that keeps a member's join and an increase of the cluster version from overlapping. Each of the two holds
+    /// the lock from its check until its commit.
     pub version_turn: tokio::sync::Mutex<()>,
     parts: Parts,
-    /// Counts changes that are in neither the state nor the agents' reports.
+    /// Counts changes to data that exists only in the leader's memory, other than the agents' reports.
     volatile_changes: watch::Sender<u64>,
     observed: Mutex<Observed>,
-    /// Changes queued for the leader to commit, so that lease renewals do not wait for the commit.
+    /// Changes of the nodes' capabilities that the leader still has to commit. They are queued so that lease renewals
+    /// do not wait for the commit.
     capability_update: watch::Sender<BTreeMap<NodeId, Change>>,
     /// The progress of the pre-copies that this leader monitors.
     progress: watch::Sender<BTreeMap<TaskId, Measures>>,
@@ -62,9 +64,9 @@ pub struct Controller {
     reports: watch::Sender<u64>,
 }
 
-/// A short-lived view of the cluster state. A task that holds one across an await does not compile. While an older
-/// state is held, every commit has to copy the whole state before changing it, and a large cluster has many
-/// commands in flight at any time.
+/// A short-lived view of the cluster state. While anyone holds a view, a commit has to copy the whole state before
+/// changing it. That is costly in a large cluster, which has many commands in flight at any time. So code that holds a
+/// view across an await does not compile.
 pub struct StateGuard {
     state: Arc<State>,
     /// Makes the guard `!Send`, so that it cannot be held across an await.
@@ -120,7 +122,7 @@ impl Controller {
     }
 
     /// A number that changes whenever anything that the API shows may have changed. Audit entries and lease renewals do
-    /// not change it, because a client that fetches again could cause the next change itself.
+    /// not change it, because a client that reloads after each change could otherwise cause the next change itself.
     pub fn revision(&self) -> u64 {
         let view = self.raft.view();
         let term = view.last_applied.map(|at| at.term);
@@ -135,7 +137,7 @@ impl Controller {
         StateGuard { state: self.raft.view().state, _not_send: PhantomData }
     }
 
-    /// Like `state`, for long work on its own thread. See [`StateGuard`] for the cost of holding it.
+    /// The current state, for long work on a separate thread. See [`StateGuard`] for the cost of holding it.
     pub fn state_to_keep(&self) -> Arc<State> {
         self.raft.view().state
     }

@@ -19,7 +19,8 @@ use super::commit::commit;
 use super::controller::Controller;
 use super::links::Use;
 
-/// The timeout of a storage check. It is longer than the agent's own timeout, which gives a more specific error.
+/// The timeout of a storage check. It is longer than the agent's own timeout, so that the agent's more specific error
+/// arrives first.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 /// The timeout of calls that copy no data.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
@@ -64,8 +65,8 @@ impl Worker {
         Ok(self.client.clone().check_storage(request).await?.into_inner())
     }
 
-    /// Converts a node's error into the reply to an operator. It must not look like a failure of this controller, which
-    /// would make the client try another one.
+    /// Converts a node's error into the reply to an operator. The reply must not look like a failure of this
+    /// controller, or the client would try another controller.
     pub fn failed(&self, status: &Status) -> Status {
         let code = match status.code() {
             code @ (Code::ResourceExhausted | Code::InvalidArgument) => code,
@@ -100,7 +101,8 @@ pub fn storage_ref(storage: &Storage) -> v1::StorageRef {
     v1::StorageRef { path: storage.path.display().to_string(), marker: storage.marker.clone() }
 }
 
-/// A file, with its storage if it is a volume.
+/// The reference to a file in requests to agents. If the file is a managed volume, the reference also names its
+/// storage.
 pub fn file_ref(state: &State, path: &str) -> v1::FileRef {
     let storage = state.volume_at(Path::new(path)).and_then(|it| state.storage(&it.storage).ok());
     v1::FileRef { storage: storage.as_ref().map(storage_ref), path: path.to_owned() }
@@ -116,8 +118,8 @@ pub async fn change(controller: &Controller, change: CatalogChange) -> Result<Ou
     commit(controller, Change::Catalog(change)).await
 }
 
-/// Deletes a volume, removes its file, and forgets it. The leader later retries any step that fails after the first
-/// commit.
+/// Marks a volume as deleted, removes its file, and then removes the volume from the catalog. The leader later retries
+/// any step that fails after the first commit.
 pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), Status> {
     change(controller, CatalogChange::DeleteVolume { path: path.into() }).await?;
     if let Err(status) = remove_file(controller, path).await {

@@ -1,5 +1,5 @@
 //! The leader's in-memory data on guests, networks, jails and unfinished volumes. None of it is replicated: a new
-//! leader asks the nodes again, and cleans up after the old one's requests.
+//! leader asks the nodes again, and cleans up after the previous leader's requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,7 @@ impl Known {
 #[derive(Clone, Default)]
 pub struct Inventory(Arc<Mutex<Known>>);
 
-/// Keeps the leader from cleaning up a volume or a checkpoint that a request is working on, until it is dropped.
+/// Marks a volume or a checkpoint as in use by a request. The leader does not clean it up until this guard is dropped.
 pub struct Hold {
     inventory: Inventory,
     key: String,
@@ -42,7 +42,7 @@ impl Inventory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the hold on `key`. Returns `None` if another request holds it.
+    /// Marks the volume or checkpoint `key` as in use. Returns `None` if another request is already using it.
     pub fn hold(&self, key: &str) -> Option<Hold> {
         let is_new = self.lock().held.insert(key.to_owned());
         is_new.then(|| Hold { inventory: self.clone(), key: key.to_owned() })

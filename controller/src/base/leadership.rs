@@ -12,7 +12,7 @@ pub async fn hand_over(raft: &RaftHandle) {
     hand_over_to(raft, |_| true).await;
 }
 
-/// Like `hand_over`, but only to a controller that `is_eligible` accepts.
+/// Transfers the leadership like `hand_over`, but only to a controller that `is_eligible` accepts.
 pub async fn hand_over_to(raft: &RaftHandle, is_eligible: impl Fn(u64) -> bool) {
     let status = raft.status();
     if !status.is_leader() {
@@ -39,7 +39,8 @@ pub fn controller_node(member: &Member) -> ControllerNode {
     }
 }
 
-/// Cancels `work` when the leadership ends, because the next leader does not know about it and may start the same work.
+/// Cancels `work` when the leadership ends, because the next leader does not know about that work and may start the
+/// same work.
 pub async fn while_leading<T>(
     controller: &Controller,
     work: impl Future<Output = Result<T, Status>>,

@@ -7,7 +7,7 @@ use bellwether_types::vm::VmSpec;
 /// The error for Raft calls from a removed controller. Older releases recognize it by this exact text.
 pub const REMOVED: &str = "the calling controller was removed from the cluster";
 
-/// Infers the subject of an `Agent.Inspect` problem from its text.
+/// Infers from its text what an `Agent.Inspect` problem is about, such as which file.
 pub fn inspect_problem(spec: &VmSpec, text: String) -> v1::InspectProblem {
     let files = spec.kernel.iter().chain(&spec.initrd).chain(spec.disks.iter().map(|it| &it.path));
     let path =

@@ -1,7 +1,7 @@
 //! A cache of shared connections to agents and to other controllers, by address.
 //!
-//! Consoles share them with commands. [`bellwether_pki::CONNECTION_WINDOW_BYTES`] keeps a stalled console from delaying
-//! a command.
+//! Consoles and commands use the same connections. [`bellwether_pki::CONNECTION_WINDOW_BYTES`] keeps a stalled console
+//! from delaying a command.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +20,8 @@ use tonic::transport::Channel;
 
 type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
 
-/// An announced address is valid for this long. A controller repeats it until the cluster has recorded it.
+/// How long a new address that another controller has announced stays valid. That controller repeats the announcement
+/// until the cluster has recorded the address.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(5);
 
 /// The kind of traffic on a connection. Bulk data gets its own connection, to avoid TCP head-of-line blocking.
@@ -43,7 +44,7 @@ pub struct Links {
 }
 
 struct Open {
-    /// The TLS configuration that was current when `channels` was last emptied.
+    /// The TLS configuration that the cached `channels` use. They are dropped when the configuration changes.
     tls: Arc<rustls::ClientConfig>,
     channels: BTreeMap<(String, SocketAddr, Use), Channel>,
 }
@@ -81,12 +82,12 @@ impl Links {
         open.channels.entry((server.dns_name(), addr, usage)).or_insert_with(made).clone()
     }
 
-    /// A client for a node's agent, at the address from which it registered.
+    /// A client for a node's agent, at the address from which the agent registered.
     pub fn agent(&self, node: &Node) -> Result<AgentClient<Channel>, String> {
         self.host(node, Use::Commands).map(AgentClient::new)
     }
 
-    /// A connection to an agent, for its other services.
+    /// A connection to an agent, for its gRPC services other than `Agent`.
     pub fn host(&self, node: &Node, usage: Use) -> Result<Channel, String> {
         Ok(self.channel(
             ServerIdentity::Agent(node.id.0),
@@ -101,7 +102,7 @@ impl Links {
         Ok(self.channel(ServerIdentity::Controller(id), addr, usage))
     }
 
-    /// The Raft port of another controller, for its other services.
+    /// A connection to the Raft port of another controller, for the services on that port other than Raft itself.
     pub fn peer(&self, id: u64, node: &ControllerNode) -> Result<Channel, String> {
         Ok(self.peer_at(id, self.locate(id, node, node.raft_port)?))
     }

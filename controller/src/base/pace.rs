@@ -1,7 +1,8 @@
 //! Limits how often the leader scans the state, both during bursts of changes and when idle.
 //!
 //! A planning round examines every node and every active task, and every waiting executor examines its task. Doing that
-//! at each commit and each report would cost the product of the two. A small cluster never waits.
+//! at each commit and each report would multiply the cost of a scan by the number of changes. The pauses grow with the
+//! cluster, and a small cluster has none.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::controller::Controller;
 
-/// The pause per node or task. It is far longer than examining one takes.
+/// The pause per node or task. It is far longer than the time needed to examine one of them.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
 /// The resolution of the timers.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -30,8 +31,8 @@ pub fn between_checks(state: &State) -> Duration {
     pause(state.active_task_count())
 }
 
-/// The least time between two confirmations of the leadership for lease renewals. A renewal may wait that long, which
-/// is at most a hundredth of its lease.
+/// Lease renewals need a quorum to confirm the leadership. This is the least time between two such confirmations, and
+/// so the longest that a renewal waits for one to begin. It is at most a hundredth of the lease.
 pub fn between_confirmations(state: &State, lease_ms: u64) -> Duration {
     pause(2 * state.nodes.len()).min(Duration::from_millis(lease_ms / 100))
 }

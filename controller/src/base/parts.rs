@@ -1,4 +1,4 @@
-//! Holds one value of each type, so that the base need not know the types of the features above it.
+//! Holds one value of each type, so that the `base` module need not know the types of the features above it.
 
 use std::any::Any;
 use std::sync::OnceLock;

@@ -134,7 +134,7 @@ fn held_up(state: &State, node: &Node) -> String {
     stuck.unwrap_or_else(|| "its VMs are migrating to other nodes".into())
 }
 
-/// A VM without its profile, which `AdminApi::describe` adds.
+/// The API view of a VM, without its profile (such as tags and guest settings). `AdminApi::describe` adds the profile.
 pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
     let (seen, reason) = state_by_report(state, vm, report.map(state_and_reason));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);
@@ -248,7 +248,8 @@ pub fn seen_state(state: &State, observed: &Observed, vm: &Vm) -> (VmState, Stri
     state_by_report(state, vm, report(observed, vm).map(state_and_reason))
 }
 
-/// [`seen_state`], given the state and the reason that the runner has reported.
+/// The VM's state and the reason for it, from what the runner has reported. Unlike [`seen_state`], it does not look the
+/// report up itself.
 pub fn state_by_report(
     state: &State,
     vm: &Vm,
@@ -299,7 +300,7 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
     let (outcome, error) = outcome(task.outcome.as_ref());
     let mut vms = task.work.iter().flat_map(|work| work.vms());
     let only_vm = vms.next().filter(|_| vms.next().is_none());
-    // If the VM is now in another pool, the users of the task's pool must not learn its name there.
+    // If the VM has moved to another pool, the users of the task's pool must not learn the VM's current name.
     let is_seen = |vm: &&Vm| task.pool.is_empty() || task.pool == vm.profile.pool;
     let vm = only_vm.and_then(|id| state.vms.get(&id)).filter(is_seen);
     v1::Task {

@@ -1,7 +1,8 @@
-//! Renews the members' certificates, and brings their files to the target of a CA rotation.
+//! Renews the members' certificates, and updates their certificates and trusted CAs during a CA rotation.
 //!
-//! A member keeps its key: the leader reads its certificate, and sends one for the same key. Only members of the
-//! state are asked, so a removed one is never renewed.
+//! A member keeps its private key: the leader reads the member's certificate, and sends a new certificate for the same
+//! key. The leader contacts only members that are in the cluster state, so a removed member's certificate is never
+//! renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,7 +73,7 @@ pub async fn renew_certificates(controller: Arc<Controller>) {
 /// When each member is checked next.
 #[derive(Default)]
 struct Schedule {
-    /// A change of `stage` or `controllers` makes all members due.
+    /// When `stage` or `controllers` changes, all members are checked again at once.
     stage: Stage,
     controllers: Vec<v1::Member>,
     next: BTreeMap<MemberId, Instant>,
@@ -98,8 +99,8 @@ impl Schedule {
         let members = BTreeSet::from_iter(members);
         self.next.retain(|member, _| members.contains(member));
         let is_due = |member: &MemberId| {
-            // Check a member again soon if its confirmation is missing from the state, because that commit may have
-            // failed.
+            // Check a member again soon if the state does not show that it has confirmed the rotation's phase. The
+            // commit of that confirmation may have failed.
             let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.0, member.1));
             let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
@@ -116,7 +117,7 @@ impl Schedule {
             let code = result.as_ref().err().and_then(|it| it.downcast_ref()).map(Status::code);
             let pause = match &result {
                 Err(_) if is_rotating => ROTATION_RETRY_INTERVAL,
-                // A member of the first release is renewed by hand.
+                // A member that runs the first release lacks this RPC, so an operator has to renew its certificate.
                 Err(_) if code != Some(Code::Unimplemented) => RETRY_INTERVAL,
                 _ => CHECK_INTERVAL,
             };
@@ -138,7 +139,8 @@ impl Schedule {
     }
 }
 
-/// Reads a member's identity, and replaces it if it does not match the stage `asked_in`.
+/// Reads a member's certificate and trusted CAs, and replaces them if they are out of date. `asked_in` is the stage of
+/// the CA rotation when the check began. Nothing is replaced if the stage has changed since.
 async fn check(
     controller: &Controller,
     member: MemberId,
@@ -155,8 +157,8 @@ async fn check(
     };
     require_own(member, controller.member.cluster_id, &in_use.certificate)?;
     let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
-    // A deposed leader would undo a later phase, so confirm the leadership first. After that, the member accepts the
-    // request only if its identity is unchanged since it was read.
+    // Confirm the leadership first, because a deposed leader could undo a later phase of the rotation. To cover the
+    // time after this check, the member accepts the request only if its identity is still the one that was read above.
     confirm(controller).await?;
     anyhow::ensure!(stage(&controller.state()) == asked_in, "the rotation has moved on");
     let is_new = request.replaces.as_ref().is_some_and(|it| it.certificate != request.certificate);
@@ -221,7 +223,8 @@ fn replacement(
         || is_renewal_due(old, signer.certificate_pem(), SystemTime::now());
     let has_trust =
         trusted.pins().iter().map(ToString::to_string).eq(in_use.ca_pins.iter().cloned());
-    // During a rotation phase the update is always sent, which completes writes that a crash interrupted.
+    // During a phase of a CA rotation, send the update even if nothing seems to differ. That completes any writes that
+    // a crash interrupted.
     if !is_due && has_trust && rotation.is_none_or(|it| it.phase == RotationPhase::Ready) {
         return Ok(None);
     }

@@ -32,7 +32,7 @@ pub struct ControllerConfig {
     pub proxy: ProxySettings,
 }
 
-/// Raft's timers, milliseconds.
+/// Raft's timers, in milliseconds.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftTimers {

@@ -23,9 +23,9 @@ pub struct WebConfig {
     pub url: Option<String>,
     /// The proxies whose `X-Forwarded-For` is trusted.
     pub trusted_proxies: Vec<IpAddr>,
-    /// Further names and addresses for the certificate from the cluster's CA.
+    /// Additional host names and addresses to put into the web certificate that the cluster's CA issues.
     pub names: Vec<String>,
-    /// The operator's own certificate and key. Relative paths begin at the data directory.
+    /// The operator's own certificate and key. A relative path is resolved against the data directory.
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub limits: Limits,

@@ -91,7 +91,7 @@ impl DirectoriesApi {
 }
 
 /// Chooses a stable OpenID Connect claim for user names where the default claim is unsafe. A directory that already
-/// uses the default keeps it, because its grants refer to those names.
+/// uses the default claim keeps it, because existing grants refer to the resulting user names.
 fn choose_user_claim(new: &mut Directory, old: Option<&Directory>) {
     let has_default =
         |it: &Directory| matches!(&it.source, Source::Oidc(it) if it.user_claim.is_empty());

@@ -45,7 +45,7 @@ pub fn shown(name: &str, directory: &Directory) -> v1::Directory {
     v1::Directory { name: name.to_owned(), ldap, oidc, ca_pem: directory.ca_pem.clone() }
 }
 
-/// The settings with their secret, for connecting.
+/// Converts the settings including their secret, for use in connecting to the directory.
 pub fn ldap(settings: &LdapSettings) -> v1::LdapSettings {
     let it = settings.clone();
     v1::LdapSettings {
@@ -61,7 +61,7 @@ pub fn ldap(settings: &LdapSettings) -> v1::LdapSettings {
     }
 }
 
-/// The settings with their secret, for connecting.
+/// Converts the settings including their secret, for use in connecting to the directory.
 pub fn oidc(settings: &OidcSettings) -> v1::OidcSettings {
     let OidcSettings { issuer, client_id, client_secret, scopes, user_claim, groups_claim } =
         settings.clone();

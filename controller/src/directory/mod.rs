@@ -23,7 +23,7 @@ use crate::base::controller::Controller;
 
 pub use self::api::add_routes;
 
-/// How many logins may talk to one directory at a time, and how long a further one waits.
+/// How many logins may query one directory at a time, and how long another login waits for its turn.
 const LOGINS_MAX: usize = 16;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -156,7 +156,8 @@ pub async fn finish_oidc(
     person.map_err(|error| oidc_status(name, error))
 }
 
-/// A warning for each provider whose users are named by a claim that it can reassign.
+/// Returns a warning for each OpenID Connect provider whose user names come from a claim that the provider can reassign
+/// to another person.
 pub fn unstable_names(directories: &Directories) -> Vec<String> {
     let warning = |(name, directory): (&String, &Directory)| {
         let Source::Oidc(settings) = &directory.source else { return None };

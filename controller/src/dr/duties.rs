@@ -1,4 +1,5 @@
-//! Starts the leader's disaster recovery loops, and one loop for the duties of each replication.
+//! Starts the leader's disaster recovery loops, and for each replication one loop that does whatever its state requires
+//! next.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -37,12 +37,13 @@ pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome
     commit(controller, Change::Dr(change)).await
 }
 
-/// A replication by its ID, or by a name as in `ReplicationRequest`.
+/// Finds a replication by its ID, or by any name that `ReplicationRequest` accepts.
 pub fn find(controller: &Controller, name: &str) -> Result<Replication, Status> {
     controller.state().find_replication(name).cloned().map_err(refusal)
 }
 
-/// The report of a switchover that the previous leader carried out, so this leader has no measurements.
+/// Builds the report of a switchover that the previous leader carried out. The report has no measurements, because this
+/// leader took none.
 fn unmeasured_switchover(task: &Task, replication: &Replication) -> v1::RecoveryReport {
     let ended_ms = task.controller.clock.now_ms();
     let begun_ms =

@@ -1,4 +1,4 @@
-//! Whether the VMs of a replication would start at the site that has the replica. That site tests it
+//! Whether the VMs of a replication would start at the site that has the replica. The replica site runs the test
 //! ([`incoming::rehearse`]), and the owner gets the result with each `Sync`.
 
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ fn misses_rpo(name: &str) -> Readiness {
     Readiness::NotReady(format!("a failover of {name} would lose more than its RPO"))
 }
 
-/// Fetches the other sites' results now, and waits briefly for those that are unknown.
+/// Fetches the readiness results from the other sites now, and waits briefly for any result that is still unknown.
 pub async fn refresh_readiness(controller: &Arc<Controller>) {
     let sites = |is_wanted: fn(&Readiness) -> bool| {
         let state = controller.state();
@@ -115,7 +115,7 @@ pub(super) fn to_wire(readiness: &Readiness) -> v1::FailoverCheck {
     v1::FailoverCheck { ready, problem: readiness.detail().into() }
 }
 
-/// Reads the result from the other site's view of a replication, if it has one.
+/// Reads the readiness from the other site's report on a replication, if there is such a report.
 pub(super) fn from_wire(view: Option<&v1::ReplicationView>) -> Readiness {
     let Some(view) = view else {
         return Readiness::NotReady(

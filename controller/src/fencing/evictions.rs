@@ -1,5 +1,5 @@
-//! Records the nodes' Ceph clients, and has those of lost nodes evicted, as `bellwether_core::fencing::eviction`
-//! decides.
+//! Records each node's Ceph clients, and evicts the clients of lost nodes. `bellwether_core::fencing::eviction` makes
+//! the decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
-/// The timeout of an eviction, in addition to its watch period. The agent's own timeouts are shorter.
+/// The timeout of an eviction. The time for which the agent watches the client is added to it. The agent's own timeouts
+/// are shorter.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the leader's Ceph evictions. Dropping it cancels the evictions that are still being watched.

@@ -26,8 +26,8 @@ use crate::storage::probe::within;
 const PERIOD: Duration = Duration::from_millis(250);
 /// The longest wait for a state change. A retry or a changed mount can make a probe due without any commit.
 const IDLE_MAX: Duration = Duration::from_secs(3);
-/// The interval between two probes of one node and storage. A new leader waits as long before it repeats a probe that
-/// has a result, because it may have failovers to do.
+/// The interval between two probes of one node and storage. A new leader may have failovers to do first, so it also
+/// waits this long before repeating a probe that already has a result.
 const RETRY_INTERVAL_MS: u64 = 30_000;
 /// The most nodes that are asked to change the owner in one probe.
 const OTHERS_MAX: usize = 3;
@@ -137,7 +137,8 @@ fn subject(
     }
 }
 
-/// Probes a mount, and returns the method that now applies to it. None if no other node can take part.
+/// Probes a mount, and returns the fencing method that the mount supports according to the probe. `None` if no other
+/// node can take part.
 pub async fn run(
     controller: &Controller,
     subject: &Subject,
@@ -159,8 +160,8 @@ pub async fn run(
     Ok(Some(found?.into_inner()))
 }
 
-/// Has another node change the probe file's owner. One node's own export or mount may be at fault, so the next one is
-/// asked after a failure. The best reply counts.
+/// Asks another node to change the probe file's owner. A failure may be due to that node's own export or mount, so the
+/// next node is asked after a failure. If all fail, a node's reply is preferred to a failed call.
 async fn change_owner(
     controller: &Controller,
     others: &[Node],

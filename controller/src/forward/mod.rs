@@ -95,8 +95,8 @@ enum Route {
     To(Channel),
 }
 
-/// Only a leader confirmed by a quorum answers an administrator. For agents' calls, the leadership is confirmed where
-/// it matters (`members/leases.rs`).
+/// Decides whether to serve a request here or to forward it. An administrator is answered only by a leader that a
+/// quorum has confirmed. For agents' calls, `members/leases.rs` confirms the leadership where that is needed.
 async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Route, Status> {
     let ForwardLayer { controller, confirmed_ms } = layer;
     let forwarded = origin::establish(controller, request)?;

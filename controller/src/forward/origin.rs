@@ -28,15 +28,15 @@ const WEB_CLIENT: &str = "web-client";
 const CERTIFICATE: &str = "bellwether-certificate";
 const CLIENT_ADDRESS: &str = "bellwether-client-address";
 
-/// An extension of every request that reaches the guard. Agents and controllers have no credential in it: their
-/// identity is in [`ConnectInfo`], which a web request never has.
+/// The client's credential and address, attached to every request that reaches the guard. For agents and controllers it
+/// holds no credential. Their identity is in [`ConnectInfo`], which a web request never has.
 #[derive(Clone, Debug)]
 pub struct Origin {
     pub credential: Credential,
     pub address: IpAddr,
 }
 
-/// Adds the [`Origin`]. Returns whether the request was forwarded already.
+/// Attaches the [`Origin`] to a request. Returns whether another controller has already forwarded the request.
 pub fn establish(controller: &Controller, request: &mut Request<Body>) -> Result<bool, Status> {
     let [on_behalf_of, certificate, address] =
         [ON_BEHALF_OF, CERTIFICATE, CLIENT_ADDRESS].map(|name| request.headers_mut().remove(name));

@@ -1,5 +1,5 @@
-//! Limits the changes that any user can make, so that nobody can push older entries out of the audit log with them.
-//! The token buckets are in the leader's memory; a new leader starts with full ones.
+//! Rate-limits each user's changes, so that nobody can flood the audit log and push older entries out of it. The token
+//! buckets are in the leader's memory; a new leader starts with full ones.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,7 +33,7 @@ impl Budget {
 
 type Key = (Budget, String);
 
-/// When each bucket will be full again. One that is not listed is full.
+/// When each token bucket will be full again. A bucket that is not listed is full.
 #[derive(Default)]
 pub struct Budgets(Mutex<HashMap<Key, Duration>>);
 

@@ -18,8 +18,8 @@ use crate::base::caller::Caller;
 use crate::base::controller::Controller;
 use crate::{audit, scope};
 
-/// The largest message that is decoded in full for a `started` audit entry (`DECODED_BYTES_MAX`), and for a refusal or
-/// any other purpose (`REFUSED_BYTES_MAX`).
+/// Size limits for decoding a message in full. `DECODED_BYTES_MAX` applies when the `started` audit entry is written.
+/// `REFUSED_BYTES_MAX` applies to a refusal and to any other purpose.
 pub const DECODED_BYTES_MAX: usize = 512 << 10;
 pub const REFUSED_BYTES_MAX: usize = 32 << 10;
 

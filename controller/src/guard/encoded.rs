@@ -1,4 +1,5 @@
-//! Operations on a request in its encoded form. Decoding can amplify: two bytes in a list can become a whole message.
+//! Operations on a request in its encoded form. Decoding can use far more memory than the encoded request does: two
+//! bytes in a list can become a whole struct.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message};

@@ -6,7 +6,8 @@
 //!      +------ did not start -----+
 //! ```
 //!
-//! `Unknown` is in Raft before the change runs. Only the leader's memory says whether it is still running.
+//! `Unknown` is committed through Raft before the change runs. Whether the change is still running is known only in the
+//! leader's memory.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -96,7 +97,8 @@ pub fn look_up(call: &Call, headers: &HeaderMap) -> Result<Lookup, Status> {
     let id = hash(&[caller.as_bytes(), text.as_bytes()]);
     let (request, at_ms) = (fingerprint(call, text.as_bytes())?, controller.clock.now_ms());
 
-    // Read the state under the lock, so that the first request cannot end between the two checks.
+    // Read the state under the lock, so that the original request with this key cannot end between the checks of the
+    // stored keys and the running keys.
     let mut running = controller.part::<Locks>().keys.ids();
     let stored = controller.state().audit.keys.get(&caller, &id, at_ms).cloned();
     match stored {

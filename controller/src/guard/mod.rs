@@ -8,7 +8,8 @@
 //!                                     +--> the stored reply
 //! ```
 //!
-//! The key comes before the scope, because the first request may have deleted the VM that its repeat names.
+//! The idempotency key is checked before the scope. The original request may have deleted its VM, so a repeat of it
+//! would fail the scope check.
 
 mod budget;
 mod call;
@@ -44,7 +45,8 @@ pub use crate::base::caller::*;
 
 /// The size limit of the first message from a caller with a certificate. It equals tonic's limit.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// The same limit for a caller with a token or a session. An upload may begin with a header and 1 MiB of data.
+/// The size limit of the first message from a caller with a token or a session. An upload may begin with a header and 1
+/// MiB of data.
 const BEARER_MESSAGE_BYTES_MAX: usize = (1 << 20) + 4096;
 const PUBLIC_MESSAGE_BYTES_MAX: usize = 32 << 10;
 
@@ -149,7 +151,7 @@ impl Guard {
         call.run(request).await
     }
 
-    /// A public RPC ignores the credential, so that an expired session does not prevent a login.
+    /// Identifies the caller. A public RPC ignores the credential, so that an expired session does not prevent a login.
     fn authenticate(&self, request: &Request<Body>, is_public: bool) -> Result<Caller, Status> {
         let origin = request.extensions().get::<Origin>();
         let origin =

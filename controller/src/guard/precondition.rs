@@ -83,7 +83,8 @@ pub async fn check(
     }
 }
 
-/// The key of a resource's lock. A request can name a VM or a node in several ways, so all nodes share one lock.
+/// The key of a resource's lock. A request can name a VM or a node in several ways, and all of them must lead to the
+/// same lock. For that reason, all nodes share one lock.
 fn resource(call: &Call, get: &Operation, request: &DynamicMessage) -> String {
     let name = get.path_values(request).join("/");
     let name = match get.method.name() {

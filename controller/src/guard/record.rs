@@ -22,7 +22,7 @@ pub const NAME_CHARS_MAX: usize = 128;
 const REQUEST_BYTES_MAX: usize = 2048;
 pub const ERROR_CHARS_MAX: usize = 512;
 
-/// The fields that name the target of a request whose path names none, in order of preference.
+/// The request fields from which the audit entry takes its target if the URL path names none, in order of preference.
 const TARGET_FIELDS: [&str; 12] = [
     "/name",
     "/spec/name",
@@ -74,7 +74,7 @@ pub fn describe(call: &Call, bytes_max: usize) -> Entry {
     Entry { target: shorten(&hide_url_password(&target), NAME_CHARS_MAX), request, ..entry }
 }
 
-/// Replaces the ID of a VM or a replication, by which clients address them, with its name.
+/// Replaces the ID of a VM or a replication with its name, because clients often address these by ID.
 fn with_names(controller: &Controller, target: &str) -> String {
     let state = controller.state();
     let first = target.split('/').next().unwrap_or_default();
@@ -85,7 +85,8 @@ fn with_names(controller: &Controller, target: &str) -> String {
     name.map_or_else(|| target.to_owned(), |name| target.replacen(first, name, 1))
 }
 
-/// Like [`shorten`], but counts the bytes of the escaped text, of which one character can take six.
+/// Escapes a text and shortens it to `bytes_max` bytes. Unlike [`shorten`], it counts bytes, because one escaped
+/// character can take six of them.
 fn shorten_to_bytes(text: &str, bytes_max: usize) -> String {
     let text = escape(text);
     if text.len() <= bytes_max {

@@ -18,7 +18,8 @@ pub const SELF: &str = "self";
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks a caller who is authenticated, unless the RPC is public.
+/// Checks that the caller has the permission that the RPC needs. The caller must already be authenticated, unless the
+/// RPC is public.
 pub fn check(caller: &Caller, operation: &Operation) -> Result<(), Status> {
     let name = operation.permission.as_str();
     if name == PUBLIC || name == SELF {
@@ -60,8 +61,8 @@ fn recheck(call: &Call) -> Result<(), Status> {
     }
     let mut lost = taken_away(&before.rights, &now.rights);
     match operation.read_only {
-        // End the stream if any permission was lost, because the handler filters it by the rights that the caller had
-        // at its start.
+        // End the stream if any permission was lost, because the handler filters its messages by the rights that the
+        // caller had when the stream was opened.
         true if lost.next().is_some() => {
             Err(Status::unavailable("the caller's rights have changed; repeat the request"))
         }

@@ -60,7 +60,8 @@ pub fn last_message(mut bytes: Bytes) -> Option<Bytes> {
     }
 }
 
-/// Reads the first message of a request. Returns it, and a body that still has all messages.
+/// Reads the first message of a request. Returns that message, and a body that still yields all messages, including the
+/// first.
 pub async fn first_message(mut body: Body, bytes_max: usize) -> Result<(Bytes, Body), Status> {
     let read = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, read_ahead(&mut body, bytes_max)).await;
     let (read, end) = read.map_err(|_| {
@@ -73,8 +74,8 @@ pub async fn first_message(mut body: Body, bytes_max: usize) -> Result<(Bytes, B
     Ok((first, body_of(stream::iter([Ok(Frame::data(read))]).chain(BodyStream::new(body)))))
 }
 
-/// Reads a request to its end, which is when tonic calls a handler that takes one message. Returns the first message,
-/// and a body that has only that.
+/// Reads a single-message request to its end, because tonic calls the handler only once the request has ended. Returns
+/// the first message, and a body that contains only that message.
 pub async fn only_message(body: Body, bytes_max: usize) -> Result<(Bytes, Body), Status> {
     let deadline = Instant::now() + FIRST_MESSAGE_TIMEOUT;
     let (first, mut rest) = first_message(body, bytes_max).await?;
@@ -158,7 +159,8 @@ pub fn until(
     }))
 }
 
-/// The body of a response. Its status and its last message are given to `ended` before the client gets the status.
+/// Wraps a response body, so that `ended` is called with the status and the last message before the client receives the
+/// status.
 pub fn observed<F: Future<Output = ()> + Send + 'static>(
     body: Body,
     ended: impl FnOnce(Status, Option<Bytes>) -> F + Send + 'static,

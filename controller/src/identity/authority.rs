@@ -112,8 +112,8 @@ impl IdentityApi {
                  `bellwether-controller renew --help` for others",
             )
         })?;
-        // An administrator trusts only one CA, so switch the certificate to the new CA only when all controllers serve
-        // with it.
+        // An administrator's client trusts only one CA. So issue the certificate from the new CA only once all
+        // controllers present certificates from that CA.
         let successor = files.trusted().signer(self.controller.ca_pin());
         let signer = successor.as_ref().filter(|_| self.has_rotated()).unwrap_or(&issuer);
         let is_due = is_renewal_due(&old, signer.certificate_pem(), SystemTime::now());

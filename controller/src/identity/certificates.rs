@@ -1,7 +1,8 @@
 //! Listing and revoking administrator certificates.
 //!
-//! Root issues them on a controller host without the cluster's knowledge, so the cluster learns of one at its first
-//! use, and a revocation by name compares times.
+//! Root can issue these certificates on a controller host without telling the cluster. So the cluster learns of a
+//! certificate only at its first use, and a revocation by name applies to all certificates with that name that were
+//! issued before a given time.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};

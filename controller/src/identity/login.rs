@@ -106,7 +106,7 @@ impl IdentityApi {
                 let asked = directory::check_password(controller, only, name, password);
                 match timeout_at(deadline, asked).await {
                     Ok(Ok(Some(person))) => LoginResult::Directory(person),
-                    // The directory's error would reveal that there is no such local user.
+                    // Hide the directory's error, because it would reveal that there is no such local user.
                     _ => LoginResult::Wrong,
                 }
             }

@@ -68,7 +68,7 @@ impl Hasher {
             Params::new(like.memory_kib, like.passes, 1, Some(HASH_BYTES)).map_err(failed)?;
         let (password, salt) = (password.to_owned(), like.salt.clone());
         let hashing = tokio::task::spawn_blocking(move || {
-            // The thread holds the permit, because it keeps running when the request is cancelled.
+            // Move the permit into the thread, because the thread keeps running when the request is cancelled.
             let _running = running;
             let mut hash = vec![0; HASH_BYTES];
             let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);

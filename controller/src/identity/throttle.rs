@@ -1,8 +1,9 @@
 //! Limits failed logins with token buckets: by user and address, by address, and by user.
 //!
-//! An attempt is charged before it is checked and refunded if it was right, so parallel and cancelled attempts count.
-//! At an address from which a user has logged in, only the bucket of that pair applies, so attackers elsewhere cannot
-//! lock them out. The buckets are in the leader's memory; a new leader starts with full ones.
+//! A login attempt takes its tokens before the password is checked, and gets them back if the password was right. So
+//! parallel and cancelled attempts count too. If a user has logged in from an address before, only the bucket for that
+//! user and address applies, so attackers elsewhere cannot lock the user out. The buckets are in the leader's memory; a
+//! new leader starts with full ones.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -41,20 +42,22 @@ pub struct Throttle(Mutex<Buckets>);
 
 #[derive(Default)]
 struct Buckets {
-    /// When each bucket will be full again. One that is not listed is full.
+    /// When each token bucket will be full again. A bucket that is not listed is full.
     full_at: HashMap<Key, Duration>,
     /// The user and address pairs that have logged in, most recent last.
     familiar: VecDeque<Key>,
 }
 
-/// An attempt that has been charged. Dropping it leaves it counted as a failure.
+/// A login attempt that has taken its tokens from the buckets. If it is dropped without a refund, it counts as a
+/// failure.
 pub struct Attempt<'a> {
     throttle: &'a Throttle,
     keys: Vec<Key>,
 }
 
 impl Throttle {
-    /// Charges an attempt, or says when to retry. Without a user, only the address is charged.
+    /// Takes the tokens for a login attempt, or fails with the time after which to retry. Without a user, only the
+    /// address's bucket is used.
     pub fn begin(
         &self,
         user: Option<&str>,
@@ -94,7 +97,8 @@ impl Buckets {
         key.rate().wait(self.full_at.get(key).copied().unwrap_or_default(), now)
     }
 
-    /// Forgets the fullest buckets first, so that a flood of new names does not refill one that is under attack.
+    /// Makes room for `wanted` new buckets. A forgotten bucket counts as full, so the fullest buckets are forgotten
+    /// first. Otherwise a flood of new names could refill the bucket of an account that is under attack.
     fn make_room(&mut self, wanted: usize, now: Duration) {
         if self.full_at.len() + wanted <= BUCKETS_MAX {
             return;
@@ -107,7 +111,7 @@ impl Buckets {
 
 impl Attempt<'_> {
     /// Refunds an attempt that was not a wrong guess. Earlier failures still count, so knowing the password gives no
-    /// extra guesses at the code.
+    /// extra guesses at the one-time code.
     pub fn refund(self) {
         let mut buckets = self.throttle.lock();
         for key in &self.keys {

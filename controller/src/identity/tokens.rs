@@ -76,7 +76,8 @@ fn new_token(
     now_ms: u64,
 ) -> Result<ApiToken, Status> {
     let v1::CreateTokenRequest { name, role, pool, valid_s } = request;
-    // The cluster does not learn when a directory disables a user, so their token would outlive their access.
+    // The cluster does not learn when a directory disables a user, so that user's token would keep working after they
+    // have lost access.
     if caller.kind != CallerKind::Local && !caller.rights.has(Permission::AccessManage) {
         return Err(Status::permission_denied(
             "only local users and holders of the permission access.manage can create tokens; ask an administrator \
@@ -120,7 +121,8 @@ fn new_token(
     })
 }
 
-/// The fields that tie a new token to its creator, and its latest allowed expiry.
+/// Returns the fields that a new token inherits from its creator: the owner, the groups, the certificate, and the
+/// latest allowed expiry time.
 fn inherited(auth: &Auth, caller: &Caller, now_ms: u64) -> Result<ApiToken, Status> {
     let mut token = ApiToken { expires_ms: u64::MAX, ..ApiToken::default() };
     match Holder::of(auth, caller, now_ms)? {

@@ -9,7 +9,8 @@ use subtle::ConstantTimeEq;
 pub const SECRET_BYTES: usize = 20;
 const STEP_MS: u64 = 30_000;
 
-/// The time step whose code this is: the current one, or a neighbour to allow for a wrong clock.
+/// Returns the time step for which `code` is valid. The current step and its neighbours are tried, to allow for a wrong
+/// clock.
 pub fn matching_step(secret: &Secret, code: &str, now_ms: u64) -> Option<u64> {
     // Apps show the digits in two groups.
     let code: String = code.split_whitespace().collect();

@@ -123,8 +123,8 @@ impl AdminApi {
         }
     }
 
-    /// Forecasts the first host's drain, and as many others as `time` allows. The task checks each when it reaches that
-    /// host.
+    /// Forecasts the drain of the first host, and the drains of as many other hosts as `time` allows. The task checks
+    /// each drain again when it reaches that host.
     async fn maintenance_plan(
         &self,
         wanted: &Wanted,
@@ -200,7 +200,8 @@ impl AdminApi {
         }
     }
 
-    /// Checks that a host can do the work. Returns how long its command took last time.
+    /// Checks that a host supports the requested maintenance. Returns how long the host's maintenance command took the
+    /// last time.
     async fn offered_commands(&self, node: &Node, work: &HostWork) -> Result<Option<u64>, String> {
         if !node.is_online() {
             return Err("it is not online; start it, or leave it out with --nodes".into());

@@ -1,8 +1,8 @@
 //! Lets the cluster follow a controller whose address has changed.
 //!
-//! Raft's membership cannot be changed without a quorum, and there is no quorum while it has the wrong addresses. So
-//! a controller announces its address to the others, at their recorded addresses and at those in its `member.toml`.
-//! They use it at once, which restores the quorum, and the leader then records it.
+//! Raft's membership cannot be changed without a quorum, and there is no quorum while it has the wrong addresses. So a
+//! controller announces its address to the others, at their recorded addresses and at those in its `member.toml`. They
+//! use the new address at once, which restores the quorum. The leader then records the address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -61,7 +61,7 @@ fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
 fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
     let (status, own) = (controller.raft.status(), &controller.member);
     // A controller that cannot reach a leader may have missed a change of its own entry. `status.leader` is not enough:
-    // Raft names the leader of its last vote, even if that has been silent since.
+    // Raft keeps naming the leader of its last vote, even if that leader has been silent since.
     let has_leader = status.leader.is_some() && link::has_working_leader(controller);
     let members = members(status);
     let address = own.address.to_string();

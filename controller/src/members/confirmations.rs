@@ -23,7 +23,8 @@ pub struct Confirmations {
 }
 
 impl Confirmations {
-    /// Joins the confirmation that waits to begin. If none does, `confirm` runs, at least `gap` after the last one.
+    /// Shares the pending confirmation if it has not begun yet. Otherwise schedules `confirm` to run at least `gap`
+    /// after the previous confirmation.
     pub fn join(
         &self,
         gap: Duration,

@@ -113,7 +113,8 @@ impl Join for JoinApi {
             self.check_version(&message)?;
         }
         let ports = ports(message.ports)?;
-        // An earlier release sends no host secret, and is too old to be a controller where host tokens exist.
+        // A host of an earlier release sends no host secret. Such a host is too old to be a controller in a cluster
+        // that has host tokens.
         let change = match host.filter(|_| role == MemberRole::Agent && is_for_host) {
             Some(host_secret_hash) => {
                 Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }

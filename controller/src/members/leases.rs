@@ -25,7 +25,7 @@ use crate::base::commit::{commit, confirm};
 use crate::base::controller::Controller;
 use crate::base::{pace, view};
 
-/// The most incarnations that one report may name.
+/// The most incarnations (VMMs) that one report may name.
 const REPORT_VMS_MAX: usize = 4_096;
 /// The most heartbeats of other nodes that one renewal may report.
 const BEATS_MAX: usize = 64;
@@ -49,8 +49,8 @@ impl NodesApi {
         Self { controller, confirmations: Confirmations::default() }
     }
 
-    /// The term in which a quorum confirms this leader. The check may wait for up to `gap`, so that renewals can share
-    /// it.
+    /// Asks a quorum to confirm this leader, and returns the confirmed term. The check may be delayed by up to `gap`,
+    /// so that several renewals can share one check.
     async fn confirmed_term(&self, gap: Duration) -> Result<u64, Status> {
         if gap.is_zero() {
             return Ok(confirm(&self.controller).await?.term);
@@ -63,7 +63,9 @@ impl NodesApi {
         self.confirmations.join(gap, asking).await.map_err(not_started)
     }
 
-    /// How long a renewal may wait for others. A guest that is being migrated may be paused until its grant arrives.
+    /// How long a lease renewal may be delayed to share a leadership check with other renewals. There is no delay
+    /// unless all of the node's VMs are running or starting, because a migrating guest may stay paused until its lease
+    /// is granted.
     fn confirmation_gap(&self, vms: &[VmReport]) -> Duration {
         let can_wait = |vm: &VmReport| matches!(vm.state, VmState::Running | VmState::Starting);
         if !vms.iter().all(can_wait) {
@@ -78,8 +80,8 @@ impl NodesApi {
             let now = self.controller.clock.now_ms();
             let next = contact.next(&self.controller.state(), &mut self.controller.observed(), now);
             match next {
-                // The lease protocol requires a confirmation that begins after the request arrived. Only then is a
-                // grant valid, and only then does a report count.
+                // The lease protocol requires that the leadership check begins after the request has arrived. Without
+                // such a check, no lease may be granted and no report may be recorded.
                 Next::Confirm => contact.confirmed(self.confirmed_term(gap).await?),
                 Next::Note { node, report } => self.controller.take_report(node, report),
                 Next::Commit(change) => drop(commit(&self.controller, change).await?),
@@ -211,7 +213,8 @@ impl Nodes for NodesApi {
             contact = contact.with_promise(promise(watchdog));
         }
         let answer = self.take(contact, gap).await?;
-        // Only now has a quorum confirmed the leadership, which a report needs in order to count.
+        // Record the storage report only here, because a report is valid only after a quorum has confirmed the
+        // leadership.
         if let Some(storage) = message.storage.filter(|_| !answer.register) {
             let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
             self.controller.observed().fencing.record_report(node, methods, vm_methods);
@@ -257,7 +260,7 @@ fn promise(reported: v1::Watchdog) -> Promise {
     if problem.is_empty() {
         Ok(WatchdogBound { watchdog_ms, pet_ms, stop_ms })
     } else {
-        // Truncate it, because it is stored in the replicated state.
+        // Truncate the text, because it is stored in the replicated state.
         Err(problem.chars().take(PROBLEM_LEN_MAX).collect())
     }
 }
@@ -319,7 +322,8 @@ fn report(seen: v1::VmObservation) -> Result<VmReport, Status> {
     let vm = seen.vm_id.parse().map_err(|_| {
         Status::invalid_argument(format!("vm_id `{}` of a report is not a UUID", seen.vm_id))
     })?;
-    // A newer agent may know more states. Refusing its renewal would fail all its VMs over.
+    // Accept an unknown state, which a newer agent may report. Refusing the renewal would cause a failover of all the
+    // agent's VMs.
     let state = VmState::from_word(&seen.state).unwrap_or(VmState::Unknown);
     Ok(VmReport {
         vm,

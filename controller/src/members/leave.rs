@@ -46,7 +46,7 @@ fn departure(controller: &Controller, id: NodeId, boot_id: BootId) -> Result<Dep
     }
 }
 
-/// Transfers the leadership if the leader's host is leaving, and another controller's host is not.
+/// If the leader's host is shutting down, transfers the leadership to a controller whose host is not.
 async fn move_leadership(controller: &Controller) {
     let leaving: Vec<u64> = {
         let state = controller.state();

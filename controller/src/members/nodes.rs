@@ -14,7 +14,7 @@ use crate::base::commit::commit;
 use crate::base::view;
 use crate::scope::handler::AdminApi;
 
-/// How long a resume waits for the migrations that it has cancelled.
+/// How long resuming a node waits for the drain's cancelled migrations to end.
 const CLEAN_UP_MAX: Duration = Duration::from_secs(3);
 
 impl AdminApi {
@@ -65,8 +65,9 @@ impl AdminApi {
             None => Change::Cordon { node, cordoned: false },
         };
         commit(&self.controller, change).await?;
-        // A client waits for the tasks in the reply, and would take a cancelled migration for a failure of the resume.
-        // So those are awaited here, and their VMs are not busy at the client's next request.
+        // A client waits for the tasks in the reply, and would mistake a cancelled migration for a failure of its
+        // request. So wait for the cancelled migrations here, and leave them out of the reply. This also keeps their
+        // VMs from being busy at the client's next request.
         let is_cancelled = |task: &Task| task.source == Some(node) && task.is_cancelled;
         let mut states = self.controller.raft.watch_state();
         let cleaned_up = states.wait_for(|view| !view.state.active_tasks().any(is_cancelled));

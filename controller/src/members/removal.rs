@@ -33,8 +33,8 @@ impl AdminApi {
         Ok(self.cluster_status())
     }
 
-    /// Finds a controller that can be removed without losing the quorum. If it is the leader, it first hands the
-    /// leadership over, and the request must be repeated.
+    /// Finds a controller that can be removed without losing the quorum. If that controller is the leader, this
+    /// function transfers the leadership, and the client has to repeat the request.
     async fn dispensable_controller(&self, name: &str) -> Result<u64, Status> {
         let (leaver, others) = self.without(name)?;
         check_quorum(&leaver.name, &others)?;

@@ -12,7 +12,7 @@ use crate::base::leadership::controller_node;
 
 /// The delay between two rounds while a controller is down.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long one controller may hold up the others.
+/// How long adding one controller may delay adding the others.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A difference between Raft's membership and the cluster state.
@@ -76,9 +76,9 @@ async fn admit(raft: RaftHandle, member: Member) {
     }
 }
 
-/// Removes a controller from Raft. A running controller exits when it reads its own removal in the log, but it gets no
-/// entries once it has left the membership. So first wait for it to receive the log, but only briefly: most removed
-/// controllers never return.
+/// Removes a controller from Raft. A running controller exits when it reads its own removal in the log. But it gets no
+/// more entries once it has left Raft's membership, so this first waits for it to receive the log. The wait is short,
+/// because most removed controllers never return.
 async fn dismiss(raft: &RaftHandle, id: u64) {
     let known = raft.status().last_applied;
     let mut watch = raft.watch_status();

@@ -1,4 +1,5 @@
-//! Raises an event when one of a VM's protections stops being ready, and when it is ready again.
+//! Raises an event when one of a VM's protections (failover, backup or replication) stops being ready, and when it is
+//! ready again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use crate::base::controller::Controller;
 use crate::vms::readiness;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// After each scan of the VMs, sleep at least this many times as long as the scan took.
+/// The sleep after each scan of the VMs lasts at least the scan's duration multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
-/// How long a VM must be not ready before the event is raised. It is longer than the interruption that a migration or a
-/// controller restart causes.
+/// How long a VM's protection must stay not ready before the event is raised. The delay is longer than the interruption
+/// that a migration or a controller restart causes.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 /// The VMs that are not ready and have no event yet: whether the failure is certain, and when it began.

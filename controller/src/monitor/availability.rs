@@ -105,8 +105,8 @@ impl AdminApi {
     }
 }
 
-/// Refuses a suspension if an agent is too old to know it. That agent would hand its VMs over when it is isolated, and
-/// no node would resume them.
+/// Refuses a suspension if an agent is too old to know it. If its node were isolated, that agent would still seal its
+/// VMs for a handover, and no node would resume them.
 fn check_agents(state: &State, vm: Option<VmId>) -> Result<(), Status> {
     let is_too_old = |node: &&Node| {
         // Below this version no capabilities are recorded, and the command is refused anyway.

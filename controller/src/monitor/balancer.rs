@@ -12,7 +12,8 @@ use crate::base::commit::commit;
 use crate::base::controller::Controller;
 use crate::monitor::Usage;
 
-/// Held from a plan until its migrations have begun, so that two plans never correct the same imbalance.
+/// Takes the balancer's lock. Hold it from planning until the plan's migrations have begun, so that two plans never
+/// correct the same imbalance.
 pub async fn turn(controller: &Controller) -> MutexGuard<'_, ()> {
     controller.part::<Usage>().balancing.lock().await
 }

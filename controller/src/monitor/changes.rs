@@ -36,7 +36,8 @@ struct Watcher {
     confirmed_at: Instant,
 }
 
-/// The stream ends with an error when this controller no longer leads, so that the client connects again.
+/// Opens a `WatchCluster` stream. It ends with an error when this controller no longer leads, so that the client
+/// connects again.
 pub fn watch(
     controller: Arc<Controller>,
     caller: Caller,

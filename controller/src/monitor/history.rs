@@ -1,7 +1,7 @@
 //! Turns the nodes' counters into totals for Prometheus and samples for charts.
 //!
 //! A VMM counts from zero, so a VM's counters restart with each migration. The totals here add up the differences
-//! instead. They begin at zero with each leader, which Prometheus correctly takes for a counter reset.
+//! instead. They restart at zero when the leader changes, and Prometheus correctly treats that as a counter reset.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -229,7 +229,7 @@ mod tests {
         VmId::from_uuid(uuid::Uuid::from_u128(number))
     }
 
-    /// A node's answer at this second, with one VM of two vCPUs.
+    /// Records a node's counters at the time `at_s`. The node runs one VM with two vCPUs.
     fn report(history: &mut History, node: u64, at_s: u64, cpu_s: u64, written: Option<u64>) {
         let devices =
             written.map(|it| v1::DeviceCounters { disk_written_bytes: it, ..<_>::default() });

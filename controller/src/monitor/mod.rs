@@ -45,8 +45,8 @@ use crate::vms::readiness::Readiness;
 
 pub use metrics::controller_metrics;
 
-/// The delay before the first certificate check, because a new leader has more urgent work than a TLS handshake with
-/// every member.
+/// The delay before the first certificate check. A new leader has more urgent work than a TLS handshake with every
+/// member.
 const CERTIFICATES_DELAY: Duration = Duration::from_secs(60);
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// The free space of a storage is read every 10 s. An older reading means that no node can read it.

@@ -21,7 +21,7 @@ const INTERVAL_MS_MIN: u64 = 5_000;
 /// A large cluster is polled less often, so that at most 2,000 VMs and 50 nodes are polled per second.
 const VMS_PER_MS: u64 = 2;
 const MS_PER_NODE: u64 = 20;
-/// A reading older than this many polls is omitted.
+/// A reading is omitted once this many polls have passed without a newer one.
 pub const MISSED_POLLS_MAX: u64 = 3;
 const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);

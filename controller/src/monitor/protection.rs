@@ -1,5 +1,5 @@
-//! The single source for whether each protection of a VM would work. `ListProtection`, the overview, the metrics, the
-//! validation and the events all take it from [`Protections`].
+//! The one place that decides whether each protection of a VM (failover, backup, replication) would work.
+//! `ListProtection`, the overview, the metrics, the validation and the events all take it from [`Protections`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -163,7 +163,8 @@ async fn describe_all(
     scope: Scope,
     request: v1::ListProtectionRequest,
 ) -> Result<Vec<v1::VmProtection>, tonic::Status> {
-    // The tests load the whole cluster, so a user of one pool gets the latest results instead.
+    // The tests put load on the whole cluster, so a user with rights on only some pools gets the latest stored results
+    // instead.
     let may_test = request.test && scope.has(Permission::ClusterView, "");
     let tests = if may_test { Tests::run(&controller).await } else { Tests::default() };
     let list = move || {
@@ -194,7 +195,7 @@ async fn describe_all(
     blocking(list).await?
 }
 
-/// Tests now, and returns a sentence for each protection that would fail or is unknown.
+/// Runs the tests now, and returns a message for each VM protection that would fail or whose status is unknown.
 pub async fn problems(controller: &Arc<Controller>) -> Result<Vec<String>, tonic::Status> {
     let (tests, controller) = (Tests::run(controller).await, Arc::clone(controller));
     blocking(move || {

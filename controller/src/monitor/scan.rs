@@ -8,7 +8,8 @@ use crate::base::view;
 
 const VMS_AT_ONCE: usize = 256;
 
-/// Visits each VM by name, with its state as last reported and the reason for that. Call it on a blocking thread.
+/// Calls `visit` for each VM in the order of names, with the VM's last reported state and the reason for that state.
+/// Call this function on a blocking thread.
 pub fn each_vm(controller: &Controller, mut visit: impl FnMut(&State, &Vm, VmState, &str)) {
     let mut after = String::new();
     loop {

@@ -24,7 +24,7 @@ pub enum Freshness {
 /// A configuration, and what it was computed from.
 #[derive(Default)]
 pub struct Computed {
-    /// The term and the index of the log entry.
+    /// The Raft term and log index of the state from which the configuration was computed.
     pub at: (u64, u64),
     /// The configuration. It stays the same `Arc` for as long as its contents do not change.
     pub desired: Arc<Desired>,

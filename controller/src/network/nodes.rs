@@ -24,7 +24,8 @@ use crate::base::links::Use;
 use crate::base::pace::Changes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node checks its networks once in this many leases, 30 s by default. A check runs about ten programs.
+/// The interval at which a node checks its networks, in lease periods (30 s by default). A check runs about ten
+/// programs.
 const REPAIR_LEASES: u32 = 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A VXLAN network identifier has 24 bits, and 0 is avoided.
@@ -119,7 +120,7 @@ pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes.values().filter(|node| node.is_online() && node.capabilities.contains(NETWORKS))
 }
 
-/// Sends a node its configuration unless it has it, and returns the node's status.
+/// Sends a node its network configuration, unless the node already has that version. Returns the node's status.
 async fn configure(controller: &Controller, id: NodeId, freshness: Freshness) -> v1::NetworkStatus {
     let status = send(controller, id, freshness).await.unwrap_or_else(|status| v1::NetworkStatus {
         problem: format!("cannot configure its networks: {}", status.message()),
@@ -188,7 +189,7 @@ pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Resu
     check_filtered(&controller.state(), vm, &status)
 }
 
-/// Whether [`prepare_for`] would succeed, by the node's last answer.
+/// Checks whether a node could set up a VM's networks ([`prepare_for`]), judging by the node's last reported status.
 pub fn check_last_status(
     controller: &Controller,
     state: &State,
@@ -281,7 +282,7 @@ fn overlay(state: &State, name: &str, overlay: &Overlay) -> v1::Overlay {
     }
 }
 
-/// The filters of a VM's NICs that have any.
+/// The packet filters of a VM's NICs. NICs without a filter are left out.
 pub fn filters(state: &State, vm: &Vm) -> Vec<v1::NicFilter> {
     if !vm.profile.uses_networks() {
         return Vec::new();

@@ -131,7 +131,7 @@ impl AdminApi {
         self.network(&request.name).await
     }
 
-    /// Asks the nodes for their routes and MTUs, and fits the overlay to them.
+    /// Asks the nodes for their routes and MTUs, and chooses a subnet and an MTU for the overlay network that fit them.
     async fn new_overlay(&self, request: &v1::CreateNetworkRequest) -> Result<Overlay, Status> {
         self.controller.part::<NetworkCache>().forget_sent();
         configure_all(&self.controller).await;
@@ -253,8 +253,8 @@ impl AdminApi {
         self.enforced(|it| restricts && it.id == vm.id)
     }
 
-    /// Returns an explanation if the VM is owned by another site or is moving between sites. Rules set here would then
-    /// have no effect.
+    /// Returns an explanation if the VM is owned by another site or is moving between sites. In both cases, firewall
+    /// rules set at this site would have no effect.
     fn why_away(&self, vm: VmId) -> Option<String> {
         let state = self.controller.state();
         let replication = state.replication_of(vm)?;
@@ -271,7 +271,8 @@ impl AdminApi {
         }
     }
 
-    /// Fails if the recorded rules may not be in force on a node that runs one of these VMs, or is about to.
+    /// Fails if the committed firewall rules may not be applied on a node that runs an affected VM, or is about to run
+    /// one.
     fn enforced(&self, is_affected: impl Fn(&Vm) -> bool) -> Result<v1::Done, Status> {
         let state = self.controller.state();
         let nodes_of = |vm: &Vm| {
@@ -393,7 +394,7 @@ fn range(text: &str) -> Result<Option<(Ipv4Addr, Ipv4Addr)>, Status> {
     }
 }
 
-/// Whether a forward is for UDP, and its port on the nodes.
+/// Parses a port forward. Returns whether it is for UDP, and the port on which the nodes listen.
 fn listening(forward: &v1::PortForward) -> Result<(bool, u16), Status> {
     match forward.protocol.as_str() {
         word @ ("tcp" | "udp") => Ok((word == "udp", to_port(forward.port)?)),

@@ -61,12 +61,12 @@ pub fn shown(state: &State, name: &str, settings: &TargetSettings) -> v1::Notifi
     }
 }
 
-/// The settings with their secrets, for sending.
+/// Converts the settings including their secrets, for use in sending to the webhook.
 pub fn webhook(settings: &WebhookSettings) -> v1::WebhookSettings {
     v1::WebhookSettings { url: settings.url.value.clone(), secret: settings.secret.value.clone() }
 }
 
-/// The settings with their secret, for sending.
+/// Converts the settings including the password, for use in sending mail.
 pub fn mail(settings: &MailSettings) -> v1::MailSettings {
     let MailSettings { server, insecure, user, password, from, to } = settings.clone();
     v1::MailSettings { server, insecure, user, password: password.value, from, to }

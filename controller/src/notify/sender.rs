@@ -1,4 +1,5 @@
-//! The leader's senders. Each target has its own, so that a dead one delays no other.
+//! The leader's tasks that send notifications. Each target has its own task, so that an unreachable target delays no
+//! other.
 //!
 //! ```text
 //!   wait for an event --> gather more --> send --> commit the cursor --> pause --> wait ...
@@ -29,7 +30,7 @@ use crate::notify::Deliveries;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait after the first event, so that related events go into the same batch.
 const GATHER_TIME: Duration = Duration::from_secs(2);
-/// The pause after a mail, unless a full batch waits.
+/// The pause after sending a mail. It is skipped if a full batch of events is waiting.
 const MAIL_INTERVAL: Duration = Duration::from_secs(30);
 const BATCH_EVENTS_MAX: usize = 500;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
@@ -92,7 +93,7 @@ async fn run(controller: Arc<Controller>, name: String, settings: TargetSettings
     }
 }
 
-/// Waits for `time`, or until a waiting event is in danger of leaving the log.
+/// Waits for `time`. Returns early if an unsent event is at risk of being dropped from the event log.
 async fn pause(controller: &Controller, name: &str, time: Duration) {
     let end = Instant::now() + time;
     while Instant::now() < end && !is_urgent(&controller.state(), name) {
@@ -100,7 +101,7 @@ async fn pause(controller: &Controller, name: &str, time: Duration) {
     }
 }
 
-/// Whether the oldest waiting event is in the older half of a full log.
+/// Whether the event log is full and the oldest unsent event is in its older half, and so may be dropped soon.
 fn is_urgent(state: &State, name: &str) -> bool {
     let oldest = state.notifications.targets.get(name).and_then(|it| it.waiting(state).next());
     oldest.is_some_and(|event| state.next_event.saturating_sub(event.seq) > EVENTS_MAX as u64 / 2)

@@ -30,7 +30,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 const PART_BYTES: usize = 1 << 20;
 /// The size limit of a file in the backup. Keys and settings are small, so a larger file is neither.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The directories of the fence devices' settings.
+/// The directories whose files are backed up: the data directory itself, and the two that hold the fence devices'
+/// settings.
 const DIRECTORIES: [&str; 3] = ["", "power", "storage"];
 /// The files that are left out of a backup, because a restored controller creates its own. `cert.pem` is saved, because
 /// during a rotation it identifies the issuing CA.

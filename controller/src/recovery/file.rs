@@ -139,8 +139,8 @@ mod tests {
         assert_eq!((state.version, state.cluster.unwrap().name.as_str()), (2, "golden"));
     }
 
-    /// Also checks that no new field is written at cluster version 2, where a controller of release 0.2 may still read
-    /// the backup.
+    /// This test also checks that no new field is written at cluster version 2, where a controller of release 0.2 may
+    /// still read the backup.
     #[test]
     fn a_backup_from_release_0_2_opens_completely() {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/8eba4d6d/sites.tar.xz");

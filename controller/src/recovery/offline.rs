@@ -143,8 +143,8 @@ impl Plan {
         self.lost().filter(answers).map(|it| it.name.as_str()).collect()
     }
 
-    /// Raises the plan's term to that of any later recovery recorded on the shared storage, if this host can read it.
-    /// Fails if a controller of that recovery is still reachable.
+    /// Checks the shared storage for a later recovery, if this host can read the storage, and raises the plan's Raft
+    /// term to that recovery's term. Fails if a controller of that recovery is still reachable.
     fn after_other_recoveries(mut self) -> anyhow::Result<Self> {
         let storage = self.state.cluster.as_ref().map_or(&self.member.storage, |it| &it.storage);
         let bytes = std::fs::read(storage.join("claims/recovery.json")).unwrap_or_default();
@@ -157,7 +157,7 @@ impl Plan {
         Ok(self)
     }
 
-    /// Returns where the old database is kept, if there was one.
+    /// Carries out the recovery. Returns the path at which the old database is kept, if there was one.
     pub fn carry_out(self) -> anyhow::Result<Option<PathBuf>> {
         let Self { data_dir, member, mut state, term, index, source, .. } = self;
         let now = SystemTime::UNIX_EPOCH.elapsed().map_err(|_| anyhow!("the clock is not set"))?;

@@ -51,7 +51,8 @@ pub async fn finish(controller: &Controller) {
     }
 }
 
-/// Surveys each node that was away during the recovery, when it is back. Runs for as long as the leadership.
+/// Surveys each node that was unreachable during the recovery, once that node is back. Runs for as long as the
+/// leadership.
 pub async fn survey_late_nodes(controller: Arc<Controller>) {
     let mut changes = Changes::of(&controller);
     loop {
@@ -67,8 +68,8 @@ pub async fn survey_late_nodes(controller: Arc<Controller>) {
     }
 }
 
-/// Announces the recovery to every node, including those that do not know this controller. Returns true if one of them
-/// wrote it to the storage.
+/// Announces the recovery to every node, including those that do not know this controller. Returns true if any node
+/// wrote the announcement to the shared storage.
 async fn announce(controller: &Controller) -> bool {
     let (nodes, announcement): (Vec<Node>, _) = {
         let state = controller.state();

@@ -20,7 +20,7 @@ use crate::base::controller::Controller;
 use crate::base::legacy;
 use crate::dr::link::has_working_leader;
 
-/// Metadata that marks [`refusal`].
+/// The gRPC metadata key that identifies the error for a removed controller; see [`refusal`].
 const REMOVED_HEADER: &str = "bellwether-removed";
 const INTERVAL: Duration = Duration::from_secs(1);
 const DAY_MS: u64 = 86_400_000;
@@ -47,7 +47,7 @@ pub fn is_marked(data_dir: &Path) -> bool {
     marker(data_dir).exists()
 }
 
-/// Returns when another controller refuses this one as removed.
+/// Waits until another controller refuses a call because this controller was removed from the cluster.
 pub async fn watch(controller: &Controller) {
     let mut peers = BTreeMap::new();
     loop {
@@ -98,8 +98,8 @@ pub fn check_for_notice(controller: &Controller, request: &Request<()>) {
     }
 }
 
-/// Tells the lost controllers about the recovery when they return, because they do not know a restored controller.
-/// Otherwise they would consider all nodes dead and fence them.
+/// Tells the lost controllers about the recovery when they come back. They would not ask a restored controller
+/// themselves, because they do not know it. Without this notice, they would consider all nodes dead and fence them.
 pub async fn notify_lost(controller: Arc<Controller>) {
     loop {
         let (term, pause, lost): (_, _, Vec<_>) = {
@@ -128,8 +128,8 @@ pub async fn notify_lost(controller: Arc<Controller>) {
     std::future::pending().await
 }
 
-/// The pause between calls to the lost controllers, which grows with the age of the recovery. It is eventually `None`,
-/// because their addresses may belong to other hosts by then.
+/// The pause between calls to the lost controllers. It grows with the time since the recovery. After a long time the
+/// result is `None` and the calls stop, because the addresses may belong to other hosts by that time.
 fn pause_between_calls(age_ms: u64) -> Option<Duration> {
     match age_ms / DAY_MS {
         0 => Some(INTERVAL),

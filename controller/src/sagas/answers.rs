@@ -26,12 +26,13 @@ pub fn failure(status: Status) -> Failure {
     answer::failure(kind, error)
 }
 
-/// The failure of a command that the agent or the VMM does not know.
+/// The failure to report when the agent or the VMM does not implement a command.
 pub fn unimplemented() -> Failure {
     refused("the node runs an older release that does not support this command".into())
 }
 
-/// Like [`failure`], for a command that older releases do not know.
+/// Converts an agent's error like [`failure`], but explains UNIMPLEMENTED as a command that the node's older release
+/// lacks.
 pub fn unless_unknown_rpc(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => unimplemented(),
@@ -39,7 +40,7 @@ pub fn unless_unknown_rpc(status: Status) -> Failure {
     }
 }
 
-/// The reply to a command that a task can do without; `None` if the other side does not know it.
+/// Unwraps the reply to an optional command. Returns `None` if the agent or the VMM does not implement the command.
 pub fn if_implemented<T>(reply: std::result::Result<Response<T>, Status>) -> Result<Option<T>> {
     match reply {
         Ok(reply) => Ok(Some(reply.into_inner())),

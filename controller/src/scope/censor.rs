@@ -1,9 +1,9 @@
 //! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, host paths, and other
 //! pools' VMs.
 //!
-//! Reasons, logs and events are stored as finished sentences, so names are found in their text. That only redacts
-//! text. The caller's rights and the state decide what is hidden, and [`bellwether_core::legacy`] has the fixed phrases
-//! that show where it is in a sentence.
+//! Reasons, logs and events are stored as finished sentences, so the names to hide have to be found in their text. The
+//! text never decides what is hidden: the caller's rights and the state do. [`bellwether_core::legacy`] has the fixed
+//! phrases that locate a name within a sentence.
 
 use std::cell::OnceCell;
 use std::collections::HashSet;
@@ -59,7 +59,8 @@ impl Scope {
         if self.sees("") {
             return status;
         }
-        // These errors echo the caller's own input, and must read the same whether or not it names something hidden.
+        // Hide only paths in errors that echo the caller's own input. Such an error must read the same whether or not
+        // the input names something hidden.
         let is_echo = matches!(
             status.code(),
             Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
@@ -72,7 +73,8 @@ impl Scope {
         Status::with_metadata(status.code(), text, status.metadata().clone())
     }
 
-    /// [`Censor::text`] for a single text.
+    /// Returns `text` with everything removed that the caller may not see. To censor many texts, reuse one [`Censor`]
+    /// instead.
     pub fn censor(&self, state: &State, text: &str, subject: &str) -> String {
         self.censoring(state).text(text, subject)
     }

@@ -13,17 +13,18 @@ use super::Scope;
 use crate::base::caller::Caller;
 use crate::base::controller::Controller;
 
-/// How an RPC is confined to the pools of a delegated caller.
+/// How an RPC is restricted for a delegated caller, who has its permission only on some pools.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Target {
     /// Field 1 of the request names a VM.
     Vm,
     Task,
-    /// The handler filters its reply, or finds the pool of what it creates or changes.
+    /// The handler applies the restriction itself. It filters its reply, or checks the pool of the object that it
+    /// creates or changes.
     Handler,
 }
 
-/// `None` for an RPC that does not support delegated callers.
+/// Returns how an RPC is restricted to the caller's pools. `None` if the RPC cannot be used with rights on pools alone.
 pub(super) fn target(operation: &Operation) -> Option<Target> {
     Some(match operation.method.name() {
         "GetVm" | "SetVm" | "EditVm" | "SetLink" | "ResizeDisk" | "CloneVm" | "DeleteVm" => {
@@ -116,7 +117,7 @@ impl Scope {
         self.check_start(request.start, pool)
     }
 
-    /// For a request that can also start the VM that it creates.
+    /// If `start` is set, checks that the caller may also start the VM that the request creates.
     pub fn check_start(&self, start: bool, pool: &str) -> Result<(), Status> {
         if start { self.require(Permission::VmPower, pool, "starting a VM") } else { Ok(()) }
     }

@@ -13,7 +13,8 @@ use crate::base::caller::Caller;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 
-/// Like [`serve!`](crate::base::rpc::serve), for the services of [`AdminApi`] that work on VMs.
+/// Implements a gRPC service like [`serve!`](crate::base::rpc::serve), but limits each handler's [`AdminApi`] to what
+/// the caller may see.
 macro_rules! serve_scoped {
     (
         impl $service:ident for AdminApi {
@@ -53,7 +54,8 @@ pub struct AdminApi {
 }
 
 impl AdminApi {
-    /// The API for one call of `handler`, which is named like its RPC.
+    /// Returns a copy of this API with the caller's rights, for one call of an RPC. `handler` is the name of the RPC's
+    /// handler function.
     pub fn serving(&self, caller: &Caller, service: &str, handler: &str) -> Result<Self, Status> {
         let permission = permission_of(service, handler)
             .ok_or_else(|| Status::internal(format!("{service}.{handler} has no permission")))?;
@@ -86,13 +88,15 @@ impl AdminApi {
         })
     }
 
-    /// Refuses a request before it does any work that a cluster of version 1 could not record.
+    /// Fails at cluster version 1, which has no catalog of volumes and networks. Call it before doing any work that the
+    /// catalog would have to record.
     pub fn require_catalog(&self) -> Result<(), Status> {
         let support = self.controller.support(None);
         version::require(&self.controller.state(), &support, version::CATALOG).map_err(refusal)
     }
 
-    /// Answers like a leader of release 0.2 until the cluster has version 3, so that `bell` uses the older calls.
+    /// Fails with UNIMPLEMENTED below cluster version 3, as a leader of release 0.2 would. That error makes `bell` fall
+    /// back to the older calls.
     pub fn require_tasks(&self) -> Result<(), Status> {
         let support = self.controller.support(None);
         let required = version::require(&self.controller.state(), &support, version::TASKS);

@@ -1,7 +1,7 @@
 //! Walks through all VMs without holding up commits or lease renewals.
 //!
-//! A listing runs off the async workers. It takes the state again for each chunk of VMs, because a commit has to copy
-//! a state that a reader still holds.
+//! A listing runs on its own thread, outside the async runtime. A commit has to copy the state if a reader still holds
+//! it, so a listing releases the state after each chunk of VMs.
 
 use std::ops::Bound;
 
@@ -36,7 +36,8 @@ impl AdminApi {
         listed.await.map_err(|error| Status::internal(format!("list the VMs: {error}")))
     }
 
-    /// Visits the VMs that the caller sees, by ID, which is the order in which they are in memory.
+    /// Calls `visit` with the VMs that the caller may see, in chunks. They come in the order of their IDs, which is
+    /// also their order in memory.
     pub fn scan(&self, mut visit: impl FnMut(&State, &[&Vm])) {
         let mut after = Bound::<VmId>::Unbounded;
         let sees_all = self.scope.sees("");

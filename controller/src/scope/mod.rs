@@ -139,7 +139,8 @@ impl Scope {
         pool.ok_or_else(|| refusal(no_pool(name)))
     }
 
-    /// The pool of a new VM or disk: the given one, or else the only one in which a delegated caller may create it.
+    /// Chooses the pool of a new VM or disk. If none is given, a caller with cluster-wide rights gets no pool. Any
+    /// other caller must have the permission on exactly one pool, and gets that one.
     pub fn pool_for_new(&self, state: &State, given: &str) -> Result<String, Status> {
         if !given.is_empty() {
             self.find_pool(state, given)?;
@@ -175,8 +176,8 @@ impl Scope {
         self.sees("") || own.filter_map(|name| state.pools.all.get(name)).any(is_granted)
     }
 
-    /// Whether the request may use a resource, such as an image or a storage, in this pool. A delegated caller may only
-    /// if `is_granted` is true for the pool.
+    /// Whether the request may use a resource, such as an image or a storage, in this pool. A caller who has the
+    /// permission only on pools may use the resource only if `is_granted` returns true for this pool.
     fn may_use(&self, state: &State, pool: &str, is_granted: impl Fn(&Pool) -> bool) -> bool {
         !self.is_delegated() || state.pools.all.get(pool).is_some_and(is_granted)
     }

@@ -51,8 +51,8 @@ impl Scope {
         }
     }
 
-    /// Checks that a change of NICs does not bypass the VM's firewall. Its rules belong to a NIC's MAC address, so they
-    /// would not cover a new NIC.
+    /// Checks that a change of NICs does not bypass the VM's firewall. Firewall rules are tied to a NIC's MAC address,
+    /// so they would not cover a new NIC.
     fn check_firewalls(&self, before: &Vm, after: &Vm) -> Result<(), Status> {
         let (old, new) = (all_nics(before), all_nics(after));
         let has_rules = |mac: &Mac| !before.profile.firewall(*mac).is_empty();
@@ -138,7 +138,8 @@ impl Scope {
         }
     }
 
-    /// Checks the NICs alone, as for a copy of a VM.
+    /// Checks that the caller may give a VM these NICs, without checking its other settings. A copy of a VM needs only
+    /// this check.
     pub fn check_nics(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
         if self.may_use_host_paths() {
             return Ok(());
@@ -146,8 +147,8 @@ impl Scope {
         let known = before.map(all_nics).unwrap_or_default();
         for (mac, nic) in all_nics(after) {
             let old = known.iter().find(|(known, _)| *known == mac).map(|(_, old)| old);
-            // A delegated caller must use the generated MAC address. Any other could belong to a host or a router,
-            // which the cluster cannot check.
+            // A caller with rights only on pools must use the generated MAC address. Any other address could belong to
+            // a host or a router, which the cluster cannot check.
             if self.is_delegated() && old.is_none() && mac != Mac::of(after.id, mac.0[5]) {
                 return Err(not_in_a_pool("choose a MAC address", "leave it out"));
             }
@@ -222,7 +223,8 @@ impl Scope {
         Ok(())
     }
 
-    /// Checks the image and the storage of a new disk, whose pool is set, and chooses a storage if it names none.
+    /// Checks that the caller may use a new disk's image and storage, and chooses a storage if the request names none.
+    /// The disk's pool must already be set.
     pub fn place_disk(&self, state: &State, disk: &mut v1::NewDisk) -> Result<(), Status> {
         let has_image = self.may_use(state, &disk.pool, |pool| pool.images.contains(&disk.image));
         if !disk.image.is_empty() && !has_image {
@@ -246,8 +248,8 @@ impl Scope {
         }
     }
 
-    /// Refuses a static address from a delegated caller, because the cluster cannot tell whether another machine uses
-    /// it.
+    /// Refuses a static IP address from a caller with rights only on pools, because the cluster cannot tell whether
+    /// another machine uses that address.
     pub fn check_cloud_init(&self, config: Option<&v1::CloudInit>) -> Result<(), Status> {
         if self.is_delegated() && config.is_some_and(|config| !config.address.is_empty()) {
             Err(not_in_a_pool("choose a static address", "use DHCP"))
@@ -256,8 +258,8 @@ impl Scope {
         }
     }
 
-    /// Lets a delegated caller grow only managed disks of the VM's pool, because other files do not count against its
-    /// quota.
+    /// Lets a caller with rights only on pools grow only the managed disks of the VM's pool, because other files do not
+    /// count against the pool's quota.
     pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Status> {
         let is_own = state.volume_at(path).is_some_and(|volume| volume.pool == vm.profile.pool);
         if is_own || !self.is_delegated() {
@@ -275,7 +277,8 @@ fn is_same_port(old: &NicSpec, new: &NicSpec) -> bool {
         && (is.isolated || !was.isolated)
 }
 
-/// The pool with the longest name that the group's name begins with, followed by a hyphen.
+/// Finds the pool that a group belongs to, from the group's name `POOL-...`. If several pools match, the one with the
+/// longest name wins.
 fn pool_of_group<'a>(state: &State, group: &'a str) -> Option<&'a str> {
     group.rmatch_indices('-').map(|(at, _)| &group[..at]).find(|name| state.pools.contains(name))
 }
@@ -284,7 +287,8 @@ fn missing(what: &str, name: &str) -> Status {
     Status::not_found(format!("there is no {what} `{}`; see `bell {what} list`", excerpt(name)))
 }
 
-/// The error is the same for a host file and for another pool's disk, so that it reveals neither.
+/// The error for a file that the caller may not use. It is the same for a host file and for another pool's disk, so
+/// that it reveals neither.
 fn not_managed(path: &Path, expected: &str) -> Status {
     Status::permission_denied(format!(
         "`{}` is not {expected} that you may use for this VM; see `bell disk list` and `bell image list`. Any \

@@ -1,5 +1,5 @@
-//! Probes the shared storage of each node that registers, from another node, as `bell cluster validate` does on
-//! request.
+//! Checks, with the help of a second node, that each newly registered node mounts the shared storage correctly. `bell
+//! cluster validate` runs the same probe on request.
 //!
 //! ```text
 //! a boot registers --> probed from each online node in turn, first from those that have passed
@@ -29,7 +29,7 @@ const READERS_MAX: usize = 16;
 
 pub struct StorageChecks {
     controller: Arc<Controller>,
-    /// When each boot was last probed.
+    /// When each node was last probed, by node and boot id.
     tried: BTreeMap<(NodeId, BootId), u64>,
     running: Option<AbortHandle>,
     /// The probe tasks. They are dropped, and so aborted, when the leadership ends.
@@ -62,7 +62,7 @@ impl StorageChecks {
     }
 }
 
-/// A node whose current boot has not passed yet, and the nodes to probe it from.
+/// Picks a node that has not passed the probe since it booted. Also returns the nodes to probe it from.
 fn due<'a>(
     state: &'a State,
     tried: &BTreeMap<(NodeId, BootId), u64>,

@@ -1,4 +1,5 @@
-//! Asks a node to record disk moves on the storage, for a recovery from a state that predates them.
+//! Asks a node to record each disk move on the shared storage. A recovery from an older cluster state needs these
+//! records to find the moved disks.
 
 use bellwether_core::storage::disk_move::Relocation;
 use bellwether_proto::v1;
@@ -9,8 +10,8 @@ use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
 use crate::base::files::CALL_TIMEOUT;
 
-/// Records a disk move before it is committed. A full default storage is only a warning, because the disk may be moved
-/// to free space there.
+/// Records a disk move on the default storage before the move is committed. If that storage is full, this returns a
+/// warning instead of failing, because the move may be meant to free space there.
 pub async fn begin(
     controller: &Controller,
     vm: VmId,
@@ -29,8 +30,8 @@ pub async fn begin(
     )))
 }
 
-/// Confirms the move of a stopped VM's disk. If this fails, the VM's next start does it; until then both files are
-/// identical.
+/// Marks the recorded move of a stopped VM's disk as complete. If this fails, the VM's next start marks it. Until the
+/// VM starts, the old and the new file are identical.
 pub async fn confirm(controller: &Controller, vm: VmId, disk: &Relocation) {
     if let Err(status) = record(controller, vm, disk, true).await {
         tracing::warn!(vm_id = %vm, reason = status.message(), "cannot record a disk move yet");

@@ -93,8 +93,9 @@ impl NewVolumes {
 
     /// Records a volume, for a VM if one is given.
     ///
-    /// A resumed task gets the volume that it has recorded for the same `role`, with whatever is written already. So
-    /// the role must name the contents, such as a source and the epoch at which it is read.
+    /// `role` is a key for the volume within the task. A resumed task that passes the same key gets the same volume,
+    /// with any data already written. So the key must identify the contents, for example by naming the source and the
+    /// epoch at which the source is read.
     pub async fn add(
         &mut self,
         role: &str,
@@ -104,7 +105,7 @@ impl NewVolumes {
         self.add_as((role, &volume.name.clone()), volume, vm).await
     }
 
-    /// Like `add`, for a volume whose file is named after `stem`.
+    /// Records a volume like `add`, but derives its file name from `stem`.
     pub async fn add_as(
         &mut self,
         (role, stem): (&str, &str),
@@ -147,7 +148,7 @@ impl NewVolumes {
         })
     }
 
-    /// The path of the volume that a task has recorded for a role.
+    /// The path of the volume that a task has recorded under the key `role`.
     pub fn recall(task: &Task, role: &str) -> Option<String> {
         task.recall(&format!("volume for {role}"))
     }
@@ -182,7 +183,7 @@ impl NewVolumes {
         Ok(path)
     }
 
-    /// Completes the only volume, as the result of its task.
+    /// Commits the task's only volume as complete, and records it as the task's result.
     pub async fn finish_one(&self, volume: v1::Volume) -> Result<v1::WorkProgress, Status> {
         let (path, bytes) = (volume.path.clone(), volume.bytes);
         let done = v1::WorkProgress { volume: Some(volume), ..Default::default() };
@@ -194,7 +195,7 @@ impl NewVolumes {
         Ok(done)
     }
 
-    /// Passes a request's result on. After a failure, it first removes the volumes that are not complete.
+    /// Returns `result` unchanged. If it is an error, the volumes that are not complete are removed first.
     pub async fn settle<T>(self, result: Result<T, Status>) -> Result<T, Status> {
         for (path, _hold) in self.added.iter().filter(|_| result.is_err()) {
             let state = self.controller.state().catalog.volumes.get(path).map(|it| it.state);

@@ -220,7 +220,8 @@ impl AdminApi {
         }
     }
 
-    /// Runs `growing`, which makes a disk's file larger, within the quota of the disk's pool.
+    /// Runs `growing`, a future that enlarges a disk's file, and counts the new size against the quota of the disk's
+    /// pool.
     ///
     /// The size is reserved first. It stays reserved unless the file has certainly not grown.
     pub async fn grow(

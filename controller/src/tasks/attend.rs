@@ -22,7 +22,8 @@ impl Task {
         result.unwrap_or_else(|| Err(Status::internal("the task has no result")))
     }
 
-    /// Carries out `work` while this controller leads, and records its result. It counts as running from this call on.
+    /// Carries out `work` while this controller leads, and records its result. The task is registered as running at
+    /// once, before the returned future is polled.
     pub fn run<'a>(self: &Arc<Self>, work: BoxFuture<'a, Ended>) -> BoxFuture<'a, Ended> {
         Running::of(&self.controller).add(self);
         let attended = Attended(Arc::clone(self));

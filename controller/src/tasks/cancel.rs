@@ -23,7 +23,7 @@ impl AdminApi {
         Ok(v1::CancelTaskReply { task, note: self.controller.state().cancel_note(TaskId(id)) })
     }
 
-    /// Cancelling a task needs the permission that starts one of its kind.
+    /// Checks that the caller may cancel a task. That needs the same permission as starting a task of that kind.
     fn check_may_cancel(&self, id: u64) -> Result<(), Status> {
         let state = self.controller.state();
         let (permission, pool) = match self.scope.find_task(&state, id)? {

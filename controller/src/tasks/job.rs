@@ -26,7 +26,7 @@ type Run = for<'a> fn(
     &'a Arc<Task>,
 ) -> BoxFuture<'a, Result<v1::TaskProgress, Status>>;
 
-/// The [`Job`] of an `async fn(&AdminApi, Request, &Arc<Task>) -> Result<impl Reply, Status>`.
+/// Builds a [`Job`] from an `async fn(&AdminApi, Request, &Arc<Task>) -> Result<impl Reply, Status>`.
 macro_rules! job {
     ($operation:ident, $run:path) => {
         $crate::tasks::Job {
@@ -140,7 +140,7 @@ impl AdminApi {
     }
 }
 
-/// The request that has begun a task, while it is connected.
+/// The client whose request began a task. This value exists as long as the client is connected.
 struct Client {
     task: Arc<Task>,
     reports: watch::Receiver<Report>,

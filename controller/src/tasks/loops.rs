@@ -31,7 +31,8 @@ impl Loops {
         lock(&self.0).iter().map(|(name, health)| (*name, *health)).collect()
     }
 
-    /// Keeps a loop running for as long as `is_needed`, or until this is dropped.
+    /// Runs a loop, and restarts it whenever it ends. This stops if `is_needed` returns false when the loop ends, or
+    /// when the future is dropped.
     pub async fn supervise(
         &self,
         name: &'static str,

@@ -6,9 +6,9 @@
 //!   next leader --> supervisor -----------/   with the stored request; `Task::recall` says what is done
 //! ```
 //!
-//! A job is one function that checks its request, begins its task, and works. It must be safe to run again from the
-//! start: what may happen only once is a step. The commits of a task are in [`bellwether_controller_steps::work`], which
-//! the simulator runs too.
+//! A job is one function that checks its request, begins its task, and does the work. It must be safe to run again from
+//! the start. Anything that may happen only once is therefore recorded as a *step*. The commits of a task are in
+//! [`bellwether_controller_steps::work`], which the simulator runs too.
 
 mod attend;
 mod cancel;

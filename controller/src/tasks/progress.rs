@@ -13,7 +13,7 @@ pub struct Report {
     pub warnings: Vec<String>,
     /// The VM that a restore has created, once it exists.
     pub vm_id: String,
-    /// Once the task has begun, its number; 0 if the cluster's version does not record it.
+    /// The task's ID, once the task has begun. It is 0 if the cluster version does not record the task.
     pub task: Option<u64>,
 }
 

@@ -30,7 +30,8 @@ impl Running {
         controller.part()
     }
 
-    /// See [`work::Running::reserve`].
+    /// Keeps tasks that conflict with a request from beginning while the result is held; see
+    /// [`work::Running::reserve`].
     pub async fn reserve(
         controller: &Arc<Controller>,
         operation: Operation,

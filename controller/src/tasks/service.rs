@@ -62,14 +62,14 @@ impl AdminApi {
         self.scope.censoring(&self.controller.state()).task(task)
     }
 
-    /// A task that the caller sees. It is not censored yet.
+    /// Finds a task that the caller may see. Details that the caller may not know have not been removed from it yet.
     pub fn task(&self, id: u64) -> Result<v1::Task, Status> {
         let state = self.controller.state();
         let task = self.scope.find_task(&state, id)?;
         Ok(describe(&self.controller, &state, task))
     }
 
-    /// The task now and after each change, until it has ended.
+    /// Streams the task's current state, and its state after each change, until the task has ended.
     pub async fn watch_task(
         &self,
         v1::TaskRequest { id }: v1::TaskRequest,
@@ -118,7 +118,7 @@ impl AdminApi {
         })))
     }
 
-    /// Whether a task's work has ended, and its result or else its progress.
+    /// Returns whether a task has ended, together with its result if it has, or else its current progress.
     fn message_of(&self, id: TaskId) -> Option<(bool, v1::TaskProgress)> {
         let state = self.controller.state();
         let task = state.cluster_tasks.get(&id)?;
@@ -185,8 +185,8 @@ impl AdminApi {
         Ok(self.while_leading(Box::pin(stream::unfold(start, next))))
     }
 
-    /// Ends the stream if this leader is partitioned. It would see no more updates, so the client must continue at
-    /// another controller.
+    /// Ends the stream if this leader is partitioned. A partitioned leader gets no more updates, so the client must
+    /// continue at another controller.
     fn while_leading<T: Send + 'static>(&self, updates: BoxStream<T>) -> BoxStream<T> {
         let controller = Arc::clone(&self.controller);
         while_confirmed(updates, SILENCE_MAX, move || {

@@ -34,7 +34,7 @@ const RANDOM_BITS: u128 = (1 << 62) - 1;
 pub struct Task {
     pub controller: Arc<Controller>,
     pub progress: Progress,
-    /// State that the job shares with later requests.
+    /// In-memory state that the job shares with later requests for the same task, such as a resumed upload.
     pub parts: Parts,
     run: Run<Leading>,
     key: Uuid,
@@ -63,7 +63,7 @@ impl Step {
         Self::result_so_far(reply).cannot_be_undone()
     }
 
-    /// Like `result`, but the task can still be cancelled.
+    /// A step that records the task's result. Unlike with `result`, the task can still be cancelled afterwards.
     pub fn result_so_far(reply: impl Reply) -> Self {
         Self::new(RESULT, &reply.into_result())
     }
@@ -117,7 +117,7 @@ impl Task {
         self.begin_with_step(begin, String::new()).await
     }
 
-    /// Like `begin`, with the step name for the first report.
+    /// Registers the task like `begin`, and sets the step name that its first progress report shows.
     pub async fn begin_with_step(&self, begin: Begin, step: String) -> Result<(), Status> {
         if self.is_resumed {
             return Ok(());
@@ -137,7 +137,7 @@ impl Task {
         Running::of(&self.controller).obstacle(&log, &work, Rule::Refused).is_some()
     }
 
-    /// The obstacle that this work must wait for now, according to the exclusion table.
+    /// The other work that this work must wait for now, if any, according to the table of conflicting operations.
     pub fn awaited(&self) -> Option<Obstacle> {
         Running::of(&self.controller).awaited(&self.run)
     }
@@ -158,8 +158,8 @@ impl Task {
         T::decode(self.value(name)?.as_slice()).ok()
     }
 
-    /// Records `value` under this name, or returns the value that was recorded first. Before the task has begun, the
-    /// value is committed together with its start.
+    /// Records `value` under this name and returns it. If a value is already recorded, that one is returned instead.
+    /// Before the task has begun, the value is committed together with the task's start.
     pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Status> {
         match self.recall(name) {
             Some(first) => Ok(first),
@@ -167,7 +167,7 @@ impl Task {
         }
     }
 
-    /// Commits a change and records the step, or does neither.
+    /// Atomically commits a change and records the step as done.
     pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Status> {
         self.take(step.0, Some(change)).await
     }
@@ -177,7 +177,8 @@ impl Task {
         self.take(step.0, None).await.map(drop)
     }
 
-    /// Repeats a write that a node refuses because the last leader may still hold the file.
+    /// Runs `write`, and retries it while the node refuses because a call from the previous leader may still have the
+    /// file locked.
     pub async fn despite_last_leader<T, F>(&self, write: impl Fn() -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,

@@ -31,7 +31,7 @@ const DEFAULT_NETWORK: &str = "default";
 const SENTENCES_MAX: usize = 32;
 const SENTENCE_CHARS_MAX: usize = 300;
 
-/// A VM that has passed the checks. Its first disks are the appliance's, and then comes its CD.
+/// A VM that has passed the checks. Its disk list begins with the appliance's disks, followed by the CD.
 struct Plan {
     vm: Vm,
     extras: Extras,
@@ -170,7 +170,7 @@ impl AdminApi {
 }
 
 impl Import<'_> {
-    /// Creates the VM from the OVA that `job` names, which has been stored completely.
+    /// Creates the VM from the OVA that `job` names. The OVA's file must already be complete.
     pub(super) async fn create_vm(
         &self,
         new: &mut NewVolumes,
@@ -244,7 +244,8 @@ fn bounded(sentences: &[String]) -> Vec<String> {
     sentences.iter().take(SENTENCES_MAX).map(|it| shorten(it, SENTENCE_CHARS_MAX)).collect()
 }
 
-/// The named network, which must exist, or else `default` if it does.
+/// Returns the named network, and fails if it does not exist. For an empty name, returns the network `default` if that
+/// exists.
 fn find_network(state: &State, name: &str) -> Result<Option<String>, Status> {
     let wanted = if name.is_empty() { DEFAULT_NETWORK } else { name };
     match state.catalog.networks.contains_key(wanted) {

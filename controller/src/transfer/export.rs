@@ -87,7 +87,7 @@ impl AdminApi {
         new.settle(written).await
     }
 
-    /// Deletes the pool's oldest export if it has as many as it may keep.
+    /// Deletes the pool's oldest export if the pool has reached its limit of exports.
     async fn make_room(&self, pool: &str) -> Result<(), Status> {
         let mut kept: Vec<_> = (self.controller.state().catalog.volumes.iter())
             .filter(|(_, it)| it.kind == VolumeKind::Export && it.pool == pool)
@@ -162,9 +162,10 @@ pub async fn expire(controller: Arc<Controller>) {
     }
 }
 
-/// A warning for each loss that the guest or its network would notice.
+/// Returns a warning for each setting that the export loses, if the guest or its network would notice the loss.
 fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
-    // All fields are named, so that a new one does not compile until it has been decided on (ADR 0053).
+    // The pattern names every field, so that adding a field fails to compile until someone decides how to export it
+    // (ADR 0053).
     #[rustfmt::skip]
     let v1::Vm {
         state_file, quarantined, networks,

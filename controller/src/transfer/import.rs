@@ -22,7 +22,7 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 
 pub const IMPORT: Job = job!(Import, AdminApi::import_from_url);
 
-/// The role of the volume that holds the unconverted file.
+/// The key under which the task records the volume with the unconverted file.
 pub(super) const SOURCE: &str = "the source";
 /// The step that records that the unconverted file is complete.
 pub(super) const STORED: &str = "stored";
@@ -82,7 +82,8 @@ impl AdminApi {
         self.import(task, request, &url.to_string(), None).await
     }
 
-    /// The job of an import. The file comes from the client of `upload`, or else from the request's URL.
+    /// Runs an import. For an `upload`, the client sends the file. Otherwise the file is downloaded from the request's
+    /// URL.
     pub(super) async fn import(
         &self,
         task: &Arc<Task>,

@@ -35,8 +35,8 @@ impl AdminApi {
     }
 }
 
-/// Runs a job on a node that sees these storages, and returns the appliance that it has described, if any. The node is
-/// a possible owner of the VM whose disks the job reads.
+/// Runs a job on a node that sees these storages, and returns the appliance that the job reports, if any. If the job
+/// reads a VM's disks, the node is one of that VM's possible owners.
 pub async fn run(
     task: &Task,
     (storages, vm): (&[&str], Option<&VmSpec>),

@@ -128,7 +128,8 @@ impl AdminApi {
         }
     }
 
-    /// The upload that is under way or waits for its client, and its first header.
+    /// Finds an upload that is in progress or is waiting for its client to reconnect. Also returns the header of the
+    /// upload's first request.
     fn find_upload(
         &self,
         kind: &str,
@@ -228,7 +229,8 @@ impl AdminApi {
         task.unless_cancelled(self.relay_attempts(task, (path, header.bytes), can_wait)).await
     }
 
-    /// A new attempt cancels the previous one, whose client may have disconnected without notice.
+    /// Relays each upload request in turn. A new request cancels the previous one, because the previous client may have
+    /// disconnected without notice.
     async fn relay_attempts(
         &self,
         task: &Task,
@@ -356,7 +358,8 @@ async fn relay(
                 return Ok(());
             }
             let mut data = next(&mut frames).await?.data;
-            // The size of a file that was to be converted may have been rounded up.
+            // If the file was meant to be converted, its recorded size may have been rounded up to whole sectors. Use
+            // the recorded size in that case.
             let is_rounded = |it: &&mut v1::DataFrame| {
                 it.total_bytes.checked_next_multiple_of(SECTOR_BYTES) == Some(bytes)
             };

@@ -1,4 +1,4 @@
-//! Runs the VMM's self-test on every node, and has each check its bridges.
+//! Runs the VMM's self-test on every node, and asks each node to check its bridges.
 
 use bellwether_core::state::{Node, State};
 use bellwether_proto::v1;
@@ -9,7 +9,8 @@ use super::{Fault, Validation};
 use crate::base::agents;
 use crate::base::agents::why;
 
-/// Each self-test writes a small state file to the shared storage.
+/// How many nodes are tested at once. The number is limited because each self-test writes a small state file to the
+/// shared storage.
 const NODES_AT_ONCE: usize = 8;
 
 impl Validation {

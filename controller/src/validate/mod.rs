@@ -52,7 +52,8 @@ struct Validation {
     report: mpsc::Sender<v1::Finding>,
 }
 
-/// Copied from the state at the start, because the checks wait for hosts and the state must not be held that long.
+/// The data that the checks need, copied from the state at the start. The checks wait for hosts, and the state must not
+/// be held that long.
 struct Subject {
     controllers: Vec<v1::ControllerStatus>,
     nodes: Vec<Node>,

@@ -58,7 +58,7 @@ fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
     }
 }
 
-/// Names the hosts that lack a label which others have.
+/// Lists the hosts without a site or rack label of this `kind`, if other hosts have such a label.
 fn unlabelled(state: &State, kind: DomainKind, hosts: BTreeSet<&str>) -> Option<String> {
     let lacks = |host: &&str| state.topology.of(host).domain(kind).is_none();
     let (missing, labelled): (Vec<&str>, Vec<&str>) = hosts.into_iter().partition(lacks);

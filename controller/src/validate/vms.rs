@@ -47,7 +47,8 @@ impl Validation {
         }
     }
 
-    /// The cluster works without these protections, so a failing one is a warning.
+    /// Checks whether failover, backup and replication would work for each VM. The cluster runs without them, so a
+    /// failure is only a warning.
     pub(super) async fn check_protection(&self) {
         let problems = protection::problems(&self.controller).await;
         let mut warnings = problems.unwrap_or_else(|status| vec![why(&status).to_owned()]);
@@ -68,8 +69,9 @@ impl Validation {
         self.warn_of("disk", warnings, "no two VMs write to the same disk").await;
     }
 
-    /// Warns about block devices that are unsuitable as disks, such as a partition or logical volume, whose reservation
-    /// would cover its whole LUN. Adding such a disk is refused only if a node was reachable at the time.
+    /// Warns about block devices that are unsuitable as disks. An example is a partition or logical volume, whose
+    /// reservation would cover the whole LUN. Adding such a disk is normally refused, but that check is skipped if no
+    /// node is reachable.
     async fn check_block_devices(&self) {
         let has_device = |spec: &&VmSpec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
         let specs: Vec<VmSpec> = {
@@ -112,7 +114,7 @@ impl Validation {
         warnings
     }
 
-    /// The node and the warning of each running VM whose disk file was deleted or replaced.
+    /// For each running VM whose disk file was deleted or replaced, returns the VM's node and a warning.
     fn vanished_disks(&self) -> Vec<(String, String)> {
         let (state, observed) = (self.controller.state(), self.controller.observed());
         let vanished = state.vms.values().filter_map(|vm| {

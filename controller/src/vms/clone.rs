@@ -95,7 +95,7 @@ impl AdminApi {
         task.begin(Begin {
             subject: format!("clone of VM {} as {}", source.spec.name, clone.spec.name),
             pool: clone.profile.pool.clone(),
-            // The leader deletes the checkpoint if the task ends without doing so.
+            // If the task ends without deleting its checkpoint, the leader deletes the checkpoint later.
             targets: vec![
                 Target::Vm(source.id),
                 Target::NewVm(clone.spec.name.clone()),
@@ -141,8 +141,8 @@ impl AdminApi {
         Ok(())
     }
 
-    /// The clone with a new identity, and placeholders for the disks that are to be copied.
-    /// Also returns notes on the settings that it does not get.
+    /// Builds the clone, with a new identity and with placeholder paths for the disks that are still to be copied. Also
+    /// returns notes on the source's settings that the clone does not inherit.
     fn draft_clone(
         &self,
         source: &Vm,

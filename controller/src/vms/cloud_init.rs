@@ -72,7 +72,8 @@ pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFi
     let meta = json!({ "instance-id": vm.id.to_string(), "local-hostname": hostname, "public-keys": config.ssh_keys });
     let mut files = SeedFiles::from([("meta-data".into(), format!("{meta:#}\n").into_bytes())]);
     let interfaces = interfaces(state, vm, config)?;
-    // Older releases of cloud-init render the routes and DNS servers of version 2 wrongly.
+    // Use version 2 of the network format only without a static address, because older releases of cloud-init get its
+    // routes and DNS servers wrong.
     let network = if config.address.is_empty() {
         json!({ "version": 2, "ethernets": Value::from_iter(interfaces.iter().map(dhcp_ethernet)) })
     } else {
@@ -82,7 +83,8 @@ pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFi
     Ok(files)
 }
 
-/// The first NIC and those on managed subnets are configured. Waiting for DHCP on the others could delay the boot.
+/// Lists the NICs for cloud-init to configure: the first NIC, and those on managed subnets. Waiting for DHCP on the
+/// other NICs could delay the boot.
 fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Value>, Status> {
     let mut fixed = static_subnet(config)?;
     let mut interfaces = Vec::new();
@@ -112,10 +114,11 @@ fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Valu
     }
 }
 
-/// An interface without a static address in version 2 of the format, which can choose the DHCP identity.
+/// Describes a DHCP interface in version 2 of cloud-init's network format. That version can set the DHCP client
+/// identity.
 ///
-/// A clone keeps `/etc/machine-id`. By default systemd-networkd derives the identity from that, and so would get the
-/// lease of the clone's source.
+/// By default systemd-networkd derives the identity from `/etc/machine-id`. A clone keeps that file, and so would get
+/// the same DHCP lease as its source.
 fn dhcp_ethernet(interface: &Value) -> (&str, Value) {
     let name = interface["name"].as_str().unwrap_or_default();
     let mut ethernet =

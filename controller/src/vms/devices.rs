@@ -17,8 +17,8 @@ use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 
 impl AdminApi {
-    /// Sets a NIC's link state. The intent is committed first, so that if this leader dies afterwards, repeating the
-    /// request completes the change.
+    /// Sets a NIC's link state. The new state is committed before the VMM is told. So if this leader dies in between,
+    /// repeating the request completes the change.
     pub async fn set_link(&self, request: v1::SetLinkRequest) -> Result<v1::VmReply, Status> {
         let v1::SetLinkRequest { vm, mac, up } = request;
         let mac = crate::network::service::address(&mac)?;
@@ -28,7 +28,7 @@ impl AdminApi {
         let committed = commit(&self.controller, change(up)).await?;
         let now = self.find_vm(&id.to_string())?;
         if let Err(status) = self.adjust(&now, None).await {
-            // Revert the intent only if the command certainly failed.
+            // Undo the committed link state only if the command to the VMM certainly failed.
             if committed == Outcome::Done && !agents::is_unknown(status.code()) {
                 commit(&self.controller, change(!up)).await?;
             }
@@ -55,8 +55,8 @@ impl AdminApi {
         }
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
         match (&vm.place, vm.task) {
-            // A migration's destination may have opened the disk already, and its size would no longer match the
-            // guest's.
+            // Refuse while a task is running. A migration's destination may already have opened the disk, and after a
+            // resize it would have a different size than the guest sees.
             (Place::Runner(_), Some(task)) => {
                 return Err(refusal(self.controller.state().busy(&vm.spec.name, task)));
             }
@@ -88,7 +88,7 @@ impl AdminApi {
             }
             (_, Some(task)) => return Err(refusal(self.controller.state().busy(name, task))),
             (Place::Runner(_), None) => agents::reopen_disk(&self.controller, &vm, path).await,
-            // A guest that boots takes whatever file is there.
+            // Nothing needs to be accepted, because a booting guest uses whichever file is at the path.
             (Place::Stopped | Place::Revoked(_), None) => Ok(()),
         };
         accepted.map_err(|status| {

@@ -210,7 +210,8 @@ impl Staged {
     }
 
     async fn replace(&self, task: &Task) -> Result<(), Status> {
-        // A later leader may have finished this revert, and the VM may have run since.
+        // Confirm the leadership first. A later leader may already have finished this revert, and the VM may have run
+        // since.
         confirm(&task.controller).await.map_err(|status| Status::aborted(status.message()))?;
         let request =
             v1::ReplaceFileRequest { from: self.file.path.clone(), to: self.disk.clone() };

@@ -1,6 +1,7 @@
 //! `MoveDisk`: copies the disks of a stopped VM, or creates the targets for a running one and begins its task.
 //!
-//! The VM's task creates no target. A repeated `CreateFile` replaces the file, which may be the disk by then.
+//! The target files are created here and not by the VM's task, because the task's commands can be repeated. A repeated
+//! `CreateFile` would replace the target file, which may already have become the VM's disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// The initial size of a target file. A VMM refuses to open an empty file, and sets the real length itself.
 const PLACEHOLDER_BYTES: u64 = 512;
-/// Leaves room for a suffix in the name of a volume.
+/// The length limit for the base of a volume's name. It leaves room for a suffix.
 const STEM_LEN_MAX: usize = 64;
 
 pub const MOVE_DISK: Job = job!(MoveDisk, AdminApi::move_disks);
@@ -212,7 +213,7 @@ fn moved_step(disk: &str) -> String {
     format!("move {disk}")
 }
 
-/// The paths of the disks to move, and a sentence for each one that is left out.
+/// Returns the paths of the disks to move, and a note for each disk that is skipped.
 fn select(
     state: &State,
     vm: &Vm,

@@ -25,8 +25,8 @@ impl AdminApi {
     pub async fn write_nvram(&self, new: &mut NewVolumes, vm: &Vm) -> Result<PathBuf, Status> {
         self.require_catalog()?;
         let storage = {
-            // Use the storage of the first managed disk, because the VM may use that storage and its nodes can reach
-            // it.
+            // Use the storage of the first managed disk, because the VM is allowed to use that storage, and the VM's
+            // nodes can reach it.
             let state = self.controller.state();
             let mut volumes = vm.spec.disks.iter().filter_map(|disk| state.volume_at(&disk.path));
             let first = volumes.find(|volume| volume.kind == VolumeKind::Disk);

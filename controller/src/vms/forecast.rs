@@ -46,8 +46,8 @@ impl AdminApi {
             .map_err(|error| Status::internal(format!("compute the forecast: {error}")))
     }
 
-    /// The time until all lost nodes with VMs under the `lease` arbiter would have a fence proof. `None` if one never
-    /// would, or if none needs a proof.
+    /// How long it would take until there is a fence proof for each lost node that runs VMs with the `lease` arbiter.
+    /// `None` if some node would never get a proof, or if no node needs one.
     fn fence_proof_ms(&self, scenario: &Scenario) -> Option<u64> {
         let Scenario::NodesDown(lost) = scenario else { return None };
         let (hosts, state) = (readiness::hosts(&self.controller), self.controller.state());
@@ -57,7 +57,8 @@ impl AdminApi {
         times.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
-    /// The scenario and, for the loss of hosts, what remains of the controllers.
+    /// Parses the request into a scenario. If the scenario loses hosts, this also returns whether the remaining
+    /// controllers have a quorum.
     fn scenario(&self, request: v1::WhatIfRequest) -> Result<(Scenario, Option<Quorum>), Status> {
         let v1::WhatIfRequest { nodes_down, drain, add_vm, site_down, rack_down } = request;
         let has_domain = !site_down.is_empty() || !rack_down.is_empty();
@@ -142,8 +143,8 @@ fn percent(permyriad: u64) -> u32 {
     u32::try_from(permyriad / 100).unwrap_or(u32::MAX)
 }
 
-/// The recorded placement, if the VM still runs on that node. A VM that is not running is explained by what it waits
-/// for instead.
+/// The recorded placement decision, if the VM still runs on the node that was chosen. For a VM that is not running, the
+/// explanation says what the VM is waiting for instead.
 fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
     let placed = vm.placed.as_ref()?;
     let runner = vm.place.runner().filter(|runner| runner.node == placed.node)?;

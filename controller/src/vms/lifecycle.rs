@@ -98,7 +98,7 @@ impl AdminApi {
     /// Asks one of the VM's possible nodes whether its files exist and are usable, so that a mistake is found now and
     /// not in the middle of a failover.
     ///
-    /// A change is not refused for a problem that the VM had `before` it.
+    /// Problems that the previous specification `before` already had are ignored, so that they do not block a change.
     pub async fn inspect(&self, spec: &VmSpec, before: Option<&VmSpec>) -> Result<(), Status> {
         let mut problems = self.problems_of(spec).await;
         if let Some(before) = before.filter(|_| !problems.is_empty()) {
@@ -223,8 +223,8 @@ impl AdminApi {
         self.vm_reply(vm, task)
     }
 
-    /// Refuses a shutdown if a disk's file was deleted. A shutdown promises that no data is lost, but it would close
-    /// the only remaining handle on that file.
+    /// Refuses a shutdown if a disk's file was deleted. A shutdown must lose no data, but it would close the last open
+    /// handle to that file, and so destroy the disk's contents.
     fn check_disks_named(&self, vm: &Vm, runner: &Runner) -> Result<(), Status> {
         let observed = self.controller.observed();
         let report = observed.report(runner.node, vm.id, runner.epoch);
@@ -249,7 +249,7 @@ impl AdminApi {
         let found = self.find_vm(vm)?;
         let change = Change::SetPaused { vm: found.id, paused };
         let committed = commit(&self.controller, change).await?;
-        // The intent is already committed. If this leader dies now, repeating the request completes the change.
+        // The desired state is already committed. If this leader dies now, repeating the request completes the change.
         match agents::set_paused(&self.controller, &found, paused).await {
             Ok(()) => {
                 if let Some(runner) = found.place.runner() {
@@ -259,7 +259,8 @@ impl AdminApi {
                 }
                 self.vm_reply(&found, 0)
             }
-            // The command may have been executed, so keep the intent. Repeating the request completes the change.
+            // The command may have been executed, so keep the committed desired state. Repeating the request completes
+            // the change.
             Err(status) if agents::is_unknown(status.code()) => {
                 let word = if paused { "pause" } else { "resume" };
                 Err(outcome_unknown(&format!("{word} VM {vm}"), &status))

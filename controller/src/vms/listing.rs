@@ -1,7 +1,7 @@
 //! Lists VMs without holding up commits or lease renewals.
 //!
-//! A listing runs off the async workers. It takes the state again for each chunk of VMs, because a commit has to copy
-//! a state that a reader still holds, and it locks the agents' reports only to copy from them.
+//! A listing runs on its own thread, outside the async runtime. A commit has to copy the state if a reader still holds
+//! it, so a listing releases the state after each chunk of VMs. It locks the agents' reports only to copy from them.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::fmt::Write;
@@ -42,7 +42,8 @@ impl AdminApi {
         self.listing(&PAGES, move |api| api.page(filter, &request.page_token, size as usize)).await
     }
 
-    /// Leaves out VMs that were deleted, or have left the caller's pools, since they were found.
+    /// Describes the VMs with these IDs. It skips any VM that has been deleted, or has left the caller's pools, since
+    /// the IDs were collected.
     fn describe_each(&self, ids: impl IntoIterator<Item = VmId>) -> Vec<v1::Vm> {
         let describe = |id: VmId| {
             let state = self.controller.state();
@@ -81,7 +82,8 @@ impl AdminApi {
         Ok(Filter { tags, pool, node, state: wanted, search: Search::new(&search) })
     }
 
-    /// One pass counts the matches, and keeps those with the first names after `token`.
+    /// Builds one page in a single pass over all VMs. The pass counts all matches, and keeps the first `size` of those
+    /// whose names sort after `token`.
     fn page(&self, mut filter: Filter, token: &str, size: usize) -> v1::FindVmsReply {
         let reports = filter.state.map(|_| Reports::of(&self.controller)).unwrap_or_default();
         // Keep one more than a page, to know whether another page follows. The greatest name is at the top of the heap.

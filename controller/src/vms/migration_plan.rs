@@ -12,7 +12,8 @@ use tonic::Status;
 use crate::base::{agents, view};
 use crate::scope::handler::AdminApi;
 
-/// A sample takes a second. After this timeout the plan is made without it, before `bell` gives up on this controller.
+/// The timeout for measuring the dirty rate, which normally takes a second. After the timeout the plan is made without
+/// the rate, so that the reply arrives before `bell` gives up on this controller.
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 
 impl AdminApi {
@@ -26,8 +27,8 @@ impl AdminApi {
         let node = self.named_node(&request.node)?;
         let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
         let plan = self.plan_with(vm.clone(), request.clone(), None).await?;
-        // Do not skip the sample because of the plan's refusals: whether a migration with a destination gives up
-        // depends on the dirty rate.
+        // If the plan has a destination, measure the dirty rate even if the plan lists refusals. Whether the migration
+        // would give up depends on that rate.
         if plan.destination.is_empty() || vm.rules.pre_copy == PreCopy::Never {
             return Ok(plan);
         }

@@ -13,12 +13,12 @@ use tonic::Status;
 use crate::base::commit::refusal;
 use crate::scope::handler::AdminApi;
 
-/// The migration network of a cluster that has none.
+/// The value that the API uses for the migration network when none is set.
 const NO_NETWORK: &str = "none";
 
 impl AdminApi {
-    /// The request's changes to the policy, if it has any. They are checked here, so that a request that is refused
-    /// changes no other setting either.
+    /// The request's changes to the policy, if it has any. They are validated before anything is committed, so that a
+    /// refused request changes no setting at all.
     pub fn checked_policy(
         &self,
         request: &v1::SetClusterRequest,

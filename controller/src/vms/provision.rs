@@ -58,8 +58,8 @@ pub fn make_room(
     }
 }
 
-/// Adds the disk for a seed, and returns its position. It is on the bus of the first disk, for which the guest has a
-/// driver.
+/// Adds the disk for a seed, and returns its position. The seed uses the same bus as the first disk, because the guest
+/// has a driver for that bus.
 fn plan_seed(spec: &mut VmSpec) -> usize {
     let first = spec.disks.iter().find(|disk| is_hard_disk(disk));
     let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
@@ -73,8 +73,8 @@ pub struct Extras {
     nvram: Option<usize>,
 }
 
-/// Writes these files to a new seed, and copies the remaining files from the seed `copy_from`, which may be empty or
-/// the target itself.
+/// Writes `files` to a new cloud-init seed, and copies any other files from the seed at the path `copy_from`. That path
+/// may be empty for no seed, or may be the target's own path.
 pub async fn fill_seed(
     new: &mut NewVolumes,
     Target { file, worker }: Target,
@@ -160,7 +160,8 @@ impl AdminApi {
         new.settle(written).await.map(|()| done)
     }
 
-    /// The VM of a request, if the caller may create it. The disks at `new_places` are still to be created.
+    /// Builds the VM that a request describes, and checks that the caller may create it. `new_places` holds the
+    /// positions of the disks that are still to be created.
     pub fn draft(
         &self,
         id: VmId,
@@ -183,7 +184,7 @@ impl AdminApi {
         self.scope.check_vm(&state, None, &given).map(|()| vm)
     }
 
-    /// The specification of a request, with its NICs on the networks that they name.
+    /// Parses a request's VM specification, and resolves each NIC's network name to a bridge and a VLAN.
     pub fn spec(&self, spec: Option<v1::VmSpec>) -> Result<VmSpec, Status> {
         let mut spec = spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
         self.scope.resolve_networks(&self.controller.state(), &mut spec.nics)?;
@@ -228,7 +229,8 @@ impl AdminApi {
         if kind == VolumeKind::Disk { self.free_disk_name(vm) } else { vm.to_owned() }
     }
 
-    /// Writes a seed with these files, and the others of the seed `copy_from` if one is given. Returns its path.
+    /// Writes a cloud-init seed with the given files, and returns its path. If `copy_from` names another seed, that
+    /// seed's remaining files are copied too.
     pub async fn write_seed(
         &self,
         new: &mut NewVolumes,

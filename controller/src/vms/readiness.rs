@@ -1,7 +1,7 @@
 //! Runs the tests of [`bellwether_core::readiness`]: whether each running VM would restart if its node failed.
 //!
-//! Planning costs VMs times nodes, so it runs in the background, and pauses long enough to use only a small share of
-//! one CPU. The tests are paced too.
+//! The cost of planning grows with the number of VMs multiplied by the number of nodes. So planning runs in the
+//! background, and pauses long enough to use only a small share of one CPU. The tests are rate-limited too.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,23 +20,23 @@ use crate::base::{agents, lock};
 use crate::network::nodes;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// While nothing changes, the nodes are visited only for the tests that have become due.
+/// The interval between checks while nothing changes. Such a check runs only the tests that have become due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// After planning, sleep this many times as long as the planning took.
+/// The sleep after planning lasts the planning time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
 const SLEEP_PER_PROBE: Duration = Duration::from_millis(10);
 /// Shorter sleeps are accumulated, because timers are not that precise.
 const SLEEP_MIN: Duration = Duration::from_millis(20);
 const PROBES_AT_ONCE: usize = 4;
-/// The most times that one visit to a node plans its loss again after new test results. The next visit continues from
-/// there.
+/// How many times in a row the loss of one node is planned again after new test results. Any remaining work is done the
+/// next time that the node is checked.
 const PLANS_MAX: usize = 4;
 /// A request repeats all tests only in a cluster of at most this many VMs.
 const ON_REQUEST_VMS_MAX: usize = 500;
 /// A test that takes this long has hit a hung storage, and blocks one of the agent's threads.
 const HUNG_AFTER: Duration = Duration::from_secs(9);
-/// Beyond this many hung tests, each further one pauses the tests on its node for a minute longer than the last. Agents
-/// of release 0.2 would otherwise run out of threads.
+/// How many hung tests a node may have before its tests are paused. Each further hung test causes a pause that is a
+/// minute longer than the previous pause. Agents of release 0.2 would otherwise run out of threads.
 const HUNG_TESTS_FREE: u32 = 16;
 const PAUSE_PER_HUNG_TEST: Duration = Duration::from_secs(60);
 const HUNG_FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
@@ -45,8 +45,8 @@ const HUNG_FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
 #[derive(Default)]
 pub struct Readiness {
     pub survey: Mutex<Survey>,
-    /// Held from the plan for a node's loss until its results are recorded, so that older results never replace newer
-    /// ones.
+    /// A lock that is held from planning a node's loss until the results are recorded, so that older results never
+    /// replace newer ones.
     surveying: tokio::sync::Mutex<()>,
     hung_tests: Mutex<HungTests>,
 }
@@ -82,7 +82,8 @@ pub async fn run_tests(controller: &Controller) {
     }
 }
 
-/// Repeats all tests for at most `limit`, unless the cluster is too large for that. Returns when they began, or else 0.
+/// Runs all readiness tests again, for at most `limit`, and returns the time at which they began. If the cluster is too
+/// large for that, it runs none and returns 0.
 pub async fn test_now(controller: &Controller, limit: Duration) -> u64 {
     if controller.state().vms.len() > ON_REQUEST_VMS_MAX {
         return 0;
@@ -132,7 +133,8 @@ async fn visit_all_paced(controller: &Controller) {
     }
 }
 
-/// Plans the loss of a node, and runs the tests that have not run `since` then. Returns how long to sleep afterwards.
+/// Plans where a node's VMs would restart if the node were lost, and runs the tests that have not run since the time
+/// `since`. Returns how long to sleep afterwards.
 async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
     let _turn = controller.part::<Readiness>().surveying.lock().await;
     let (mut rest, changes) =
@@ -204,7 +206,7 @@ pub async fn test_start(controller: &Controller, node: NodeId, vm: &Vm) -> Probe
     }
 }
 
-/// Returns whether the state has changed.
+/// Commits a readiness change, and returns whether it changed the state.
 pub async fn commit(controller: &Controller, change: ReadinessChange) -> bool {
     let outcome = controller.propose(Change::Readiness(change)).await;
     if let Err(error) = &outcome {

@@ -54,8 +54,8 @@ impl AdminApi {
             let spec = vm.spec_with(&hardware).map_err(refusal)?;
             self.inspect(&spec, Some(&vm.spec)).await?;
             _requested = Some(self.check_unshared(vm.id, &spec).await?);
-            // Add an NVRAM disk only if the VM had none. A request that removes the existing one is refused instead of
-            // getting an empty one.
+            // Add an NVRAM disk only if the VM had none. If a request removes the existing NVRAM disk, it is refused,
+            // rather than the VM getting an empty replacement.
             let had_nvram = changed(&vm, &vm.changes).spec.disk_on(DiskBus::Nvram).is_some();
             if lacks_nvram(&spec) && !had_nvram {
                 let path = self.write_nvram(new, &vm).await?;

@@ -31,7 +31,7 @@ const START_CHECK_MAX: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub struct Requests(Mutex<Vec<Arc<(VmId, VmSpec)>>>);
 
-/// Keeps a specification among the [`Requests`] until it is dropped.
+/// Keeps a specification registered in [`Requests`] until this guard is dropped.
 pub struct Requested<'a> {
     requests: &'a Requests,
     entry: Arc<(VmId, VmSpec)>,
@@ -70,7 +70,7 @@ impl AdminApi {
             state.check_macs_free(id, spec, &specs).map_err(|refusal| rejected(&refusal))?;
             state.vms.get(&id).map(|vm| state.disk_uses(vm).collect()).unwrap_or_default()
         };
-        // A VM may keep a disk that it shares already.
+        // Check only the new disks, because a VM may keep a disk that it already shares with another VM.
         let (mut others, new): (Vec<_>, Vec<_>) =
             DiskUse::of(id, spec).partition(|it| known.contains(it));
         others.extend(earlier.iter().flat_map(|it| DiskUse::of(it.0, &it.1)));
@@ -107,8 +107,8 @@ impl AdminApi {
         }
     }
 
-    /// Refuses to boot a VM on a disk that a saved VM needs unchanged. Such a pair exists if a link was
-    /// changed later, or if an earlier release accepted it.
+    /// Refuses to boot a VM on a disk that a saved VM needs unchanged. Two VMs can share such a disk if a file system
+    /// link was changed later, or if an earlier release allowed the sharing.
     pub async fn check_no_saved_user(&self, vm: &Vm) -> Result<(), Status> {
         if self.controller.state().sealed_vms().all(|other| other.id == vm.id) {
             return Ok(());

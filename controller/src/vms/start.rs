@@ -23,7 +23,7 @@ pub fn created(done: &v1::WorkProgress, start: bool) -> Step {
     if start { Step::new(CREATED, done).cannot_be_undone() } else { Step::result(done.clone()) }
 }
 
-/// Waits for the task of a VM, as the step of other work.
+/// Waits until a VM's task has ended. Meanwhile `work`, the enclosing task, reports `step` as its progress.
 pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Status> {
     work.progress.step(step);
     let outcome =
@@ -33,8 +33,9 @@ pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), St
 }
 
 impl AdminApi {
-    /// Runs `create`, which commits [`created`], unless an earlier leader has done that. Then it begins the start, which
-    /// can wait for capacity for days and so is a task of its own.
+    /// Creates a VM by running `create`, unless an earlier leader has already created it. `create` must commit the step
+    /// from [`created`]. If `start` is set, the VM is then started in a separate task, because a start can wait for
+    /// capacity for days.
     pub async fn create_and_start(
         &self,
         task: &Task,
@@ -71,7 +72,7 @@ impl AdminApi {
         Ok(if let Outcome::Task(id) = work.commit(step, change).await? { id.0 } else { 0 })
     }
 
-    /// Answers once the VM has accepted its shutdown or stop.
+    /// Reboots a VM. The reply is sent once the shutdown or stop has been accepted.
     pub async fn reboot_vm(&self, mut request: v1::RebootRequest) -> Result<v1::VmReply, Status> {
         self.require_tasks()?;
         let vm = self.find_vm(&request.vm)?;

@@ -29,7 +29,8 @@ pub use bellwether_gateway::Api;
 
 pub use crate::config::web::WebConfig;
 
-/// How often a busy port is tried, the certificate's files are read, and a failed report is repeated.
+/// The interval for three things: retrying a port that is in use, rereading the certificate's files, and repeating a
+/// failed report to the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +42,8 @@ pub async fn run(controller: Arc<Controller>, config: WebConfig, api: Api) -> an
     Ok(())
 }
 
-/// Sets `url` after the first attempt. The URL is empty while nothing is served.
+/// Serves the web port. After the first attempt to open the port, this publishes the port's URL in `url`. The URL is
+/// empty while nothing is served.
 async fn serve(
     controller: &Arc<Controller>,
     config: &WebConfig,
@@ -139,7 +141,7 @@ async fn report(controller: &Controller, url: String) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Logs a problem once for as long as it lasts.
+/// Logs a problem when it first appears, and not again while it lasts.
 #[derive(Default)]
 struct Warning(Option<String>);
 

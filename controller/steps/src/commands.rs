@@ -16,7 +16,7 @@ use futures::future::join;
 use crate::io::unsupported_command;
 use crate::{Agents, Leader, Locks, Progress, Result};
 
-/// The pause before the source of a migration over the network is asked again to release the VM.
+/// In a migration over the network, the pause before the source is asked again to release the VM.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The agent commands of one step of a task.
@@ -108,7 +108,8 @@ impl<'a, L: Leader> Commands<'a, L> {
                 StepEvent::Held
             }
             Locks::Busy { holder, lives } => {
-                // Record the old runner's status, which decides whether its host may be powered off.
+                // Record whether the old runner is still alive or may still be shut out by ownership. That decides
+                // whether its host may be powered off.
                 if let Ok(Vm { place: Place::Revoked(old), .. }) = self.agents.vm() {
                     let is_spared = lives || self.is_shutting_out_deferred(old)?;
                     self.leader.note(|observed| observed.holders.meet(vm, old, is_spared));
@@ -118,8 +119,9 @@ impl<'a, L: Leader> Commands<'a, L> {
         })
     }
 
-    /// Waits until the old runner's guest has stopped. The runner cannot be reinstated meanwhile, because that happens
-    /// in a later step, which invalidates this step's result. A new leader waits again.
+    /// Waits until the old runner's guest has stopped. The wait cannot race with giving the VM back to the old runner:
+    /// that happens in a later step, and a later step invalidates this step's result. A new leader repeats the whole
+    /// wait.
     async fn await_pause(&self, old: &Runner, promise: PausePromise) {
         let leader = self.leader;
         let now = leader.now_ms();
@@ -129,7 +131,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         }
     }
 
-    /// Whether the runner could be shut out by ownership, and only its node's heartbeat prevents that.
+    /// Whether the old runner's storage supports fencing by ownership, but the runner is not shut out yet because its
+    /// node still writes a heartbeat.
     fn is_shutting_out_deferred(&self, old: &Runner) -> Result<bool> {
         let method = self.leader.observed().fencing.method_of(old.node, self.task.vm);
         Ok(method == FencingMethod::Ownership && !self.terms()?.may_shut_out)
@@ -149,7 +152,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         self.agents.revert_disks(attempt, checkpoint, progress).await
     }
 
-    /// Releases the source and starts the attempt concurrently: the attempt waits for the locks.
+    /// Tells the source to release the VM, and at the same time tells the attempt to start the guest. That is safe
+    /// because the attempt waits for the source's locks.
     pub async fn activate(
         &self,
         attempt: Attempt,

@@ -28,10 +28,10 @@ pub struct Executor<'a, L: Leader> {
     id: TaskId,
     reply_timer: StepTimer,
     waiting: StepTimer,
-    /// The tail of the pre-copy, which runs until the seal.
+    /// The last part of the pre-copy, which keeps sending memory until the VM is sealed.
     tail: Option<<L::Agents as Agents>::Tail>,
-    /// The result of the load command that was sent while a claim was being committed. No other command has been sent
-    /// for that claim yet.
+    /// The result of the command that told the destination to load the state file. That command was sent while the
+    /// destination was being committed as the new runner. The destination has received no other command since.
     claimed: Option<Result<StepEvent>>,
     /// The attempt whose VMM has loaded its state file.
     loaded: Option<Attempt>,
@@ -89,8 +89,9 @@ impl<'a, L: Leader> Executor<'a, L> {
         if let Action::Activate { attempt, file: Some(file), release } = &mut action
             && self.loaded != Some(*attempt)
         {
-            // Load first, because the leader that claimed the file may have died before loading it. `Activate` is sent
-            // even if the load fails: the agent refuses it unless the VMM has loaded this file.
+            // Load the state file first, because the leader that committed this runner may have died before sending the
+            // load command. `Activate` is sent even if the load fails: the agent refuses `Activate` unless the VMM has
+            // loaded this file.
             let loaded = unless_overtaken(leader, task, commands.agents.load(*attempt, file)).await;
             if loaded.is_err() && file.is_direct() {
                 // Do not release the source, which may have the only copy of the memory.
@@ -115,7 +116,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         }
     }
 
-    /// Commits a known result. After an unknown one the task stays at its step, and the command is sent again.
+    /// Commits the step's result if it is known. If the outcome is unknown, the task stays at its step, and the command
+    /// is sent again.
     async fn conclude(&mut self, task: &Task, result: Result<StepEvent>) {
         let leader = self.leader;
         match result {
@@ -164,8 +166,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         leader.forget_progress(task.id);
     }
 
-    /// Seals the VM. The destination loads the sealed file while the seal and its claim are being committed, because
-    /// the guest is paused, and neither operation needs the other's result.
+    /// Seals the VM. The leader then commits the seal and the new runner while the destination loads the sealed file.
+    /// The two run concurrently to shorten the guest's pause, and neither needs the other's result.
     async fn seal(&mut self, task: &Task, source: Runner, load_at: Option<Attempt>) {
         let leader = self.leader;
         let agents = leader.agents(task);
@@ -185,14 +187,14 @@ impl<'a, L: Leader> Executor<'a, L> {
         self.claimed = Some(join(advance(leader, task, claim), loading).await.1);
     }
 
-    /// The result of the load, if the task is at a claim that this executor has committed.
+    /// Takes the result of loading the state file, if the task is at a `Resume` step that this leader committed.
     fn take_claim(&mut self, task: &Task) -> Option<Result<StepEvent>> {
         self.claimed.take().filter(|_| task.step.is_claim_of(self.leader.term()))
     }
 
-    /// Starts the guest at the destination and releases the source, once the destination has loaded the state file.
-    /// Before that, the guest has certainly not run there. Afterwards, as after any start, only the destination's agent
-    /// knows whether it has.
+    /// Starts the guest at the destination and releases the source, if the destination has loaded the state file. Until
+    /// the start command is sent, the guest has certainly not run at the destination. After that, only the
+    /// destination's agent knows whether the guest has run.
     async fn resume(&mut self, task: &Task, loaded: Result<StepEvent>) {
         let Step::Resume { attempt, from, file, .. } = &task.step else { return };
         let leader = self.leader;
@@ -225,8 +227,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         }
     }
 
-    /// The event to commit when a claim's load is unanswered and its node is lost or has timed out; `None` to send the
-    /// load again.
+    /// Handles a load command that got no reply. Returns the event to commit if the destination is lost or the step has
+    /// timed out, and `None` if the command should be sent again.
     fn given_up(&mut self, task: &Task, error: String) -> Option<StepEvent> {
         tracing::warn!(task = self.id.0, error, "no reply to the load command");
         if no_longer_matters(self.leader, task) {
@@ -270,9 +272,9 @@ async fn load<L: Leader>(
     loaded
 }
 
-/// Awaits a command, but returns an unknown outcome once the state no longer needs the result, because a connection to
-/// a dead host takes seconds to break. This polls, and does not wake at each change, because thousands of commands may
-/// be in flight and most are answered before the first poll.
+/// Awaits a command, but gives up with an unknown outcome once the task no longer needs the result. A connection to a
+/// dead host would otherwise take seconds to break. The state is polled instead of watched, because thousands of
+/// commands may be in flight and most are answered before the first poll.
 async fn unless_overtaken<T>(
     leader: &impl Leader,
     task: &Task,

@@ -94,7 +94,7 @@ pub trait Agents {
     async fn shut_down(&self, runner: &Runner) -> Result<()>;
     /// Removes state files up to an epoch, and leftover checkpoints. A purge also removes the claim.
     async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()>;
-    /// Follows the copy of a disk until it is complete, or delivers the decision on it.
+    /// Follows the copy of a disk until it is complete, or tells the runner to switch to the copy or to abort.
     async fn move_disk(
         &self,
         runner: &Runner,
@@ -125,7 +125,7 @@ pub enum Locks {
     /// The attempt holds the locks. The fields are what the previous runner left in the claim: a state file that it
     /// handed over, and its pause promise.
     Held { handover: Option<StateFileRef>, predecessor: Option<PausePromise> },
-    /// Another holder has the locks. `lives` is true if it has written the claim in the meantime.
+    /// Another holder has the locks. `lives` is true if that holder has written to the claim file in the meantime.
     Busy { holder: String, lives: bool },
 }
 

@@ -23,7 +23,7 @@ pub trait Log {
     fn state(&self) -> impl Deref<Target = State>;
     /// Completes when the state has changed since this call. Fails if the controller is stopping.
     fn changed(&self) -> impl Future<Output = Result<(), Self::Error>> + use<Self>;
-    /// After an error, the change may still be committed.
+    /// Proposes a change, and waits for its outcome. After an error, the change may still be committed.
     async fn propose(&self, change: Change) -> Result<Outcome, Self::Error>;
     async fn failpoint(&self, _name: &'static str) {}
 }

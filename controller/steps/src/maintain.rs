@@ -94,8 +94,8 @@ pub async fn maintain(leader: &impl Hosts) {
     }
 }
 
-/// Handles a waiting step: returns its timeout, or logs a new reason. `logged` is the last reason, and when it was
-/// logged.
+/// Returns the event to commit for a step that is waiting: a failure if the step has timed out, or a log line if the
+/// reason for waiting has changed. `logged` holds the last logged reason and its time.
 fn waiting(
     it: &Maintenance,
     reason: String,
@@ -152,7 +152,7 @@ async fn act(leader: &impl Hosts, it: &Maintenance) -> Progress {
 }
 
 async fn run(leader: &impl Hosts, request: HostCommand<'_>) -> Progress {
-    // A deposed leader does not know whether the task was cancelled meanwhile.
+    // Confirm the leadership first, because a deposed leader does not know whether the task was cancelled meanwhile.
     if !leader.confirm().await {
         return Progress::Waiting("the controllers have no quorum".into());
     }

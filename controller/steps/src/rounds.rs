@@ -10,7 +10,8 @@ use crate::Leader;
 
 /// How often the leader plans when nothing has changed, because a node's silence raises no event.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Consecutive rounds: one begins a task, one assigns its node, and one does whatever follows immediately.
+/// The most planning rounds in a row: one begins a task, one assigns its node, and one does whatever follows
+/// immediately.
 const ROUNDS_MAX: usize = 3;
 
 pub struct Rounds<L> {
@@ -37,8 +38,8 @@ impl<L: Leader> Rounds<L> {
         is_committed
     }
 
-    /// A new task gets its node in the next round, together with all other waiting tasks. If each executor chose on its
-    /// own, they would all choose the same node.
+    /// Plans and commits, for up to `ROUNDS_MAX` rounds. A new task gets its node in the following round, together with
+    /// all other waiting tasks. If each executor chose a node on its own, they would all choose the same one.
     async fn start_what_is_needed(&mut self) -> bool {
         self.detect_stall();
         for _ in 0..ROUNDS_MAX {
@@ -64,7 +65,8 @@ impl<L: Leader> Rounds<L> {
         true
     }
 
-    /// Detects a stall of the leader itself, during which a node's missed heartbeats must not count as silence.
+    /// Detects that the leader itself has stalled. Heartbeats that it missed during the stall must not count against
+    /// the nodes.
     fn detect_stall(&mut self) {
         if let Some(stood_still_ms) = self.stall_detector.round(self.leader.now_ms()) {
             tracing::warn!(stood_still_ms, "leader stalled or had no quorum");

@@ -18,7 +18,8 @@ use tonic::Status;
 use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
 use crate::base::commit::refusal;
 
-/// A record resolved against this cluster, but still with its old paths and without its CD.
+/// A VM's record whose networks, nodes and VMs have been looked up in this cluster. It still has its old file paths,
+/// and no CD.
 pub struct Recorded {
     pub definition: Definition,
     /// Notes on the settings that this cluster cannot provide.
@@ -61,8 +62,8 @@ pub fn revive(
     let mut definition = definition.for_purpose(purpose);
     for NicSettings { network, address, .. } in &mut definition.nics {
         let overlay = state.network(network).ok().and_then(|it| it.overlay.as_ref());
-        // Request the old address only from cluster version `BY_ID` on, where the commit replaces an address that is
-        // taken.
+        // Request the old IP address only at cluster version `BY_ID` or later. From that version on, the commit assigns
+        // another address if the requested one is taken.
         let may_ask = |it| state.version >= BY_ID && overlay.is_some_and(|o| o.is_for_vms(it));
         if let Some(old) = address.take_if(|it| !may_ask(*it)) {
             notes.push(format!("its address {old} on network {network} is not kept"));
@@ -75,8 +76,8 @@ pub fn revive(
     Ok((vm, forwards, notes))
 }
 
-/// Resolves a record against this cluster. A malformed record gives DATA_LOSS, with a partial message that the caller
-/// has to complete.
+/// Resolves a record against this cluster. A malformed record gives DATA_LOSS, whose message is a sentence fragment for
+/// the caller to complete.
 pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Status> {
     #[rustfmt::skip]
     let v1::BackedUpVm {

@@ -84,8 +84,9 @@ fn another_cluster_has_other_nodes_and_bridges() {
 
 const DB: u128 = 6;
 
-/// A VM whose settings all differ from the defaults, with the VM that it starts after, in cluster 1. Its kernel rules
-/// out UEFI and a boot order, which have a test of their own.
+/// Returns cluster 1 and a VM whose settings all differ from the defaults. The cluster also has the VM that this one
+/// starts after. The VM boots a kernel directly, which rules out UEFI and a boot order, so those have a test of their
+/// own.
 fn with_every_setting() -> (State, Definition) {
     let mac = Mac::of(id(7), 0);
     let hardware = Hardware {
@@ -308,7 +309,8 @@ fn every_setting_follows_a_vm_to_the_other_site_every_time() {
     assert_eq!(definition(&arrived), expected);
     assert!(notes.contains("port forwards stay"), "{notes}");
 
-    // The home site still has a stale copy, with another name and none of these settings except the owners.
+    // The home site still has a stale copy of the VM. That copy has another name, and lacks all of these settings
+    // except the owners.
     add(&mut away, arrived);
     let mut stale = Vm::new(id(7), web().spec, VmRules::default(), 0);
     (stale.spec.name, stale.rules.preferred_owners) = ("former".into(), vec![NodeId(1)]);
@@ -345,7 +347,7 @@ fn a_name_generated_at_the_other_site_is_dropped_on_failback() {
 #[test]
 fn a_quarantine_is_not_lifted_by_release_0_2() {
     let (home, all) = with_every_setting();
-    // The subset of the record that the older release reads, and writes when it sends the VM back.
+    // The older release reads only these fields of the record, and writes only these when it sends the VM back.
     let old = v1::BackedUpVm {
         is_complete: false,
         quarantined: false,

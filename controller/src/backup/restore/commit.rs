@@ -29,7 +29,8 @@ fn restored(restore: &Restore) -> Step {
 }
 
 impl AdminApi {
-    /// Commits the restore, with the settings that depend on the cluster as it is after the copy.
+    /// Commits the restore. Settings that depend on the cluster's state are decided only now, because that state may
+    /// have changed during the copy.
     pub(super) async fn complete_restore(
         &self,
         restore: &mut Restore,
@@ -52,7 +53,8 @@ impl AdminApi {
         Ok(())
     }
 
-    /// Finishes the steps after the commit that the previous leader did not. Failures only become notes.
+    /// Runs the remaining steps of a restore that the previous leader committed but did not finish. A failed step only
+    /// adds a note to the result.
     pub(super) async fn settle_after_last_leader(
         &self,
         (access, request): (&Access, &v1::RestoreBackupRequest),
@@ -97,7 +99,8 @@ impl AdminApi {
         done
     }
 
-    /// Raises the event for a completed restore. For an instant restore, the feed raises it instead.
+    /// Raises the event for a completed restore. For an instant restore, the job that fills the disks raises the event
+    /// instead.
     async fn announce_restored(&self, vm: &Vm, backup: &v1::Backup, task: &Task) {
         let (step, ended) = (
             Step::new(SETTLED_STEP, &()),
@@ -148,8 +151,8 @@ impl AdminApi {
         Ok(())
     }
 
-    /// Lets a VM that was restored in place of a deleted one take over its policies, and the names of its disks.
-    /// Returns notes.
+    /// When a deleted VM is restored, gives the new VM the backup policies and the disk names of the deleted one.
+    /// Returns notes for the operator.
     async fn inherit(
         &self,
         (request, backup, record): (&v1::RestoreBackupRequest, &v1::Backup, &v1::BackedUpVm),
@@ -203,7 +206,7 @@ fn disposal(state: &State, path: &str, name: &str) -> String {
     }
 }
 
-/// A note for each disk that a VM loses, except those that [`renamed`] reports.
+/// Returns a note for each disk that the restore detaches from the VM, except the disks that [`renamed`] reports.
 fn detached(state: &State, old: &Vm, new: &VmSpec, names: &Predecessors) -> Vec<String> {
     let lost = old.spec.disks.iter().filter(|disk| new.disks.iter().all(|it| it.path != disk.path));
     let is_incomplete = |disk: &DiskSpec| {

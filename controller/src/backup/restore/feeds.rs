@@ -1,4 +1,5 @@
-//! Keeps one feed running for each VM whose disks still lack blocks, on the node that runs the VM.
+//! Keeps one *feed* running for each VM in an instant restore. A feed is a data mover job on the VM's node, which
+//! supplies the disk blocks that are still missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use crate::tasks::Progress;
 
 /// The minimum interval between rounds, so that a burst of commits does not cause one round per commit.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// The retry delay of a feed. It is short, because the first attempt may come before the VMM has started, and the guest
-/// is waiting for its blocks.
+/// The delay before a failed feed (the job that supplies a VM's missing disk blocks) is retried. It is short, because
+/// the first attempt may come before the VMM has started, and the guest is waiting for its blocks.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// A feed that has been failing for this long raises an event.
+/// An event is raised once the job that fills a VM's disks has been failing for this long.
 const STALL_MIN: Duration = Duration::from_secs(5);
 
 pub async fn supervise_feeds(controller: Arc<Controller>) {
@@ -49,13 +50,14 @@ pub async fn supervise_feeds(controller: Arc<Controller>) {
     }
 }
 
-/// The VMs that need a feed, each with its epoch. A new runner has a new epoch, and so gets a new feed.
+/// The VMs that need a feed (a job that supplies their missing disk blocks), each with its epoch. A new runner has a
+/// new epoch, and so gets a new feed.
 fn wanted(controller: &Controller) -> Vec<(VmId, Epoch)> {
     let state = controller.state();
     state.restoring().filter_map(|(vm, _)| Some((vm.id, vm.place.runner()?.epoch))).collect()
 }
 
-/// Where the feed of a VM runs now, and what it supplies.
+/// The node on which a VM's missing disk blocks must be supplied now, and the restore that they come from.
 struct Target {
     node: Node,
     name: String,
@@ -86,7 +88,7 @@ async fn feed(controller: Arc<Controller>, vm: VmId) {
             (backoff, good_at) = (RETRY, Instant::now());
         }
         if target.has_task {
-            // A start or migration is in progress. It explains the failure, and reports its own errors.
+            // The failure is expected while a start or migration is in progress, and that task reports its own errors.
             good_at = Instant::now();
         } else if target.mark.error.is_none() && good_at.elapsed() >= STALL_MIN {
             let stalled = BackupChange::NoteFeed { vm, error: Some(error.into()) };

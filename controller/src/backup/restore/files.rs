@@ -31,8 +31,8 @@ pub(super) struct File {
     /// The name of the file's volume at the time of the backup; empty if it is unknown.
     volume: String,
     is_writable: bool,
-    /// Whether the original file is used instead of a restored copy. It must still exist, be unchanged and have no
-    /// writer.
+    /// Whether the original file is used instead of a restored copy. For that, the original must still exist, be
+    /// unchanged and have no writer.
     is_reused: bool,
 }
 
@@ -79,7 +79,7 @@ impl AdminApi {
     }
 
     /// Limits a restore to what the caller may use, because a backup can name any file, bridge or tap of a host. An
-    /// original file is reused only if it is an image, or if the caller may use host paths and VMs already read the
+    /// original file is reused in two cases: it is an image, or the caller may use host paths and VMs already read the
     /// file. Other files are restored as copies.
     fn confine_restore(&self, restore: &mut Restore) -> Result<(), Status> {
         let (state, scope) = (self.controller.state(), &self.scope);
@@ -126,7 +126,7 @@ impl AdminApi {
         Err(Status::failed_precondition(problems.join("; ")))
     }
 
-    /// Inserts the CD if it is still there. A missing one must not keep the VM from starting.
+    /// Inserts the VM's recorded CD if its file still exists. A missing CD must not keep the VM from starting.
     async fn restore_cd(&self, restore: &mut Restore, record: &v1::BackedUpVm) {
         let spec = &mut restore.vm.spec;
         let missing = {
@@ -202,7 +202,8 @@ impl AdminApi {
         }
         let node = mover::node_for(&self.controller, &vm.spec).await?;
         let total_bytes = targets.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
-        // Each large file has a job of its own, so that the next leader need not write it again.
+        // Each large file has a job of its own, so that a file which is complete need not be written again after a
+        // leader change.
         let (large, small): (Vec<_>, Vec<_>) = targets
             .into_iter()
             .partition(|(it, bytes)| !it.on_demand && *bytes >= OWN_JOB_BYTES_MIN);
@@ -257,8 +258,8 @@ impl Restore {
     }
 }
 
-/// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. The backup itself is not trusted on
-/// this, because a data mover writes and reads it.
+/// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. The backup's own description of the
+/// file is not trusted, because it passes through a data mover.
 fn is_read_by_vms(state: &State, path: &Path) -> bool {
     let Some(text) = path.to_str() else { return false };
     let is_it = |source: &v1::BackupSource| {

@@ -1,7 +1,7 @@
 //! Restores a VM from a backup. One commit completes the new volumes and creates the VM, or swaps its disks.
 //!
-//! For an instant restore the disks are almost empty at that commit, which therefore also marks the VM as restoring.
-//! From then on the leader fills them ([`feeds`]), and the task only watches.
+//! In an instant restore the disks are still almost empty at that commit, so the commit also marks the VM as restoring.
+//! From then on the leader fills the disks ([`feeds`]), and the task only watches.
 
 mod commit;
 pub mod feeds;
@@ -46,7 +46,8 @@ struct Restore {
 }
 
 impl Restore {
-    /// Describes the task so that the next leader can resume it: the backup by ID, and the VM by ID or by its new name.
+    /// Describes the task so that the next leader can resume it. The stored request names the backup by its ID, and the
+    /// VM by its ID or by its new name.
     fn begin(&self) -> Begin {
         let Self { access, backup, vm, .. } = self;
         let choice = v1::BackupChoice {
@@ -79,7 +80,8 @@ impl Restore {
     }
 }
 
-/// Like [`target`], but for a resumed restore, where names may have passed to other VMs since the restore began.
+/// Finds the VM that a resumed restore creates or changes. Unlike [`target`], it uses what the task recorded, because
+/// the VM's name may belong to another VM by now.
 fn target_as_begun<'a>(state: &'a State, task: &Task) -> Result<(String, Option<&'a Vm>), Status> {
     let found = |target: &Target| match target {
         Target::Vm(id) => state.vms.get(id).map(|vm| (vm.spec.name.clone(), Some(vm))),
@@ -102,7 +104,8 @@ fn is_instant(request: &v1::RestoreBackupRequest) -> bool {
     request.start && !request.copy_first
 }
 
-/// Refuses a damaged backup that was not chosen by its ID, and an instant restore from one that may disappear.
+/// Refuses a damaged backup, unless the request chose it by its ID. Also refuses an instant restore from a backup that
+/// is being deleted.
 fn check_source(
     Access { repository, .. }: &Access,
     request: &v1::RestoreBackupRequest,
@@ -166,8 +169,8 @@ impl AdminApi {
         task: &Arc<Task>,
     ) -> Result<v1::BackupProgress, Status> {
         let progress = &task.progress;
-        // A prune that is already running does not see the pin. A full restore would just fail, but an instant restore
-        // would lose a running guest's disks.
+        // A prune that is already running does not see that this restore pins the backup, and could delete it. A full
+        // restore would just fail, but an instant restore would lose a running guest's disks.
         let turn = if is_instant(&request) {
             Some(
                 task.unless_cancelled(async {
@@ -179,8 +182,8 @@ impl AdminApi {
             None
         };
         progress.step("opening the backup");
-        // Read before the backup is opened, because the state forgets a deletion once the backup is gone. Confirming
-        // leadership ensures that the state includes the deletions of earlier leaders.
+        // Read the repository's record before opening the backup, because the state forgets a deletion once the backup
+        // is gone. Confirming leadership ensures that the state includes the deletions of earlier leaders.
         confirm(&self.controller).await?;
         let access = Access::of_task(task, &access.name)?;
         let choice = request.choice.clone().unwrap_or_default();
@@ -245,7 +248,7 @@ impl AdminApi {
         Ok(Restore { access, request, backup, vm, is_replacing, files, settings, notes })
     }
 
-    /// Runs the checks of the final commit and of the VM's start in advance.
+    /// Checks in advance that the final commit and the VM's start would be accepted.
     fn check_restore(&self, restore: &Restore) -> Result<(), Status> {
         let (state, Restore { vm, request, .. }) = (self.controller.state(), restore);
         if !restore.is_replacing {
@@ -271,7 +274,7 @@ impl AdminApi {
     }
 }
 
-/// A VM with the disks of a backup, and with the settings that decide how they boot.
+/// Returns the specification `old` with the backup's disks and boot settings (kernel, firmware, TPM and boot order).
 fn replaced(old: &VmSpec, backup: VmSpec) -> VmSpec {
     let VmSpec { disks, kernel, initrd, cmdline, options, .. } = backup;
     let Hardware { firmware, tpm, boot_order, .. } = options.hardware;

@@ -54,7 +54,7 @@ impl Settings {
         new: &mut NewVolumes,
     ) -> Result<Option<String>, Status> {
         let first_mac = all_nics(vm).first().map(|(mac, _)| mac.to_string());
-        // Renewing the original VM's seed would produce the instance ID that its guest already knows, so cloud-init
+        // Exclude the original VM: its new seed would have the instance ID that its guest already knows, so cloud-init
         // would change nothing.
         let has_other_nic =
             self.original != Some(vm.id) && first_mac.is_some() && first_mac != self.first_mac;
@@ -73,8 +73,8 @@ impl Settings {
         )))
     }
 
-    /// The quarantine that the restored VM inherits. A backup from before a quarantine may contain whatever caused it,
-    /// so the original VM's last quarantine applies too.
+    /// The quarantine that the restored VM inherits. A backup that is older than a quarantine may already contain the
+    /// cause, such as malware. So the original VM's last quarantine applies too.
     fn inherited_quarantine(&self, state: &State) -> Option<Quarantine> {
         let last = self.original.and_then(|id| state.last_quarantine(id));
         last.or(self.quarantine.as_ref()).cloned()

@@ -9,10 +9,10 @@ use bellwether_proto::v1;
 use bellwether_types::vm::DiskSpec;
 use tonic::Status;
 
-/// The name of the VM that gets the backup, and that VM if it exists.
+/// Returns the name of the VM to restore into, and the VM itself if it already exists.
 ///
-/// An existing VM gets another VM's backup only if the request names it in `name`. A name alone never decides that,
-/// because it may have passed to a VM of another owner.
+/// An existing VM is overwritten with another VM's backup only if the request names that VM in its field `name`. A
+/// match with the VM name in the backup is not enough, because that name may now belong to someone else's VM.
 pub(super) fn target<'a>(
     state: &'a State,
     request: &v1::RestoreBackupRequest,
@@ -45,9 +45,9 @@ pub(super) fn target<'a>(
     Ok((name.clone(), Some(vm)))
 }
 
-/// Maps each restored disk to the disk whose name it takes over. Among the disks that `old` loses, it prefers the one
-/// that was backed up, then the one with the recorded name, then the one in the same slot. Without `old` it picks the
-/// disk that was backed up, if no VM uses it.
+/// Maps each restored disk to the existing disk whose name it takes over. The candidates are the disks that the restore
+/// detaches from the VM `old`. First choice is the disk that was backed up, then the one with the recorded name, then
+/// the one in the same slot. Without `old`, the disk that was backed up is chosen if no VM uses it.
 pub(super) fn predecessors(
     state: &State,
     record: &v1::BackedUpVm,

@@ -70,7 +70,7 @@ impl AdminApi {
         Ok(Plan { access: Access::of_task(task, &request.repository)?, vms, settings })
     }
 
-    /// Replies only after the backup has ended, so that the next one can begin at once.
+    /// Cancels a backup. The reply is sent only after the backup has ended, so that the next backup can begin at once.
     pub(super) async fn cancel_backup(
         &self,
         request: v1::CancelBackupRequest,

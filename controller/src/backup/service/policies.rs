@@ -52,8 +52,8 @@ impl AdminApi {
         Ok(view(&state, &name, policy, covered.map(|vm| vm.spec.name.clone()).collect()))
     }
 
-    /// Returns the IDs of the VMs, and the entries that are kept as names. A VM that is new to the policy must exist,
-    /// so that a misspelling does not leave a VM unprotected.
+    /// Resolves the VM names that an operator gave for a policy. Returns the IDs of the resolved VMs, and the names
+    /// that remain. A VM that is new to the policy must exist, so that a misspelling does not leave a VM unprotected.
     fn policy_vms(
         &self,
         policy: &str,

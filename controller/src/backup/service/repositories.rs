@@ -274,7 +274,7 @@ impl AdminApi {
     }
 }
 
-/// Relays reads to a mover, several at a time, and their answers back.
+/// Relays a client's read requests to a mover, several at a time, and relays the mover's replies to the client.
 struct Reader {
     mover: Mover,
     requests: Streaming<v1::BackupRead>,

@@ -42,8 +42,8 @@ async fn press(
     for chord in chords {
         if screen.takes_input(&link.runner) != Some(true) {
             let last = link.runner.clone();
-            // Finish the old link first and fail on an error: if the migration's source dropped a key, the remaining
-            // keys must not be sent.
+            // Close the stream to the old VMM first, and stop if that fails. The migration's source may have dropped a
+            // key, and in that case the remaining keys must not be sent.
             link.finish().await?;
             (link, _) = screen.open(Some(&last)).await?;
         }

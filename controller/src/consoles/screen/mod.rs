@@ -67,8 +67,8 @@ impl Screen {
         Ok(Self { controller, scope, id, name, needs, _slot: slot })
     }
 
-    /// Decides where to connect. With `last`, it accepts only the same guest, not one that has booted since. Without
-    /// it, it waits for a VM that the cluster is about to start.
+    /// Decides which VMM to connect to. If `last` names the previous runner, only the same running guest is accepted,
+    /// not one that has booted since. Without `last`, the result is to wait if the cluster is about to start the VM.
     fn next(&self, last: Option<&Runner>) -> Next {
         let (state, name) = (self.controller.state(), &self.name);
         let Some(vm) = state.vms.get(&self.id) else {
@@ -107,7 +107,8 @@ impl Screen {
             .then(|| !follow::is_switching(&state, vm))
     }
 
-    /// Connects as [`Self::next`] says, and fetches the picture unless only the keyboard is needed.
+    /// Connects to the VMM that [`Self::next`] chooses, and fetches the screen's contents unless only the keyboard is
+    /// needed.
     async fn open(&self, last: Option<&Runner>) -> Result<(Link, Framebuffer), Status> {
         let (deadline, name) = (Instant::now() + OPEN_WAIT_MAX, &self.name);
         loop {
@@ -132,7 +133,8 @@ impl Screen {
         let (_, picture) = self.open(None).await?;
         let (width, height) = (picture.width(), picture.height());
         let encode = move || {
-            // The slot stays taken while the picture is in memory, even if the caller has gone.
+            // Keep counting against the limit of open screens while the picture is in memory, even if the caller has
+            // disconnected.
             let _screen = self;
             picture.to_png()
         };

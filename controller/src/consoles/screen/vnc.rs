@@ -1,4 +1,5 @@
-//! A VNC session. RFB ends here, so the viewer stays connected while the VM changes its runner.
+//! A VNC session. The controller itself speaks the VNC protocol (RFB), so the viewer stays connected while the VM
+//! changes its runner.
 //!
 //! ```text
 //!   linked --the stream ends, or the VM leaves its runner--> unlinked --it runs again--> linked
@@ -67,7 +68,7 @@ struct Session {
     viewer: Option<Streaming<v1::VncInput>>,
     output: mpsc::Sender<Output>,
     link: Option<Link>,
-    /// The runner of the current or the last link.
+    /// The runner that the session is connected to, or was last connected to.
     last: Runner,
     /// Keys and pointer events that have not been passed on.
     inputs: VecDeque<v1::ScreenInput>,

@@ -43,8 +43,8 @@ pub fn is_switching(state: &State, vm: &Vm) -> bool {
     })
 }
 
-/// Whether the VM's runner was revoked. The stream from a host that lost power would take a long time to fail by
-/// itself.
+/// Whether the VM's runner was revoked. A console checks this because its stream from a host that lost power would take
+/// a long time to fail.
 pub fn is_lost(vm: &Vm) -> bool {
     matches!(vm.place, Place::Revoked(_))
 }

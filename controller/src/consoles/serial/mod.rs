@@ -135,7 +135,8 @@ impl Relay {
     /// Copies in both directions until the VMM's stream ends, or the cluster declares its node lost.
     async fn relay(&mut self, link: &mut Link) {
         loop {
-            // Input that reached a source after its seal would be lost, so it waits for the destination.
+            // Input that reached a migration's source after the seal would be lost, so hold the input until the
+            // destination runs the guest.
             let may_type = {
                 let state = &self.states.borrow_and_update().state;
                 let Some(vm) = state.vms.get(&self.id) else { return };
@@ -202,8 +203,8 @@ async fn read(input: &mut Option<Streaming<v1::ConsoleInputFrame>>) -> Vec<u8> {
     std::future::pending().await
 }
 
-/// Removes the output that the operator has already seen from a frame, because a VMM begins every stream by replaying
-/// its buffered output.
+/// Strips from a frame any output that the operator has already seen. A VMM begins every stream by replaying its
+/// buffered output.
 fn unseen(
     frame: v1::ConsoleDown,
     position: &mut u64,

@@ -26,7 +26,8 @@ use crate::dr::{Problems, find, link};
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
-/// How often a wait looks for problems, which are not part of the replicated state.
+/// How often a waiting task polls for the replication's errors. They are not in the replicated state, so they wake
+/// nobody.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
 const LAST_ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long a task keeps waiting for stalled work.
@@ -137,7 +138,8 @@ fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
     }
 }
 
-/// A placeholder ID for planning, because the planner places no VM that this site does not own.
+/// A placeholder VM ID for a trial placement. The real ID cannot be used, because the planner refuses a VM that this
+/// site does not own.
 pub(super) fn stand_in(number: u128) -> VmId {
     VmId::from_uuid(uuid::Uuid::from_u128(number))
 }
@@ -185,7 +187,7 @@ pub async fn discard_memory(controller: &Controller, prepared: &Prepared) -> Res
     Ok(())
 }
 
-/// Waits until the VMs of this generation exist here, and those that are to run have started.
+/// Waits until the VMs of this generation exist at this site, and until those that should run have started.
 pub async fn await_arrival(
     controller: &Arc<Controller>,
     id: &str,
@@ -221,7 +223,7 @@ pub(super) async fn follow(
     .await
 }
 
-/// The awaited step and its blocker, if any; `None` when the wait is over.
+/// What a task is waiting for, and the reason if that is blocked. `None` when the wait is over.
 type Waiting = Option<(String, Option<String>)>;
 
 fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
@@ -246,7 +248,8 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
     }
 }
 
-/// Polls `look` and reports its result as progress, until it returns `None` or has been blocked for too long.
+/// Calls `look` repeatedly, and reports each result as progress. Ends when `look` returns `None`, or has reported the
+/// wait as blocked for too long.
 async fn wait(
     controller: &Controller,
     id: &str,

@@ -59,7 +59,7 @@ pub fn invalid(vm: &v1::ReplicaVm, why: impl Display) -> Status {
 
 impl Described {
     pub fn of(vm: &v1::ReplicaVm) -> Result<Self, Status> {
-        // The ID becomes part of file names and keys, so it must have one spelling.
+        // The ID becomes part of file names and keys, so accept only its canonical spelling.
         let id = vm.vm_id.parse::<VmId>().ok().filter(|id| id.to_string() == vm.vm_id);
         let id = id.ok_or_else(|| invalid(vm, "its ID is not a UUID"))?;
         if vm.description.len() > DESCRIPTION_BYTES_MAX {
@@ -78,7 +78,7 @@ impl Described {
         Ok(Self { id, files: files(&record, &spec), record, spec })
     }
 
-    /// Checks that `vm` lists exactly the files of its description.
+    /// Checks that the file list in `vm` names exactly the files that the VM's specification has.
     pub fn check_files(&self, vm: &v1::ReplicaVm) -> Result<(), Status> {
         let expected = BTreeSet::from_iter(self.files.iter().map(|it| (&it.name, it.slot)));
         let listed = BTreeSet::from_iter(vm.files.iter().map(|it| (&it.name, it.slot)));
@@ -102,14 +102,15 @@ impl Described {
         nics.zip(&self.record.networks).map(|(nic, on)| network_name(nic, on)).collect()
     }
 
-    /// Paths for checking the VM before it has files.
+    /// Placeholder paths for the VM's files, so that the VM can be checked before the files exist.
     pub fn placeholders(&self) -> BTreeMap<String, String> {
         let path = |file: &File| (file.name.clone(), format!("/new {} of {}", file.name, self.id));
         self.files.iter().map(path).collect()
     }
 }
 
-/// The name by which a NIC's network is mapped. A plain bridge or tap device counts as a network.
+/// The name under which a NIC's network is looked up in the network mapping between sites. A plain bridge or tap device
+/// counts as a network.
 pub fn network_name(nic: &v1::Nic, on: &v1::NicNetwork) -> String {
     let name = [&on.network, &nic.bridge, &nic.tap].into_iter().find(|it| !it.is_empty());
     name.cloned().unwrap_or_default()
@@ -138,7 +139,8 @@ fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
     disks.chain(boot).collect()
 }
 
-/// Checks VMs that have just come from the other site. They must be those that are `expected`, if that is given.
+/// Checks the VM descriptions that the other site has just sent. If `expected` is given, they must describe exactly
+/// those VMs.
 pub fn from_peer(
     state: &State,
     vms: &[v1::ReplicaVm],
@@ -158,7 +160,8 @@ pub fn from_peer(
 
 fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status> {
     let described = Described::of(vm)?;
-    // Networks are not mapped for this site's own descriptions, so the peer must not pass one off as ours.
+    // A description that this site wrote itself bypasses the network mapping. So the other site must not send one that
+    // carries this site's cluster ID.
     if described.record.cluster_id == record::cluster_id(state) {
         return Err(invalid(vm, "it claims to be from the receiving site"));
     }

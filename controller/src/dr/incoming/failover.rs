@@ -20,7 +20,7 @@ use crate::dr::{change, find, link};
 use crate::tasks::Progress;
 use crate::tasks::{Step, Task};
 
-/// The step that takes the ownership. Its value is the report so far, with the new generation as its `number`.
+/// The step that takes the ownership. The step stores the report so far, whose `number` field holds the new generation.
 const TAKEN_STEP: &str = "take the ownership";
 
 /// Fails over, or with `dry_run` reports what a failover would lose. `task` is given if the failover is that task's
@@ -68,8 +68,8 @@ pub async fn failover(
     Ok(report)
 }
 
-/// Returns the report, and the command unless this site is the owner already. The report's `number` is the generation
-/// whose arrival is to be awaited, or 0.
+/// Returns the failover's report, and the command to commit. There is no command if this site is already the owner. The
+/// report's `number` field holds the generation whose VMs the caller must wait for, or 0 for none.
 async fn prepare(
     controller: &Arc<Controller>,
     id: &str,

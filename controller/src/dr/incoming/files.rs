@@ -1,7 +1,7 @@
 //! Chooses where a replica keeps each file.
 //!
-//! A file that the owner no longer has is *retired*: it stays in the record as `NAME@TIME`, counts against the quota,
-//! and is deleted once the journal no longer reaches back to that time.
+//! A file that the owner no longer has is *retired*: it stays in the replica's file list as `NAME@TIME`, and counts
+//! against the quota. It is deleted once the journal has no recovery point from before that time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const DIRECTORY: &str = "replicas";
 /// The most files in one VM's record. It bounds the record of a VM whose disks are repeatedly added and removed.
 const FILES_MAX: usize = 256;
 
-/// The owner's path of each file, by VM and name. A change shows that a disk was replaced by another.
+/// The owner's path of each file, by VM and name. If a path changes, the disk was replaced by a different one.
 pub type Origins = BTreeMap<(VmId, String), PathBuf>;
 
 pub fn origins(vms: &[Described]) -> Origins {
@@ -36,8 +36,8 @@ pub fn origins(vms: &[Described]) -> Origins {
     vms.iter().flat_map(of).collect()
 }
 
-/// The paths that a VM's disks had when the owner took it over, by file name. They let the replica tell a moved disk
-/// from a different one.
+/// The paths that a VM's disks had when the owner site took the VM over, by file name. With these paths, the replica
+/// can tell a moved disk from a different one.
 pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
     let named = |(index, disk): (usize, &DiskSpec)| {
@@ -66,7 +66,8 @@ pub struct Layout<'a> {
 }
 
 impl Layout<'_> {
-    /// The record of a VM with the files that `sent` lists. `old` is its record so far.
+    /// Chooses a path at this site for each file that `sent` lists, and returns the replica's new record of the VM.
+    /// `old` is the previous record.
     pub fn place(
         &self,
         (sent, described): (&v1::ReplicaVm, &Described),
@@ -132,7 +133,8 @@ impl Layout<'_> {
         })
     }
 
-    /// Chooses an unused path. The default path may belong to a volume or a retired file by now.
+    /// Chooses an unused path for a new file. The default path may already belong to a volume, or to a removed file
+    /// that older recovery points still need.
     pub fn new_file(
         &self,
         vm: VmId,
@@ -178,12 +180,12 @@ impl Layout<'_> {
     }
 }
 
-/// Whether a VM or the catalog has this file.
+/// Whether a VM uses this file, or the catalog lists it as a volume.
 pub fn is_in_use(state: &State, path: &str) -> bool {
     state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
 }
 
-/// The time at which a file was retired, parsed from its name in the record (`NAME@TIME`).
+/// When the owner site stopped using a file. The time is parsed from the file's name in the record (`NAME@TIME`).
 pub fn retired_at(name: &str) -> Option<u64> {
     name.split_once('@')?.1.parse().ok()
 }

@@ -20,7 +20,8 @@ use crate::base::controller::Controller;
 use crate::dr::change;
 use crate::dr::incoming::Incoming;
 
-/// Reverts the replica to the point of a failover. Returns that point, and the tokens of its files.
+/// Reverts the replica to the point of a failover. Returns that point, and the changed-block tracking token of each of
+/// its files.
 pub async fn promote(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -37,7 +38,8 @@ pub async fn promote(
     Ok((points::encode(point), base_tokens))
 }
 
-/// Creates a VM that arrives, or updates the one that this site has kept.
+/// Creates a VM that is arriving from the other site. If this site still has the VM from an earlier stay, that VM is
+/// updated instead.
 pub async fn install(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -47,7 +49,8 @@ pub async fn install(
     let (new, spare) = build(&controller.state(), replication, vm)?;
     let (id, generation) = (replication.id.clone(), replication.generation);
     let controller = Arc::clone(controller);
-    // Spawn a separate task, because the commit ends this duty and would cancel any code that follows it here.
+    // Spawn a separate task, because the commit makes the replication's loop cancel this future, and the code after the
+    // commit must still run.
     let task = tokio::spawn(async move {
         change(&controller, DrChange::Install { id, generation, vm: Box::new(new) }).await?;
         drop(turn);

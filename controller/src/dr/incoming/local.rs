@@ -21,9 +21,10 @@ use super::described::{Described, invalid, network_name};
 use crate::backup::record::{self, Recorded};
 use crate::base::commit::refusal;
 
-/// The guest value that carries a plan's address where the cluster serves no DHCP.
+/// The key of the guest value that tells a guest its IP address from the recovery plan, on networks where the cluster
+/// serves no DHCP.
 pub const ADDRESS_VALUE: &str = "dr.address";
-/// How many of a name's [`alternatives`] are recognized as generated names.
+/// How many of the fallback names from [`alternatives`] are compared when testing whether a name was generated.
 const ALTERNATIVES_MAX: usize = 32;
 
 /// A VM as it would be at this site.
@@ -52,8 +53,8 @@ pub fn local_vm(
     Ok(LocalVm { spec, changes, rules, arbiter, profile, notes })
 }
 
-/// Checks that an arriving VM could be created. First drops its dependencies on VMs that do not exist here yet, such as
-/// others of its group.
+/// Checks that an arriving VM could be created. Before the check, it drops the VM's start dependencies on VMs that do
+/// not exist here yet, such as other members of its group.
 pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
     if state.vms.contains_key(&vm.id) {
@@ -134,8 +135,8 @@ impl<'a> Arrival<'a> {
         Ok((vm, notes))
     }
 
-    /// Copies the settings that only this site knows from the `kept` VM to the returning VM. Returns a note if the VM's
-    /// quarantine ends.
+    /// For a VM that returns to this site, copies the settings that only this site knows from `kept`, the VM as it was
+    /// when it left. Returns a note if the VM's quarantine ends.
     fn keep_local_settings(
         &self,
         vm: &mut Vm,
@@ -144,8 +145,8 @@ impl<'a> Arrival<'a> {
     ) -> Option<String> {
         vm.spec.possible_owners.clone_from(&kept.spec.possible_owners);
         vm.rules.preferred_owners.clone_from(&kept.rules.preferred_owners);
-        // The other site drops dependencies on VMs that it does not have, so their absence from its record does not
-        // remove them here.
+        // The other site drops start dependencies on VMs that it does not have. So keep such a dependency here, even
+        // though the other site's record lacks it.
         let stays = |other: &&VmId| !self.is_in_group_of(kept.id, **other);
         vm.rules.start_after.extend(kept.rules.start_after.iter().filter(stays));
         if !record.is_complete {
@@ -157,7 +158,8 @@ impl<'a> Arrival<'a> {
         is_released.then(|| "its quarantine ends, because it has none at the other site".into())
     }
 
-    /// Returns a note on the pending changes that the VM does not get.
+    /// Drops the VM's pending hardware changes if they cannot be applied at this site. Returns a note that lists all
+    /// lost changes.
     fn drop_impossible_changes(&self, vm: &mut Vm, record: &v1::BackedUpVm) -> Option<String> {
         let mut lost = record.other_pending.clone();
         if self.state.version < BY_ID || changed(vm, &vm.changes).spec.validate().is_err() {
@@ -179,8 +181,8 @@ impl<'a> Arrival<'a> {
         is_theirs && (has_arrived || self.is_in_group_of(vm, other))
     }
 
-    /// Chooses the VM's name here. It takes the name from the other site, unless that name is taken here, or the other
-    /// site generated it to avoid a name conflict.
+    /// Chooses the VM's name here. The VM gets the name that it has at the other site, with two exceptions: that name
+    /// is in use here, or the other site generated it to avoid a name conflict.
     fn name(&self, sent: &v1::ReplicaVm, record: &v1::BackedUpVm, kept: Option<&Vm>) -> String {
         let Some(kept) = kept else { return self.free_name(&sent.name) };
         let own = &kept.spec.name;
@@ -206,7 +208,8 @@ impl<'a> Arrival<'a> {
     ) -> Result<(), Status> {
         let is_own = record.cluster_id == record::cluster_id(self.state);
         let site = self.state.dr.sites.get(&self.peer).filter(|_| !is_own);
-        // The cluster does not filter an existing tap device.
+        // A quarantined VM must not get an existing tap device back, because the cluster does not filter such a
+        // device's traffic.
         let is_quarantined = record.quarantined;
         let may_return =
             |(nic, _): &(NicSpec, String)| !is_quarantined || nic.options.tap.is_empty();
@@ -258,7 +261,8 @@ impl<'a> Arrival<'a> {
         ))
     }
 
-    /// Attaches each NIC to its network. One that is left without an address gets a free one when the VM is installed.
+    /// Attaches each NIC to its network. A NIC that is left without an address gets a free one when the VM is
+    /// installed.
     fn assign_addresses(
         &self,
         vm: &mut Vm,
@@ -294,7 +298,7 @@ impl<'a> Arrival<'a> {
             }
             vm.profile.attachments.push(Attachment { mac, network: old.network.clone(), address });
         }
-        // The value that came with the VM was meant for the other site.
+        // Ignore the guest value for the address that came with the VM, because it was meant for the other site.
         let value = planned.map(str::to_owned).or_else(|| kept?.values.get(ADDRESS_VALUE).cloned());
         let edit = Edit {
             remove_values: vec![ADDRESS_VALUE.into()],
@@ -332,7 +336,7 @@ fn unusable(vm: &str, address: &str, network: &str, overlay: &Overlay) -> Status
     ))
 }
 
-/// The plan that applies to the next arrival.
+/// The recovery plan that applies when the replication's VMs next arrive at this site.
 pub fn arrival_plan(replication: &Replication) -> Option<v1::RecoveryPlan> {
     let encoded = Some(replication.arrival_plan.as_slice()).filter(|it| !it.is_empty())?;
     prost::Message::decode(encoded).ok()

@@ -37,7 +37,7 @@ pub async fn point(
     restored(replication, run(controller, replication, job).await?)
 }
 
-/// Whether a point holds the disks that this site had when the other one failed over.
+/// Whether a point preserves this site's disks as they were when the other site took the VMs in a failover.
 pub fn is_unreplicated(point: &v1::RecoveryPoint) -> bool {
     point.kind == "unreplicated"
 }
@@ -94,7 +94,7 @@ pub(super) fn paths(vm: &v1::ReplicaVm) -> BTreeMap<String, String> {
     vm.files.iter().filter_map(path).collect()
 }
 
-/// A point as the cluster stores it, without the block sets.
+/// Encodes a point for the replicated state, without its lists of possibly changed blocks.
 pub(super) fn encode(mut point: v1::ReplicaPoint) -> Encoded {
     point.vms.iter_mut().flat_map(|vm| &mut vm.files).for_each(|file| file.candidates.clear());
     point.encode_to_vec()

@@ -13,7 +13,7 @@ use crate::backup::record;
 
 pub(super) type Quarantines = BTreeMap<VmId, Quarantine>;
 
-/// The quarantines that the newest point has, and the chosen one lacks.
+/// The quarantines that are in the newest point but not in the chosen point.
 pub(super) fn later(chosen: &v1::ReplicaPoint, newest: &v1::ReplicaPoint) -> Quarantines {
     let all = |point: &v1::ReplicaPoint| -> Quarantines {
         let described = point.vms.iter().filter_map(|vm| Described::of(vm).ok());

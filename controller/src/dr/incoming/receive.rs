@@ -28,8 +28,8 @@ use crate::dr::{change, find};
 /// Limits a state file to a multiple of the VM's memory size. The file holds the memory, plus the pages that each
 /// pre-copy round wrote again.
 const STATE_FILE_FACTOR: u64 = 6;
-/// The allowance that is added to that limit: 4 GiB for the pre-copy rounds of a small guest, and the rest for device
-/// state and tables.
+/// The bytes that a state file may have beyond `STATE_FILE_FACTOR` times the memory size: 4 GiB for the pre-copy rounds
+/// of a small guest, and the rest for device state and tables.
 const STATE_FILE_EXTRA_BYTES: u64 = 5 << 30;
 const RANGE_BYTES_MAX: usize = 1 << 20;
 
@@ -38,11 +38,11 @@ pub struct Receiving<'a> {
     controller: &'a Arc<Controller>,
     /// The replication as it was when the stream began.
     replication: &'a Replication,
-    /// The time of the point whose `end` was passed on last.
+    /// The time of the last point whose `end` frame was forwarded to the receiving data mover.
     ended_ms: AtomicU64,
     /// The time of the point that was committed last; 0 for none in this stream.
     committed_ms: AtomicU64,
-    /// The [`fingerprint`] of the point that was begun last.
+    /// The [`fingerprint`] of the point in the most recent `begin` frame.
     begun: AtomicU64,
 }
 
@@ -65,7 +65,7 @@ impl<'a> Receiving<'a> {
         self.controller.clock.now_ms()
     }
 
-    /// Converts a frame from the receiver into the reply to the other site, if any.
+    /// Converts a frame from the receiving data mover into the reply to the other site, if any.
     pub async fn answer(&self, kind: Kind) -> Result<Option<Kind>, Status> {
         let (controller, id) = (&self.controller, &self.replication.id);
         match kind {
@@ -95,8 +95,8 @@ impl<'a> Receiving<'a> {
         }
     }
 
-    /// Validates and encodes a final point. Its state files are deleted if the switchover is refused, so their paths
-    /// must be checked before they are recorded.
+    /// Validates and encodes the final point of a switchover. Its state files are deleted if the switchover is refused,
+    /// so their paths must be checked before they are recorded.
     fn checked(&self, point: v1::ReplicaPoint) -> Result<Encoded, Status> {
         let now = find(self.controller, &self.replication.id)?;
         point.vms.iter().try_for_each(|vm| reported::check(&self.controller.state(), &now, vm))?;
@@ -119,15 +119,15 @@ impl<'a> Inbound<'a> {
         Self { stream, begun_ms: 0, origins: None, memory: Memory::default() }
     }
 
-    /// Checks a frame from the other site, and returns the frame to pass to the receiver.
+    /// Checks a frame from the other site, and returns the frame to pass to the receiving data mover.
     pub async fn admit(&mut self, kind: Kind) -> Result<Kind, Status> {
         let Receiving { controller, replication, .. } = *self.stream;
         match kind {
             Kind::Begin(point) => self.begin(point).await.map(Kind::Begin),
             Kind::Pages(pages) => Ok(Kind::Pages(pages)),
             Kind::End(end) => {
-                // The age in `end` excludes its transit time, so cap the result: the point was cut before `begin`
-                // arrived.
+                // The age in the `end` frame does not include the frame's transit time, so the computed time may be too
+                // late. The point was taken before its `begin` frame arrived, so use that arrival as the upper bound.
                 let at_ms = self.stream.now_ms().saturating_sub(end.age_ms).min(self.begun_ms);
                 self.stream.ended_ms.store(at_ms, Ordering::Relaxed);
                 Ok(Kind::End(v1::PointEnd { at_ms, ..end }))
@@ -189,7 +189,7 @@ impl<'a> Inbound<'a> {
         Ok(v1::ReplicaPoint { vms, attempt, ..<_>::default() })
     }
 
-    /// Deletes the retired files that no point needs any more.
+    /// Deletes the files that the owner site no longer has, once no recovery point needs them.
     async fn expire(&self, placed: &mut BTreeMap<VmId, ReplicaVm>) {
         let Receiving { controller, replication, .. } = *self.stream;
         let journal_ms = replication.settings.journal_s.saturating_mul(1_000);
@@ -221,8 +221,8 @@ fn fingerprint(vms: &[v1::ReplicaVm]) -> u64 {
     hasher.finish()
 }
 
-/// Reads the owner's file paths from the newest point. They are needed only if this site has kept VMs whose disks the
-/// replica overwrites.
+/// Reads the owner's file paths from the newest point. The paths are needed only if the VMs ran at this site before, so
+/// that the replica overwrites their old disks.
 async fn stored_origins(
     controller: &Arc<Controller>,
     replication: &Replication,

@@ -20,7 +20,7 @@ const WINDOW_S: u64 = 10;
 #[derive(Default)]
 pub struct Incoming {
     entries: Mutex<BTreeMap<ReplicationId, Entry>>,
-    /// Held from choosing an arriving VM's name and addresses until they are committed.
+    /// A lock that is held from choosing an arriving VM's name and addresses until they are committed.
     pub(super) install_turn: Arc<tokio::sync::Mutex<()>>,
     /// The result of each replica's last readiness test, and the version of the replica that was tested.
     readiness: Mutex<BTreeMap<ReplicationId, (Version, Readiness)>>,
@@ -74,8 +74,8 @@ pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
     incoming.reception(id, controller.clock.now_ms())
 }
 
-/// Reads the time of the newest point from the journal. A new leader needs this, because it gets no stream while the
-/// other site is down.
+/// Reads the time of the newest point from the journal. A new leader has no other way to learn that time while the
+/// other site is down and sends no stream.
 async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
     let Ok(replication) = find(&controller, &id) else {
         return controller.part::<Incoming>().remove(&id);
@@ -95,7 +95,7 @@ impl Incoming {
         self.set_readiness(BTreeMap::new());
     }
 
-    /// Whether the newest point of a replica would start here.
+    /// Whether the VMs of a replica's newest point would start at this site.
     pub fn readiness(&self, replica: &Replication) -> Readiness {
         let version = self.version(replica);
         let results = self.readiness.lock().unwrap_or_else(PoisonError::into_inner);
@@ -144,7 +144,8 @@ impl Incoming {
         self.with(id, |entry| entry.stream = None);
     }
 
-    /// Returns a number for choosing a node. It differs between replications, and between consecutive jobs of one.
+    /// Returns a number for choosing a node. The number differs between replications, and between consecutive jobs of
+    /// the same replication.
     pub(super) fn next_turn(&self, id: &str) -> usize {
         self.with(id, |entry| {
             entry.jobs += 1;
@@ -156,7 +157,7 @@ impl Incoming {
         self.with(id, |entry| entry.newest = newest);
     }
 
-    /// Replaces the newest point with `new` if it is `old`, and returns whether it did.
+    /// Sets the replica's newest point to `new` if it currently equals `old`. Returns whether it was replaced.
     fn replace_newest(&self, id: &str, old: Newest, new: Newest) -> bool {
         self.with(id, |entry| {
             let is_old = entry.newest == old;

@@ -1,4 +1,5 @@
-//! Tests whether the replicas would start here, with the steps of a failover that change nothing.
+//! Tests whether the replicated VMs would start at this site. It runs only those steps of a failover that change
+//! nothing.
 //!
 //! Each round turns the newest points into VMs of this site, places all VMs of one owner site together, and has the
 //! chosen nodes test their starts. Points and the nodes' results are kept from round to round.
@@ -28,7 +29,7 @@ use crate::dr::incoming::Incoming;
 use crate::vms::readiness::test_start;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After planning, sleep this many times as long as the planning took.
+/// The sleep after planning lasts the planning time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 10;
 const JOBS_AT_ONCE: usize = 4;
 /// After this time a round begins no more reads or tests. The next round continues.
@@ -38,7 +39,7 @@ const REREAD_MS: u64 = 300_000;
 const RETEST_MS_MIN: u64 = 20_000;
 /// With many replicas each is tested less often, so that there are about ten tests a second.
 const RETEST_MS_PER_TEST: u64 = 100;
-/// Failed work is retried this many times as often as successful work is repeated.
+/// The retry interval after a failure is the normal retest interval divided by this number.
 const RETRIES_PER_RETEST: u64 = 10;
 
 #[derive(Default)]
@@ -68,7 +69,7 @@ pub(super) struct Arriving {
     runs: bool,
 }
 
-/// The results of one round, and the tests that it calls for.
+/// The results of one round, and the start tests that the nodes still have to run.
 #[derive(Default)]
 pub(super) struct Round {
     pub results: BTreeMap<ReplicationId, Readiness>,
@@ -162,7 +163,7 @@ impl Rehearsal {
         round
     }
 
-    /// Places the VMs as if their whole site were lost.
+    /// Simulates the placement of the VMs on this site's nodes, as if their whole owner site were lost.
     pub(super) fn place(
         &self,
         state: &State,
@@ -281,8 +282,8 @@ pub(super) fn arriving(
         reported::check(state, replica, sent)?;
         let (mut vm, _) = Arrival::of(state, replica, None).draft(sent)?;
         vm.spec = local_vm(state, replica, sent, &points::paths(sent), None)?.spec;
-        // Keep only the dependencies that this site owns. The others either arrive with the VM or stay at the other
-        // site.
+        // Keep only the start dependencies on VMs that this site owns. The others either arrive with the VM or stay at
+        // the other site.
         vm.rules.start_after.retain(|other| state.is_owned(*other));
         Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs })
     };

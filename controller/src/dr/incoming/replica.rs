@@ -92,7 +92,8 @@ fn new_members(
     let Layout { state, peer, .. } = *layout;
     let (arrival, mut vms) = (Arrival { state, peer, is_home, plan: None }, BTreeMap::new());
     for (sent, vm) in sent.iter().zip(&described::from_peer(state, sent, None)?) {
-        // An existing VM would be mistaken for one kept from this replication, and its disks would be overwritten.
+        // Refuse an ID that a VM here already has. That VM would be mistaken for an earlier copy of the replicated VM,
+        // and its disks would be overwritten.
         if state.vms.contains_key(&vm.id) {
             return Err(Status::already_exists(format!(
                 "the recovery site still has VM {} from an earlier replication; delete it there",
@@ -171,7 +172,8 @@ async fn restore(
 ) -> Result<(), Status> {
     let _pin = controller.part::<Activity>().pin(&access.name, &backup.id);
     let target = |stored: &v1::BackupFile| {
-        // A larger file is another disk, and the quota does not cover it.
+        // Skip a backed-up file that is larger than the replica's file: it is a different disk, and the quota does not
+        // cover it.
         let file = vm.files.get(&stored.name).filter(|file| stored.bytes <= file.bytes)?;
         let file = Some(files::reference(&controller.state(), file));
         Some(v1::RestoreTarget { name: stored.name.clone(), file, on_demand: false })
@@ -181,7 +183,8 @@ async fn restore(
     Mover::anywhere(controller, access, job).await?.drain(drop).await.map(drop)
 }
 
-/// Makes the disks of the stopped VMs a replica of the other site's generation, and returns its files.
+/// Turns the disks of the stopped VMs into a replica for the generation that the other site now owns. Returns the
+/// replica's files.
 pub async fn demote(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -199,8 +202,8 @@ pub async fn demote(
     Ok(vms)
 }
 
-/// Returns a point that describes the VMs that this site has kept, and the records of all VMs of the replication. The
-/// record of a VM that never arrived here is unchanged.
+/// Returns a point that describes this site's own stopped copies of the VMs. Also returns the records of all VMs of the
+/// replication. The record of a VM that never arrived here is unchanged.
 pub(super) fn as_replica(
     state: &State,
     replication: &Replication,
@@ -236,8 +239,8 @@ pub(super) fn as_replica(
     Ok((point, vms))
 }
 
-/// Chooses the replica's file for a file of a kept VM. A writable disk stays where it is. Other VMs may share a
-/// read-only file, so a new version of that gets its own path.
+/// Chooses where the replica stores one file of a VM that has left this site. A writable disk stays where it is. Other
+/// VMs may share a read-only file, so a new version of such a file gets its own path.
 fn kept_file(
     layout: &Layout<'_>,
     vm: &Vm,

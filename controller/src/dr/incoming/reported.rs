@@ -1,5 +1,5 @@
-//! Checks the paths in a point that a data mover reports. The mover reads what the other site sends, so it is not
-//! trusted either.
+//! Checks the file paths that a data mover reports for a point. The mover parses data from the untrusted other site, so
+//! the mover is not trusted either.
 
 use std::path::Path;
 
@@ -15,13 +15,14 @@ use super::files::Layout;
 use crate::backup::record;
 use crate::base::agents;
 
-/// Refuses a VM with a file that this site has not chosen for it.
+/// Refuses a VM if any of its file paths is not one that this site chose for that VM.
 pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Result<(), Status> {
     let Described { id, files, .. } = Described::of(vm)?;
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
     let placed = replication.vms.get(&id).into_iter().flat_map(|it| it.files.values());
     let placed = Vec::from_iter(placed.map(|file| file.path.as_str()));
-    // The receiver appends `.new` to a path that one of the kept VM's read-only files has.
+    // Also accept a chosen path with the suffix `.new`. The receiving mover adds that suffix when this site's old copy
+    // of the VM has a read-only file at the path.
     let is_placed = |path: &str| {
         placed.contains(&path)
             || (placed.contains(&path.trim_end_matches(".new"))
@@ -30,7 +31,8 @@ pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Re
     let kept = state.vms.get(&id).map(|kept| record::sources(state, kept)).unwrap_or_default();
     for listed in &vm.files {
         let path = listed.file.as_ref().map_or("", |file| file.path.as_str());
-        // The description decides how the VM opens the file, whatever `listed` says.
+        // Use the VM's description and not `listed`, because the description decides whether the VM opens the file for
+        // writing.
         let is_writable = files.iter().any(|it| it.name == listed.name && it.slot.is_some());
         let is_kept = kept.iter().any(|source| {
             source.file.as_ref().is_some_and(|file| file.path == path)

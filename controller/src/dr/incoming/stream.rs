@@ -1,4 +1,4 @@
-//! Accepts a stream of points, and relays it between the other site and a receiver.
+//! Accepts a stream of points, and relays it between the other site and the data mover that receives it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::dr::incoming::Incoming;
 use crate::dr::{Problems, change, jobs, outgoing};
 
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long a caller that has closed its direction can still get answers.
+/// How long the other site can still get replies after it has closed its sending half of the stream.
 const LINGER: Duration = Duration::from_secs(10);
 /// How many replies may be queued for sending to the other site.
 const ANSWERS_MAX: usize = 8;
@@ -50,8 +50,8 @@ pub async fn replicate(
     let displaced = controller.part::<Incoming>().begin_stream(&open.id, open.term)?;
     configure(controller, &mut replication, open).await?;
 
-    // Serve the stream in its own task, because nothing polls the reply stream while the link is stalled. The receiver
-    // must still be able to end, because a failover needs its locks.
+    // Serve the stream in its own task, because nothing polls the reply stream while the link is stalled. The receiving
+    // mover must be able to end even during a stall, because a failover needs the mover's locks.
     let (answers, queue) = mpsc::channel(ANSWERS_MAX);
     let task = tokio::spawn(serve(Arc::clone(controller), replication, input, answers, displaced));
     let failure = futures::stream::once(task).filter_map(|ended| async move {
@@ -147,7 +147,7 @@ async fn inward(
     let broken = |status: Status| Status::aborted(format!("the link failed: {}", status.message()));
     while let Some(frame) = input.message().await.map_err(broken)? {
         receiving.count(frame.encoded_len());
-        // A later release may send other kinds.
+        // Ignore an unknown kind of message, which a later release may send.
         let Some(kind) = frame.kind else { continue };
         let frame = v1::ReplicaFrame { kind: Some(inbound.admit(kind).await?) };
         let _explained_by_the_output =

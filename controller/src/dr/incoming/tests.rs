@@ -448,7 +448,7 @@ fn a_mover_cannot_give_an_arriving_vm_other_files() {
     }
 }
 
-/// The rehearsal's VMs for a replica of this VM.
+/// The VMs that the failover readiness test builds from a replica of this VM.
 fn rehearsed(state: &State, theirs: &Vm) -> Result<Vec<rehearsal::Arriving>, Status> {
     let (placed, mut vm) =
         (place(state, theirs, &ReplicaVm::default(), &Origins::new()), sent(theirs));

@@ -1,7 +1,8 @@
 //! Connections between the leaders of two sites.
 //!
-//! A leader has two to each site: one for short calls and one for bulk data. Pings on the second would wait behind the
-//! data, so the `Sync` calls on the first decide for both whether the link is cut, at either end.
+//! A leader has two connections to each site: one for short calls and one for bulk data. Keep-alive pings on the bulk
+//! connection would wait behind the data. So both sites use the `Sync` calls on the other connection to detect a broken
+//! link, and then close both connections.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::dr::link::Links;
 
 /// A frame of 16 MiB, and its envelope.
 pub const MESSAGE_LEN_MAX: usize = (16 << 20) + 1_024;
-/// How long a short call may take. With a `Sync` each second, a cut is noticed within [`SILENCE_MAX`].
+/// How long a short call may take. A `Sync` call is made each second, so a broken link is noticed within
+/// [`SILENCE_MAX`].
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
@@ -67,14 +69,14 @@ impl Connection {
 #[derive(Default)]
 pub(super) struct Peer {
     known: Mutex<Known>,
-    /// Held during a search for the other site's leader. It stores when and why the last search failed.
+    /// A lock that is held during a search for the other site's leader. It stores when and why the last search failed.
     search: tokio::sync::Mutex<Option<(Instant, Status)>>,
 }
 
 #[derive(Default)]
 struct Known {
     leader: Option<Arc<Connection>>,
-    /// A call has failed, so `leader` is tested before its next use.
+    /// Whether a call has failed. If so, the connection in `leader` is tested before its next use.
     is_suspect: bool,
     contact: Contact,
     /// When the site last called this controller.
@@ -87,8 +89,9 @@ impl Peer {
         (known.contact, known.is_suspect) = (Contact::default(), true);
     }
 
-    /// The cached connection to the leader, if it is not suspect and trusts the CA `pin`. A channel connects at its
-    /// first use, so with an outdated CA one of the two channels may fail while the other still works.
+    /// The cached connection to the other site's leader. `None` if a call on it has failed, or if it does not trust the
+    /// CA `pin`. The CA must be checked because each of the two channels connects at its first use. With an outdated
+    /// CA, one channel could fail while the other still works.
     fn trusted_leader(&self, pin: Option<CaPin>) -> Option<Arc<Connection>> {
         let known = lock(&self.known);
         known.leader.clone().filter(|leader| !known.is_suspect && Some(leader.pin) == pin)
@@ -164,8 +167,8 @@ pub(super) fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Calls all addresses concurrently, and returns the first success. If all fail, it prefers a refusal to a connection
-/// error, which is less informative.
+/// Calls all addresses concurrently, and returns the first success. If all calls fail, it returns a refusal if there is
+/// one, because that says more than a connection error.
 pub(super) async fn first_answer<T>(
     calls: Vec<(String, impl Future<Output = Result<T, Status>>)>,
 ) -> Result<T, Status> {
@@ -205,7 +208,8 @@ fn cause(status: &Status) -> String {
     excerpt(&bellwether_member::reason_of(status))
 }
 
-/// Adds the site's name to an error, and replaces the codes that a client would attribute to this cluster.
+/// Adds the site's name to an error, and replaces any status code that a client would mistake for a failure of this
+/// cluster.
 pub(super) fn named(site: &str, status: &Status) -> Status {
     let code = match status.code() {
         _ if is_broken(status) => Code::Aborted,
@@ -219,7 +223,7 @@ pub(super) fn named(site: &str, status: &Status) -> Status {
     Status::new(code, format!("site {site}: {cause}"))
 }
 
-/// Records a failed call, and returns the error to pass on. That is ABORTED if the outcome is unknown.
+/// Records a failed call, and returns the error to pass on. The error is ABORTED if the call's outcome is unknown.
 pub fn failed(controller: &Arc<Controller>, site: ClusterId, status: &Status) -> Status {
     if is_broken(status) || status.code() == Code::Unauthenticated {
         lock(&peer(controller, site).known).is_suspect = true;
@@ -270,7 +274,7 @@ pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Res
     }
 }
 
-/// Records a call from the site, which keeps its connections open.
+/// Records that the other site has called, so that its connections are not closed as silent.
 pub fn note_call(controller: &Controller, site: ClusterId) {
     lock(&peer(controller, site).known).called_at = Some(Instant::now());
 }

@@ -24,13 +24,14 @@ use crate::dr::link::Links;
 const GAP_MS_MAX: u64 = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When this site last had a leader, by [`boot_ms`]. A new process starts without this information.
+/// When this site last had a leader, on the clock of [`boot_ms`]. A new process starts without this information.
 #[derive(Default)]
 pub(super) struct Presence {
     /// When this controller last led with a quorum, or received a heartbeat. The sender of a heartbeat may lack a
     /// quorum.
     heard_at: Option<u64>,
-    /// The last time at which a leader had a quorum and had already handled every earlier period of downtime.
+    /// When the site was last known to be up. At that time a leader had a quorum, and any earlier outage had been
+    /// handled by marking the site's ownership as unconfirmed.
     up_at: Option<u64>,
 }
 
@@ -52,8 +53,8 @@ impl Presence {
         self.up_at = self.up_at.max(Some(at));
     }
 
-    /// Records from another controller's reply that the site was up `age_ms` before `asked_at`. A time before this
-    /// host's boot is ignored.
+    /// Records another controller's reply, which says that the site was up `age_ms` before `asked_at`. A time before
+    /// this host's boot is ignored.
     fn note_reply(&mut self, asked_at: u64, age_ms: u64) {
         self.up_at = self.up_at.max(asked_at.checked_sub(age_ms));
     }
@@ -113,13 +114,15 @@ async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
     }
 }
 
-/// Commits `Doubt` if the site was down. Returns whether the leader may plan.
+/// If the site was down, commits `Doubt`, which marks its ownership of replicated VMs as unconfirmed. Returns false if
+/// that has to be retried before the leader may plan.
 pub async fn doubt_if_down(controller: &Arc<Controller>) -> bool {
     let (presence, now) = (&controller.part::<Links>().presence, boot_ms());
     if is_recent(lock(presence).up_at, now) {
         return true;
     }
-    // A leader that is cut off does not step down, and its state may lack a replication that the site now owns.
+    // Confirm the leadership first. A partitioned leader does not step down, and its stale state may lack a replication
+    // that the site now owns.
     if controller.raft.confirm_leadership().await.is_err() {
         return false;
     }

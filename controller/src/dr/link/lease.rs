@@ -18,12 +18,13 @@ use crate::dr::{change, find};
 
 const FENCE_MS_MAX: u64 = 3_600_000;
 
-/// Removes the grants of VMs whose site lease has ended, so that their VMMs pause them.
+/// Removes from `grants` (the VM leases to renew) each VM for which this site no longer holds a site lease. The VMMs
+/// then pause those VMs.
 pub fn withhold_grants(controller: &Arc<Controller>, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
     steps::withhold_grants(&Leading::of(controller), term, grants);
 }
 
-/// Sends the claims to the witness, and returns one answer for each.
+/// Sends requests for leases or votes to the witness site, and returns one answer for each request.
 pub async fn ask_witness(
     controller: &Arc<Controller>,
     witness: ClusterId,
@@ -53,7 +54,8 @@ pub(super) async fn renew_leases(controller: Arc<Controller>, term: u64, witness
     }
 }
 
-/// How long after its last grant a VM under the lease arbiter is certainly stopped, on any node.
+/// The time after its last lease renewal by which a VM with the `lease` arbiter has certainly stopped. It is the
+/// longest such time of any node.
 fn fence_ms(controller: &Controller) -> Result<u64, Status> {
     let (state, observed) = (controller.state(), controller.observed());
     let mut longest_ms = controller.timing.lease_ms;
@@ -71,10 +73,11 @@ fn fence_ms(controller: &Controller) -> Result<u64, Status> {
     Ok(longest_ms)
 }
 
-/// Makes failover automatic, or manual for an empty name.
+/// Makes failover automatic, with the named site as the witness. An empty name makes failover manual.
 ///
-/// The replica may fail over by itself only while the owner depends on a lease. So the owner commits first when
-/// enabling, and last when disabling. Either can be repeated.
+/// The replica site may fail over by itself only while the owner site needs a lease to run the VMs. So when enabling,
+/// the owner commits the mode before the replica does, and when disabling, after it. Both operations can safely be
+/// repeated.
 pub async fn set_witness(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -110,8 +113,8 @@ pub async fn set_witness(
     }
     commit_mode(controller, &own, automatic).await?;
     let status = match notify_peer(controller, &own, automatic).await {
-        // The witness votes only against an owner that has claimed its generation, so claim it now instead of at the
-        // next renewal.
+        // The witness votes for a failover only if the owner has asked it for a lease in this generation. So ask now,
+        // instead of at the next renewal.
         Ok(()) => {
             match ask_witness(controller, witness, vec![Claim::of(&own, own.generation)]).await {
                 Ok(_) => return Ok(()),
@@ -177,7 +180,7 @@ async fn notify_peer(
     answer(controller, own.peer, client.set_automatic(request)).await.map(drop)
 }
 
-/// Answers `SetAutomatic` at the replica.
+/// Serves the `SetAutomatic` call at the replica site.
 pub async fn accept_witness(
     controller: &Controller,
     own: &Replication,

@@ -7,8 +7,8 @@
 //!                ---- identity --------------->  commit Pair
 //! ```
 //!
-//! The invitation remembers the key that has used it. So after a crash between the two commits, the same site can
-//! repeat the command with the same token, and no other can.
+//! The invitation records the public key of the site that used it. So after a crash between the two commits, the same
+//! site can repeat the command with the same token, and no other can.
 
 use std::net::SocketAddr;
 
@@ -142,7 +142,7 @@ pub async fn invite(
     Ok(v1::SiteInvitation { token: token.to_text().to_string(), expires_ms: expires_at })
 }
 
-/// Uses the token of another cluster, and returns that cluster's ID.
+/// Pairs with another cluster by using its pairing token, and returns that cluster's ID.
 pub async fn pair(
     controller: &Controller,
     request: v1::PairSiteRequest,

@@ -1,4 +1,5 @@
-//! Exchanges views of the shared replications with each site, and follows its addresses and its CA.
+//! Exchanges *views* with each paired site. A view is one site's committed state of a replication. The exchange also
+//! picks up changes to the site's addresses and CA.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::{change, readiness};
 
-/// The most base tokens accepted in one view. The largest consistency group has fewer files than this.
+/// The most changed-block tracking tokens (one per file) that are accepted for one replication. The largest consistency
+/// group has fewer files than this.
 const TOKENS_MAX: usize = 2_048;
 const TOKEN_LEN_MAX: usize = 256;
 
@@ -40,8 +42,8 @@ pub fn view(replication: &Replication) -> v1::ReplicationView {
     }
 }
 
-/// Converts a view from another site, and bounds its size. Dropping a base token is safe: it only causes that file to
-/// be compared in full.
+/// Converts the state that another site reports for a replication, and limits its size. Dropping a file's changed-block
+/// tracking token is safe: the file is then compared in full.
 pub fn peer_view(view: v1::ReplicationView) -> PeerView {
     let tokens = view.base_tokens.into_iter();
     let tokens = tokens.filter(|(file, token)| file.len() + token.len() <= TOKEN_LEN_MAX);
@@ -93,7 +95,7 @@ pub async fn probe(controller: &Arc<Controller>, site: ClusterId) {
     }
 }
 
-/// Whether a site with a replica runs release 0.2, which does not test replicas.
+/// Whether the replica site runs release 0.2, which does not test whether replicated VMs would start.
 pub async fn is_release_0_2(controller: &Arc<Controller>, site: ClusterId) -> Result<bool, Status> {
     let request = site_view(&controller.state(), site);
     let reply = answer(controller, site, client(controller, site).await?.sync(request)).await?;
@@ -174,7 +176,7 @@ async fn follow_rotation(controller: &Controller, site: ClusterId, view: &v1::Si
     }
 }
 
-/// Takes the addresses that a site reports, unless an operator has chosen others.
+/// Stores the addresses that a site reports as its own, unless an operator has chosen other addresses for it.
 async fn follow_addresses(controller: &Controller, site: ClusterId, view: &v1::SiteView) {
     let is_new = controller
         .state()

@@ -1,4 +1,4 @@
-//! The witness's end of the call `Witness`.
+//! The witness site's handler for the `Witness` call.
 
 use std::sync::Arc;
 

@@ -32,7 +32,8 @@ use crate::dr::{change, find, jobs, link};
 const MEASURING_TIME: Duration = Duration::from_secs(1);
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Creates a replication, unless the other site refuses it. If that site does not answer, it is notified later.
+/// Creates a replication, unless the other site refuses it. If that site does not answer, the replication is created
+/// anyway, and the site is notified later.
 pub async fn enable(
     controller: &Arc<Controller>,
     request: v1::EnableReplicationRequest,
@@ -102,7 +103,8 @@ pub fn records(subjects: &[Subject]) -> BTreeMap<VmId, ReplicaVm> {
     subjects.iter().map(|subject| record(&subject.vm)).collect()
 }
 
-/// The name and the VMs of a new replication, or the VMs that are new to an existing `group`.
+/// Returns the name and the VMs of a new replication. For an existing `group`, it returns only the VMs that are being
+/// added.
 fn members(
     state: &State,
     request: &v1::EnableReplicationRequest,
@@ -201,7 +203,7 @@ pub async fn announce(
     create_replica(controller, replication, vms).await?
 }
 
-/// Some VMs of a replication, with the sizes of their files.
+/// Describes the given VMs of a replication, with the sizes of their files.
 pub async fn describe_files(
     controller: &Controller,
     replication: &Replication,
@@ -213,15 +215,15 @@ pub async fn describe_files(
     Ok(survey(&mut senders, &subjects).await?.0)
 }
 
-/// Whether the other site has answered, and has changed nothing.
+/// Whether an error is a refusal by the other site, which means that nothing has changed there.
 pub fn is_refusal(status: &Status) -> bool {
     use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
     matches!(status.code(), AlreadyExists | FailedPrecondition | InvalidArgument | NotFound)
         || matches!(status.code(), Code::PermissionDenied | Code::ResourceExhausted)
 }
 
-/// The inner error is a refusal by the other site. After the outer error, it is unknown whether that site created the
-/// replica.
+/// Asks the other site to create the replica. The inner error is a refusal by that site. After the outer error, it is
+/// unknown whether the replica was created.
 async fn create_replica(
     controller: &Arc<Controller>,
     replication: &Replication,

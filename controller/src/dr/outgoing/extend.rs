@@ -26,7 +26,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The other site's answer about the VMs that are joining.
 pub type Answer = Option<Result<(), Status>>;
 
-/// Commits the new members, and waits until [`offer_members`] has an answer.
+/// Commits the group's new VMs, and waits until the other site has accepted or refused them; see [`offer_members`].
 pub async fn add_vms(
     controller: &Arc<Controller>,
     group: &Replication,

@@ -23,13 +23,14 @@ const CUT_INTERVAL_MS_MIN: u64 = 250;
 /// The measurements of one replication.
 #[derive(Default)]
 pub struct Figures {
-    /// Whether the replica has a point; `None` until it has reported that.
+    /// Whether the replica has a point; `None` until the replica site has reported whether it does.
     pub has_point: Option<bool>,
     /// When the replica's newest point was requested.
     pub point_ms: Option<u64>,
-    /// The last point that this leader has sent, without its candidates, and when that was requested.
+    /// When the last point that this leader sent was requested, and the point's VMs without their lists of possibly
+    /// changed blocks.
     pub last_sent: Option<(u64, Vec<v1::ReplicaVm>)>,
-    /// The size of the current point's candidate blocks, and how much of that has been processed.
+    /// The total size of the current point's possibly changed blocks, and how many of those bytes have been processed.
     pub backlog_bytes: u64,
     pub done_bytes: u64,
     pub link: Meter,
@@ -63,7 +64,7 @@ impl Figures {
         (interval_ms > 0).then_some(due_ms)
     }
 
-    /// When the point after one that was requested at `asked_ms` is due.
+    /// When the next point is due, given that the previous point was requested at `asked_ms`.
     pub fn cut_due_ms(&self, settings: &Settings, asked_ms: u64) -> u64 {
         let regular_ms = asked_ms + settings.rpo_ms / CUTS_PER_RPO;
         let due_ms = regular_ms.min(self.freeze_due_ms(settings).unwrap_or(u64::MAX));

@@ -75,7 +75,7 @@ async fn send_memory(
     try_join3(sealing, feeding, relay(stream, switch, vm, &mut mover)).await.map(drop)
 }
 
-/// Tells the mover what to send: all pieces, and then the rest of the sealed file.
+/// Tells the mover what to send: first all pieces of the pre-copy, and then the rest of the sealed state file.
 async fn feed(
     switch: &Switch,
     vm: VmId,
@@ -98,8 +98,9 @@ async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> 
                 switch.update(vm.id, |it| it.memory.sent_bytes += range.data.len() as u64);
                 stream.send(Kind::Memory(range)).await?;
             }
-            // Drop marks once the VMs are being stopped: nothing waits for them any more, and the flush that a mark
-            // causes would add to the downtime.
+            // A `Mark` frame asks the receiver to flush and acknowledge the memory so far. Drop these frames once the
+            // VMs are being stopped: nothing waits for the acknowledgement any more, and the flush would add to the
+            // downtime.
             Kind::Mark(_) if !switch.is_copying() => {}
             mark @ Kind::Mark(_) => stream.send(mark).await?,
             sealed @ Kind::Sealed(_) => return stream.send(sealed).await,

@@ -56,7 +56,7 @@ pub struct Outgoing {
     lines: Mutex<BTreeMap<ClusterId, Arc<Mutex<Line>>>>,
 }
 
-/// One generation of a replication, across its streams.
+/// The in-memory state of one generation of a replication. It outlives the individual streams.
 #[derive(Default)]
 struct Flow {
     generation: u64,
@@ -126,7 +126,7 @@ fn generation(replication: &Replication) -> v1::Generation {
     v1::Generation { id: replication.id.clone(), generation: replication.generation }
 }
 
-/// Tells the other site of the surrender, and returns its answer.
+/// Tells the other site that this site has surrendered the VMs, and returns the other site's answer.
 pub async fn offer(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -155,7 +155,7 @@ pub async fn remove(controller: &Controller, replication: &Replication) -> Resul
     change(controller, DrChange::Remove { id, generation }).await.map(drop)
 }
 
-/// Changes what is set in `patch`, and checks the result.
+/// Applies the fields that are set in `patch` to the settings, and validates the result.
 pub fn settings(
     old: Settings,
     patch: Option<&v1::ReplicationSettings>,

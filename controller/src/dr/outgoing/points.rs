@@ -1,4 +1,4 @@
-//! The points of one stream, one after the other.
+//! Takes and sends the recovery points of one stream, one after the other.
 //!
 //! ```text
 //!   wait --> cut --> begin --> pages --> end --> committed --+--> a switchover is ready: stop the VMs, final point
@@ -28,11 +28,11 @@ use crate::dr::{Problems, jobs};
 
 /// During a switchover, points are taken back to back, but no more often than this.
 const SWITCHING_INTERVAL_MS: u64 = 50;
-/// How long a stream may stall: while an open point slows the running guests, and while stopped guests wait for the
-/// final point.
+/// How long a stream may stall, in seconds. The first limit applies to a normal point, which slows the running guests
+/// while it is being read. The second applies to a switchover's final point, for which the guests are stopped.
 const STALL_S_MAX: u64 = 120;
 const FINAL_STALL_S_MAX: u64 = 30;
-/// The most bytes of candidate blocks that the final point of a warm switchover may have.
+/// The most bytes of possibly changed blocks that the final point of a warm switchover may have.
 const FINAL_BYTES_MAX: u64 = 2 << 30;
 
 struct Points<'a> {
@@ -101,8 +101,8 @@ impl steps::Points<Leading> for Points<'_> {
 }
 
 impl Points<'_> {
-    /// Sends one point, which is the final point if `ending` is given. Returns false, having sent nothing, if a VM
-    /// changed.
+    /// Sends one point. If `ending` is given, it is the final point of a switchover. If a VM has changed in the
+    /// meantime, this sends nothing and returns false.
     async fn take(
         &mut self,
         subjects: &[Subject],
@@ -151,7 +151,7 @@ impl Points<'_> {
         Ok(true)
     }
 
-    /// Starts a job for each VM that has none, or that runs in another VMM than at the last point.
+    /// Starts a send job for each VM that has none, and for each VM whose VMM has changed since the last point.
     async fn ensure_senders(&mut self, subjects: &[Subject]) -> Result<(), Status> {
         let stream = self.stream;
         let replica = jobs::replica_ref(&stream.controller.state(), &stream.replication)?;
@@ -172,7 +172,8 @@ impl Points<'_> {
         Ok(())
     }
 
-    /// Cuts all VMs at one instant. VMs that are not running do not change, so the cut does not wait for them.
+    /// Captures the disks of all VMs at one instant. VMs that are not running do not change, so the capture does not
+    /// wait for them.
     async fn cut(
         &mut self,
         subjects: &[Subject],
@@ -200,7 +201,8 @@ impl Points<'_> {
         Ok(parts.await?.into_iter().map(|(vm, _)| vm).collect())
     }
 
-    /// Builds the cut request, which asks for a guest freeze and a full comparison if they are due.
+    /// Builds the request that captures a point. The request includes a guest freeze and a full comparison if those are
+    /// due.
     fn extras(&self) -> v1::CutRequest {
         let mut figures = self.stream.flow.figures();
         let due_ms = figures.freeze_due_ms(&self.stream.replication.settings);
@@ -213,7 +215,8 @@ impl Points<'_> {
         v1::CutRequest { freeze, compare, ..<_>::default() }
     }
 
-    /// Removes the candidate block sets from the VMs' files, and records their total size as the backlog.
+    /// Removes the lists of possibly changed blocks from the VMs' files, and records the total size of those blocks as
+    /// the backlog.
     fn note_backlog(&self, vms: &mut [v1::ReplicaVm]) {
         let mut backlog_bytes = 0;
         for file in vms.iter_mut().flat_map(|vm| &mut vm.files) {
@@ -228,8 +231,9 @@ impl Points<'_> {
         (figures.backlog_bytes, figures.done_bytes) = (backlog_bytes, 0);
     }
 
-    /// Updates the demand from a point, which holds the guests' writes since the previous one. Skipped during a
-    /// switchover, which also sends memory over the link.
+    /// Updates the guests' write rate and the bandwidth that it needs, from the size of a point. A point holds the
+    /// guests' writes since the previous point. Nothing is updated during a switchover, because that also sends memory
+    /// over the link.
     fn note_demand(&self, changed_bytes: u64, link_bytes_before: u64) {
         let Some(previous_ms) =
             self.committed_ms.filter(|_| self.stream.flow.switch.copying().is_none())

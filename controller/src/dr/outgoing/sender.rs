@@ -22,7 +22,7 @@ const RECOVERED_AFTER_MS: u64 = 5_000;
 /// A VM as it was when a point was requested.
 pub struct Subject {
     pub vm: Vm,
-    /// The node of its runner.
+    /// The node that runs the VM, if it is running.
     host: Option<Node>,
     sources: Vec<v1::FileSource>,
     /// The VM's description, without the fields that its mover fills in.
@@ -60,8 +60,9 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     is_busy.then(|| state.busy_text(name, task.id))
 }
 
-/// Whether a point can be taken while the VM's task is at this step, which requires that the VM keeps its VMM and its
-/// devices. Points must not wait for a pre-copy or a disk move, which can last far longer than the RPO.
+/// Whether a point can be taken while the VM's task is at this step. That is possible if the step changes neither the
+/// VM's VMM nor its devices. Points must not wait for a pre-copy or a disk move, because those can last far longer than
+/// the RPO.
 fn allows_point(is_running: bool, step: &Step) -> bool {
     use Step::{Abandon, AskGuest, AwaitGuest, Checkpoint, Choose, PreCopy, Prepare, Purge};
     match step {
@@ -117,7 +118,8 @@ impl Subject {
         self.host.is_some()
     }
 
-    /// Whether this description of the VM is still valid, and so matches the files that were cut after it was made.
+    /// Whether the VM is unchanged since this description was made. If so, the description matches the disks that were
+    /// captured in the meantime.
     pub fn is_current(&self, state: &State) -> bool {
         state.vms.get(&self.vm.id).is_some_and(|now| {
             let (old, new) = (&self.vm.spec, &now.spec);
@@ -128,8 +130,8 @@ impl Subject {
         })
     }
 
-    /// Checks that files that were read directly have not been written since. For a running VM, the VMM guarantees a
-    /// consistent point.
+    /// For a VM that is not running, checks that its files cannot have changed since the point was requested. For a
+    /// running VM, the VMM guarantees a consistent point.
     pub fn check_rested(&self, state: &State) -> Result<(), Status> {
         let has_rested = |now: &Vm| now.epoch == self.vm.epoch && self.is_current(state);
         if self.is_running() || state.vms.get(&self.vm.id).is_some_and(has_rested) {
@@ -139,7 +141,7 @@ impl Subject {
         Err(Status::aborted(format!("VM {name} was started or changed while its disks were read")))
     }
 
-    /// Starts a job where the VM runs, or else on a node that sees its files.
+    /// Starts a data mover job on the VM's node. If the VM is not running, any node that can access its files is used.
     pub async fn start(&self, controller: &Controller, job: Job) -> Result<Mover, Status> {
         let node = match &self.host {
             Some(node) => node.clone(),
@@ -202,7 +204,8 @@ impl Sender {
         self.mover.send(Input::Proceed(stage.into())).await;
     }
 
-    /// The VM's part of the point that was cut. For a survey, also what the guest has written since its VMM started.
+    /// Returns the VM's part of the point that was just captured. If the request only asked for sizes (`survey`), this
+    /// also returns how many bytes the guest has written since its VMM started.
     pub async fn files(&mut self, subject: &Subject) -> Result<(v1::ReplicaVm, u64), Status> {
         let mut written_bytes = 0;
         loop {
@@ -221,7 +224,7 @@ impl Sender {
         }
     }
 
-    /// Passes on all pages of the point, and returns how many bytes they have.
+    /// Forwards all disk data of the point to the other site, and returns the size of that data in bytes.
     pub async fn transfer(&mut self, stream: &Stream) -> Result<u64, Status> {
         let mut last = v1::FilesSent::default();
         while !last.complete {

@@ -17,8 +17,8 @@ use crate::dr::outgoing::Outgoing;
 use crate::dr::{Problems, change, failover_readiness, incoming, link};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// After an RPO was missed, it counts as met again once it has been met for one RPO period or for this long, whichever
-/// is shorter.
+/// After a miss, the RPO must be met continuously for a while before it is reported as met again: for one RPO period or
+/// for this long, whichever is shorter.
 const KEPT_MS_MAX: u64 = 10_000;
 
 /// The highest rate at which a replication can send.
@@ -27,7 +27,8 @@ pub struct Capacity {
     cause: &'static str,
 }
 
-/// The lowest of the limits and the link's last measured rate; `None` if there is none of these.
+/// The lowest of the configured bandwidth limits and the link's last measured rate. `None` if there is no limit and no
+/// measurement.
 pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Capacity> {
     let peer = replication.peer;
     let site_limit = controller.state().dr.sites.get(&peer).map_or(0, |site| site.bytes_per_s);
@@ -41,8 +42,9 @@ pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Ca
     lowest.map(|(bytes_per_s, cause)| Capacity { bytes_per_s, cause })
 }
 
-/// Returns a message if the demand exceeds 90% of the link's capacity. The demand is measured from points, which cannot
-/// carry more than the link does, so a demand close to the capacity already counts as an overload.
+/// Returns a message if the replication needs more than 90% of the link's capacity. The need is measured from the
+/// points that were sent, so it can never exceed the capacity. A value close to the capacity therefore already counts
+/// as an overload.
 fn overload(demand: Demand, capacity: &Capacity) -> Option<String> {
     (demand.link_bytes_per_s > capacity.bytes_per_s / 10 * 9).then(|| {
         format!(
@@ -179,7 +181,8 @@ fn as_replica(
     }
 }
 
-/// Follows the age of one replica's newest point, while that is expected to be within the RPO.
+/// Tracks the age of one replica's newest point, during the periods in which the replication is expected to meet its
+/// RPO.
 struct Watch {
     since_ms: u64,
     kept_since_ms: Option<u64>,

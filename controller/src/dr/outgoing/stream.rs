@@ -1,4 +1,5 @@
-//! One `Replicate` stream. Reading, the points and a switchover run side by side, and a failure of one ends all.
+//! One `Replicate` stream. Three activities run concurrently: reading replies, sending points, and sending a
+//! switchover's memory. If one fails, all end.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +40,8 @@ pub struct Stream {
     pub routes: Mutex<BTreeMap<String, mpsc::Sender<v1::MoverInput>>>,
     line: Arc<Mutex<Line>>,
     frames: mpsc::Sender<v1::ReplicaFrame>,
-    /// The waiter for `committed`, and whether it waits for the final point.
+    /// The channel to notify when the `committed` frame arrives, and whether that frame is for a switchover's final
+    /// point.
     awaited: Mutex<Option<(oneshot::Sender<()>, bool)>>,
     /// When a frame last passed, or when the current wait for a bandwidth limit ends.
     moved_ms: AtomicU64,
@@ -151,7 +153,7 @@ impl Stream {
                         return Ok(());
                     }
                 }
-                // A later release may send other kinds.
+                // Ignore an unknown kind of message, which a later release may send.
                 None => {}
                 Some(_) => return Err(self.confused()),
             }
@@ -210,7 +212,7 @@ impl Stream {
         self.now_ms().saturating_sub(self.moved_ms.load(Ordering::Relaxed))
     }
 
-    /// Fails `work` once no frame has passed for `limit_s` during it.
+    /// Runs `work`, but fails if the stream carries no frame for `limit_s` seconds.
     pub async fn unless_stalled<T>(
         &self,
         limit_s: u64,
@@ -230,8 +232,8 @@ impl Stream {
         }
     }
 
-    /// Returns when the link is lost. The stream's own connection would take a minute to notice, and an open point
-    /// slows the guests meanwhile.
+    /// Waits until the link to the other site is lost. The stream's own connection would take a minute to notice the
+    /// loss. During that time, a point that is still being read would slow the guests.
     async fn link_lost(&self) -> Status {
         loop {
             sleep(CHECK_INTERVAL).await;

@@ -23,7 +23,7 @@ pub type Shared = steps::Shared<Pieces>;
 pub struct Pieces {
     /// The VM's share of the link; 0 if it is unknown.
     pub bytes_per_s: u64,
-    /// The unsealed state file, and its pieces that the mover has not been given yet.
+    /// The path of the state file that is being written, and the pieces that the mover has not been given yet.
     path: String,
     waiting: VecDeque<v1::MemoryPiece>,
     /// How many pieces the VMM has completed (`told`), and how many the receiver has acknowledged (`marked`).

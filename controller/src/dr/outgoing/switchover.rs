@@ -26,7 +26,7 @@ use crate::tasks::Progress;
 use crate::tasks::Task;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the client waits for a task to end, or for the link to return.
+/// How long a switchover waits for a temporary obstacle to clear, such as another task or a broken link.
 const BLOCKED_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Moves the VMs to the other site. If the task is cancelled before they are being stopped, the switchover is aborted.
@@ -110,7 +110,8 @@ fn blocker(controller: &Arc<Controller>, replication: &Replication) -> Option<St
     problem(controller, replication).or_else(|| steps::blocker(replication))
 }
 
-/// Waits until the replica has a point from after the request. Returns that point, and the updated replication.
+/// Waits until the replica has a point that was taken after the switchover was requested. Returns that point, and the
+/// updated replication.
 async fn await_point(
     task: &Task,
     id: &str,
@@ -220,7 +221,7 @@ fn report_copy(shared: &Shared, cold: bool, progress: &Progress) {
     progress.report(step, members().map(|it| it.memory.sent_bytes).sum(), total_bytes);
 }
 
-/// Waits until the other site reports the VMs running. That site's leader may change meanwhile.
+/// Waits until the other site reports that the VMs are running. That site's leader may change meanwhile.
 async fn await_arrival(
     controller: &Arc<Controller>,
     replication: &Replication,

@@ -26,7 +26,8 @@ use crate::scope::handler::AdminApi;
 const BY_TEST: &str = "a recovery test";
 pub const ORIGINAL_ARRIVES: &str =
     "the test was ended, because an original is moving to this site and needs its MAC addresses";
-/// How many times a copy's stop or deletion is requested, and how long to wait for its task in between.
+/// How many times the clean-up asks to stop or delete a test VM, and how long it waits for the VM's task between
+/// requests.
 const REQUESTS_MAX: usize = 60;
 const TASK_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -57,13 +58,13 @@ pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Re
     remove(controller, name).await
 }
 
-/// Removes a test. The caller must hold the test's claim. After a failure the test stays recorded as expired, so the
-/// leader tries again.
+/// Removes a test. The caller must have exclusive access to the test (its `Claim`). After a failure the test stays
+/// recorded as expired, so the leader tries again.
 pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Status> {
     let test = controller.state().dr.tests.get(name).cloned();
     let Some(test) = test else { return Ok(()) };
-    // This commit is also a barrier: it follows anything that a cancelled request proposed, so afterwards the state
-    // shows everything that the test created.
+    // This commit is also a barrier. It is ordered after anything that a cancelled request proposed, so afterwards the
+    // state shows everything that the test created.
     let expired = Test { expires_at: controller.clock.now_ms(), ..test.clone() };
     dr::change(controller, DrChange::SetTest { name: name.into(), test: expired }).await?;
     let deletions = Vec::from_iter(test.vms.iter().map(|id| delete_vm(controller, *id)));
@@ -86,8 +87,8 @@ fn volumes_of(state: &State, test: &str) -> Vec<String> {
     own.map(|(path, _)| path.clone()).collect()
 }
 
-/// Ignores a deletion that was refused because its disk or network is in use: an operator has given it to another VM,
-/// which keeps it.
+/// Ignores the error if a disk or network could not be deleted because it is in use. An operator has given it to
+/// another VM, so it must stay.
 fn unless_in_use(test: &str, deleted: Result<(), Status>) -> Result<(), Status> {
     match deleted {
         Err(status) if status.code() == Code::NotFound => Ok(()),
@@ -99,7 +100,7 @@ fn unless_in_use(test: &str, deleted: Result<(), Status>) -> Result<(), Status> 
     }
 }
 
-/// The next command that stops a copy, removes its checkpoints, or deletes it; `None` once it is gone.
+/// The next command for removing a test VM: stop it, remove its checkpoints, or delete it. `None` once the VM is gone.
 fn next_removal(state: &State, id: VmId) -> Option<Change> {
     let vm = state.vms.get(&id)?;
     let begin =

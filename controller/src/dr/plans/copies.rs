@@ -38,7 +38,7 @@ struct Draft {
     groups: Vec<Group>,
 }
 
-/// The copies that come from one point.
+/// The test VMs that are copied from one recovery point.
 struct Group {
     replication: Replication,
     point: v1::RecoveryPoint,
@@ -164,7 +164,8 @@ impl Run<'_> {
             .map(drop)
     }
 
-    /// Records what the test is going to create, and the points that the next leader must use too.
+    /// Records what the test is going to create. Also records the chosen points, so that the next leader uses the same
+    /// ones.
     async fn record_test(&self, name: &str, draft: &Draft) -> Result<Test, Status> {
         for Group { replication, point, .. } in &draft.groups {
             self.task.once(&format!("point of {}", replication.id), point.number).await?;
@@ -256,7 +257,7 @@ impl Run<'_> {
         mover.drain(relay).await.map(drop)
     }
 
-    /// The copy with its files and NICs, and notes on them.
+    /// Builds a test VM with its files and NICs. Also returns notes for the operator.
     fn complete(
         &self,
         test: &str,
@@ -293,8 +294,8 @@ fn kind_of(record: &v1::BackedUpVm, file: &str) -> VolumeKind {
     }
 }
 
-/// Creates an isolated test network. It uses the guests' own subnet, unless a network or a host of this site already
-/// uses that.
+/// Creates an isolated test network. The network gets the guests' own subnet, unless a network or a host of this site
+/// already uses that subnet.
 async fn create_network(api: &AdminApi, network: &TestNetwork) -> Result<(), Status> {
     let request = |subnet: String| v1::CreateNetworkRequest {
         name: network.name.clone(),

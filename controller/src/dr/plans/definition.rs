@@ -31,8 +31,8 @@ pub struct Resolved {
     pub replications: BTreeMap<ReplicationId, Replication>,
     /// The entries that match no replicated VM, each with its tier and the reason. A run skips them.
     pub missing: Vec<(String, usize, Status)>,
-    /// VMs of the plan's consistency groups that the plan does not list, each with its group. They are included in the
-    /// members.
+    /// VMs of the plan's consistency groups that the plan does not list, each with its group. These VMs are also in
+    /// `members`.
     pub unlisted: Vec<(String, String)>,
 }
 
@@ -53,7 +53,7 @@ pub struct Member {
 }
 
 impl Resolved {
-    /// All VMs of one replication, as one tier.
+    /// Builds a plan with a single tier, which has all VMs of one replication.
     pub fn single(replication: Replication, gate: Gate) -> Self {
         let replication = replication.without_joining();
         let members = replication.vms.iter().map(|(id, vm)| Member {
@@ -97,7 +97,8 @@ pub fn decode(stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
     })
 }
 
-/// A plan with the names that its VMs have now. A VM appears by its ID if no name resolves to it.
+/// Decodes a plan, and updates its VM names to the current ones. A VM that cannot be found by any name is shown by its
+/// ID.
 pub fn current(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
     let mut plan = decode(stored)?;
     for typed in plan.tiers.iter_mut().flat_map(|tier| &mut tier.vms) {
@@ -240,7 +241,7 @@ fn check_size(plan: &v1::RecoveryPlan) -> Result<(), Status> {
     }
 }
 
-/// A VM that a failover would take over.
+/// Finds a replicated VM that a failover would take over, and its replication.
 fn find_vm<'a>(state: &'a State, given: &str) -> Result<(&'a Replication, VmId), Status> {
     let (replication, id) = state.find_replicated_vm(given).map_err(refusal)?;
     if replication.joining.contains(&id) {
@@ -282,8 +283,8 @@ fn check_addresses(
     Ok(())
 }
 
-/// The network that reserves this address, so that VMs cannot use it. An address outside all subnets may be meant for a
-/// `bridge` network.
+/// Returns the network in which this address is reserved and so unavailable to VMs, if there is one. An address outside
+/// all subnets gives `None`, because it may be meant for a `bridge` network.
 fn reserving(state: &State, address: Ipv4Addr) -> Option<&String> {
     state.catalog.networks.iter().find_map(|(name, network)| {
         let overlay = network.overlay.as_ref()?;

@@ -14,11 +14,11 @@ use tonic::Status;
 
 use crate::base::commit::refusal;
 
-/// The tags of a copy: the name of its test, and the ID of its original.
+/// The keys of the two tags on a test VM. They hold the name of the test, and the ID of the VM that was copied.
 pub const TEST_TAG: &str = "dr-test";
 pub const ORIGINAL_TAG: &str = "dr-test-of";
 
-/// Where one NIC of a copy goes.
+/// The network and the address for one NIC of a test VM.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Port {
     pub network: String,
@@ -26,7 +26,8 @@ pub struct Port {
     pub address: Option<Ipv4Addr>,
 }
 
-/// The isolated networks of one test, by the site and the network that each replaces.
+/// The isolated networks of one test. Each is keyed by the site and the name of the production network that it
+/// replaces.
 #[derive(Default)]
 pub struct Networks(BTreeMap<(ClusterId, String), TestNetwork>);
 
@@ -89,7 +90,7 @@ pub fn free_name(original: &str, is_taken: impl Fn(&str) -> bool) -> String {
     (1..u32::MAX).map(candidate).find(|name| !is_taken(name)).unwrap_or_default()
 }
 
-/// The copy without its NICs.
+/// Builds the test copy of a VM, without any NICs.
 pub fn bare_copy(state: &State, original: &Vm, id: VmId, test: &str) -> Vm {
     let mut copy = Definition::of(state, original).for_purpose(Purpose::Test);
     copy.spec.name = free_name(&original.spec.name, |name| state.find_vm(name).is_some());
@@ -99,7 +100,8 @@ pub fn bare_copy(state: &State, original: &Vm, id: VmId, test: &str) -> Vm {
     copy.into_vm(id).0
 }
 
-/// Gives a copy the NICs of its original, on networks that exist by now. Returns notes on what the guest sees changed.
+/// Gives a test VM the NICs of the original VM. The test networks must already exist. Returns a note for each MAC or IP
+/// address that could not be kept.
 pub fn add_nics(
     state: &State,
     copy: &mut Vm,

@@ -1,7 +1,7 @@
 //! Test failovers, recovery plans and drills.
 //!
-//! A task records its test or report before it changes anything else. An unfinished record that no task targets was
-//! left by a failed task. [`supervise_runs`] cleans those up.
+//! A task records its test or report before it changes anything else. So if a record is unfinished and no task is
+//! working on it, a failed task has left it behind. [`supervise_runs`] cleans up such records.
 
 mod cleanup;
 mod copies;
@@ -39,20 +39,20 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after a failure to remove a test or to begin a drill.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// For each claim, a channel that tells its holder why it should stop.
+/// For each test that a task is working on, a channel that tells the task why it should stop.
 type Claims = BTreeMap<String, watch::Sender<Option<String>>>;
 
 /// The tests that this leader is working on.
 #[derive(Default)]
 pub struct Runs {
     claims: Mutex<Claims>,
-    /// Held while a run begins, and while the leftovers of runs are cleaned up.
+    /// A lock that is held while a plan's run begins, and while the leftovers of earlier runs are cleaned up.
     beginning: tokio::sync::Mutex<()>,
-    /// Held from the choice of a copy's name and addresses to its commit.
+    /// A lock that is held from choosing a test VM's name and addresses until the VM is committed.
     naming: tokio::sync::Mutex<()>,
 }
 
-/// Exclusive access to a test. Dropping it releases the claim.
+/// Exclusive access to a test. Dropping this value gives up the access.
 struct Claim<'a> {
     runs: &'a Runs,
     subject: String,
@@ -60,8 +60,8 @@ struct Claim<'a> {
 }
 
 impl Runs {
-    /// Locks the claims. To find abandoned records, read the replicated state while holding this lock, because work
-    /// could otherwise begin or end between the two reads.
+    /// Locks the list of tests that tasks are working on. To find abandoned records, read the replicated state while
+    /// holding this lock. Otherwise work could begin or end between reading the list and reading the state.
     fn claims(&self) -> MutexGuard<'_, Claims> {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -76,7 +76,8 @@ impl Runs {
         Some(Claim { runs: self, subject: subject.into(), stop })
     }
 
-    /// Asks the holder of a claim to stop, and takes the claim once it has.
+    /// Asks the task that is working on a test to stop, waits until it has stopped, and takes exclusive access to the
+    /// test.
     async fn take_over(&self, subject: &str, why: &str) -> Claim<'_> {
         loop {
             if let Some(claim) = self.claim(subject) {
@@ -92,7 +93,7 @@ impl Runs {
 }
 
 impl Claim<'_> {
-    /// Waits until the holder is asked to stop, and returns the reason.
+    /// Waits until another task asks this one to give up the test, and returns the reason.
     async fn stopped(&mut self) -> String {
         let why = self.stop.wait_for(Option::is_some).await;
         why.ok().and_then(|why| (*why).clone()).unwrap_or_default()

@@ -1,7 +1,7 @@
 //! Runs a plan as a failover or a switchover. Both skip what this site already owns, so a run can be repeated.
 //!
-//! A switchover changes nothing unless all VMs can move. A failover takes what it can: a VM that fails holds up only its
-//! consistency group and the later tiers.
+//! A switchover changes nothing unless all VMs can move. A failover recovers as many VMs as it can: a VM that fails
+//! blocks only its consistency group and the later tiers.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::base::commit;
 use crate::dr::{self, Problems, incoming, link};
 use crate::tasks::Progress;
 
-/// How long a run waits for VMs to arrive whose move an earlier run began.
+/// If an earlier run began to move some VMs, this is how long a later run waits for them to arrive.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
 
 type Moved = Result<v1::RecoveryReport, Status>;
@@ -206,8 +206,8 @@ impl Run<'_> {
         Err(about(&replication.name, &Status::failed_precondition(problem)))
     }
 
-    /// Ends the tests whose copies use the MAC addresses of the arriving VMs, and records the plan's networks and
-    /// addresses.
+    /// Ends each test failover whose VMs use the MAC addresses of the arriving VMs. Then records the plan's networks
+    /// and addresses.
     async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
         if !away.is_empty() {
             self.task.check_recent()?;
@@ -233,7 +233,7 @@ impl Run<'_> {
         join_all(commits).await.into_iter().try_for_each(|result| result.map(drop))
     }
 
-    /// Enters the results into the report.
+    /// Adds the result of each replication's failover or switchover to the report.
     fn note_moves(&mut self, moved: &[Replication], results: Vec<Moved>) {
         for (replication, result) in moved.iter().zip(results) {
             let report = match result {
@@ -284,8 +284,8 @@ fn blocking_tests(state: &State, away: &[Replication]) -> Vec<String> {
     blocking.map(|(name, _)| name.clone()).collect()
 }
 
-/// The part of a plan that one replication's arrival needs. Each replication stores its part, so the other VMs are
-/// omitted.
+/// The part of a plan that is needed to set up one replication's VMs at this site. Each replication stores its own
+/// part, so the entries for other VMs are omitted.
 fn part_for(plan: &v1::RecoveryPlan, replication: &Replication) -> v1::RecoveryPlan {
     let mut addresses = plan.addresses.clone();
     addresses.retain(|key, _| {

@@ -57,11 +57,12 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
     }
 }
 
-/// Closes the reports, and clears the arrival plans, of plans that are not running. Returns whether it succeeded.
+/// Cleans up after each plan that is not running: closes its open reports, and removes the network and address settings
+/// that it stored in replications. Returns whether all of that succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
     let _beginning = controller.part::<Runs>().beginning.lock().await;
-    // Check the tasks before reading the state for `remains`. A run closes its report before its task ends, so a report
-    // that is still open after that was interrupted.
+    // Check the tasks before reading the state for `remains`. A run closes its report before its task ends. So if the
+    // task has ended and the report is still open, the run was interrupted.
     let plans = Vec::from_iter(
         controller.state().dr.reports.iter().filter(|it| !it.has_ended).map(|it| it.plan.clone()),
     );
@@ -80,7 +81,7 @@ pub async fn tidy(controller: &Controller) -> bool {
     is_tidy
 }
 
-/// The name of the plan whose networks and addresses apply to the next arrival.
+/// The name of the plan whose networks and addresses apply when the replication's VMs next arrive at this site.
 pub fn arrival_plan(replication: &Replication) -> Option<String> {
     let encoded = Some(replication.arrival_plan.as_slice()).filter(|it| !it.is_empty())?;
     Some(v1::RecoveryPlan::decode(encoded).unwrap_or_default().name)
@@ -94,7 +95,7 @@ fn remains(state: &State, idle: &[String], now_ms: u64) -> Vec<DrChange> {
         record(&v1::RecoveryReport { ended_ms: now_ms, error: error.into(), ..view(stored) })
     }));
     for replication in state.dr.replications.values() {
-        // An arrival that is under way continues without the run, and still needs the plan.
+        // VMs that are already arriving at this site continue to do so without the run, and they still need the plan.
         let is_unused = !replication.owns() && replication.prepared.is_none();
         if is_unused && arrival_plan(replication).is_some_and(|plan| is_idle(&plan)) {
             changes.push(DrChange::SetArrivalPlan { id: replication.id.clone(), plan: Vec::new() });

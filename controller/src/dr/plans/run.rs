@@ -26,7 +26,7 @@ use crate::tasks::{Begin, Step, Task};
 use crate::vms::provision::placeholder;
 
 const KEEP_S_MAX: u64 = 30 * 86_400;
-/// How many replications may each occupy a data mover at once.
+/// How many replications are processed at once. Each of them occupies a data mover.
 pub const MOVERS_MAX: usize = 32;
 const PLAN_STEP: &str = "plan";
 
@@ -157,7 +157,7 @@ pub async fn run(
     request: &v1::RunRecoveryPlanRequest,
 ) -> Result<v1::RecoveryReport, Status> {
     let controller = &task.controller;
-    // Freeze the plan, so that the next leader runs the same version.
+    // Store a copy of the plan in the task, so that the next leader runs the same version.
     let stored = match task.recall::<FrozenPlan>(PLAN_STEP) {
         Some(frozen) => frozen,
         None => {

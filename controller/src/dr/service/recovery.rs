@@ -110,7 +110,8 @@ pub fn about(noun: &str, replication: &Replication, request: Vec<u8>) -> Begin {
     }
 }
 
-/// A switchover always goes to the site that has the replica. This refuses one that was meant to go elsewhere.
+/// A switchover always goes to the site that has the replica. This function refuses a request that names another
+/// destination.
 fn check_destination(
     state: &State,
     replication: &Replication,

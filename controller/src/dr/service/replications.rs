@@ -77,7 +77,8 @@ impl AdminApi {
         Ok(v1::Done {})
     }
 
-    /// Refuses the name of a VM that is still being added, because the request would end the whole group's replication.
+    /// Refuses a request that names a VM which is still being added to its group. The request would otherwise end the
+    /// replication of the whole group.
     fn check_not_joining(&self, group: &Replication, given: &str) -> Result<(), Status> {
         let state = self.controller.state();
         let is_joining = state.find_vm(given).is_some_and(|vm| group.joining.contains(&vm.id));
@@ -110,7 +111,7 @@ impl AdminApi {
         )))
     }
 
-    /// Removes this site's part, and the replica at the other site if that site answers.
+    /// Removes the replication at this site. Also removes the replica at the other site, if that site answers.
     async fn remove_replication(
         &self,
         replication: &Replication,

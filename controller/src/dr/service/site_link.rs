@@ -66,7 +66,7 @@ impl SiteLinkApi {
         Ok(Call { site, term, message: request.into_inner() })
     }
 
-    /// A replication that is shared with the caller, and the generation that the caller names.
+    /// Finds a replication between this site and the calling site. Also returns the generation that the call names.
     fn shared(
         &self,
         site: ClusterId,
@@ -79,7 +79,7 @@ impl SiteLinkApi {
         Ok((found.clone(), of.generation))
     }
 
-    /// Like [`Self::shared`], for a call that is about the current generation.
+    /// Finds the replication like [`Self::shared`], but fails unless the call names its current generation.
     fn current(&self, site: ClusterId, of: Option<&v1::Generation>) -> Result<Replication, Status> {
         match self.shared(site, of)? {
             (found, generation) if found.generation == generation => Ok(found),
@@ -96,7 +96,8 @@ fn public_key<T>(request: &Request<T>) -> Result<Vec<u8>, Status> {
     key.ok_or_else(|| Status::unauthenticated("the connection has no client key"))
 }
 
-/// Checks that the other site may delete this replica, which must not hold unreplicated writes made at this site.
+/// Checks that the other site may delete this replica. It may not if the replica holds writes that were made at this
+/// site and never replicated.
 fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result<(), Status> {
     let name = &replication.name;
     let has_own_writes = match replication.role {
@@ -202,8 +203,8 @@ impl SiteLink for SiteLinkApi {
         let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
         let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
-        // The task that survives a client's disconnection runs at the calling site. The task here ends when that site
-        // cancels its request or disconnects.
+        // The calling site runs the task that keeps running when a client disconnects. This site's task ends when the
+        // calling site cancels its request or disconnects.
         let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
         api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }

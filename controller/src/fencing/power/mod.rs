@@ -152,8 +152,8 @@ fn record_answer(
     });
 }
 
-/// Records a fence device's answer by calling `record_report` with the time and whether the node is online. The closure
-/// returns true if the device has begun to report an online host as off, which logs a warning.
+/// Records a fence device's answer. This calls `record_report` with the time and with whether the node is online. That
+/// closure returns true if the device has begun to report an online host as off, and in that case a warning is logged.
 fn record(
     controller: &Controller,
     device: Device,
@@ -321,8 +321,8 @@ async fn turn_gate(controller: Arc<Controller>, node: NodeId, turn: gate::Turn) 
     note(&controller, Device::Storage, node, |gate| gate.is_switching = false);
 }
 
-/// Whether this controller still leads, and the newest state still needs the power-off. A controller that is cut off
-/// believes that it leads, and sees a host as unreachable that has long been back.
+/// Whether this controller still leads, and the newest state still requires the power-off. A partitioned controller
+/// believes that it leads, and may consider a host unreachable long after the host has come back.
 async fn still_asks(controller: &Controller, node: NodeId, boot_id: BootId) -> bool {
     if controller.raft.confirm_leadership().await.is_err() {
         return false;
@@ -347,7 +347,8 @@ fn settings_in(directory: &Path, node: &str) -> PathBuf {
     bellwether_input::locate(&directory.join(format!("{node}.toml")))
 }
 
-/// The settings in a file, if it exists. If its existence cannot be checked, that is an error.
+/// Loads the settings from a file; `None` if the file does not exist. It is an error if the file's existence cannot be
+/// checked.
 fn find(path: &Path) -> Option<Result<SwitchConfig, String>> {
     (!matches!(path.try_exists(), Ok(false))).then(|| load(path))
 }
@@ -393,8 +394,8 @@ async fn blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) 
 mod tests {
     use super::*;
 
-    /// Settings can be unreadable, for example if their directory belongs to root. The fence device must not be
-    /// reported as absent then.
+    /// Settings can be unreadable, for example if their directory belongs to root. In that case the fence device must
+    /// not be reported as absent.
     #[test]
     fn inaccessible_settings_are_an_error_and_not_absent() {
         let dir = tempfile::tempdir().unwrap();

@@ -10,7 +10,8 @@ use bellwether_types::NodeId;
 
 use super::Device;
 
-/// The most tests that run at once. The rest of sshd's ten connections is left for fencing.
+/// The most tests that run at once. By default an sshd accepts ten unauthenticated connections at a time, and the
+/// remaining ones are left for fencing.
 const RUNNING_MAX: usize = 4;
 /// The least time between the starts of two tests.
 const STAGGER_MS: u64 = 100;
@@ -55,7 +56,7 @@ fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &FenceDevic
     let Some((at, result)) = &switch.said else { return 0 };
     let is_retried = match device {
         // Retry soon after an error: the node may be blocked from the storage, and its access is restored only after a
-        // test has shown that.
+        // test has reported the block.
         Device::Storage => result.is_err(),
         // Retry soon if the device seems to control another host, because an operator may have corrected the settings.
         Device::Power => is_of_another_host(observed, node),

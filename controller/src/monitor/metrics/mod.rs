@@ -17,7 +17,8 @@ use super::{blocking, poll};
 use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
 
-/// A part ends with the first line that reaches this size, far below gRPC's message size limit.
+/// The metrics text is streamed in parts. A part ends after the line with which it reaches this size, which is far
+/// below gRPC's message size limit.
 const PART_BYTES: usize = 256 << 10;
 const MIB: u64 = 1 << 20;
 
@@ -48,7 +49,7 @@ pub fn controller_metrics(controller: &Arc<Controller>) -> String {
     page.families.into_iter().map(|family| family.into_text(cluster)).collect()
 }
 
-/// The metrics that only the leader has. Each is encoded when the client is ready for it.
+/// The metrics that only the leader has. Each metric is encoded only when the client is ready to receive it.
 pub async fn cluster_metrics(
     controller: Arc<Controller>,
 ) -> Result<BoxStream<v1::MetricsText>, Status> {

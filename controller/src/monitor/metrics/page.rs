@@ -128,7 +128,7 @@ impl<T> Table<'_, T> {
 }
 
 impl Family {
-    /// The OpenMetrics text, with the prefix and the label `cluster`.
+    /// Encodes the metric as OpenMetrics text, adding the common name prefix and the label `cluster`.
     pub fn into_text(self, cluster: &str) -> String {
         let label = (Cow::Borrowed("cluster"), Cow::Owned(cluster.to_owned()));
         let mut registry = Registry::with_prefix_and_labels("bellwether", std::iter::once(label));

@@ -22,7 +22,7 @@ struct Row {
     state: VmState,
     is_wanted: bool,
     is_down: bool,
-    /// Whether each of the three protections would work; `None` if that protection is off.
+    /// Whether failover, backup and replication would each work; `None` if that protection is off.
     is_failover_ready: Option<bool>,
     is_backup_ready: Option<bool>,
     is_replica_ready: Option<bool>,

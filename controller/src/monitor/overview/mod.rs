@@ -21,7 +21,8 @@ use crate::monitor::Usage;
 const ATTENTION_MAX: usize = 100;
 /// The maximum age of the cached summaries. They change even without a commit, as backups age.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(30);
-/// While the cluster keeps changing, the VMs are scanned for at most a fifth of the time.
+/// The time between the starts of two scans, as a multiple of a scan's duration. So even in a busy cluster, scanning
+/// takes at most a fifth of the time.
 const TIME_PER_SCAN: u32 = 5;
 /// A scan that is quicker than this is repeated after every change.
 const SCAN_NEGLIGIBLE: Duration = Duration::from_millis(20);
@@ -122,8 +123,8 @@ fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention
     allowed.flat_map(|(_, check)| check(controller)).collect()
 }
 
-/// Changes the revision when an overview item appears or disappears. Some items, such as a silent controller, are not
-/// in the replicated state.
+/// Notifies `WatchCluster` clients when an overview item appears or disappears. This is needed because some items, such
+/// as a silent controller, are not in the replicated state.
 pub async fn watch(controller: &Arc<Controller>) {
     let (rights, mut known) = (Rights::all(), Vec::new());
     loop {

@@ -51,7 +51,7 @@ enum Problem {
 #[derive(Default)]
 struct Affected {
     count: usize,
-    /// The first few VMs: the name, and the reason, which may be empty.
+    /// The first few affected VMs, each with its name and the reason. The reason may be empty.
     named: Vec<(String, String)>,
 }
 
@@ -87,7 +87,8 @@ impl Problem {
                 let words = "would not start at the recovery site";
                 (Level::Error, words, words, SEE_PROTECTION)
             }
-            // A VM that has just started is untested for a moment. The counts show that it is not protected.
+            // This is only informational, because a VM that has just started is untested for a moment. The overview's
+            // counts still show the VM as not protected.
             Self::MaybeNotReady(Protection::Failover) => {
                 (Level::Info, "might not fail over", "might not fail over", SEE_PROTECTION)
             }
@@ -218,7 +219,7 @@ pub fn summarise(controller: &Arc<Controller>) -> ByPool {
     pools
 }
 
-/// The part of the overview that is about the VMs which a caller can see.
+/// Builds the VM part of the overview, from only those VMs that the caller can see.
 pub fn overview(pools: &ByPool, rights: &Rights) -> v1::Overview {
     let (mut overview, mut problems) =
         (v1::Overview::default(), BTreeMap::<Problem, Affected>::new());

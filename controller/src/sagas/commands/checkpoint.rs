@@ -44,7 +44,7 @@ pub async fn take(commands: &Commands, runner: &Runner, progress: &Progress) -> 
     }
 }
 
-/// Polls an attempt that holds the locks until its disks are reverted.
+/// Polls the attempt's node until the VM's disks are reverted. The attempt must already hold the locks.
 pub async fn revert_disks(
     commands: &Commands,
     attempt: Attempt,
@@ -84,7 +84,7 @@ impl Commands {
         Ok(reply.map_err(unless_unknown_rpc)?.into_inner())
     }
 
-    /// The state file of this task's checkpoint, under the name that a revert uses.
+    /// The state file of this task's checkpoint, with the path from which a later revert reads it.
     fn kept_file(&self, runner: &Runner, reported: Option<v1::StateFile>) -> Result<StateFileRef> {
         let reported = reported
             .ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
@@ -95,7 +95,8 @@ impl Commands {
         Ok(state_file::handed_over(Path::new(&self.storage), self.task.vm, &kept))
     }
 
-    /// Starts reverting the disks to the checkpoint of a task, or queries the progress.
+    /// Starts reverting the disks to a checkpoint, or queries the progress. `checkpoint` is the ID of the task that
+    /// took the checkpoint.
     async fn request_revert(
         &self,
         attempt: Attempt,

@@ -1,4 +1,5 @@
-//! The steps of a disk move: polls the runner until its copy is ready, and delivers the decision (ADR 0048).
+//! The steps of a disk move: polls the runner until its copy is ready, and then tells the runner to switch to the copy
+//! or to abort (ADR 0048).
 
 use std::time::Duration;
 

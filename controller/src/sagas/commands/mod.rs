@@ -86,13 +86,13 @@ impl Commands {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(gone)
     }
 
-    /// The client for a node's agent. A missing connection is an unknown outcome, because the command may have been
-    /// sent before.
+    /// The client for a node's agent. A failure to get a connection counts as an unknown outcome, because the same
+    /// command may already have been sent earlier.
     fn agent(&self, id: NodeId) -> Result<AgentClient<Channel>> {
         self.controller.links.agent(self.node(id)?).map_err(Failure::Unknown)
     }
 
-    /// The header of a command to a node, for the boot that this leader knows.
+    /// Builds the header of a command to a node, with the node's boot id as this leader knows it.
     fn order(&self, node: NodeId, epoch: Epoch) -> Result<Option<v1::Order>> {
         let (term, task, vm) = (self.term, self.task.id, self.task.vm);
         let order = order(term, task, vm, epoch, self.node(node)?);
@@ -148,7 +148,8 @@ impl Commands {
         Ok(Sealed { file, measures })
     }
 
-    /// The parts of the downtime after the seal, and the total as this leader measured it.
+    /// Measures the phases of a migration's downtime that follow the seal, and the total downtime as this leader saw
+    /// it.
     fn outage(
         &self,
         timings: &v1::ActivateTimings,
@@ -208,7 +209,7 @@ impl Agents for Commands {
             after_hotplug: vm.has_to_plug().then(|| (&vm.to_plug().spec).into()),
         };
         let mut agent = self.agent(attempt.node)?;
-        // Extend the timeout: before it shuts a runner out, the agent watches the claim for `pause_ms`, and a slow read
+        // Extend the timeout. Before the agent shuts a runner out, it watches the claim for `pause_ms`, and a slow read
         // restarts that wait.
         let watch_ms = if terms.may_shut_out { 2 * u64::from(terms.pause_ms) } else { 0 };
         let request = within(SHORT + Duration::from_millis(watch_ms), request);
@@ -342,8 +343,8 @@ impl Agents for Commands {
         let mut order = self.order(node, up_to)?;
         let mut tasks = if purge { Vec::new() } else { self.checkpoints.clone() };
         if let (Step::Cancel(_), Some(order)) = (&self.task.step, &mut order) {
-            // Raise the task number, because an agent removes only the checkpoints of tasks that are older than the
-            // requesting task.
+            // An agent removes only the checkpoints of tasks that are older than the requesting task. Raise the task
+            // number, so that this cancelled task's own checkpoint is removed too.
             tasks.retain(|task| *task != order.task);
             order.task += 1;
         }

@@ -21,8 +21,8 @@ const EJECT_MAX: Duration = Duration::from_secs(10);
 /// The interval between polls of the hotplug.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Hotplugs the pending changes if `ask` is set, and then queries the VM's devices. The query's reply is the step's
-/// result, whichever leader requested the changes. The query also withdraws the removals that the guest has not
+/// Hotplugs the pending device changes if `ask` is set, and then queries the VM's devices. The query's reply is the
+/// step's result, whichever leader requested the changes. The query also withdraws the removals that the guest has not
 /// completed.
 pub async fn plug(commands: &Commands, runner: &Runner, ask: bool) -> Result<StepEvent> {
     let problems = if ask { change(commands, runner).await? } else { Vec::new() };
@@ -31,7 +31,7 @@ pub async fn plug(commands: &Commands, runner: &Runner, ask: bool) -> Result<Ste
     Ok(StepEvent::Plugged { has, problems })
 }
 
-/// Repeats the hotplug request until the guest has released the devices or timed out. Returns the problems.
+/// Repeats the hotplug request until the guest has released the devices, or until the timeout. Returns the problems.
 async fn change(commands: &Commands, runner: &Runner) -> Result<Vec<String>> {
     if let Err(problem) =
         nodes::prepare_for(&commands.controller, runner.node, commands.vm()?).await

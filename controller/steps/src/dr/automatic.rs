@@ -1,5 +1,6 @@
-//! Automatic failover. The owner holds a site lease, and grants VM leases only while that lasts. The replica promises
-//! such leases, and fails over once the witness has voted for it. The rules are in [`bellwether_core::dr::witness`].
+//! Automatic failover. The owner site grants leases to its VMs only while it holds a *site lease*. It gets that lease
+//! from the witness site, or from the replica site as a promise not to fail over. The replica site fails over once the
+//! witness has voted for it. The rules are in [`bellwether_core::dr::witness`].
 //!
 //! Every `term` argument must be a leadership term that a quorum has confirmed.
 
@@ -20,7 +21,7 @@ use crate::log::Cause::{Aborted, NotStarted};
 use crate::log::{Log, first, until};
 use crate::watch::lock;
 
-/// The most claims in a request, and the most replications of one site that a witness records.
+/// The most `Claim`s in one call to a witness. It is also the most replications that a witness records for one site.
 pub const CLAIMS_MAX: usize = 4_096;
 
 /// A site's request to a witness. Generation 0 only queries the witness's vote.
@@ -54,7 +55,7 @@ struct OfTerm {
     term: u64,
     since: u64,
     leases: BTreeMap<ReplicationId, SiteLease>,
-    /// Each standby record, with the generation that it applies to.
+    /// For each replica at this site, its generation and the timers that decide when it may fail over.
     standbys: BTreeMap<ReplicationId, (u64, Standby)>,
     grants: BTreeMap<ReplicationId, Grants>,
 }
@@ -90,7 +91,8 @@ fn by_witness(state: &State, witness: ClusterId) -> String {
 
 // --- the owner ---
 
-/// Extends the lease for one generation of a replication, from a request that was made at `asked_at`.
+/// Extends the site lease for one generation of a replication. The lease is counted from `asked_at`, the time at which
+/// it was requested.
 pub(super) fn extend_lease<S: Site>(
     site: &S,
     term: u64,
@@ -109,7 +111,8 @@ pub fn has_lease<S: Site>(site: &S, term: u64, own: &Replication) -> bool {
     })
 }
 
-/// Removes the grants of VMs whose site lease has ended, so that their VMMs pause them.
+/// Removes from `grants` (the VM leases to renew) each VM for which this site no longer holds a site lease. The VMMs
+/// then pause those VMs.
 pub fn withhold_grants<S: Site>(site: &S, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
     let state = site.state();
     grants.retain(|(vm, _)| {
@@ -133,7 +136,8 @@ pub async fn renew_leases<S: Site>(site: &S, term: u64, witness: ClusterId) {
     let asked_at = site.now_ms();
     let Ok(answers) = site.ask_witness(witness, claims).await else { return };
     for (own, answer) in owned.into_iter().zip(answers) {
-        // A higher generation is only a vote. This site keeps the VMs until the other has really taken them.
+        // A higher generation in the answer means only that the witness has voted for the other site. This site remains
+        // the owner until the other site has really taken the VMs.
         if answer.generation != own.generation || answer.lease_ms == 0 {
             continue;
         }
@@ -147,8 +151,8 @@ pub async fn renew_leases<S: Site>(site: &S, term: u64, witness: ClusterId) {
 
 // --- the replica ---
 
-/// Calls a closure with the standby record of the replication's generation. The record is created when this leader
-/// first sees that generation.
+/// Calls a closure with the replica's failover timers (`Standby`) for the replication's current generation. They are
+/// created when this leader first sees that generation.
 fn with_standby<S: Site, T>(
     site: &S,
     term: u64,
@@ -168,7 +172,7 @@ fn with_standby<S: Site, T>(
 }
 
 /// Promises the owner not to fail over automatically, and returns the promise's duration. The promise is also made in
-/// manual mode, so that the owner already has a lease when it changes the mode.
+/// manual mode, so that the owner already has a lease when it switches to automatic mode.
 pub fn promise<S: Site>(site: &S, term: u64, own: &Replication) -> Result<u64, S::Error> {
     match own.role {
         Role::Replica | Role::Leaving { .. } | Role::Removing { keeps_vms: false } => {
@@ -182,7 +186,8 @@ fn is_standing_by(own: &Replication) -> bool {
     own.role == Role::Replica && own.automatic.is_some() && !own.is_paused
 }
 
-/// Returns the witnesses to [poll](poll_witness), and the replications to [`take_over`]. It is called every second.
+/// Returns the witness sites that [`poll_witness`] should ask, and the replications that [`take_over`] should fail
+/// over. This function is called every second.
 pub fn review_replicas<S: Site>(site: &S, term: u64) -> (BTreeSet<ClusterId>, Vec<Replication>) {
     let (now, state) = (site.now_ms(), site.state());
     if let Ok(mut timers) = site.timers().of(site, term) {
@@ -191,8 +196,9 @@ pub fn review_replicas<S: Site>(site: &S, term: u64) -> (BTreeSet<ClusterId>, Ve
     }
     let (mut witnesses, mut voted) = (BTreeSet::new(), Vec::new());
     for own in state.dr.replications.values().filter(|own| own.role == Role::Replica) {
-        // The other site starts its timer for the next generation only when it learns of it, which is later than
-        // now. So VMs that arrive here can start without a round trip for a lease.
+        // Give this site a lease for the next generation in advance. That is safe, because the other site starts its
+        // failover timer for that generation only when it learns of it, which is later than now. VMs that arrive here
+        // can therefore start without a round trip for a lease.
         extend_lease(site, term, (&own.id, own.next_generation()), now, LEASE_MS);
         witnesses.extend(own.automatic.map(|mode| mode.witness));
         if matches!(with_standby(site, term, own, |it, _| it.fenced_at(0)), Ok(Some(_))) {
@@ -202,8 +208,9 @@ pub fn review_replicas<S: Site>(site: &S, term: u64) -> (BTreeSet<ClusterId>, Ve
     (witnesses, voted)
 }
 
-/// Claims the next generation of each replication whose owner is silent. For the others it only queries the witness's
-/// committed vote, because an earlier leader may have won one.
+/// For each replication whose owner is silent, asks the witness to vote for this site as the owner of the next
+/// generation. For the other replications, it only asks how the witness has voted, because an earlier leader of this
+/// site may have won a vote.
 pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     let replicas = witnessed(&site.state(), witness, is_standing_by);
     let mut claims = Vec::new();
@@ -239,8 +246,8 @@ pub async fn take_over<S: Site>(site: &S, term: u64, own: &Replication) {
     tracing::warn!(replication = own.name, "the witness has voted for a failover to this site");
     let Err(error) = wait_and_fail_over(site, term, own).await else { return };
     site.problems().note(&own.id, &format!("automatic failover has failed: {}", S::text(&error)));
-    // This commit is only a barrier. After it, no earlier `Failover` with an unknown outcome can be committed after a
-    // new promise.
+    // This commit is only a barrier. An earlier `Failover` proposal with an unknown outcome is either committed before
+    // it or never. So no such failover can take effect after a new promise to the owner.
     let barrier =
         DrChange::Learn { id: own.id.clone(), view: PeerView::default(), is_fresh: false };
     if site.propose(Change::Dr(barrier)).await.is_ok() {
@@ -268,7 +275,7 @@ async fn wait_and_fail_over<S: Site>(
     if !is_standing_by(&current) || current.automatic != own.automatic {
         return Err(cancelled());
     }
-    // From the commit on, the duties of the replication start the VMs.
+    // Once the failover is committed, the replication's own loop starts the VMs.
     let committed = until(site, |state| {
         let now = state.dr.replications.get(&own.id);
         now.is_none_or(|now| now.generation != own.generation).then_some(())
@@ -279,7 +286,8 @@ async fn wait_and_fail_over<S: Site>(
 
 // --- the witness ---
 
-/// Grants the site `caller` a lease, or votes for it if its owner is silent.
+/// Answers one request at the witness site. An owner site gets a lease. A replica site gets the witness's vote if the
+/// owner has been silent.
 pub async fn answer_claim<L: Log>(
     log: &L,
     (timers, term): (&Timers, u64),

@@ -1,4 +1,5 @@
-//! Carries out the [`Duty`] of a replication, for as long as it stays the same, and retries on failure.
+//! Carries out each replication's [`Duty`], which is the work that its state requires next. The work is retried after a
+//! failure, and cancelled when the duty changes.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,7 +18,7 @@ const RETRY_MS_MAX: u64 = 2_000;
 const RETRY: Backoff =
     Backoff::new(Duration::from_millis(100), Duration::from_millis(RETRY_MS_MAX));
 
-/// Why the duty of a replication last failed.
+/// The last error of each replication's current work.
 #[derive(Default)]
 pub struct Problems(Mutex<BTreeMap<ReplicationId, String>>);
 
@@ -53,7 +54,7 @@ fn current_duty(state: &State, id: &str) -> Option<(u64, Duty)> {
     Some((replication.generation, duty))
 }
 
-/// Runs until the replication is gone.
+/// Carries out one duty of a replication after another, until the replication is removed.
 pub async fn follow<S: Site>(site: &S, id: &str) {
     let mut backoff = RETRY;
     loop {

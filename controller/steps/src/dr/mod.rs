@@ -63,9 +63,9 @@ pub trait Site: Log {
     /// Opens a replication stream. The implementation runs [`send_points`], and after [`await_copying`] also a
     /// [`hand_over`] for each VM.
     async fn stream(&self, own: &Replication) -> Result<DrChange, Self::Error>;
-    /// Tells the other site of the surrender, and returns its answer.
+    /// Tells the other site that this site has surrendered the VMs, and returns the other site's answer.
     async fn offer(&self, own: &Replication) -> Result<PeerView, Self::Error>;
-    /// Sends the claims to the witness, and returns one answer for each.
+    /// Sends requests for leases or votes to the witness site, and returns one answer for each request.
     async fn ask_witness(
         &self,
         witness: ClusterId,
@@ -76,15 +76,17 @@ pub trait Site: Log {
 
     async fn seed(&self, own: &Replication) -> Result<(), Self::Error>;
     async fn has_point(&self, own: &Replication) -> bool;
-    /// Reverts the files to a point, or to the newest for 0. Returns that point, and the tokens of its files.
+    /// Reverts the files to a point, or to the newest for 0. Returns that point, and the changed-block tracking token
+    /// of each of its files.
     async fn promote(
         &self,
         own: &Replication,
         number: u64,
     ) -> Result<(Encoded, BTreeMap<String, String>), Self::Error>;
-    /// Commits `Install`. That ends the duty, so any follow-up work must survive the cancellation of this call.
+    /// Commits `Install`, which creates the VM at this site. The commit makes the caller cancel this call, so any
+    /// follow-up work must survive that cancellation.
     async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Self::Error>;
-    /// Makes the disks of the stopped VMs a replica, and returns its files.
+    /// Turns the disks of the stopped VMs into a replica, and returns the replica's files.
     async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Self::Error>;
     async fn remove_files(&self, own: &Replication) -> Result<(), Self::Error>;
     /// Returns the reason why this site could not run the VMs of a switchover's final point, or `None` if it could.
@@ -93,7 +95,7 @@ pub trait Site: Log {
     async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Self::Error>;
 
     async fn keep_mode(&self) -> Self::ModeGuard;
-    /// Commits what [`plan_failover`] returns for the newest point.
+    /// Fails over to the newest point, by committing the change that [`plan_failover`] returns.
     async fn fail_over(&self, own: &Replication, by: &str) -> Result<(), Self::Error>;
 }
 
@@ -105,7 +107,8 @@ pub fn find<L: Log>(log: &L, id: &str) -> Result<Replication, L::Error> {
     log.state().find_replication(id).cloned().map_err(L::rejected)
 }
 
-/// Marks the VMs that were joining when the stream was `opened` as joined, now that a committed point includes them.
+/// Marks a group's new VMs as fully joined, now that a committed point includes them. `opened` is the replication as it
+/// was when the stream was opened.
 async fn note_joined<L: Log>(log: &L, opened: &Replication) -> Result<(), L::Error> {
     let has_joined =
         |now: &Replication| opened.joining.iter().all(|vm| now.joined().any(|it| it == *vm));

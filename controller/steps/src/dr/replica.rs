@@ -34,7 +34,8 @@ fn is_replica(own: &Replication, generation: u64) -> bool {
     own.role == Role::Replica && own.generation == generation
 }
 
-/// Whether a stream has to end, because the replica's role or VMs have changed since it was `opened`.
+/// Whether a stream has to end, because the replica's role or VMs have changed. `opened` is the replication as it was
+/// when the stream was opened.
 pub fn is_outdated(state: &State, opened: &Replication) -> bool {
     let is_same = |now: &Replication| {
         is_replica(now, opened.generation) && now.vms.keys().eq(opened.vms.keys())
@@ -92,8 +93,8 @@ pub async fn commit_point<L: Log>(
     Ok(())
 }
 
-/// Adds the VMs that `new_members` returns. The owner takes a refusal to mean that this site will never start them, so
-/// any error that could hide a failover of these VMs is [`Aborted`] instead.
+/// Adds the VMs that `new_members` returns to the replica. The owner treats a refusal as proof that this site will
+/// never start these VMs. So if a failover of them cannot be ruled out, the error is [`Aborted`] instead of a refusal.
 pub async fn add_members<L: Log>(
     log: &L,
     own: &Replication,
@@ -112,7 +113,8 @@ pub async fn add_members<L: Log>(
     if is_replica(&find(log, &own.id)?, generation) { added.map(drop) } else { Err(moved()) }
 }
 
-/// Accepts or refuses a surrender, permanently. The view of the returned replication is the answer.
+/// Accepts or refuses the other site's surrender of the VMs. The decision is final. Returns the updated replication,
+/// from which the caller builds the reply to that site.
 pub async fn take_ownership<S: Site>(
     site: &S,
     own: &Replication,
@@ -138,7 +140,8 @@ fn has_refused(own: &Replication, attempt: u64) -> bool {
     own.refused.as_ref().is_some_and(|(last, _)| *last >= attempt)
 }
 
-/// Commits `Accept`. After a refusal it deletes the state files that came with the attempt.
+/// Commits `Accept`, which records this site's answer to a surrender. If the answer is a refusal, the state files that
+/// came with the switchover attempt are deleted.
 async fn answer<S: Site>(
     site: &S,
     own: &Replication,
@@ -177,12 +180,12 @@ pub enum FailoverSource {
 pub struct Failover {
     pub source: FailoverSource,
     pub change: Option<DrChange>,
-    /// The generation whose arrival is to be awaited, or 0.
+    /// The generation whose VMs the caller must wait for, or 0 if there is nothing to wait for.
     pub awaited: u64,
 }
 
-/// Decides on a failover of a replication that is not `Leaving`. `read_point` is run if it needs a point, and returns
-/// that point's number and the quarantines that began after it.
+/// Decides how to fail over a replication, whose role must not be `Leaving`. If the failover needs a recovery point,
+/// `read_point` is run. It returns the point's number and the quarantines that began after the point.
 pub async fn plan_failover<S: Site>(
     site: &S,
     own: &Replication,

@@ -1,7 +1,8 @@
 //! The owner's side: it sends points, and in a switchover stops the VMs, sends their final point and surrenders them.
 //!
-//! The VMs are stopped by the stream, because a receiver keeps a state file only for as long as its stream lasts, and
-//! because a switchover that has stopped the VMs continues without its client.
+//! The VMs are stopped by the code that runs the stream, and not by the client's task. There are two reasons: the
+//! receiver keeps a state file only for as long as the stream lasts, and a switchover that has stopped the VMs must
+//! continue without its client.
 
 use std::sync::Arc;
 
@@ -27,8 +28,8 @@ pub trait Points<S: Site> {
     fn subjects(&self) -> Result<Vec<Self::Subject>, String>;
     /// Waits until a point is due and possible.
     async fn await_turn(&mut self) -> Result<Vec<Self::Subject>, S::Error>;
-    /// Sends one point, which is the final point if `ending` is given, and waits until the replica has committed it.
-    /// Returns false, having sent nothing, if a VM changed.
+    /// Sends one point, and waits until the replica has committed it. If `ending` is given, it is the final point of a
+    /// switchover. If a VM has changed in the meantime, this sends nothing and returns false.
     async fn send(
         &mut self,
         subjects: &[Self::Subject],
@@ -70,8 +71,9 @@ pub(super) async fn send<S: Site>(site: &S, own: &Replication) -> Result<(), S::
     }
 }
 
-/// Offers the joining VMs to the replica. If it refuses, this withdraws them and returns false. Only the replication's
-/// duty calls this, so a refusal cannot overtake an acceptance.
+/// Asks the replica site to accept the VMs that are joining the group. If that site refuses, this removes the VMs from
+/// the group and returns false. Only the replication's own loop calls this, one call at a time, so a refusal cannot
+/// overtake an acceptance.
 async fn offer_members<S: Site>(site: &S, group: &Replication) -> Result<bool, S::Error> {
     let Some(why) = site.extend_replica(group).await? else { return Ok(true) };
     let (id, generation, vms) = (group.id.clone(), group.generation, group.joining.clone());
@@ -99,7 +101,7 @@ async fn abandoned<S: Site>(site: &S, own: &Replication) -> Result<String, S::Er
     })
 }
 
-/// Aborts the switchover under way, if there is one. The replication's next duties resume its VMs.
+/// Aborts the switchover under way, if there is one. The replication's loop then resumes the VMs.
 async fn abort<S: Site>(site: &S, own: &Replication, why: &str) -> Result<(), S::Error> {
     let Some(attempt) = switching(&site.state(), &own.id) else { return Ok(()) };
     if let Some(switch) = site.last_switch(own).of(attempt) {
@@ -109,7 +111,7 @@ async fn abort<S: Site>(site: &S, own: &Replication, why: &str) -> Result<(), S:
     change(site, abort).await.map(drop)
 }
 
-/// Tells the other site of the surrender, and returns its answer to commit.
+/// Tells the other site that this site has surrendered the VMs. Returns the change that records the answer.
 pub(super) async fn offer<S: Site>(site: &S, own: &Replication) -> Result<DrChange, S::Error> {
     site.failpoint("dr.switchover.surrendered").await;
     let view = site.offer(own).await?;
@@ -169,7 +171,7 @@ pub async fn await_copying<S: Site>(
     Ok(Some(switch))
 }
 
-/// Stops one VM for a switchover. `send_memory` is run if the VM takes its memory along, and has to call [`seal`].
+/// Stops one VM for a switchover. If the VM keeps its memory, `send_memory` is run. That future must call [`seal`].
 pub async fn hand_over<S: Site>(
     site: &S,
     switch: &Switch<S::Memory>,
@@ -185,7 +187,7 @@ pub async fn hand_over<S: Site>(
     Ok(())
 }
 
-/// Brings the VM's memory into a sealed file, unless it is saved already.
+/// Saves the VM's memory to a sealed state file, unless the VM is already saved.
 pub async fn seal<S: Site>(site: &S, switch: &Switch<S::Memory>, vm: &Vm) -> Result<(), S::Error> {
     let file = match &vm.place {
         Place::Sealed { file, .. } => Some(file.clone()),
@@ -215,7 +217,8 @@ async fn stop_with_the_others<S: Site>(
     stop(site, switch, vm, kind).await
 }
 
-/// Begins a task, and waits until the guest has stopped, but not until its VMM is released. Returns its memory.
+/// Begins a task that stops or saves a VM, and waits until the guest has stopped. It does not wait until the VMM is
+/// released. Returns the state file with the VM's memory, if there is one.
 async fn stop<S: Site>(
     site: &S,
     switch: &Switch<S::Memory>,

@@ -5,7 +5,8 @@
 //!       \------------+-----------+-------> Failed
 //! ```
 //!
-//! It is only in the leader's memory. A leader that finds a switchover in the replicated state without it aborts that.
+//! This state is only in the leader's memory. If a leader finds a switchover in the replicated state but has no
+//! in-memory state for it, the leader aborts that switchover.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -89,7 +90,7 @@ impl<M> Switch<M> {
         self.shared.update(|shared| shared.members.get_mut(&vm).map(change))
     }
 
-    /// Enters a stage if the present one is among `from`.
+    /// Moves to the stage `to` if the current stage is one of `from`. Returns whether it did.
     fn enter(&self, from: &[Stage], to: Stage) -> bool {
         self.shared.update(|it| from.contains(&it.stage).then(|| it.stage = to).is_some())
     }
@@ -186,7 +187,7 @@ impl<M> Shared<M> {
     }
 }
 
-/// The last switchover of a replication that this leader has begun.
+/// The most recent switchover that this leader has begun for one replication.
 #[derive(Default)]
 pub struct LastSwitch<M>(Mutex<Option<Arc<Switch<M>>>>);
 

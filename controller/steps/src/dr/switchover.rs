@@ -1,4 +1,4 @@
-//! The beginning and the result of a switchover at the owner. The stream does the work between.
+//! The beginning and the result of a switchover at the owner. The replication stream does the work in between.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,8 +87,8 @@ pub fn overtaken<L: Log>(name: &str) -> L::Error {
 
 /// Begins a switchover, and returns the generation in which the other site has taken the VMs.
 ///
-/// `watcher` runs from the beginning on, and ends the wait if it returns. A cancellation of the task aborts the
-/// switchover, unless the VMs are being stopped.
+/// `watcher` runs concurrently once the switchover has begun. If it returns, this function stops waiting. Cancelling
+/// the task aborts the switchover, unless the VMs are already being stopped.
 pub async fn switch_over<S: Site, L: Log<Error = S::Error>>(
     site: &S,
     task: &Run<L>,

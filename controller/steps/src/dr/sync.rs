@@ -1,5 +1,5 @@
-//! Commits the changes in another site's views of the shared replications, and marks this site's ownership as
-//! unconfirmed after an outage.
+//! Processes another site's *views*, which are its committed states of the shared replications, and commits what has
+//! changed. Also marks this site's ownership as unconfirmed after an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +27,8 @@ pub fn shared(state: &State, peer: ClusterId) -> impl Iterator<Item = &Replicati
     state.dr.replications.values().filter(move |replication| replication.peer == peer)
 }
 
-/// Runs one exchange of views. `call` sends this site's views when it is first polled, and returns the other site's
-/// reports and any extra data.
+/// Runs one `Sync` exchange, in which the two sites report their states of the shared replications. `call` sends this
+/// site's reports when it is first polled, and returns the other site's reports and any extra data.
 pub async fn exchange<S: Site, T>(
     site: &S,
     (term, peer): (u64, ClusterId),
@@ -54,8 +54,8 @@ pub async fn exchange<S: Site, T>(
     Ok(rest)
 }
 
-/// Applies a calling site's views. The reply is made after this, with a [`promise`](super::promise) for each
-/// replication.
+/// Commits the changes that follow from a calling site's reports. The caller builds the reply afterwards, with a
+/// [`promise`](super::promise) for each replication.
 pub async fn answer_sync<L: Log>(log: &L, peer: ClusterId, reports: &Reports) {
     let changes = changes_from_views(&log.state(), peer, reports, None);
     commit_all(log, changes).await;
@@ -69,8 +69,8 @@ async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
     }
 }
 
-/// The commands that follow from a site's views. For a reply, `doubted` holds the replications that were unconfirmed
-/// before the request.
+/// Returns the changes to commit, given another site's reports. `doubted` is set if the reports are a reply to this
+/// site's request. It lists the replications whose ownership was already unconfirmed before that request was sent.
 fn changes_from_views(
     state: &State,
     peer: ClusterId,
@@ -110,7 +110,8 @@ fn is_new(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
     match own.role {
         Role::Removing { .. } => false,
         _ if view.generation > own.generation => is_peers,
-        // The new owner knows the base tokens only once it has restored its point.
+        // The new owner learns the files' changed-block tracking tokens only once it has restored its point, so they
+        // may arrive in a later report.
         Role::Leaving { unreplicated: true, ref base_tokens }
             if view.generation == own.generation =>
         {
@@ -125,14 +126,16 @@ fn is_sure(own: &Replication) -> bool {
     (own.owns() || may_resume && own.is_announced) && !own.is_unconfirmed
 }
 
-/// Commits `Doubt` after an outage, if any ownership is still confirmed. Returns false if that has to be repeated.
+/// After an outage, commits `Doubt`, which marks this site's ownership of its replications as unconfirmed. Does nothing
+/// if none is confirmed. Returns false if the commit failed and must be retried.
 pub async fn doubt<L: Log>(log: &L) -> bool {
     let is_needed = log.state().dr.replications.values().any(is_sure);
     !is_needed || change(log, DrChange::Doubt).await.is_ok()
 }
 
-/// Commits `Doubt` if this site has neither an online node nor a link to `peer`, because it then counts as down. That
-/// happens only once per outage, so that an operator's confirmation stands. Call this after each exchange.
+/// A site with no online node and no link to `peer` counts as down. In that case this commits `Doubt`, which marks the
+/// site's ownership as unconfirmed. It does so only once per outage, so that it does not undo an operator's
+/// confirmation. Call this after each exchange.
 pub async fn doubt_if_cut_off<L: Log>(
     log: &L,
     peer: ClusterId,

@@ -1,4 +1,4 @@
-//! The commits of long work, whatever its job: beginning, steps, cancellation, resumption and end (ADR 0055).
+//! The commits that all long-running tasks share: the beginning, steps, cancellation, resumption and end (ADR 0055).
 //!
 //! | module | job |
 //! |---|---|

@@ -88,7 +88,7 @@ impl<L: Log> Run<L> {
         self.read(|work| work.steps.get(step).cloned())
     }
 
-    /// Commits a change and records the step, or does neither.
+    /// Atomically commits a change and records the step as done.
     pub async fn take(&self, step: WorkStep, change: Option<Change>) -> Result<Outcome, L::Error> {
         let cancelled = || {
             let who = self.canceller(&self.log.state()).filter(|_| step.is_final);
@@ -97,15 +97,16 @@ impl<L: Log> Run<L> {
         if let Some(error) = cancelled() {
             return Err(error);
         }
-        // Work that ends with its leader needs no record of its steps. The final step is still recorded, so that it is
-        // ordered against a cancellation.
+        // A task that does not survive a leader change needs no record of its steps. Its final step is still recorded,
+        // so that the log decides whether that step or a cancellation came first.
         let change = if self.is_recorded() && (self.keeps_running || step.is_final) {
             let change = change.map(Box::new);
             Some(Change::WorkStep { task: self.id(), step: step.clone(), change })
         } else {
             change
         };
-        // A commit whose outcome is unknown may have come before the cancellation.
+        // If the outcome of the commit is unknown, return that error even if the task was cancelled. The commit may
+        // have taken effect before the cancellation.
         let outcome = match change {
             Some(change) => self.log.propose(change).await?,
             None => Outcome::Done,
@@ -171,12 +172,12 @@ impl<L: Log> Run<L> {
         self.has_given_up.load(Ordering::Relaxed)
     }
 
-    /// The same as [`Self::give_up`] for work that needs its client, and has lost it.
+    /// Marks the work as cancelled because its client has disconnected, and returns the error with which the work ends.
     pub fn disconnected(&self) -> L::Error {
         self.give_up(DISCONNECTED)
     }
 
-    /// Drops `work` and fails when the task is cancelled.
+    /// Runs `work`. If the task is cancelled first, this drops `work` and returns an error.
     pub fn unless_cancelled<T>(
         &self,
         work: impl Future<Output = Result<T, L::Error>>,
@@ -198,7 +199,8 @@ impl<L: Log> Run<L> {
         begun_ms.filter(|_| self.is_resumed)
     }
 
-    /// Keeps a resumed task from moving VMs between sites long after it was asked to, such as after an outage.
+    /// Fails if this task was resumed and its request is too old. That keeps the task from moving VMs between sites
+    /// long after the request, for example after an outage.
     pub fn check_recent(&self) -> Result<(), L::Error> {
         let now_ms = self.log.now_ms();
         match self.first_begun_ms().filter(|at| now_ms.abs_diff(*at) > RECENT_MS_MAX) {

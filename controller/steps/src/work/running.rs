@@ -1,4 +1,5 @@
-//! Tracks the work that this leader is carrying out, and checks new work against the exclusion table for conflicts.
+//! Tracks the work that this leader is carrying out, and checks new work against the *exclusion table*, which lists the
+//! operations that conflict with each other.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
@@ -35,7 +36,7 @@ pub struct Begin {
 pub struct Running<T> {
     tasks: Mutex<Vec<Arc<T>>>,
     reserved: Mutex<Vec<Weak<ClusterTask>>>,
-    /// Held from the check of the exclusion table until the new work has its targets.
+    /// A lock that is held from the check for conflicting work until the new work's targets are registered.
     admission: Mutex<()>,
 }
 
@@ -45,7 +46,7 @@ impl<T> Default for Running<T> {
     }
 }
 
-/// Represents a request in the exclusion table. Keep it until the request has committed its change.
+/// Keeps tasks that conflict with a request from beginning. Hold it until the request has committed its change.
 #[must_use]
 pub struct Reservation {
     _outline: Arc<ClusterTask>,
@@ -55,7 +56,7 @@ fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
     Refused.of::<L>(with_remedy(text, *task))
 }
 
-/// The part of a task that the exclusion table needs.
+/// Copies only those fields of a task that the check for conflicts needs.
 fn outline(id: TaskId, subject: String, work: &Work) -> ClusterTask {
     let Work { operation, is_committed, .. } = *work;
     let (key, targets) = (work.key.clone(), work.targets.clone());
@@ -96,15 +97,14 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         lock(&self.tasks).iter().map(of).collect()
     }
 
-    /// Finds the first task or reservation that conflicts with `work`, where the exclusion table's entry for that pair
-    /// is `rule`.
+    /// Finds the first task or reservation whose conflict with `work` is of the kind `rule`.
     pub fn obstacle(&self, log: &L, work: &Work, rule: Rule) -> Option<Obstacle> {
         let mut local = self.outlines();
         local.extend(lock(&self.reserved).iter().filter_map(|it| it.upgrade().as_deref().cloned()));
         log.state().obstacle((work, rule), &local)
     }
 
-    /// The obstacle that this work must wait for now, according to the exclusion table.
+    /// The other work that this work must wait for now, if any, according to the table of conflicting operations.
     pub fn awaited(&self, run: &Run<L>) -> Option<Obstacle> {
         let work = run.read(|work| outline(TaskId(0), String::new(), work)).work?;
         self.obstacle(&run.log, &work, Rule::Waits)
@@ -168,9 +168,9 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         let _refused_then = first(ended, log.sleep(ENDING_WAIT_MAX)).await;
     }
 
-    /// Applies the exclusion table to a request that is not a task. It fails if the table refuses `operation`, and
-    /// otherwise keeps conflicting tasks from beginning. Two reservations do not exclude each other, because `apply`
-    /// orders their commits.
+    /// Checks a request that is not a task for conflicts. Fails if running work conflicts with `operation`. Otherwise
+    /// the returned reservation keeps conflicting tasks from beginning. Two reservations do not exclude each other,
+    /// because `apply` orders their commits.
     pub fn reserve(
         &self,
         log: &L,

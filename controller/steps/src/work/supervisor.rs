@@ -54,7 +54,8 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
     let ids = Vec::from_iter(
         log.state().active_cluster_tasks().filter(|it| !is_attended(it)).map(|it| it.id),
     );
-    // Read the state again: work stays registered until after the commit that ends it.
+    // Read the state again. Work is unregistered only after the commit that ends it, so a task that has just ended is
+    // not mistaken for an orphan.
     let state = log.state();
     let is_left = |task: &&ClusterTask| ids.contains(&task.id) && !state.is_recovering();
     state.active_cluster_tasks().filter(is_left).cloned().collect()

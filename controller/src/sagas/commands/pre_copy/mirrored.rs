@@ -16,10 +16,10 @@ use super::{Commands, PreCopy, Reader, Result, Tail};
 use crate::dr::outgoing::Mirror;
 use crate::sagas::answers::refused;
 
-/// In a switchover, the rule `give-up` always accepts this much downtime, because a VM's downtime target does not
-/// account for the latency to a distant site.
+/// The pre-copy policy `give-up` aborts a migration whose downtime would exceed the VM's target. A switchover accepts
+/// at least this much downtime, because the target does not account for the latency to a distant site.
 const DOWNTIME_MS_ACCEPTED: u32 = 500;
-/// The leader sends the VMM an acknowledgement at least this often while it waits for the other VMs of its group.
+/// While a VM waits for the other VMs of its group, the leader sends its VMM an acknowledgement at least this often.
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl PreCopy<'_> {
@@ -50,7 +50,7 @@ impl PreCopy<'_> {
         Ok((self.measures(), Some(Tail { reader: Reader::Site(mirror), stream })))
     }
 
-    /// Passes on the pieces, until the pre-copy fails.
+    /// Forwards the pre-copy's pieces to the other site. Returns only if the pre-copy fails.
     async fn pass_on(
         &mut self,
         stream: &mut Streaming<v1::PreCopyProgress>,
@@ -66,7 +66,8 @@ impl PreCopy<'_> {
         }
     }
 
-    /// Applies the rule `give-up` at the speed of the link, if that is known.
+    /// Fails if the VM's pre-copy policy is `give-up` and the downtime would be too long at the link's speed. Does
+    /// nothing if the speed is unknown.
     fn check_downtime(&self, bytes_per_s: u64) -> Result<()> {
         let rules = &self.commands.vm()?.rules;
         let downtime_ms = (self.last.residue_bytes * 1_000).checked_div(bytes_per_s).unwrap_or(0);
@@ -82,7 +83,7 @@ impl PreCopy<'_> {
     }
 }
 
-/// Tells the source how many pieces the other site has, until that fails.
+/// Keeps telling the source how many pieces the other site has received. Returns only if such a call fails.
 async fn acknowledge(commands: &Commands, source: &Runner, mirror: &Mirror) -> Result<()> {
     let mut count = 0;
     loop {

@@ -1,5 +1,6 @@
-//! The pre-copy step: follows the source as it writes the memory of the running guest, tells the destination which
-//! pieces are complete and the source which have been read, and decides when the guest may be paused (ADR 0013).
+//! The pre-copy step (ADR 0013). The source writes the running guest's memory in pieces. The leader tells the
+//! destination which pieces are complete, and tells the source how many the destination has read. It also decides when
+//! the guest may be paused.
 
 mod mirrored;
 mod network;
@@ -31,12 +32,14 @@ use crate::sagas::answers::{if_implemented, refused, unless_unknown_rpc};
 const PIECES_MAX: usize = 32;
 /// How many pieces the destination may fail to read: this many, or 1% of the pieces if that is more.
 const LEFT_OUT_MAX: u64 = 16;
-/// How long a source that is ready waits for the destination to catch up. Pieces that it has not read by then are
-/// loaded on demand. The guest is not paused for a destination that has not replied for this long.
+/// Once the source is ready to pause, it waits this long for the destination to catch up. Any pieces that the
+/// destination has not read by that time are loaded on demand. If the destination has not replied for this long, the
+/// guest is not paused.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// How long one command to the destination may take while the source waits for it.
 const HOLD_MAX: Duration = Duration::from_secs(15);
-/// After this long without a message from the source, the command is sent again: its agent may be gone.
+/// After this long without a message from the source, the command is sent again, because the source's agent may be
+/// gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long the destination may take to prefetch the pieces of one command.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,8 +83,8 @@ impl<'a> PreCopy<'a> {
         }
     }
 
-    /// Follows the pre-copy until the guest may be paused. The returned [`Tail`] has the source's messages from then
-    /// until the seal. If either side does not support pre-copy, the seal writes all memory.
+    /// Follows the pre-copy until the guest may be paused. The returned [`Tail`] yields the source's remaining
+    /// messages, up to the seal. If either side does not support pre-copy, the seal writes all memory.
     pub async fn follow(mut self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
         let plain = (Measures::new(), None);
         if let Some(attempt) = self.load_at
@@ -158,8 +161,9 @@ impl<'a> PreCopy<'a> {
         }
     }
 
-    /// Records the destination's reply. A few pieces that it skipped are read from the sealed file later. If it skips
-    /// many, the migration fails, because it could not read the guest's memory then either.
+    /// Records the destination's reply to a prefetch command. If the destination could not read a few pieces, it reads
+    /// them from the sealed file later. If it could not read many, the migration fails, because the destination would
+    /// not be able to read the sealed file either.
     fn note_read(&mut self, left_out: u64) -> Result<()> {
         self.left_out += left_out;
         if self.left_out > LEFT_OUT_MAX.max(self.asked / 100) {
@@ -235,7 +239,8 @@ fn no_answer(waited: Duration) -> Failure {
     refused(format!("the destination has not responded for {} s", waited.as_secs()))
 }
 
-/// Tells the source how many pieces the destination has read, concurrently with the reads, until that fails.
+/// Keeps telling the source how many pieces the destination has read, while the reads continue. Returns only if such a
+/// call fails.
 async fn acknowledge(
     commands: &Commands,
     source: &Runner,
@@ -251,8 +256,8 @@ async fn acknowledge(
     pending().await
 }
 
-/// The source's messages after it was ready, including the rounds that it makes once the seal is ordered. Prefetching
-/// their pieces while the source pauses and seals the guest shortens the downtime.
+/// The messages that the source sends after it has become ready to pause. They include the pre-copy rounds that follow
+/// the seal command. Prefetching their pieces while the source pauses and seals the guest shortens the downtime.
 pub struct Tail {
     reader: Reader,
     stream: Streaming<v1::PreCopyProgress>,
@@ -265,8 +270,8 @@ enum Reader {
 }
 
 impl Tail {
-    /// Has the pieces prefetched until the stream ends. This is only an optimisation: a piece that fails is read from
-    /// the sealed file.
+    /// Tells the destination to prefetch each piece, until the source's stream ends. This is only an optimisation: a
+    /// piece that cannot be prefetched is read from the sealed file later.
     pub async fn follow(mut self, commands: &Commands) {
         while let Ok(Some(mut message)) = self.stream.message().await {
             let mut pieces = std::mem::take(&mut message.pieces);
@@ -303,7 +308,7 @@ impl Commands {
         Ok(if_implemented(reply)?.is_some())
     }
 
-    /// Loads pieces of the file that the source writes.
+    /// Tells the destination to prefetch pieces of the state file that the source is still writing.
     async fn load_ahead(
         &self,
         attempt: Attempt,
@@ -319,7 +324,7 @@ impl Commands {
         Ok(reply.into_inner())
     }
 
-    /// The pre-copy that the VM's rules ask for.
+    /// Builds the request that starts a pre-copy with the settings from the VM's rules.
     fn pre_copy_request(
         &self,
         source: &Runner,

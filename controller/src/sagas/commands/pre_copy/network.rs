@@ -9,7 +9,8 @@ use super::{Commands, PreCopy, Result, SHORT, Tail, within};
 use crate::sagas::answers::if_implemented;
 
 impl PreCopy<'_> {
-    /// Follows until the guest may be paused. If either side is too old, the memory goes through storage.
+    /// Follows a pre-copy over the network until the guest may be paused. If either node's release is too old for that,
+    /// the memory goes through the shared storage.
     pub async fn follow_network(
         mut self,
         source: &Runner,
